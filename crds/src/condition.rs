@@ -324,7 +324,9 @@ impl ConditionContext<'_> {
 /// Returns the condition of the given type.
 #[must_use]
 pub fn find<'a>(conditions: &'a [Condition], r#type: &str) -> Option<&'a Condition> {
-    conditions.iter().find(|condition| condition.type_ == r#type)
+    conditions
+        .iter()
+        .find(|condition| condition.type_ == r#type)
 }
 
 /// Returns whether the condition of the given type is `True`, regardless of its generation.

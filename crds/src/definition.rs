@@ -67,15 +67,25 @@ pub fn all() -> Vec<CrdManifest> {
     let mut writers = build_manifest::<Writer>(&writer_name, false);
     for field in ["affinity", "topologySpreadConstraints"] {
         let place = format!("{SPEC_POINTER}/properties/pod/properties/{field}");
-        let schema = writers.object.pointer_mut(&place).expect("a Writer has this field");
+        let schema = writers
+            .object
+            .pointer_mut(&place)
+            .expect("a Writer has this field");
         let description = schema.get("description").cloned().unwrap_or_default();
         limit_placement(schema);
         insert_at_pointer(schema, "/description", &description);
     }
-    let mut definitions =
-        vec![writers, build_manifest::<Stream>(&stream_name, true), subscriptions];
+    let mut definitions = vec![
+        writers,
+        build_manifest::<Stream>(&stream_name, true),
+        subscriptions,
+    ];
     for CrdManifest { object, .. } in &mut definitions {
-        limit_strings(object.pointer_mut(SPEC_POINTER).expect("every kind has a spec"));
+        limit_strings(
+            object
+                .pointer_mut(SPEC_POINTER)
+                .expect("every kind has a spec"),
+        );
         *object = canonicalize(std::mem::take(object));
     }
     definitions
@@ -89,10 +99,19 @@ fn limit_selector(subscriptions: &mut Value) {
             "matchExpressions/items/properties/operator/enum",
             json!(["In", "NotIn", "Exists", "DoesNotExist"]),
         ),
-        ("matchExpressions/items/properties/values/maxItems", json!(SELECTOR_VALUES_MAX)),
-        ("matchExpressions/items/properties/values/items/maxLength", json!(LABEL_VALUE_LEN_MAX)),
+        (
+            "matchExpressions/items/properties/values/maxItems",
+            json!(SELECTOR_VALUES_MAX),
+        ),
+        (
+            "matchExpressions/items/properties/values/items/maxLength",
+            json!(LABEL_VALUE_LEN_MAX),
+        ),
         ("matchLabels/maxProperties", json!(SELECTOR_LEN_MAX)),
-        ("matchLabels/additionalProperties/maxLength", json!(LABEL_VALUE_LEN_MAX)),
+        (
+            "matchLabels/additionalProperties/maxLength",
+            json!(LABEL_VALUE_LEN_MAX),
+        ),
     ] {
         let place = format!("{SPEC_POINTER}/properties/streamSelector/properties/{place}");
         insert_at_pointer(subscriptions, &place, &value);
@@ -102,14 +121,18 @@ fn limit_selector(subscriptions: &mut Value) {
 /// Recursively adds limits to the schema of a Kubernetes scheduling type, and cuts its descriptions
 /// to one sentence. The full ones would double the size of the CRD.
 fn limit_placement(schema: &mut Value) {
-    let Some(schema) = schema.as_object_mut() else { return };
+    let Some(schema) = schema.as_object_mut() else {
+        return;
+    };
     if let Some(Value::String(text)) = schema.get_mut("description")
         && let Some(end) = text.find(". ").into_iter().chain(text.find(".\n")).min()
     {
         text.truncate(end + 1);
     }
     if schema.contains_key("items") {
-        schema.entry("maxItems").or_insert_with(|| json!(PLACEMENT_ENTRIES_MAX));
+        schema
+            .entry("maxItems")
+            .or_insert_with(|| json!(PLACEMENT_ENTRIES_MAX));
         schema.insert("x-kubernetes-list-type".to_owned(), json!("atomic"));
     }
     if let Some(Value::Object(values)) = schema.get_mut("additionalProperties") {
@@ -171,14 +194,20 @@ fn pending_condition() -> Value {
 
 /// Inserts `value` at the JSON pointer `place`, whose parent must exist.
 fn insert_at_pointer(schema: &mut Value, place: &str, value: &Value) {
-    let (parent, key) = place.rsplit_once('/').expect("a JSON pointer starts with a slash");
+    let (parent, key) = place
+        .rsplit_once('/')
+        .expect("a JSON pointer starts with a slash");
     let parent = schema.pointer_mut(parent).and_then(Value::as_object_mut);
-    parent.expect("the parent exists in the schema").insert(key.to_owned(), value.clone());
+    parent
+        .expect("the parent exists in the schema")
+        .insert(key.to_owned(), value.clone());
 }
 
 /// Recursively removes `nullable` and titles, and unwraps descriptions.
 fn simplify_schema(schema: &mut Value) {
-    let Some(schema) = schema.as_object_mut() else { return };
+    let Some(schema) = schema.as_object_mut() else {
+        return;
+    };
     schema.remove("nullable");
     schema.remove("title");
     if let Some(Value::String(text)) = schema.get_mut("description") {
@@ -189,10 +218,14 @@ fn simplify_schema(schema: &mut Value) {
 
 /// Recursively adds a length limit to map keys and to strings that have none.
 fn limit_strings(schema: &mut Value) {
-    let Some(schema) = schema.as_object_mut() else { return };
+    let Some(schema) = schema.as_object_mut() else {
+        return;
+    };
     let is_text = schema.get("type").is_some_and(|kind| kind == "string");
     if is_text && !schema.contains_key("enum") {
-        schema.entry("maxLength").or_insert_with(|| json!(TEXT_LEN_MAX));
+        schema
+            .entry("maxLength")
+            .or_insert_with(|| json!(TEXT_LEN_MAX));
     }
     if schema.contains_key("additionalProperties") {
         // OpenAPI cannot limit the length of keys, so this needs a CEL rule.
@@ -200,8 +233,13 @@ fn limit_strings(schema: &mut Value) {
             "rule": format!("self.all(key, key.size() <= {TEXT_LEN_MAX})"),
             "message": format!("a key must have at most {TEXT_LEN_MAX} characters"),
         });
-        let rules = schema.entry("x-kubernetes-validations").or_insert_with(|| json!([]));
-        rules.as_array_mut().expect("validation rules are a list").push(rule);
+        let rules = schema
+            .entry("x-kubernetes-validations")
+            .or_insert_with(|| json!([]));
+        rules
+            .as_array_mut()
+            .expect("validation rules are a list")
+            .push(rule);
     }
     for_each_child(schema, limit_strings);
 }
@@ -220,9 +258,13 @@ fn for_each_child(schema: &mut Map<String, Value>, change: fn(&mut Value)) {
 
 /// Joins the lines of each paragraph, so that `kubectl explain` can wrap them for the terminal.
 fn unwrap_paragraphs(text: &str) -> String {
-    let paragraphs = text
-        .split("\n\n")
-        .map(|paragraph| paragraph.lines().map(str::trim).collect::<Vec<_>>().join(" "));
+    let paragraphs = text.split("\n\n").map(|paragraph| {
+        paragraph
+            .lines()
+            .map(str::trim)
+            .collect::<Vec<_>>()
+            .join(" ")
+    });
     paragraphs.collect::<Vec<_>>().join("\n\n")
 }
 
@@ -233,8 +275,10 @@ fn canonicalize(value: Value) -> Value {
         Value::Number(number) => as_integer(&number).map_or(Value::Number(number), Value::from),
         Value::Array(items) => Value::Array(items.into_iter().map(canonicalize).collect()),
         Value::Object(fields) => {
-            let sorted: BTreeMap<String, Value> =
-                fields.into_iter().map(|(key, inner)| (key, canonicalize(inner))).collect();
+            let sorted: BTreeMap<String, Value> = fields
+                .into_iter()
+                .map(|(key, inner)| (key, canonicalize(inner)))
+                .collect();
             Value::Object(sorted.into_iter().collect())
         }
         Value::Null | Value::Bool(_) | Value::String(_) => value,

@@ -32,7 +32,10 @@ pub fn files() -> Result<Vec<GeneratedFile>, serde_saphyr::ser::Error> {
     // are served. The chart contains a Writer, so that kind is first.
     for (index, definition) in definition::all().iter().enumerate() {
         let name = format!("{index}-{}.yaml", definition.plural);
-        files.push(GeneratedFile { name, text: manifest(definition)? });
+        files.push(GeneratedFile {
+            name,
+            text: manifest(definition)?,
+        });
     }
     Ok(files)
 }
@@ -42,7 +45,10 @@ pub fn files() -> Result<Vec<GeneratedFile>, serde_saphyr::ser::Error> {
 fn manifest(definition: &CrdManifest) -> Result<String, serde_saphyr::ser::Error> {
     let spec = definition.object.get("spec").unwrap_or(&Value::Null);
     let spec = serde_saphyr::to_string(&serde_json::json!({"spec": spec}))?;
-    let name = definition.object.pointer("/metadata/name").and_then(Value::as_str);
+    let name = definition
+        .object
+        .pointer("/metadata/name")
+        .and_then(Value::as_str);
     let name = name.unwrap_or_default();
     Ok(format!(
         "---

@@ -25,8 +25,11 @@ impl Quantity {
             return None;
         }
         let (multiplier, divisor) = scale(suffix)?;
-        let nanos =
-            digits.parse::<u128>().ok()?.checked_mul(multiplier)?.checked_mul(NANOS_PER_UNIT)?;
+        let nanos = digits
+            .parse::<u128>()
+            .ok()?
+            .checked_mul(multiplier)?
+            .checked_mul(NANOS_PER_UNIT)?;
         Some(Self(nanos.div_ceil(divisor.checked_mul(fraction_divisor)?)))
     }
 
@@ -59,13 +62,17 @@ pub fn bytes(text: &str) -> Option<u64> {
     let (whole, fraction, suffix) = split(text)?;
     let fraction = fraction.get(..FRACTION_DIGITS_MAX).unwrap_or(fraction);
     let (digits, fraction_divisor) = join_digits(whole, fraction)?;
-    let (multiplier, 1) = scale(suffix)? else { return None };
+    let (multiplier, 1) = scale(suffix)? else {
+        return None;
+    };
     u64::try_from(digits.parse::<u128>().ok()?.checked_mul(multiplier)? / fraction_divisor).ok()
 }
 
 /// Splits a quantity into its whole digits, its fraction digits and its suffix.
 fn split(text: &str) -> Option<(&str, &str, &str)> {
-    let number_len = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let number_len = text
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
+        .unwrap_or(text.len());
     let (number, suffix) = text.split_at_checked(number_len)?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     (!fraction.contains('.')).then_some((whole, fraction, suffix))
@@ -192,7 +199,11 @@ mod tests {
         assert!(Quantity::parse(&digits).is_some());
         assert_eq!(Quantity::parse(&format!("{digits}9")), None);
         for text in "|.|m|Gi|-1|+1|1K|1 Mi|1MiB|1,5|1.2.3|1e|1e99|1e3Ki|0x1|1Mi |１".split('|') {
-            assert_eq!((Quantity::parse(text), bytes(text)), (None, None), "{text:?}");
+            assert_eq!(
+                (Quantity::parse(text), bytes(text)),
+                (None, None),
+                "{text:?}"
+            );
         }
     }
 }

@@ -115,7 +115,11 @@ mod tests {
     fn assert_filtered(json: &str, expected: &str) {
         for len in [1, 7, json.len()] {
             let mut filter = Filter::default();
-            let output = json.as_bytes().chunks(len).flat_map(|part| filter.push(part)).collect();
+            let output = json
+                .as_bytes()
+                .chunks(len)
+                .flat_map(|part| filter.push(part))
+                .collect();
             assert_eq!(String::from_utf8(output).unwrap(), expected);
         }
     }
@@ -126,7 +130,12 @@ mod tests {
             format!("{{\"a\":\"\\\\\",\"managedFields\": {fields},\"b\":[1]}}\n").repeat(2)
         };
         let deep = "[".repeat(10_000) + &"]".repeat(10_000);
-        for fields in ["[]", &deep, r#"[{"]":"\"]","[":"\\"}]"#, r#"[{"managedFields":[]},{}]"#] {
+        for fields in [
+            "[]",
+            &deep,
+            r#"[{"]":"\"]","[":"\\"}]"#,
+            r#"[{"managedFields":[]},{}]"#,
+        ] {
             assert_filtered(&events(fields), &events("null"));
         }
     }
@@ -134,7 +143,11 @@ mod tests {
     #[test]
     fn deletion_time_is_replaced_only_if_out_of_range() {
         let metadata = |time: &str| format!(r#"{{"deletionTimestamp":"{time}","a":"b:c"}}"#);
-        for time in ["9999-12-31T23:59:59Z", "10000-01-01T22:59:59Z", "-0001-12-31T01:00:00Z"] {
+        for time in [
+            "9999-12-31T23:59:59Z",
+            "10000-01-01T22:59:59Z",
+            "-0001-12-31T01:00:00Z",
+        ] {
             assert_filtered(&metadata(time), &metadata("9999-01-01T00:00:00Z"));
         }
         for kept in ["2030-01-01T00:00:00Z", "label"] {

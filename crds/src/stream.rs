@@ -3,8 +3,14 @@
     unreachable_pub,
     reason = "KubeSchema copies the type and its visibility into a function"
 )]
-#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
-#![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
+#![allow(
+    clippy::doc_markdown,
+    reason = "`kubectl explain` prints comments verbatim"
+)]
+#![expect(
+    clippy::duplicated_attributes,
+    reason = "every printcolumn repeats the same keys"
+)]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
@@ -72,7 +78,11 @@ pub const ANY_ACCOUNT: &str = "*";
         description = "The age of the oldest record that is not archived in the bucket yet",
         priority = 1
     ),
-    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+    printcolumn(
+        name = "Age",
+        type_ = "date",
+        json_path = ".metadata.creationTimestamp"
+    )
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -160,11 +170,17 @@ pub struct Retention {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct WriterRef {
     /// The name of the Writer.
-    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z]([a-z0-9-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 63),
+        regex(pattern = "^[a-z]([a-z0-9-]*[a-z0-9])?$")
+    )]
     pub name: String,
     /// The namespace of the Writer. Defaults to the Stream's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 63),
+        regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")
+    )]
     pub namespace: Option<String>,
 }
 
@@ -174,7 +190,10 @@ pub struct WriterRef {
 pub struct Account {
     /// The namespace of the service account. Defaults to the Stream's namespace.
     #[serde(default)]
-    #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
+    #[schemars(
+        length(max = 63),
+        regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$")
+    )]
     pub namespace: String,
     /// The name of the service account, or "*" for all service accounts in the namespace.
     #[schemars(
@@ -188,7 +207,11 @@ impl Account {
     /// Returns the account's namespace, which defaults to `own`.
     #[must_use]
     pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
-        if self.namespace.is_empty() { own } else { &self.namespace }
+        if self.namespace.is_empty() {
+            own
+        } else {
+            &self.namespace
+        }
     }
 }
 

@@ -3,8 +3,14 @@
     unreachable_pub,
     reason = "KubeSchema copies the type and its visibility into a function"
 )]
-#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
-#![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
+#![allow(
+    clippy::doc_markdown,
+    reason = "`kubectl explain` prints comments verbatim"
+)]
+#![expect(
+    clippy::duplicated_attributes,
+    reason = "every printcolumn repeats the same keys"
+)]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, Time};
 use kube::{CustomResource, KubeSchema};
@@ -105,7 +111,11 @@ pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
         description = "The reason of the Delivering condition",
         priority = 1
     ),
-    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+    printcolumn(
+        name = "Age",
+        type_ = "date",
+        json_path = ".metadata.creationTimestamp"
+    )
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -198,11 +208,17 @@ pub struct SubscriptionSpec {
 )]
 pub struct Skip {
     /// The name of the Stream.
-    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 63),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     pub stream: String,
     /// The namespace of the Stream. Defaults to the Subscription's namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
+    #[schemars(
+        length(max = 63),
+        regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$")
+    )]
     pub namespace: String,
     /// The stream id of the application's position, as in status.streams.
     #[serde(rename = "streamID")]
@@ -247,7 +263,11 @@ impl Skip {
     /// Returns the Stream's namespace, which defaults to `own`.
     #[must_use]
     pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
-        if self.namespace.is_empty() { own } else { &self.namespace }
+        if self.namespace.is_empty() {
+            own
+        } else {
+            &self.namespace
+        }
     }
 }
 
@@ -290,12 +310,18 @@ fn default_max_in_a_row() -> i32 {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StreamRef {
     /// The name of the Stream.
-    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 63),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     pub name: String,
     /// The namespace of the Stream. Defaults to the Subscription's namespace. A Stream in another
     /// namespace must list the Subscription's service accounts in spec.readers.
     #[serde(default)]
-    #[schemars(length(max = 63), regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$"))]
+    #[schemars(
+        length(max = 63),
+        regex(pattern = "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$")
+    )]
     pub namespace: String,
 }
 
@@ -303,7 +329,11 @@ impl StreamRef {
     /// Returns the Stream's namespace, which defaults to `own`.
     #[must_use]
     pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
-        if self.namespace.is_empty() { own } else { &self.namespace }
+        if self.namespace.is_empty() {
+            own
+        } else {
+            &self.namespace
+        }
     }
 }
 
@@ -450,7 +480,11 @@ pub enum Protocol {
 
 impl Default for Target {
     fn default() -> Self {
-        Self { port: default_port(), protocol: Protocol::default(), path: None }
+        Self {
+            port: default_port(),
+            protocol: Protocol::default(),
+            path: None,
+        }
     }
 }
 

@@ -3,8 +3,14 @@
     unreachable_pub,
     reason = "KubeSchema copies the type and its visibility into a function"
 )]
-#![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
-#![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
+#![allow(
+    clippy::doc_markdown,
+    reason = "`kubectl explain` prints comments verbatim"
+)]
+#![expect(
+    clippy::duplicated_attributes,
+    reason = "every printcolumn repeats the same keys"
+)]
 
 pub mod pod;
 
@@ -175,7 +181,11 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
         description = "The age of the oldest record that is not archived in the bucket yet",
         priority = 1
     ),
-    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+    printcolumn(
+        name = "Age",
+        type_ = "date",
+        json_path = ".metadata.creationTimestamp"
+    )
 )]
 #[serde(rename_all = "camelCase")]
 pub struct WriterSpec {
@@ -248,7 +258,10 @@ pub struct Storage {
     /// class replaces the volumes one at a time, which needs at least 3 replicas. Volumes store
     /// records unencrypted, so choose an encrypting class if you need encryption at rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 253),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     pub storage_class_name: Option<String>,
     /// Determines what happens to the volumes when the Writer is deleted. Retain keeps them, and a
     /// new Writer with the same name adopts them. Delete removes them once no Stream is bound to
@@ -338,7 +351,10 @@ pub struct ObjectStore {
     #[x_kube(validation = Rule::new("self == oldSelf").message(location_message!("objectStore.account is immutable")))]
     pub account: Option<String>,
     /// The name of an existing bucket, or of a container on Azure. Immutable.
-    #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9._-]*[a-z0-9]$"))]
+    #[schemars(
+        length(min = 3, max = 63),
+        regex(pattern = "^[a-z0-9][a-z0-9._-]*[a-z0-9]$")
+    )]
     #[x_kube(validation = Rule::new("!self.contains('..') && !isIP(self)")
         .message("objectStore.bucket must not contain consecutive dots or be an IP address"))]
     pub bucket: String,
@@ -446,7 +462,10 @@ pub struct Quotas {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NamespaceQuota {
     /// The name of the namespace.
-    #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 63),
+        regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")
+    )]
     pub name: String,
     /// The limits of the namespace.
     #[serde(flatten)]
@@ -473,7 +492,10 @@ pub struct Quota {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LocalRef {
     /// The name of the referenced object.
-    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 253),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     pub name: String,
 }
 
@@ -527,7 +549,11 @@ pub struct Resources {
 
 impl From<Resources> for ResourceRequirements {
     fn from(resources: Resources) -> Self {
-        Self { requests: resources.requests, limits: resources.limits, claims: None }
+        Self {
+            requests: resources.requests,
+            limits: resources.limits,
+            claims: None,
+        }
     }
 }
 

@@ -40,13 +40,17 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let out = std::path::PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
     let mut local = protox::Compiler::new(["proto"])?;
-    local.include_imports(true).open_file("pyramid/v1/local.proto")?;
+    local
+        .include_imports(true)
+        .open_file("pyramid/v1/local.proto")?;
     std::fs::write(out.join("local.bin"), local.encode_file_descriptor_set())?;
 
     // Generate the unmodified messages too, for the compatibility tests.
     let out = out.join("unmodified");
     std::fs::create_dir_all(&out)?;
-    tonic_prost_build::configure().out_dir(out).compile_fds(unmodified)?;
+    tonic_prost_build::configure()
+        .out_dir(out)
+        .compile_fds(unmodified)?;
     Ok(())
 }
 

@@ -66,7 +66,12 @@ fn count_faults(lines: &[HistoryLine], report: &mut Report) {
     let confirmed: BTreeSet<(Fault, u64)> = lines
         .iter()
         .filter_map(|line| {
-            let HistoryEvent::Fault { id, fault, phase: FaultPhase::Confirmed } = line.event else {
+            let HistoryEvent::Fault {
+                id,
+                fault,
+                phase: FaultPhase::Confirmed,
+            } = line.event
+            else {
                 return None;
             };
             Some((fault, id))
@@ -85,8 +90,16 @@ fn check_activity(minimum: &MinActivity, report: &mut Report) {
             quiet.push(format!("{actual} {what}, expected at least {minimum}"));
         }
     };
-    need("acknowledged records".into(), counts.acknowledged, minimum.acknowledged_records);
-    need("sealed chunks".into(), counts.sealed_chunks, minimum.sealed_chunks);
+    need(
+        "acknowledged records".into(),
+        counts.acknowledged,
+        minimum.acknowledged_records,
+    );
+    need(
+        "sealed chunks".into(),
+        counts.sealed_chunks,
+        minimum.sealed_chunks,
+    );
     for (fault, minimum) in &minimum.faults {
         let actual = counts.faults.get(fault).copied().unwrap_or(0);
         need(format!("confirmed faults {fault:?}"), actual, *minimum);

@@ -92,7 +92,10 @@ impl Cluster {
             return Ok(cluster);
         }
         if let Err(error) = cluster.boot().await {
-            let dir = tempfile::Builder::new().prefix("pyramid-cluster-").tempdir()?.keep();
+            let dir = tempfile::Builder::new()
+                .prefix("pyramid-cluster-")
+                .tempdir()?
+                .keep();
             cluster.collect(&dir).await?;
             Self::down(state).await?;
             return Err(error.context(format!("logs are in {}", dir.display())));
@@ -104,7 +107,11 @@ impl Cluster {
     /// panics, logs and object descriptions are kept and their directory is printed.
     pub async fn start(state: &Path) -> anyhow::Result<Self> {
         let mut cluster = Self::new(state)?;
-        ensure!(!cluster.is_running(), "a cluster is already running in {}", state.display());
+        ensure!(
+            !cluster.is_running(),
+            "a cluster is already running in {}",
+            state.display()
+        );
         cluster.cleanup = Some(CleanupProcess::start(cluster.layout.state())?);
         if let Err(error) = cluster.boot().await {
             let dir = cluster.collect_on_teardown()?;
@@ -128,7 +135,11 @@ impl Cluster {
     pub fn attach(state: &Path) -> anyhow::Result<Self> {
         ensure!(state.exists(), "no cluster found in {}", state.display());
         let cluster = Self::new(state)?;
-        ensure!(cluster.layout.is_marked(), "no cluster found in {}", state.display());
+        ensure!(
+            cluster.layout.is_marked(),
+            "no cluster found in {}",
+            state.display()
+        );
         Ok(cluster)
     }
 
@@ -167,7 +178,13 @@ impl Cluster {
     fn new(state: &Path) -> anyhow::Result<Self> {
         let tools = ToolPaths::find()?;
         let layout = ClusterLayout::from_state_dir(state)?;
-        Ok(Self { layout, tools, disruptions: Arc::default(), pod_watch: None, cleanup: None })
+        Ok(Self {
+            layout,
+            tools,
+            disruptions: Arc::default(),
+            pod_watch: None,
+            cleanup: None,
+        })
     }
 
     /// Returns whether the addresses of a cluster in this state directory are unused on this host.
@@ -177,7 +194,10 @@ impl Cluster {
     }
 
     /// Watches all Pods, because an evicted one may be gone before [`Self::ensure_undisrupted`].
-    #[expect(clippy::disallowed_methods, reason = "the task is aborted with the cluster")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the task is aborted with the cluster"
+    )]
     fn with_pod_watch(mut self) -> Self {
         let watches = disruptions::SOURCES.map(|source| {
             let kubectl = self.watch_command(&[source, &["-o=jsonpath={@}{'\\n'}"]].concat());
@@ -205,7 +225,10 @@ impl Cluster {
     /// Lists the evictions, restarts and OOM kills since the previous call, except those from
     /// [`Self::kill_pod`], [`Node::kill`] and [`Self::expect_crashes`].
     pub async fn ensure_undisrupted(&self) -> anyhow::Result<()> {
-        let is_watching = self.pod_watch.as_ref().is_some_and(|watch| !watch.is_finished());
+        let is_watching = self
+            .pod_watch
+            .as_ref()
+            .is_some_and(|watch| !watch.is_finished());
         ensure!(is_watching, "the watch of the Pods is not running");
         // The watch may be behind.
         for source in disruptions::SOURCES {
@@ -213,18 +236,28 @@ impl Cluster {
             elements(&list, "/items").for_each(|object| self.disruptions.lock().observe(object));
         }
         let unexpected = self.disruptions.lock().take_unreported();
-        ensure!(unexpected.is_empty(), "no test caused this:\n{}", unexpected.join("\n"));
+        ensure!(
+            unexpected.is_empty(),
+            "no test caused this:\n{}",
+            unexpected.join("\n")
+        );
         Ok(())
     }
 
     /// Returns whether startup completed and all units are still running.
     fn is_running(&self) -> bool {
         self.layout.is_started()
-            && self.units().iter().all(|unit| unit::is_running(&self.layout, unit))
+            && self
+                .units()
+                .iter()
+                .all(|unit| unit::is_running(&self.layout, unit))
     }
 
     fn units(&self) -> Vec<String> {
-        let mut units = vec![control_plane::UNIT_NAME.to_owned(), s3::UNIT_NAME.to_owned()];
+        let mut units = vec![
+            control_plane::UNIT_NAME.to_owned(),
+            s3::UNIT_NAME.to_owned(),
+        ];
         units.extend((1..=NODES).map(node_name));
         units
     }
@@ -250,9 +283,13 @@ impl Cluster {
         host::save_sysctls(layout)?;
         host::create_network(layout).await?;
         certificates::write(layout)?;
-        control_plane::unit(layout, &self.tools)?.start(layout).await?;
+        control_plane::unit(layout, &self.tools)?
+            .start(layout)
+            .await?;
         for number in 1..=NODES {
-            node::unit(layout, &self.tools, number)?.start(layout).await?;
+            node::unit(layout, &self.tools, number)?
+                .start(layout)
+                .await?;
         }
         let (ready, store, imported) = tokio::join!(
             self.wait_until_ready(),
@@ -286,11 +323,17 @@ impl Cluster {
     }
 
     fn manifests(&self) -> String {
-        let Credentials { access_key, secret_key } = Credentials::admin();
+        let Credentials {
+            access_key,
+            secret_key,
+        } = Credentials::admin();
         let plane = self.layout.primary_family().control_plane();
         let mut manifests = BASE_MANIFESTS
             .replace("{plane}", &plane.to_string())
-            .replace("{address_type}", if plane.is_ipv4() { "IPv4" } else { "IPv6" })
+            .replace(
+                "{address_type}",
+                if plane.is_ipv4() { "IPv4" } else { "IPv6" },
+            )
             .replace("{access_key}", &access_key)
             .replace("{secret_key}", &secret_key);
         for number in 1..=NODES {
@@ -309,13 +352,19 @@ impl Cluster {
     pub async fn ready_nodes(&self) -> anyhow::Result<usize> {
         let jsonpath = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
         let states = self.kubectl(&["get", "nodes", "-o", jsonpath]).await?;
-        Ok(states.split_whitespace().filter(|state| *state == "True").count())
+        Ok(states
+            .split_whitespace()
+            .filter(|state| *state == "True")
+            .count())
     }
 
     /// Imports the images in these archives into every node.
     pub async fn import_images(&self, archives: &[PathBuf]) -> anyhow::Result<()> {
         let nodes = (1..=NODES).map(|number| async move {
-            let node = Node { cluster: self, number };
+            let node = Node {
+                cluster: self,
+                number,
+            };
             for archive in archives {
                 node.import_image(archive).await?;
             }
@@ -329,15 +378,25 @@ impl Cluster {
         for number in 1..=NODES {
             let socket = node::socket(&self.layout, number).display().to_string();
             let tag = ["images", "tag", "--force", image, name];
-            run("ctr", &[&["-a", &socket, "-n", "k8s.io"], &tag[..]].concat()).await?;
+            run(
+                "ctr",
+                &[&["-a", &socket, "-n", "k8s.io"], &tag[..]].concat(),
+            )
+            .await?;
         }
         Ok(())
     }
 
     /// Returns the node with this number, counting from 1.
     pub fn node(&self, number: u8) -> anyhow::Result<Node<'_>> {
-        ensure!((1..=NODES).contains(&number), "node {number} does not exist; there are {NODES}");
-        Ok(Node { cluster: self, number })
+        ensure!(
+            (1..=NODES).contains(&number),
+            "node {number} does not exist; there are {NODES}"
+        );
+        Ok(Node {
+            cluster: self,
+            number,
+        })
     }
 
     /// Returns the node with this name.
@@ -354,7 +413,9 @@ impl Cluster {
     /// Returns the RBAC grants that name a service account of this namespace.
     pub async fn grants(&self, namespace: &str) -> anyhow::Result<Vec<RbacGrant>> {
         let kinds = "clusterroles,clusterrolebindings,roles,rolebindings";
-        let listed = self.kubectl_json(&["get", kinds, "--all-namespaces"]).await?;
+        let listed = self
+            .kubectl_json(&["get", kinds, "--all-namespaces"])
+            .await?;
         let items = listed.get("items").cloned().unwrap_or_default();
         Ok(audit::collect_grants(
             &serde_json::from_value::<Vec<audit::RbacObject>>(items)?,
@@ -365,7 +426,9 @@ impl Cluster {
     /// Returns the cluster's object store.
     #[must_use]
     pub fn s3(&self) -> S3<'_> {
-        S3 { layout: &self.layout }
+        S3 {
+            layout: &self.layout,
+        }
     }
 
     /// Returns the address at which the API server, and only the API server, can reach this
@@ -385,7 +448,10 @@ impl Cluster {
     #[must_use]
     pub fn export_command(&self) -> String {
         let (config, tools) = (self.kubeconfig(), self.tools.dir());
-        let Credentials { access_key, secret_key } = Credentials::admin();
+        let Credentials {
+            access_key,
+            secret_key,
+        } = Credentials::admin();
         format!(
             "export KUBECONFIG={} PATH={}:$PATH S3_ENDPOINT={ENDPOINT} S3_BUCKET={BUCKET} \
              S3_ACCESS_KEY={access_key} S3_SECRET_KEY={secret_key}",
@@ -396,7 +462,10 @@ impl Cluster {
 
     /// Instructs the cleanup process to collect diagnostics and returns their directory.
     fn collect_on_teardown(&mut self) -> anyhow::Result<PathBuf> {
-        let dir = tempfile::Builder::new().prefix("pyramid-cluster-").tempdir()?.keep();
+        let dir = tempfile::Builder::new()
+            .prefix("pyramid-cluster-")
+            .tempdir()?
+            .keep();
         if let Some(cleanup) = &mut self.cleanup {
             cleanup.collect_into(&dir);
         }
@@ -419,22 +488,31 @@ impl Cluster {
 
     /// Runs `kubectl` with `-o json` and parses its output.
     pub async fn kubectl_json(&self, arguments: &[&str]) -> anyhow::Result<Value> {
-        let text =
-            capture_stdout(self.kubectl_command().args(arguments).args(["-o", "json"]), None)
-                .await?;
+        let text = capture_stdout(
+            self.kubectl_command().args(arguments).args(["-o", "json"]),
+            None,
+        )
+        .await?;
         serde_json::from_str(&text).with_context(|| format!("kubectl printed {text:?}"))
     }
 
     /// Runs `kubectl apply` on these YAML documents.
     pub async fn apply(&self, yaml: &str) -> anyhow::Result<String> {
-        capture_stdout(self.kubectl_command().args(["apply", "-f", "-"]), Some(yaml)).await
+        capture_stdout(
+            self.kubectl_command().args(["apply", "-f", "-"]),
+            Some(yaml),
+        )
+        .await
     }
 
     /// Runs `helm` and returns its standard output.
     pub async fn helm(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut helm = self.command("helm");
         for (name, dir) in [("CACHE", "cache"), ("CONFIG", "config"), ("DATA", "data")] {
-            helm.env(format!("HELM_{name}_HOME"), self.layout.path("helm").join(dir));
+            helm.env(
+                format!("HELM_{name}_HOME"),
+                self.layout.path("helm").join(dir),
+            );
         }
         capture_stdout(helm.args(arguments), None).await
     }
@@ -444,7 +522,9 @@ impl Cluster {
     pub async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let mut shell = Command::new("bash");
         let script = format!("set -euo pipefail\n{}\n{lines}", self.export_command());
-        shell.args(["-c", &script]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+        shell
+            .args(["-c", &script])
+            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         without_proxies(&mut shell);
         capture_stdout(&mut shell, None).await
     }
@@ -478,7 +558,9 @@ impl Cluster {
         let outcome = timeout(within, polling).await;
         outcome.map_err(|_elapsed| {
             let why = anyhow!("{what}: not within {within:?}");
-            last.map_or(why, |last| last.context(format!("{what}: not within {within:?}")))
+            last.map_or(why, |last| {
+                last.context(format!("{what}: not within {within:?}"))
+            })
         })
     }
 
@@ -510,8 +592,15 @@ impl Cluster {
 
     fn watch_command(&self, get: &[&str]) -> Command {
         let mut kubectl = self.kubectl_command();
-        kubectl.arg("get").args(get).arg("--watch").kill_on_drop(true);
-        kubectl.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        kubectl
+            .arg("get")
+            .args(get)
+            .arg("--watch")
+            .kill_on_drop(true);
+        kubectl
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         kubectl
     }
 
@@ -534,9 +623,14 @@ impl Cluster {
     /// # Errors
     /// Fails if the Pod is not running or uses the host network.
     pub async fn kill_pod(&self, namespace: &str, pod: &str) -> anyhow::Result<()> {
-        let found = self.kubectl_json(&["get", "pod", pod, "--namespace", namespace]).await?;
+        let found = self
+            .kubectl_json(&["get", "pod", pod, "--namespace", namespace])
+            .await?;
         let host_network = found.pointer("/spec/hostNetwork").and_then(Value::as_bool);
-        ensure!(host_network != Some(true), "{namespace}/{pod} uses the host network");
+        ensure!(
+            host_network != Some(true),
+            "{namespace}/{pod} uses the host network"
+        );
         self.disruptions.lock().expect_kill(&found);
         for group in unit::cgroup_dirs(&containers(&found))? {
             // The sandbox process is in no container, but it shares their network namespace.
@@ -577,8 +671,14 @@ impl Cluster {
         for group in &groups {
             processes.extend(unit::cgroup_processes(group)?);
         }
-        let paths = paths(layout).into_iter().chain(groups).filter(|path| path.exists());
-        Ok(HostFootprint { processes, paths: paths.collect() })
+        let paths = paths(layout)
+            .into_iter()
+            .chain(groups)
+            .filter(|path| path.exists());
+        Ok(HostFootprint {
+            processes,
+            paths: paths.collect(),
+        })
     }
 }
 
@@ -611,8 +711,10 @@ impl Node<'_> {
     /// kept.
     pub async fn kill(&self) -> anyhow::Result<()> {
         let on_node = format!("--field-selector=spec.nodeName={}", self.name());
-        let pods =
-            self.cluster.kubectl_json(&["get", "pods", "--all-namespaces", &on_node]).await?;
+        let pods = self
+            .cluster
+            .kubectl_json(&["get", "pods", "--all-namespaces", &on_node])
+            .await?;
         elements(&pods, "/items").for_each(|pod| self.cluster.disruptions.lock().expect_kill(pod));
         let layout = &self.cluster.layout;
         let containers = node::containers(layout, self.number)?;
@@ -623,7 +725,11 @@ impl Node<'_> {
     /// Restarts the node after [`Self::kill`].
     pub async fn start(&self) -> anyhow::Result<()> {
         let Cluster { layout, tools, .. } = self.cluster;
-        ensure!(!unit::is_running(layout, &self.name()), "{} is already running", self.name());
+        ensure!(
+            !unit::is_running(layout, &self.name()),
+            "{} is already running",
+            self.name()
+        );
         node::unit(layout, tools, self.number)?.start(layout).await
     }
 
@@ -639,7 +745,9 @@ impl Node<'_> {
 
     /// Imports the images in an archive.
     pub async fn import_image(&self, archive: &Path) -> anyhow::Result<()> {
-        let socket = node::socket(&self.cluster.layout, self.number).display().to_string();
+        let socket = node::socket(&self.cluster.layout, self.number)
+            .display()
+            .to_string();
         self.cluster
             .wait_for("containerd is ready", DEADLINE, async || {
                 Ok(run("ctr", &["-a", &socket, "version"]).await.is_ok())
@@ -677,7 +785,10 @@ async fn watch_lines(
 ) -> anyhow::Result<()> {
     loop {
         let mut child = kubectl.spawn().context("start kubectl")?;
-        let output = child.stdout.take().context("standard output is not piped")?;
+        let output = child
+            .stdout
+            .take()
+            .context("standard output is not piped")?;
         let mut lines = BufReader::new(output).lines();
         while let Some(line) = lines.next_line().await? {
             if is_last(Ok(&line)) {
@@ -701,13 +812,21 @@ fn without_proxies(command: &mut Command) {
 /// Returns the containerd ids of a Pod's containers.
 fn containers(pod: &Value) -> Vec<String> {
     let ids = container_statuses(pod).filter_map(|state| state["containerID"].as_str());
-    ids.filter_map(|id| id.strip_prefix("containerd://")).map(str::to_owned).collect()
+    ids.filter_map(|id| id.strip_prefix("containerd://"))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The diagnostic files and the kubectl arguments that produce them.
 const DIAGNOSTICS: [(&str, &[&str]); 6] = [
-    ("objects.txt", &["get", "all,pv,pvc,configmaps,pyramid", "-A", "-o", "wide"]),
-    ("events.txt", &["get", "events", "-A", "--sort-by=.lastTimestamp"]),
+    (
+        "objects.txt",
+        &["get", "all,pv,pvc,configmaps,pyramid", "-A", "-o", "wide"],
+    ),
+    (
+        "events.txt",
+        &["get", "events", "-A", "--sort-by=.lastTimestamp"],
+    ),
     ("pods.txt", &["describe", "pods", "-A"]),
     ("nodes.txt", &["describe", "nodes"]),
     ("pods.yaml", &["get", "pods", "-A", "-o", "yaml"]),
@@ -716,7 +835,9 @@ const DIAGNOSTICS: [(&str, &[&str]); 6] = [
 
 /// Copies a directory recursively. A missing source directory is ignored.
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let Ok(entries) = std::fs::read_dir(from) else { return Ok(()) };
+    let Ok(entries) = std::fs::read_dir(from) else {
+        return Ok(());
+    };
     std::fs::create_dir_all(to)?;
     for entry in entries {
         let entry = entry?;
@@ -741,10 +862,16 @@ pub struct HostFootprint {
 }
 
 fn paths(layout: &ClusterLayout) -> Vec<PathBuf> {
-    let mut paths =
-        vec![layout.state().to_owned(), PathBuf::from("/sys/class/net").join(layout.host_link())];
+    let mut paths = vec![
+        layout.state().to_owned(),
+        PathBuf::from("/sys/class/net").join(layout.host_link()),
+    ];
     let namespaces = host::namespaces(layout);
-    paths.extend(namespaces.iter().map(|name| PathBuf::from("/run/netns").join(name)));
+    paths.extend(
+        namespaces
+            .iter()
+            .map(|name| PathBuf::from("/run/netns").join(name)),
+    );
     paths
 }
 
@@ -755,7 +882,9 @@ impl HostFootprint {
         let processes = self.processes.iter().filter(|process| process.is_running());
         let paths = self.paths.iter().filter(|path| path.exists());
         let processes = processes.map(|process| format!("process {}", process.id));
-        processes.chain(paths.map(|path| path.display().to_string())).collect()
+        processes
+            .chain(paths.map(|path| path.display().to_string()))
+            .collect()
     }
 }
 

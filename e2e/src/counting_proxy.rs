@@ -26,7 +26,11 @@ impl CountingProxy {
         let (address, sent) = (listener.local_addr()?, Arc::new(AtomicU64::new(0)));
         let mut forwarding = JoinSet::new();
         forwarding.spawn(serve(listener, server, Arc::clone(&sent)));
-        Ok(Self { address, sent, _forwarding: forwarding })
+        Ok(Self {
+            address,
+            sent,
+            _forwarding: forwarding,
+        })
     }
 
     /// Returns the listening address.
@@ -57,15 +61,24 @@ async fn serve(listener: TcpListener, server: SocketAddr, sent: Arc<AtomicU64>) 
 
 /// Forwards one connection in both directions and propagates shutdowns.
 async fn forward(client: TcpStream, server: SocketAddr, sent: Arc<AtomicU64>) {
-    let Ok(server) = TcpStream::connect(server).await else { return };
+    let Ok(server) = TcpStream::connect(server).await else {
+        return;
+    };
     // A delay in the proxy would be attributed to the server.
-    if client.set_nodelay(true).and_then(|()| server.set_nodelay(true)).is_err() {
+    if client
+        .set_nodelay(true)
+        .and_then(|()| server.set_nodelay(true))
+        .is_err()
+    {
         return;
     }
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     let received = AtomicU64::new(0);
-    tokio::join!(copy(from_client, to_server, &received), copy(from_server, to_client, &sent));
+    tokio::join!(
+        copy(from_client, to_server, &received),
+        copy(from_server, to_client, &sent)
+    );
 }
 
 async fn copy(
@@ -75,7 +88,9 @@ async fn copy(
 ) {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
-        let Some(read) = buffer.get(..len) else { return };
+        let Some(read) = buffer.get(..len) else {
+            return;
+        };
         // Count before writing, so the peer never holds bytes that the counter lacks.
         count.fetch_add(u64::try_from(len).unwrap_or(u64::MAX), Ordering::Relaxed);
         if to.write_all(read).await.is_err() {

@@ -152,7 +152,12 @@ impl FaultProxy {
     pub async fn start_on(ip: Ipv4Addr, server: SocketAddr, seed: u64) -> anyhow::Result<Self> {
         let address = SocketAddr::from((ip, free_port()?));
         let plan = Arc::new(FaultPlan::new(seed));
-        let proxy = Self { address, server, plan, serving: Mutex::new(None) };
+        let proxy = Self {
+            address,
+            server,
+            plan,
+            serving: Mutex::new(None),
+        };
         proxy.accept_connections().await?;
         Ok(proxy)
     }
@@ -188,24 +193,45 @@ impl FaultProxy {
 
     /// Queues a fault for the next request of this kind.
     pub fn fail_next(&self, call: S3Operation, fault: Fault) {
-        self.plan.inner.lock().next.entry(call).or_default().push_back(fault);
+        self.plan
+            .inner
+            .lock()
+            .next
+            .entry(call)
+            .or_default()
+            .push_back(fault);
     }
 
     /// Holds the `number`-th request from now, counting from 1, and all later ones indefinitely.
     pub fn hold_at(&self, number: u64, side: HoldPoint) {
-        self.set_hold(Some(HoldRule { call: None, path: |_| true, number, side }));
+        self.set_hold(Some(HoldRule {
+            call: None,
+            path: |_| true,
+            number,
+            side,
+        }));
     }
 
     /// Works like [`Self::hold_at`], but counts and holds only requests of this kind.
     pub fn hold_call_at(&self, call: S3Operation, number: u64, side: HoldPoint) {
         // The requests with which a Writer probes its store do not count.
         let path = |path: &str| !path.contains("/probe-");
-        self.set_hold(Some(HoldRule { call: Some(call), path, number, side }));
+        self.set_hold(Some(HoldRule {
+            call: Some(call),
+            path,
+            number,
+            side,
+        }));
     }
 
     /// Holds all further requests of this kind whose path and query match `path`.
     pub fn hold_next(&self, call: S3Operation, path: fn(&str) -> bool, side: HoldPoint) {
-        self.set_hold(Some(HoldRule { call: Some(call), path, number: 1, side }));
+        self.set_hold(Some(HoldRule {
+            call: Some(call),
+            path,
+            number: 1,
+            side,
+        }));
     }
 
     /// Waits until a request is held.
@@ -234,7 +260,9 @@ impl FaultProxy {
 
     /// Starts accepting connections. This fails if another process has taken the port.
     pub async fn accept_connections(&self) -> anyhow::Result<()> {
-        let listener = TcpListener::bind(self.address).await.context("bind the proxy port")?;
+        let listener = TcpListener::bind(self.address)
+            .await
+            .context("bind the proxy port")?;
         let mut serving = JoinSet::new();
         serving.spawn(RequestForwarder::new(self.server, Arc::clone(&self.plan)).serve(listener));
         *self.serving.lock() = Some(serving);
@@ -312,7 +340,10 @@ impl FaultPlan {
             injected: BTreeMap::new(),
             requests: BTreeMap::new(),
         };
-        Self { inner: Mutex::new(inner), held: watch::Sender::new(false) }
+        Self {
+            inner: Mutex::new(inner),
+            held: watch::Sender::new(false),
+        }
     }
 
     /// Counts a request and decides what to do with it. A fault is counted later, once it happens.
@@ -342,7 +373,9 @@ impl FaultPlan {
             return ProxyAction::Forward;
         }
         let index = inner.rng.random_range(0..fitting.len());
-        fitting.get(index).map_or(ProxyAction::Forward, |fault| ProxyAction::Fault(*fault))
+        fitting
+            .get(index)
+            .map_or(ProxyAction::Forward, |fault| ProxyAction::Fault(*fault))
     }
 
     /// Returns a random index below `bound`.
@@ -383,7 +416,11 @@ impl RequestForwarder {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new()).build(connector);
-        Self { server, plan, client }
+        Self {
+            server,
+            plan,
+            client,
+        }
     }
 
     async fn serve(self, listener: TcpListener) {
@@ -401,7 +438,11 @@ impl RequestForwarder {
 
     async fn connection(self, connection: TcpStream) {
         // With zero linger, closing the socket resets the connection.
-        if connection.set_nodelay(true).and_then(|()| connection.set_zero_linger()).is_err() {
+        if connection
+            .set_nodelay(true)
+            .and_then(|()| connection.set_zero_linger())
+            .is_err()
+        {
             return;
         }
         let service = service_fn(move |request| {
@@ -417,10 +458,13 @@ impl RequestForwarder {
 
     async fn handle(&self, request: Request<Incoming>) -> HttpResult {
         let mut buffered = read(request).await?;
-        let conditional =
-            ["if-none-match", "if-match"].iter().any(|name| buffered.headers.contains_key(*name));
+        let conditional = ["if-none-match", "if-match"]
+            .iter()
+            .any(|name| buffered.headers.contains_key(*name));
         if conditional && self.plan.inner.lock().ignores_conditions {
-            buffered.headers = self.unconditional_headers(&buffered).map_err(io::Error::other)?;
+            buffered.headers = self
+                .unconditional_headers(&buffered)
+                .map_err(io::Error::other)?;
         }
         match self.plan.decide(buffered.call, &buffered.path, conditional) {
             ProxyAction::Forward => {
@@ -445,27 +489,36 @@ impl RequestForwarder {
             request = request.header("content-md5", checksum.to_str()?);
         }
         let request = request.body(buffered.body.clone());
-        Ok(request.sign(self.server, &Credentials::writer())?.into_parts().0.headers)
+        Ok(request
+            .sign(self.server, &Credentials::writer())?
+            .into_parts()
+            .0
+            .headers)
     }
 
     async fn fail(&self, fault: Fault, buffered: BufferedRequest) -> HttpResult {
         let response = match fault {
-            Fault::InternalError => {
-                Ok(error_response(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"))
-            }
+            Fault::InternalError => Ok(error_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "InternalError",
+            )),
             Fault::SlowDown => Ok(error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown")),
             Fault::SlowDownRetryAfter => {
                 let mut response = error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
-                response.headers_mut().insert(RETRY_AFTER, http::HeaderValue::from_static("1"));
+                response
+                    .headers_mut()
+                    .insert(RETRY_AFTER, http::HeaderValue::from_static("1"));
                 Ok(response)
             }
-            Fault::TooManyRequests => {
-                Ok(error_response(StatusCode::TOO_MANY_REQUESTS, "TooManyRequestsException"))
-            }
+            Fault::TooManyRequests => Ok(error_response(
+                StatusCode::TOO_MANY_REQUESTS,
+                "TooManyRequestsException",
+            )),
             Fault::Expired => Ok(error_response(StatusCode::FORBIDDEN, "AccessDenied")),
-            Fault::Conflict => {
-                Ok(error_response(StatusCode::CONFLICT, "ConditionalRequestConflict"))
-            }
+            Fault::Conflict => Ok(error_response(
+                StatusCode::CONFLICT,
+                "ConditionalRequestConflict",
+            )),
             Fault::Reset => Err(reset()),
             Fault::HoldBefore => {
                 self.plan.record_injected(fault);
@@ -484,12 +537,16 @@ impl RequestForwarder {
                 if !head.status.is_success() {
                     return Ok(Response::from_parts(head, full_body(body)));
                 }
-                Ok(error_response(StatusCode::PRECONDITION_FAILED, "PreconditionFailed"))
+                Ok(error_response(
+                    StatusCode::PRECONDITION_FAILED,
+                    "PreconditionFailed",
+                ))
             }
             Fault::CorruptRequest => {
                 let body = self.flip_bit(&buffered.body);
-                let (head, body) =
-                    self.send_and_buffer(BufferedRequest { body, ..buffered }).await?;
+                let (head, body) = self
+                    .send_and_buffer(BufferedRequest { body, ..buffered })
+                    .await?;
                 Ok(Response::from_parts(head, full_body(body)))
             }
             Fault::TruncateBody | Fault::CorruptResponse | Fault::SlowBody => {
@@ -528,8 +585,16 @@ impl RequestForwarder {
         &self,
         buffered: BufferedRequest,
     ) -> Result<Response<Incoming>, io::Error> {
-        let BufferedRequest { method, path, headers, body, .. } = buffered;
-        let uri: Uri = format!("http://{}{path}", self.server).parse().map_err(io::Error::other)?;
+        let BufferedRequest {
+            method,
+            path,
+            headers,
+            body,
+            ..
+        } = buffered;
+        let uri: Uri = format!("http://{}{path}", self.server)
+            .parse()
+            .map_err(io::Error::other)?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method;
         *request.uri_mut() = uri;
@@ -562,9 +627,19 @@ async fn read(request: Request<Incoming>) -> Result<BufferedRequest, io::Error> 
     } else {
         S3Operation::Get
     };
-    let path = head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+    let path = head
+        .uri
+        .path_and_query()
+        .map_or("/", |path| path.as_str())
+        .to_owned();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    Ok(BufferedRequest { call, method: head.method, path, headers: head.headers, body })
+    Ok(BufferedRequest {
+        call,
+        method: head.method,
+        path,
+        headers: head.headers,
+        body,
+    })
 }
 
 fn reset() -> io::Error {
@@ -572,7 +647,9 @@ fn reset() -> io::Error {
 }
 
 fn full_body(body: Bytes) -> BoxBody<Bytes, io::Error> {
-    Full::new(body).map_err(|never: Infallible| match never {}).boxed()
+    Full::new(body)
+        .map_err(|never: Infallible| match never {})
+        .boxed()
 }
 
 /// Builds an S3 error response.
@@ -583,7 +660,10 @@ fn error_response(status: StatusCode, code: &str) -> Response<BoxBody<Bytes, io:
     );
     let mut response = Response::new(full_body(text.into()));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/xml"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        http::HeaderValue::from_static("application/xml"),
+    );
     response
 }
 

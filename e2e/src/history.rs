@@ -54,7 +54,11 @@ pub enum HistoryEvent {
     /// The operation may or may not take effect.
     Unknown { op: u64, reason: String },
     /// One phase of a fault. The three phases of one fault share `id`.
-    Fault { id: u64, fault: Fault, phase: FaultPhase },
+    Fault {
+        id: u64,
+        fault: Fault,
+        phase: FaultPhase,
+    },
 }
 
 /// The request of an operation.
@@ -84,7 +88,13 @@ pub enum Invocation {
     /// Creates or takes over a producer.
     InitProducer { stream: String, name: String },
     /// Delivers records to an application.
-    Push { subscription: String, stream: String, base: Option<u64>, next: u64, records: Vec<u64> },
+    Push {
+        subscription: String,
+        stream: String,
+        base: Option<u64>,
+        next: u64,
+        records: Vec<u64>,
+    },
     /// Reads what an application has stored for a stream.
     Effects {
         application: String,
@@ -254,12 +264,15 @@ static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// distant offsets.
 fn filler(number: u64, filler_bytes: usize) -> Option<&'static [u8]> {
     let index = number.wrapping_mul(GOLDEN_RATIO_64) >> (u64::BITS - NOISE_OFFSET_BITS);
-    NOISE.get(usize::try_from(index).ok()?..)?.get(..filler_bytes)
+    NOISE
+        .get(usize::try_from(index).ok()?..)?
+        .get(..filler_bytes)
 }
 
 /// The keys of numbered records. The empty one is the same as none.
-pub const RECORD_KEYS: [&str; 17] =
-    ["", "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p"];
+pub const RECORD_KEYS: [&str; 17] = [
+    "", "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p",
+];
 
 /// Returns the key of the record with this number.
 #[must_use]
@@ -272,7 +285,11 @@ pub fn record_key(number: u64) -> &'static str {
 #[must_use]
 pub fn numbered_record(number: u64, value_bytes: usize) -> Record {
     let key = Bytes::from_static(record_key(number).as_bytes());
-    Record { key, value: record_body(number, value_bytes).into(), headers: Vec::new() }
+    Record {
+        key,
+        value: record_body(number, value_bytes).into(),
+        headers: Vec::new(),
+    }
 }
 
 /// Builds the value of a record: its number in little-endian order, followed by filler.
@@ -283,9 +300,16 @@ pub fn numbered_record(number: u64, value_bytes: usize) -> Record {
 /// Panics if the value is longer than 64 KiB.
 #[must_use]
 pub fn record_body(number: u64, value_bytes: usize) -> Vec<u8> {
-    assert!(value_bytes <= VALUE_BYTES_MAX, "a value has at most {VALUE_BYTES_MAX} bytes");
+    assert!(
+        value_bytes <= VALUE_BYTES_MAX,
+        "a value has at most {VALUE_BYTES_MAX} bytes"
+    );
     let filler = filler(number, value_bytes.saturating_sub(NUMBER_BYTES));
-    [&number.to_le_bytes()[..], filler.expect("the noise is long enough")].concat()
+    [
+        &number.to_le_bytes()[..],
+        filler.expect("the noise is long enough"),
+    ]
+    .concat()
 }
 
 /// Returns the number of a record, or `None` if [`record_body`] cannot have produced this value.
@@ -317,8 +341,16 @@ impl HistoryRecorder {
     /// Starts an empty history. It is kept in memory, so a busy disk does not delay the callers.
     #[must_use]
     pub fn start() -> Self {
-        let inner = RecorderState { next_op: 0, next_fault: 0, last_ns: 0, lines: Vec::new() };
-        Self { started: Instant::now(), inner: Mutex::new(inner) }
+        let inner = RecorderState {
+            next_op: 0,
+            next_fault: 0,
+            last_ns: 0,
+            lines: Vec::new(),
+        };
+        Self {
+            started: Instant::now(),
+            inner: Mutex::new(inner),
+        }
     }
 
     /// Records the invocation of an operation and returns its id.
@@ -348,12 +380,29 @@ impl HistoryRecorder {
         reason: impl Into<String>,
         next: Option<u64>,
     ) {
-        self.record(process, |_| (HistoryEvent::Fail { op, reason: reason.into(), next }, ()));
+        self.record(process, |_| {
+            (
+                HistoryEvent::Fail {
+                    op,
+                    reason: reason.into(),
+                    next,
+                },
+                (),
+            )
+        });
     }
 
     /// Records that the effect of an operation cannot be known.
     pub fn unknown(&self, process: &str, op: u64, reason: impl Into<String>) {
-        self.record(process, |_| (HistoryEvent::Unknown { op, reason: reason.into() }, ()));
+        self.record(process, |_| {
+            (
+                HistoryEvent::Unknown {
+                    op,
+                    reason: reason.into(),
+                },
+                (),
+            )
+        });
     }
 
     /// Records the start of a fault and returns its id.
@@ -361,20 +410,43 @@ impl HistoryRecorder {
         self.record("faults", |inner| {
             let id = inner.next_fault;
             inner.next_fault += 1;
-            (HistoryEvent::Fault { id, fault, phase: FaultPhase::Begin }, id)
+            (
+                HistoryEvent::Fault {
+                    id,
+                    fault,
+                    phase: FaultPhase::Begin,
+                },
+                id,
+            )
         })
     }
 
     /// Records that the effect of a fault was observed.
     pub fn fault_confirmed(&self, id: u64, fault: Fault) {
         self.record("faults", |_| {
-            (HistoryEvent::Fault { id, fault, phase: FaultPhase::Confirmed }, ())
+            (
+                HistoryEvent::Fault {
+                    id,
+                    fault,
+                    phase: FaultPhase::Confirmed,
+                },
+                (),
+            )
         });
     }
 
     /// Records that the system has recovered from a fault.
     pub fn fault_end(&self, id: u64, fault: Fault) {
-        self.record("faults", |_| (HistoryEvent::Fault { id, fault, phase: FaultPhase::End }, ()));
+        self.record("faults", |_| {
+            (
+                HistoryEvent::Fault {
+                    id,
+                    fault,
+                    phase: FaultPhase::End,
+                },
+                (),
+            )
+        });
     }
 
     /// Returns all lines recorded so far.
@@ -404,7 +476,11 @@ impl HistoryRecorder {
         let elapsed = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         inner.last_ns = inner.last_ns.max(elapsed);
         let (event, result) = event(&mut inner);
-        let line = HistoryLine { t_ns: inner.last_ns, process: process.to_owned(), event };
+        let line = HistoryLine {
+            t_ns: inner.last_ns,
+            process: process.to_owned(),
+            event,
+        };
         inner.lines.push(line);
         result
     }
@@ -458,7 +534,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = HistoryRecorder::start();
-        let producer = Some(Producer { id: 1 << 52, epoch: 2, sequence: 9 });
+        let producer = Some(Producer {
+            id: 1 << 52,
+            epoch: 2,
+            sequence: 9,
+        });
         let op = recorder.invoke(
             "appender-1",
             Invocation::Append {
@@ -469,10 +549,18 @@ mod tests {
                 producer,
             },
         );
-        let tail =
-            recorder.invoke("reader", Invocation::Tail { stream: "orders".into(), session: 2 });
-        let appended =
-            OperationResult::Appended { first: Some(5), next: Some(7), duplicate: false };
+        let tail = recorder.invoke(
+            "reader",
+            Invocation::Tail {
+                stream: "orders".into(),
+                session: 2,
+            },
+        );
+        let appended = OperationResult::Appended {
+            first: Some(5),
+            next: Some(7),
+            duplicate: false,
+        };
         recorder.ok("appender-1", op, appended);
         recorder.unknown("reader", tail, "the connection broke");
         let fault = recorder.fault_start(Fault::KillWriter);

@@ -50,7 +50,10 @@ impl Identities {
             write_directory(&directory, &issued, ca.bundle_pem())?;
             anyhow::Ok(directory)
         };
-        let hosts = Host::ALL.map(Host::ip).into_iter().chain([Ipv4Addr::LOCALHOST]);
+        let hosts = Host::ALL
+            .map(Host::ip)
+            .into_iter()
+            .chain([Ipv4Addr::LOCALHOST]);
         let hosts: Vec<IpAddr> = hosts.map(IpAddr::V4).collect();
         let writer = SpiffeId::writer(TRUST_DOMAIN, NAMESPACE, "writer")?;
         let writer = issue("writer", writer, LeafUsage::ServerAndClient, &hosts)?;
@@ -61,7 +64,13 @@ impl Identities {
         let operator = issue("operator", operator, LeafUsage::Client, &[])?;
         let user = issue("user", account("user")?, LeafUsage::Client, &[])?;
         let open = |directory: &Path| Tls::open(directory, Arc::new(SystemClock));
-        Ok(Self { writer, pusher, other_writer, operator: open(&operator)?, user: open(&user)? })
+        Ok(Self {
+            writer,
+            pusher,
+            other_writer,
+            operator: open(&operator)?,
+            user: open(&user)?,
+        })
     }
 
     /// Returns a connector for the stream API.
@@ -78,14 +87,20 @@ impl Identities {
 
     /// Returns a connector that presents the certificate in this directory.
     pub fn connector(directory: &Path) -> anyhow::Result<Arc<dyn Connect>> {
-        Ok(Arc::new(Tls::open(directory, Arc::new(SystemClock))?.connect(Arc::new(TcpConnect))))
+        Ok(Arc::new(
+            Tls::open(directory, Arc::new(SystemClock))?.connect(Arc::new(TcpConnect)),
+        ))
     }
 
     /// Returns stream permissions that let the test do everything and the pusher append and read.
     pub fn permissions(&self) -> anyhow::Result<StreamPermissions> {
         let user = self.user.identity().as_str().to_owned();
         let both = vec![user.clone(), self.pusher_identity()?];
-        Ok(StreamPermissions { appenders: both.clone(), readers: both, managers: vec![user] })
+        Ok(StreamPermissions {
+            appenders: both.clone(),
+            readers: both,
+            managers: vec![user],
+        })
     }
 
     /// Returns the identity that may attach to subscriptions.

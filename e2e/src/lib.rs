@@ -11,7 +11,10 @@
 //! appends with the client library. [`cluster`] runs a real Kubernetes cluster, and [`probe`] is
 //! the client that runs inside its Pods. Tests of memory limits run as if on [`many_cores`].
 
-#![allow(clippy::missing_errors_doc, reason = "callers handle every error by failing the test")]
+#![allow(
+    clippy::missing_errors_doc,
+    reason = "callers handle every error by failing the test"
+)]
 
 pub mod check;
 pub mod cluster;

@@ -57,7 +57,10 @@ pub struct AppendSizes {
 
 impl Default for AppendSizes {
     fn default() -> Self {
-        Self { records_max: 40, value_bytes: 64..800 }
+        Self {
+            records_max: 40,
+            value_bytes: 64..800,
+        }
     }
 }
 
@@ -179,7 +182,11 @@ impl Appender {
             }
             self.sessions += 1;
             let has_lasted = started.elapsed() > RETRY_DELAY_MAX;
-            delay = if has_lasted { RETRY_DELAY } else { (delay * 2).min(RETRY_DELAY_MAX) };
+            delay = if has_lasted {
+                RETRY_DELAY
+            } else {
+                (delay * 2).min(RETRY_DELAY_MAX)
+            };
             sleep(delay).await;
         }
     }
@@ -192,8 +199,11 @@ impl Appender {
     async fn session(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         self.prepare(client).await?;
         let (requests, receiver) = mpsc::channel(self.kind.window());
-        let mut responses =
-            timeout(RESPONSE_TIMEOUT, client.append(ReceiverStream::new(receiver))).await??;
+        let mut responses = timeout(
+            RESPONSE_TIMEOUT,
+            client.append(ReceiverStream::new(receiver)),
+        )
+        .await??;
         // Pending items are sent first and in order. `sent` counts those in flight.
         let mut attempts: VecDeque<AppendAttempt> = VecDeque::new();
         let mut sent = 0;
@@ -210,15 +220,22 @@ impl Appender {
                         None => break,
                     }
                 }
-                let Some(item) = self.pending.get(sent).cloned() else { break };
+                let Some(item) = self.pending.get(sent).cloned() else {
+                    break;
+                };
                 let request = self.request(&item, compresses);
                 compresses |= item.records.len() >= COMPRESSED_APPEND_BYTES_MIN;
-                attempts.push_back(AppendAttempt { op: self.invoke(&item), numbers: item.numbers });
+                attempts.push_back(AppendAttempt {
+                    op: self.invoke(&item),
+                    numbers: item.numbers,
+                });
                 sent += 1;
                 // If the peer is gone, the response stream ends too.
                 drop(requests.send(request).await);
             }
-            let Some(attempt) = attempts.pop_front() else { break Ok(()) };
+            let Some(attempt) = attempts.pop_front() else {
+                break Ok(());
+            };
             let response = match timeout(RESPONSE_TIMEOUT, responses.message()).await {
                 Ok(Ok(Some(response))) => response,
                 lost => {
@@ -235,7 +252,9 @@ impl Appender {
             }
         };
         for AppendAttempt { op, .. } in &attempts {
-            self.load.recorder.unknown(&self.name, *op, "the session broke");
+            self.load
+                .recorder
+                .unknown(&self.name, *op, "the session broke");
         }
         if self.kind == AppenderKind::Plain {
             self.pending.clear();
@@ -271,16 +290,34 @@ impl Appender {
         let resume_id = self.producer.map(|(id, _)| id);
         let op = recorder.invoke(
             &self.name,
-            Invocation::InitProducer { stream: stream.clone(), name: name.clone() },
+            Invocation::InitProducer {
+                stream: stream.clone(),
+                name: name.clone(),
+            },
         );
-        let request = InitProducerRequest { stream, name, resume_id, allow_restart: false };
+        let request = InitProducerRequest {
+            stream,
+            name,
+            resume_id,
+            allow_restart: false,
+        };
         match timeout(RESPONSE_TIMEOUT, client.init_producer(request)).await {
             Ok(Ok(response)) => {
-                let pb::InitProducerResponse { id, epoch, next_sequence, existed, .. } = response;
+                let pb::InitProducerResponse {
+                    id,
+                    epoch,
+                    next_sequence,
+                    existed,
+                    ..
+                } = response;
                 recorder.ok(
                     &self.name,
                     op,
-                    OperationResult::InitProducer { id, epoch, next_sequence },
+                    OperationResult::InitProducer {
+                        id,
+                        epoch,
+                        next_sequence,
+                    },
                 );
                 ensure!(
                     existed == self.producer.is_some() || self.producer.is_none(),
@@ -293,16 +330,23 @@ impl Appender {
                 let pending = self.pending.len();
                 self.pending.retain(|item| item.sequence >= next_sequence);
                 let written = (pending - self.pending.len()) as u64;
-                self.load.responses_lost.fetch_add(written, Ordering::Relaxed);
-                let first = self.pending.front().map_or(next_sequence, |item| item.sequence);
+                self.load
+                    .responses_lost
+                    .fetch_add(written, Ordering::Relaxed);
+                let first = self
+                    .pending
+                    .front()
+                    .map_or(next_sequence, |item| item.sequence);
                 ensure!(
                     first == next_sequence,
                     ProtocolViolation(format!(
                         "next sequence {next_sequence}, but {first} was not acknowledged"
                     ))
                 );
-                self.next_sequence =
-                    self.pending.back().map_or(next_sequence, PendingAppend::next_sequence);
+                self.next_sequence = self
+                    .pending
+                    .back()
+                    .map_or(next_sequence, PendingAppend::next_sequence);
                 Ok(())
             }
             lost => {
@@ -316,14 +360,34 @@ impl Appender {
 
     async fn tail(&mut self, client: &ServiceClient) -> anyhow::Result<pb::Position> {
         let recorder = &self.load.recorder;
-        let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
+        let call = Invocation::Tail {
+            stream: self.stream.clone(),
+            session: 0,
+        };
         let op = recorder.invoke(&self.name, call);
-        let request = GetStreamRequest { stream: self.stream.clone() };
+        let request = GetStreamRequest {
+            stream: self.stream.clone(),
+        };
         match timeout(RESPONSE_TIMEOUT, client.get_stream(request)).await {
             Ok(Ok(stream)) => {
-                recorder.ok(&self.name, op, OperationResult::Tail { next: stream.next_offset });
-                let pb::StreamInfo { stream_id, epoch, next_offset: offset, .. } = stream;
-                Ok(pb::Position { stream_id, epoch, offset })
+                recorder.ok(
+                    &self.name,
+                    op,
+                    OperationResult::Tail {
+                        next: stream.next_offset,
+                    },
+                );
+                let pb::StreamInfo {
+                    stream_id,
+                    epoch,
+                    next_offset: offset,
+                    ..
+                } = stream;
+                Ok(pb::Position {
+                    stream_id,
+                    epoch,
+                    offset,
+                })
             }
             lost => {
                 let reason = describe_failure(lost);
@@ -354,7 +418,8 @@ impl Appender {
         let item = self.generate_append(self.last_tail);
         // Return the unused permits.
         let used = u32::try_from(item.numbers.len()).unwrap_or(records_max);
-        load.record_permits.add_permits((records_max - used) as usize);
+        load.record_permits
+            .add_permits((records_max - used) as usize);
         Some(item)
     }
 
@@ -363,7 +428,12 @@ impl Appender {
         let (numbers, records) = self.load.generate(count, &mut self.rng);
         let sequence = self.next_sequence;
         self.next_sequence += count;
-        PendingAppend { numbers, records: records.bytes().clone(), sequence, expected }
+        PendingAppend {
+            numbers,
+            records: records.bytes().clone(),
+            sequence,
+            expected,
+        }
     }
 
     fn request(&self, item: &PendingAppend, compresses: bool) -> AppendRequest {
@@ -383,13 +453,18 @@ impl Appender {
             request.compress();
         }
         let is_compressed = !request.compressed_records.is_empty();
-        self.load.compressed_appends.fetch_add(is_compressed.into(), Ordering::Relaxed);
+        self.load
+            .compressed_appends
+            .fetch_add(is_compressed.into(), Ordering::Relaxed);
         request
     }
 
     fn invoke(&self, item: &PendingAppend) -> u64 {
-        let producer =
-            self.producer.map(|(id, epoch)| Producer { id, epoch, sequence: item.sequence });
+        let producer = self.producer.map(|(id, epoch)| Producer {
+            id,
+            epoch,
+            sequence: item.sequence,
+        });
         let call = Invocation::Append {
             stream: self.stream.clone(),
             session: 0,
@@ -416,15 +491,25 @@ impl Appender {
                 ..
             }) => {
                 if self.kind == AppenderKind::Conditional {
-                    self.last_tail =
-                        next_offset.map(|offset| pb::Position { stream_id, epoch, offset });
+                    self.last_tail = next_offset.map(|offset| pb::Position {
+                        stream_id,
+                        epoch,
+                        offset,
+                    });
                 }
-                let outcome =
-                    OperationResult::Appended { first: first_offset, next: next_offset, duplicate };
+                let outcome = OperationResult::Appended {
+                    first: first_offset,
+                    next: next_offset,
+                    duplicate,
+                };
                 recorder.ok(&self.name, attempt.op, outcome);
-                self.load.responses_lost.fetch_add(u64::from(duplicate), Ordering::Relaxed);
+                self.load
+                    .responses_lost
+                    .fetch_add(u64::from(duplicate), Ordering::Relaxed);
                 let records = attempt.numbers.len() as u64;
-                self.load.acknowledged.send_modify(|acknowledged| *acknowledged += records);
+                self.load
+                    .acknowledged
+                    .send_modify(|acknowledged| *acknowledged += records);
                 Ok(SessionStep::Remove)
             }
             AppendResult::Refused(refusal) => self.handle_refusal(attempt, &refusal),
@@ -446,7 +531,9 @@ impl Appender {
             Effect::NoEffect => recorder.fail_append(&self.name, attempt.op, reason.clone(), next),
             Effect::Unknown => recorder.unknown(&self.name, attempt.op, reason.clone()),
             Effect::Unspecified => {
-                anyhow::bail!(ProtocolViolation(format!("refusal has no effect field: {reason}")))
+                anyhow::bail!(ProtocolViolation(format!(
+                    "refusal has no effect field: {reason}"
+                )))
             }
         }
         // Another appender, or this one's own earlier attempt, advanced the stream.
@@ -461,8 +548,13 @@ impl Appender {
         if refusal.reason() == Reason::WalFull {
             let remedies = ["free space on the volume", "raise --max-wal-bytes"];
             let helps = refusal.retry && remedies.iter().any(|it| refusal.message.contains(it));
-            ensure!(helps, ProtocolViolation(format!("refusal suggests no remedy: {reason}")));
-            self.load.wal_full_refusals.send_modify(|refused| *refused += 1);
+            ensure!(
+                helps,
+                ProtocolViolation(format!("refusal suggests no remedy: {reason}"))
+            );
+            self.load
+                .wal_full_refusals
+                .send_modify(|refused| *refused += 1);
         }
         self.needs_other_replica |=
             matches!(refusal.reason(), Reason::NotLeader | Reason::Unavailable);
@@ -476,7 +568,10 @@ impl Appender {
                 | Reason::ResourceExhausted
                 | Reason::WalFull
         ) || self.is_producer() && refusal.reason() == Reason::OutOfOrder;
-        ensure!(is_expected, ProtocolViolation(format!("unexpected refusal: {reason}")));
+        ensure!(
+            is_expected,
+            ProtocolViolation(format!("unexpected refusal: {reason}"))
+        );
         Ok(SessionStep::Break)
     }
 }
@@ -529,7 +624,9 @@ impl Endpoint {
     pub(crate) fn open_all(&self) -> anyhow::Result<EndpointChannels> {
         ensure!(!self.addresses.is_empty(), "the endpoint has no address");
         let open = |address: &String| channel(Arc::clone(&self.connect), address);
-        Ok(EndpointChannels(self.addresses.iter().map(open).collect::<Result<_, _>>()?))
+        Ok(EndpointChannels(
+            self.addresses.iter().map(open).collect::<Result<_, _>>()?,
+        ))
     }
 }
 
@@ -651,12 +748,24 @@ impl LoadGenerator {
         let first = self.next_number.fetch_add(count, Ordering::Relaxed);
         let numbers: Vec<u64> = (first..first + count).collect();
         let mut length = || rng.random_range(self.sizes.value_bytes.clone());
-        let mut records: Vec<_> = numbers.iter().map(|it| numbered_record(*it, length())).collect();
-        if let Some(record) = records.last_mut().filter(|_| first.is_multiple_of(PADDED_ONE_IN)) {
+        let mut records: Vec<_> = numbers
+            .iter()
+            .map(|it| numbered_record(*it, length()))
+            .collect();
+        if let Some(record) = records
+            .last_mut()
+            .filter(|_| first.is_multiple_of(PADDED_ONE_IN))
+        {
             let value = vec![b'.'; COMPRESSED_APPEND_BYTES_MIN].into();
-            record.headers.push(pb::Header { name: "padding".to_owned(), value });
+            record.headers.push(pb::Header {
+                name: "padding".to_owned(),
+                value,
+            });
         }
-        (numbers, Records::encode(&records).expect("the append is within all limits"))
+        (
+            numbers,
+            Records::encode(&records).expect("the append is within all limits"),
+        )
     }
 
     /// Waits until this many more records are acknowledged. Records of broken sessions never are,
@@ -671,11 +780,15 @@ impl LoadGenerator {
         let mut acknowledged = self.acknowledged.subscribe();
         let append_max = self.sizes.records_max as usize;
         let reached = async {
-            while timeout(STALL_TIMEOUT, acknowledged.wait_for(|now| *now >= mark)).await.is_err() {
+            while timeout(STALL_TIMEOUT, acknowledged.wait_for(|now| *now >= mark))
+                .await
+                .is_err()
+            {
                 // If permits are left, the appenders are merely slow.
                 if self.record_permits.available_permits() < append_max {
                     let missing = mark.saturating_sub(*self.acknowledged.borrow());
-                    self.record_permits.add_permits(usize::try_from(missing)?.max(append_max));
+                    self.record_permits
+                        .add_permits(usize::try_from(missing)?.max(append_max));
                 }
             }
             anyhow::Ok(())

@@ -18,7 +18,14 @@ const LIBRARY_FILE: &str = "many_cores.so";
 pub async fn build_library(dir: &Path) -> anyhow::Result<PathBuf> {
     let library = dir.join(LIBRARY_FILE);
     let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", &format!("-DCORES={CORES}"), "-xc", "-", "-o"]);
+    compiler.args([
+        "-shared",
+        "-fPIC",
+        &format!("-DCORES={CORES}"),
+        "-xc",
+        "-",
+        "-o",
+    ]);
     capture_stdout(compiler.arg(&library), Some(include_str!("many_cores.c"))).await?;
     Ok(library)
 }
@@ -27,9 +34,15 @@ pub async fn build_library(dir: &Path) -> anyhow::Result<PathBuf> {
 /// before a load, which adds threads for blocking I/O.
 pub fn check_threads(pid: impl Display) -> anyhow::Result<()> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-    ensure!(maps.contains(LIBRARY_FILE), "process {pid} has not loaded {LIBRARY_FILE}");
+    ensure!(
+        maps.contains(LIBRARY_FILE),
+        "process {pid} has not loaded {LIBRARY_FILE}"
+    );
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.count();
-    ensure!(threads < CORES, "process {pid} has {threads} threads on {CORES} cores");
+    ensure!(
+        threads < CORES,
+        "process {pid} has {threads} threads on {CORES} cores"
+    );
     Ok(())
 }
 

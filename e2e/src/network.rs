@@ -32,13 +32,27 @@ const UNUSED_MAC: &str = "02:00:00:00:00:ff";
 /// and returns `false` once it has passed there. This requires root.
 pub async fn isolate() -> anyhow::Result<bool> {
     if std::fs::exists(MARKER_FILE)? {
-        create().await.context("create a network (on Debian: apt-get install iproute2)")?;
+        create()
+            .await
+            .context("create a network (on Debian: apt-get install iproute2)")?;
         return Ok(true);
     }
     // The test harness names the thread after the test.
-    let test = std::thread::current().name().context("the thread has no name")?.to_owned();
+    let test = std::thread::current()
+        .name()
+        .context("the thread has no name")?
+        .to_owned();
     let output = Command::new("unshare")
-        .args(["--net", "--mount", "--propagation", "slave", "sh", "-c", ENTER_SCRIPT, MARKER_FILE])
+        .args([
+            "--net",
+            "--mount",
+            "--propagation",
+            "slave",
+            "sh",
+            "-c",
+            ENTER_SCRIPT,
+            MARKER_FILE,
+        ])
         .arg(std::env::current_exe()?)
         .args(["--exact", &test, "--nocapture", "--color=never"])
         .stdout(Stdio::piped())
@@ -50,7 +64,11 @@ pub async fn isolate() -> anyhow::Result<bool> {
     // A name that matches no test would succeed too.
     let summary = String::from_utf8_lossy(&output.stdout);
     let has_passed = output.status.success() && summary.contains(" 1 passed;");
-    ensure!(has_passed, "{test} failed in its private network: {}", output.status);
+    ensure!(
+        has_passed,
+        "{test} failed in its private network: {}",
+        output.status
+    );
     Ok(false)
 }
 
@@ -63,14 +81,19 @@ async fn create() -> anyhow::Result<()> {
     );
     for host in Host::ALL {
         writeln!(lines, "netns add {host}")?;
-        writeln!(lines, "link add {host} type veth peer name eth0 netns {host}")?;
+        writeln!(
+            lines,
+            "link add {host} type veth peer name eth0 netns {host}"
+        )?;
         writeln!(lines, "link set {host} master bridge up")?;
     }
     batch(None, &lines).await?;
     for host in Host::ALL {
         let ip = host.ip();
-        host.batch(&format!("link set lo up\naddr add {ip}/24 dev eth0\nlink set eth0 up\n"))
-            .await?;
+        host.batch(&format!(
+            "link set lo up\naddr add {ip}/24 dev eth0\nlink set eth0 up\n"
+        ))
+        .await?;
     }
     Ok(())
 }
@@ -115,7 +138,11 @@ impl Host {
 
     /// Brings the link between this host and the bridge up or down.
     pub async fn set_link(self, up: bool) -> anyhow::Result<()> {
-        batch(None, &format!("link set {self} {}\n", if up { "up" } else { "down" })).await
+        batch(
+            None,
+            &format!("link set {self} {}\n", if up { "up" } else { "down" }),
+        )
+        .await
     }
 
     /// Starts or stops losing the packets from this host to `receiver`. Neither sees an error.
@@ -140,5 +167,7 @@ pub(crate) async fn batch(namespace: Option<&str>, lines: &str) -> anyhow::Resul
     if let Some(namespace) = namespace {
         ip.args(["-n", namespace]);
     }
-    capture_stdout(ip.args(["-batch", "-"]), Some(lines)).await.map(drop)
+    capture_stdout(ip.args(["-batch", "-"]), Some(lines))
+        .await
+        .map(drop)
 }

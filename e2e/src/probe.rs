@@ -138,7 +138,9 @@ impl IssueArgs {
             Arc::new(TcpConnect),
         )?;
         let channel = net::channel(Arc::new(connect), &config.issuer)?;
-        let response = IssuerClient::new(channel).issue(IssueRequest { token, csr_pem }).await;
+        let response = IssuerClient::new(channel)
+            .issue(IssueRequest { token, csr_pem })
+            .await;
         let response = match response {
             Ok(response) => response.into_inner(),
             Err(status) => return Ok(ProbeOutcome::from_refusal(&Refusal::from_status(&status))),
@@ -171,9 +173,14 @@ impl IssueArgs {
 /// Extracts the certificate fields that a malicious request might try to influence.
 fn certificate_fields(certificate_pem: &str) -> anyhow::Result<Value> {
     let (rest, pem) = parse_x509_pem(certificate_pem.as_bytes())?;
-    ensure!(rest.trim_ascii().is_empty(), "expected a single certificate");
+    ensure!(
+        rest.trim_ascii().is_empty(),
+        "expected a single certificate"
+    );
     let leaf = pem.parse_x509()?;
-    let names = leaf.subject_alternative_name()?.context("certificate has no alternative names")?;
+    let names = leaf
+        .subject_alternative_name()?
+        .context("certificate has no alternative names")?;
     let (mut uris, mut others) = (Vec::new(), Vec::new());
     for name in &names.value.general_names {
         if let GeneralName::URI(uri) = name {
@@ -182,8 +189,10 @@ fn certificate_fields(certificate_pem: &str) -> anyhow::Result<Value> {
             others.push(name.to_string());
         }
     }
-    let purposes =
-        leaf.extended_key_usage()?.context("certificate has no extended key usage")?.value;
+    let purposes = leaf
+        .extended_key_usage()?
+        .context("certificate has no extended key usage")?
+        .value;
     let validity = leaf.validity();
     let start = validity.not_before.timestamp() + i64::try_from(BACKDATED.as_secs())?;
     Ok(json!({
@@ -222,15 +231,20 @@ impl CallArgs {
         let tls = Tls::open(&self.identity_dir, Arc::new(SystemClock))?;
         let connect = Arc::new(tls.connect(Arc::new(TcpConnect)));
         let addresses = writer.replicas.clone();
-        Ok(Client::new(Options { connect, ..Options::tcp(addresses) })?)
+        Ok(Client::new(Options {
+            connect,
+            ..Options::tcp(addresses)
+        })?)
     }
 
     /// Appends one record.
     pub async fn append(self) -> anyhow::Result<ProbeOutcome> {
         let session = AppendSession::new(self.client()?, append::Options::default());
         let request = Records::from_values(["probed"])?.request(&self.name);
-        let response =
-            timeout(WRITER_TIMEOUT, async { session.append(request).await.await }).await?;
+        let response = timeout(WRITER_TIMEOUT, async {
+            session.append(request).await.await
+        })
+        .await?;
         Ok(match response {
             Ok(appended) => ProbeOutcome::Done(json!({"offset": appended.first_offset})),
             Err(refusal) => ProbeOutcome::from_refusal(&refusal),
@@ -265,8 +279,13 @@ impl CallArgs {
     /// Attaches to a subscription like a pusher and returns the first response.
     pub async fn attach(self) -> anyhow::Result<ProbeOutcome> {
         let client = self.client()?;
-        let hello = AttachHello { subscription: self.name, ..AttachHello::default() };
-        let hello = AttachRequest { message: Some(ToWriter::Hello(hello)) };
+        let hello = AttachHello {
+            subscription: self.name,
+            ..AttachHello::default()
+        };
+        let hello = AttachRequest {
+            message: Some(ToWriter::Hello(hello)),
+        };
         // The request stream stays open, because closing it would detach.
         let requests = stream::iter([hello]).chain(stream::pending());
         let first = async {
@@ -281,8 +300,11 @@ impl CallArgs {
         };
         Ok(match message {
             FromWriter::Assignment(assignment) => {
-                let names: Vec<_> =
-                    assignment.streams.into_iter().map(|stream| stream.stream).collect();
+                let names: Vec<_> = assignment
+                    .streams
+                    .into_iter()
+                    .map(|stream| stream.stream)
+                    .collect();
                 ProbeOutcome::Done(json!({"streams": names}))
             }
             FromWriter::Refused(refusal) => ProbeOutcome::from_refusal(&refusal),
@@ -354,7 +376,9 @@ impl PostArgs {
                 .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&body).into_owned()));
             anyhow::Ok(json!({"status": head.status.as_u16(), "body": body}))
         };
-        Ok(ProbeOutcome::Done(timeout(WEBHOOK_TIMEOUT, response).await??))
+        Ok(ProbeOutcome::Done(
+            timeout(WEBHOOK_TIMEOUT, response).await??,
+        ))
     }
 }
 
@@ -394,16 +418,25 @@ impl FloodArgs {
         let issuer = self.bootstrap_dir.config()?.issuer;
         let (_, mut calls) = tokio::try_join!(
             self.flood(&self.address, "/inject", 1),
-            self.flood(&issuer, "/pyramid.v1.Issuer/Issue", ISSUER_CALLS_PER_CONNECTION),
+            self.flood(
+                &issuer,
+                "/pyramid.v1.Issuer/Issue",
+                ISSUER_CALLS_PER_CONNECTION
+            ),
         )?;
         let mut is_refused = false;
         while !is_refused && let Some(headers) = calls.join_next().await {
-            let status = headers?.ok().as_ref().and_then(tonic::Status::from_header_map);
+            let status = headers?
+                .ok()
+                .as_ref()
+                .and_then(tonic::Status::from_header_map);
             let reason = status.map(|status| Refusal::from_status(&status).reason());
             is_refused = matches!(reason, Some(Reason::Invalid | Reason::ResourceExhausted));
         }
         let started = self.rate * self.seconds;
-        Ok(ProbeOutcome::Done(json!({"started": started, "refused_by_issuer": is_refused})))
+        Ok(ProbeOutcome::Done(
+            json!({"started": started, "refused_by_issuer": is_refused}),
+        ))
     }
 
     /// Opens requests to one server and returns their tasks.
@@ -436,7 +469,9 @@ async fn send_partial_request(
     path: &'static str,
 ) -> anyhow::Result<http::HeaderMap> {
     let start = Ok::<_, tonic::Status>(Frame::data(Bytes::from_static(b"{")));
-    let body = Body::new(StreamBody::new(stream::iter([start]).chain(stream::pending())));
+    let body = Body::new(StreamBody::new(
+        stream::iter([start]).chain(stream::pending()),
+    ));
     let request = http::Request::post(path).body(body)?;
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
     Ok(channel.call(request).await?.into_parts().0.headers)

@@ -36,7 +36,10 @@ impl TestDir {
     /// Creates an empty directory.
     pub fn new() -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("pyramid-e2e-").tempdir()?;
-        Ok(Self { path: dir.path().to_owned(), dir: Some(dir) })
+        Ok(Self {
+            path: dir.path().to_owned(),
+            dir: Some(dir),
+        })
     }
 
     /// Returns the path of an entry in the directory.
@@ -59,7 +62,9 @@ impl Drop for TestDir {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let path = self.keep().display().to_string();
-            log_line(&format!("logs and data of the failed test are kept in {path}"));
+            log_line(&format!(
+                "logs and data of the failed test are kept in {path}"
+            ));
         }
     }
 }
@@ -73,21 +78,36 @@ pub fn log_line(text: &str) {
 /// Returns the path of a binary that was built together with this test.
 pub fn program(name: &str) -> anyhow::Result<PathBuf> {
     let program = test_binary_ancestor(PROFILE_DIR_DEPTH)?.join(name);
-    ensure!(program.is_file(), "{} not found; build it with `make build`", program.display());
+    ensure!(
+        program.is_file(),
+        "{} not found; build it with `make build`",
+        program.display()
+    );
     Ok(program)
 }
 
 /// Returns the path of a static, optimised release binary, as used by benchmarks.
 pub fn release_program(name: &str) -> anyhow::Result<PathBuf> {
     let platform = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
-    let program = test_binary_ancestor(TARGET_DIR_DEPTH)?.join(platform).join("dist").join(name);
-    ensure!(program.is_file(), "{} not found; build it with `make programs`", program.display());
+    let program = test_binary_ancestor(TARGET_DIR_DEPTH)?
+        .join(platform)
+        .join("dist")
+        .join(name);
+    ensure!(
+        program.is_file(),
+        "{} not found; build it with `make programs`",
+        program.display()
+    );
     Ok(program)
 }
 
 fn test_binary_ancestor(levels: usize) -> anyhow::Result<PathBuf> {
     let test = std::env::current_exe().context("locate the test executable")?;
-    Ok(test.ancestors().nth(levels).context("locate the target directory")?.to_owned())
+    Ok(test
+        .ancestors()
+        .nth(levels)
+        .context("locate the target directory")?
+        .to_owned())
 }
 
 /// Returns an unused loopback port outside the kernel's ephemeral range.
@@ -161,26 +181,40 @@ impl ProcessSpec {
     #[must_use]
     pub fn new(name: &str, program: impl Into<PathBuf>, ready: &str, dir: &TestDir) -> Self {
         let (name, log) = (name.to_owned(), dir.join(format!("{name}.log")));
-        Self { name, program: program.into(), arguments: Vec::new(), ready: ready.to_owned(), log }
+        Self {
+            name,
+            program: program.into(),
+            arguments: Vec::new(),
+            ready: ready.to_owned(),
+            log,
+        }
     }
 
     /// Adds arguments.
     #[must_use]
     pub fn args(mut self, arguments: impl IntoIterator<Item: Display>) -> Self {
-        self.arguments.extend(arguments.into_iter().map(|argument| argument.to_string()));
+        self.arguments
+            .extend(arguments.into_iter().map(|argument| argument.to_string()));
         self
     }
 
     /// Calls [`Self::set`] for each flag.
     #[must_use]
     pub fn flags(mut self, flags: impl IntoIterator<Item = (&'static str, impl Display)>) -> Self {
-        flags.into_iter().for_each(|(flag, value)| self.set(flag, value));
+        flags
+            .into_iter()
+            .for_each(|(flag, value)| self.set(flag, value));
         self
     }
 
     /// Adds a flag with a value, or replaces its value.
     pub fn set(&mut self, flag: &str, value: impl Display) {
-        match self.arguments.iter_mut().skip_while(|argument| *argument != flag).nth(1) {
+        match self
+            .arguments
+            .iter_mut()
+            .skip_while(|argument| *argument != flag)
+            .nth(1)
+        {
             Some(old) => *old = value.to_string(),
             None => self.arguments.extend([flag.to_owned(), value.to_string()]),
         }
@@ -189,8 +223,15 @@ impl ProcessSpec {
     /// Starts the program through a `wrapper` such as `env`, with the wrapper's `arguments`.
     #[must_use]
     pub fn through(self, wrapper: &str, arguments: impl IntoIterator<Item: Display>) -> Self {
-        let wrapped = Self { program: wrapper.into(), arguments: Vec::new(), ..self };
-        wrapped.args(arguments).args([self.program.display()]).args(self.arguments)
+        let wrapped = Self {
+            program: wrapper.into(),
+            arguments: Vec::new(),
+            ..self
+        };
+        wrapped
+            .args(arguments)
+            .args([self.program.display()])
+            .args(self.arguments)
     }
 
     /// Starts the program and waits until it is ready.
@@ -204,24 +245,47 @@ impl ProcessSpec {
             Ok(Ok(ready)) => ready,
             Ok(Err(error)) => {
                 let status = child.wait().await?;
-                bail!("{}: {error:#}; {status}\n{}", self.name, log_tail(&self.log));
+                bail!(
+                    "{}: {error:#}; {status}\n{}",
+                    self.name,
+                    log_tail(&self.log)
+                );
             }
-            Err(_) => bail!("{} not ready after {DEADLINE:?}\n{}", self.name, log_tail(&self.log)),
+            Err(_) => bail!(
+                "{} not ready after {DEADLINE:?}\n{}",
+                self.name,
+                log_tail(&self.log)
+            ),
         };
-        Ok(Process { name: self.name.clone(), child, ready, _output: output.follow() })
+        Ok(Process {
+            name: self.name.clone(),
+            child,
+            ready,
+            _output: output.follow(),
+        })
     }
 
     /// Starts the program without waiting until it is ready.
     pub fn spawn(&self) -> anyhow::Result<Process> {
         let (child, output) = self.launch()?;
         let (name, ready) = (self.name.clone(), String::new());
-        Ok(Process { name, child, ready, _output: output.follow() })
+        Ok(Process {
+            name,
+            child,
+            ready,
+            _output: output.follow(),
+        })
     }
 
     fn launch(&self) -> anyhow::Result<(Child, OutputLog)> {
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let mut log = log.with_context(|| format!("open {}", self.log.display()))?;
-        writeln!(log, "--- {} {}", self.program.display(), self.arguments.join(" "))?;
+        writeln!(
+            log,
+            "--- {} {}",
+            self.program.display(),
+            self.arguments.join(" ")
+        )?;
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
             .stdin(Stdio::null())
@@ -230,8 +294,17 @@ impl ProcessSpec {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("start {}", self.program.display()))?;
-        let stdout = child.stdout.take().context("standard output is not piped")?;
-        Ok((child, OutputLog { lines: BufReader::new(stdout), log }))
+        let stdout = child
+            .stdout
+            .take()
+            .context("standard output is not piped")?;
+        Ok((
+            child,
+            OutputLog {
+                lines: BufReader::new(stdout),
+                log,
+            },
+        ))
     }
 }
 
@@ -240,7 +313,10 @@ impl OutputLog {
     async fn wait_for(&mut self, ready: &str) -> anyhow::Result<String> {
         loop {
             let mut line = String::new();
-            ensure!(self.lines.read_line(&mut line).await? > 0, "exited before it was ready");
+            ensure!(
+                self.lines.read_line(&mut line).await? > 0,
+                "exited before it was ready"
+            );
             self.log.write_all(line.as_bytes())?;
             if line.starts_with(ready) {
                 return Ok(line.trim_end().to_owned());
@@ -266,10 +342,10 @@ impl OutputLog {
 impl Process {
     /// Returns the value of a `key=value` pair in the readiness line.
     pub fn value(&self, key: &str) -> anyhow::Result<&str> {
-        let value = self
-            .ready
-            .split_whitespace()
-            .find_map(|word| word.strip_prefix(key).and_then(|rest| rest.strip_prefix('=')));
+        let value = self.ready.split_whitespace().find_map(|word| {
+            word.strip_prefix(key)
+                .and_then(|rest| rest.strip_prefix('='))
+        });
         value.with_context(|| format!("{} printed {:?}, which lacks {key}=", self.name, self.ready))
     }
 
@@ -287,7 +363,9 @@ impl Process {
 
     /// Fails if the process has exited.
     pub fn check_running(&mut self) -> anyhow::Result<()> {
-        let Some(status) = self.child.try_wait()? else { return Ok(()) };
+        let Some(status) = self.child.try_wait()? else {
+            return Ok(());
+        };
         bail!("{} has exited: {status}", self.name)
     }
 
@@ -300,7 +378,9 @@ impl Process {
     /// Sends SIGTERM and waits like [`Self::wait_for_exit`].
     pub async fn terminate(self, within: Duration) -> anyhow::Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
-        self.wait_for_exit(within).await.context("wait for exit after SIGTERM")
+        self.wait_for_exit(within)
+            .await
+            .context("wait for exit after SIGTERM")
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped. Connections stay open, and the
@@ -310,7 +390,9 @@ impl Process {
         let id = self.id()?;
         let is_stopped = async || {
             // A thread that is waiting for the disk stops before it sees the result.
-            Ok(thread_states(id)?.iter().all(|state| matches!(state, 'T' | 'D')))
+            Ok(thread_states(id)?
+                .iter()
+                .all(|state| matches!(state, 'T' | 'D')))
         };
         wait_until("the process has stopped", DEADLINE, is_stopped).await
     }
@@ -323,16 +405,24 @@ impl Process {
     /// Returns the process id.
     pub fn id(&self) -> anyhow::Result<Pid> {
         // A reaped process has no id, because it may have been reused.
-        let id = self.child.id().with_context(|| format!("{} has exited", self.name))?;
+        let id = self
+            .child
+            .id()
+            .with_context(|| format!("{} has exited", self.name))?;
         Ok(Pid::from_raw(i32::try_from(id)?))
     }
 
     /// Returns a memory figure of `/proc/<id>/status`, such as `VmRSS`, in bytes.
     pub fn memory_bytes(&self, field: &str) -> anyhow::Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.id()?))?;
-        let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let value = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         let kib = value.and_then(|value| value.split_whitespace().next());
-        Ok(kib.with_context(|| format!("process status has no {field}"))?.parse::<u64>()? * 1024)
+        Ok(kib
+            .with_context(|| format!("process status has no {field}"))?
+            .parse::<u64>()?
+            * 1024)
     }
 
     fn signal(&self, signal: Signal) -> anyhow::Result<()> {
@@ -345,8 +435,12 @@ fn thread_states(id: Pid) -> anyhow::Result<Vec<char>> {
     let mut states = Vec::new();
     for thread in std::fs::read_dir(format!("/proc/{id}/task"))? {
         // A thread may exit during the listing.
-        let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else { continue };
-        let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
+        let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else {
+            continue;
+        };
+        let state = stat
+            .rsplit_once(") ")
+            .and_then(|(_, rest)| rest.chars().next());
         states.push(state.context("thread has no state")?);
     }
     Ok(states)
@@ -370,7 +464,9 @@ pub async fn wait_until(
             }
         }
     };
-    timeout(within, polling).await.with_context(|| format!("{what}: not within {within:?}"))?
+    timeout(within, polling)
+        .await
+        .with_context(|| format!("{what}: not within {within:?}"))?
 }
 
 /// Runs a program and returns its standard output.
@@ -393,7 +489,12 @@ pub async fn capture_stdout(command: &mut Command, input: Option<&str>) -> anyho
     if !output.status.success() {
         let line = format_command(command);
         let error = String::from_utf8_lossy(&output.stderr);
-        bail!("{line}: {}\n{}{}", output.status, text.trim_end(), error.trim_end());
+        bail!(
+            "{line}: {}\n{}{}",
+            output.status,
+            text.trim_end(),
+            error.trim_end()
+        );
     }
     Ok(text)
 }
@@ -411,14 +512,25 @@ pub async fn capture_output(
     command: &mut Command,
     input: Option<&str>,
 ) -> anyhow::Result<CommandOutput> {
-    let Output { status, stdout, stderr } = run_to_completion(command, input).await?;
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = run_to_completion(command, input).await?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok(CommandOutput { success: status.success(), stdout: text(&stdout), stderr: text(&stderr) })
+    Ok(CommandOutput {
+        success: status.success(),
+        stdout: text(&stdout),
+        stderr: text(&stderr),
+    })
 }
 
 async fn run_to_completion(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
     let start = format!("start {}", command.as_std().get_program().display());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     let Some(input) = input else {
         return command.stdin(Stdio::null()).output().await.context(start);
     };
@@ -436,7 +548,10 @@ async fn run_to_completion(command: &mut Command, input: Option<&str>) -> anyhow
 fn format_command(command: &Command) -> String {
     let command = command.as_std();
     let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+    words
+        .map(|word| word.to_string_lossy())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[cfg(test)]
@@ -472,7 +587,10 @@ mod tests {
     #[tokio::test]
     async fn early_exit_is_reported_with_the_log() {
         let dir = TestDir::new().unwrap();
-        let error = spec(&dir, "echo no disk >&2; exit 74").start().await.unwrap_err();
+        let error = spec(&dir, "echo no disk >&2; exit 74")
+            .start()
+            .await
+            .unwrap_err();
         let error = error.to_string();
         assert!(
             error.starts_with("sample: exited before it was ready; exit status: 74\n"),
@@ -489,9 +607,14 @@ mod tests {
         // Wait for the exit first. Signalling a zombie does not change its exit status.
         let id = process.id().unwrap();
         let ended = async || Ok(thread_states(id)? == ['Z']);
-        wait_until("the process has exited", DEADLINE, ended).await.unwrap();
+        wait_until("the process has exited", DEADLINE, ended)
+            .await
+            .unwrap();
         let error = process.kill().await.unwrap_err();
-        assert_eq!(error.to_string(), "sample had already exited: exit status: 3");
+        assert_eq!(
+            error.to_string(),
+            "sample had already exited: exit status: 3"
+        );
     }
 
     #[cfg(target_os = "linux")]
@@ -503,10 +626,14 @@ mod tests {
         process.pause().await.unwrap();
         // A shell that is spawning a child first waits in state D.
         let is_stopped = async || Ok(thread_states(id)? == ['T']);
-        wait_until("the process has stopped", DEADLINE, is_stopped).await.unwrap();
+        wait_until("the process has stopped", DEADLINE, is_stopped)
+            .await
+            .unwrap();
         process.resume().unwrap();
         let is_running = async || Ok(thread_states(id)? != ['T']);
-        wait_until("the process has resumed", DEADLINE, is_running).await.unwrap();
+        wait_until("the process has resumed", DEADLINE, is_running)
+            .await
+            .unwrap();
     }
 
     #[tokio::test]
@@ -547,12 +674,18 @@ mod tests {
         };
         assert_eq!(run_script("0").await.unwrap(), "word done\n");
         let error = run_script("3").await.unwrap_err().to_string();
-        assert_eq!(error, format!("sh -c {script} 3: exit status: 3\nword done"));
+        assert_eq!(
+            error,
+            format!("sh -c {script} 3: exit status: 3\nword done")
+        );
     }
 
     #[tokio::test]
     async fn missing_program_is_named_in_the_error() {
-        let error = run::<&str>("no-such-program", &[]).await.unwrap_err().to_string();
+        let error = run::<&str>("no-such-program", &[])
+            .await
+            .unwrap_err()
+            .to_string();
         assert_eq!(error, "start no-such-program");
     }
 }

@@ -52,7 +52,11 @@ impl SteadyProducer {
     /// Creates a producer with this delay between appends, and this timeout for each.
     #[must_use]
     pub fn new(interval: Duration, timeout: Duration) -> Self {
-        Self { interval, timeout, progress: Mutex::default() }
+        Self {
+            interval,
+            timeout,
+            progress: Mutex::default(),
+        }
     }
 
     /// Appends to a stream until the load is stopped.
@@ -71,9 +75,14 @@ impl SteadyProducer {
             timeout: self.timeout,
             ..append::Options::default()
         };
-        let mut producer =
-            Producer::open(&client, stream.parse()?, PRODUCER_NAME, ResumeState::New, options)
-                .await?;
+        let mut producer = Producer::open(
+            &client,
+            stream.parse()?,
+            PRODUCER_NAME,
+            ResumeState::New,
+            options,
+        )
+        .await?;
         let (sender, mut in_flight) = mpsc::channel(IN_FLIGHT_MAX);
         let send = async {
             let (sender, mut rng) = (sender, StdRng::seed_from_u64(seed));
@@ -87,7 +96,9 @@ impl SteadyProducer {
                     producer: None,
                 };
                 let (op, sent_at) = (load.recorder.invoke(PRODUCER_NAME, call), Instant::now());
-                sender.send((op, sent_at, producer.append(&records).await)).await?;
+                sender
+                    .send((op, sent_at, producer.append(&records).await))
+                    .await?;
                 sleep(self.interval).await;
             }
             Ok(())
@@ -96,19 +107,33 @@ impl SteadyProducer {
             let mut previous = None;
             while let Some((op, sent_at, pending)) = in_flight.recv().await {
                 let appended = pending.await.map_err(|refusal| anyhow!("{refusal:?}"))?;
-                let Appended { first_offset: first, next_offset: next, duplicate, .. } = appended;
+                let Appended {
+                    first_offset: first,
+                    next_offset: next,
+                    duplicate,
+                    ..
+                } = appended;
                 load.recorder.ok(
                     PRODUCER_NAME,
                     op,
-                    OperationResult::Appended { first, next, duplicate },
+                    OperationResult::Appended {
+                        first,
+                        next,
+                        duplicate,
+                    },
                 );
-                ensure!(first > previous, "offset {first:?} follows offset {previous:?}");
+                ensure!(
+                    first > previous,
+                    "offset {first:?} follows offset {previous:?}"
+                );
                 previous = first;
                 self.record_acknowledgement(sent_at);
             }
             Ok(())
         };
-        tokio::try_join!(send, receive).map(drop).context(PRODUCER_NAME)
+        tokio::try_join!(send, receive)
+            .map(drop)
+            .context(PRODUCER_NAME)
     }
 
     fn record_acknowledgement(&self, sent_at: Instant) {
@@ -121,7 +146,10 @@ impl SteadyProducer {
     /// Returns whether an append that was sent after `instant` has been acknowledged.
     #[must_use]
     pub fn has_appended_since(&self, instant: Instant) -> bool {
-        self.progress.lock().last_acknowledged.is_some_and(|(sent_at, _)| sent_at > instant)
+        self.progress
+            .lock()
+            .last_acknowledged
+            .is_some_and(|(sent_at, _)| sent_at > instant)
     }
 
     /// Returns the longest time between two acknowledgements since the previous call.

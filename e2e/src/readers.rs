@@ -64,11 +64,21 @@ pub struct SourceStream {
 impl SourceStream {
     #[must_use]
     pub fn new(stream: &str, reader_config: ReaderConfig, recorder: &Arc<HistoryRecorder>) -> Self {
-        Self { stream: stream.to_owned(), reader_config, recorder: Arc::clone(recorder) }
+        Self {
+            stream: stream.to_owned(),
+            reader_config,
+            recorder: Arc::clone(recorder),
+        }
     }
 
     fn call(&self, path: ReadPath, session: u64, from: u64, complete: bool) -> Invocation {
-        Invocation::Read { stream: self.stream.clone(), session, from, path, complete }
+        Invocation::Read {
+            stream: self.stream.clone(),
+            session,
+            from,
+            path,
+            complete,
+        }
     }
 
     fn request(&self, from: u64, follow: bool) -> ReadRequest {
@@ -91,7 +101,8 @@ impl SourceStream {
             let mut writer = WriterClient::new(channels.current());
             let responses = writer.read(self.request(next_offset, true)).await;
             if let Ok(responses) = responses {
-                self.follow_call(&name, responses.into_inner(), &mut next_offset).await?;
+                self.follow_call(&name, responses.into_inner(), &mut next_offset)
+                    .await?;
             }
             channels.advance();
             sleep(RETRY_DELAY).await;
@@ -106,8 +117,9 @@ impl SourceStream {
         next_offset: &mut u64,
     ) -> anyhow::Result<()> {
         loop {
-            let op =
-                self.recorder.invoke(name, self.call(ReadPath::Writer, 0, *next_offset, false));
+            let op = self
+                .recorder
+                .invoke(name, self.call(ReadPath::Writer, 0, *next_offset, false));
             let item = match responses.message().await {
                 Ok(Some(ReadResponse { item: Some(item) })) => item,
                 lost => {
@@ -122,7 +134,8 @@ impl SourceStream {
             }
             let (pieces, caught_up) = decode_item(item)?;
             *next_offset = pieces.last().map_or(*next_offset, run_end_offset);
-            self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up });
+            self.recorder
+                .ok(name, op, OperationResult::Read { pieces, caught_up });
         }
     }
 
@@ -132,10 +145,18 @@ impl SourceStream {
         let name = format!("watcher-{}", self.stream);
         let mut channels = self.reader_config.writer.open_all()?;
         loop {
-            let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
+            let call = Invocation::Tail {
+                stream: self.stream.clone(),
+                session: 0,
+            };
             let op = self.recorder.invoke(&name, call);
-            let request = GetStreamRequest { stream: self.stream.clone() };
-            match WriterClient::new(channels.current()).get_stream(request).await {
+            let request = GetStreamRequest {
+                stream: self.stream.clone(),
+            };
+            match WriterClient::new(channels.current())
+                .get_stream(request)
+                .await
+            {
                 Ok(info) => {
                     let next = info.into_inner().next_offset;
                     self.recorder.ok(&name, op, OperationResult::Tail { next });
@@ -159,10 +180,19 @@ impl SourceStream {
         let mut reach = 0;
         loop {
             let from = rng.random_range(0..=reach);
-            let op = self.recorder.invoke(&name, self.call(ReadPath::Chunks, 0, from, false));
+            let op = self
+                .recorder
+                .invoke(&name, self.call(ReadPath::Chunks, 0, from, false));
             let (pieces, end) = self.read_via_chunks(from).await?;
             reach = reach.max(end);
-            self.recorder.ok(&name, op, OperationResult::Read { pieces, caught_up: Some(end) });
+            self.recorder.ok(
+                &name,
+                op,
+                OperationResult::Read {
+                    pieces,
+                    caught_up: Some(end),
+                },
+            );
             sleep(READ_DELAY).await;
         }
     }
@@ -190,22 +220,38 @@ impl SourceStream {
     /// to catch up, so it also works without a leader.
     pub async fn read_history(&self, end: u64) -> anyhow::Result<()> {
         let name = "history-reader";
-        let op = self.recorder.invoke(name, self.call(ReadPath::Chunks, 0, 0, false));
+        let op = self
+            .recorder
+            .invoke(name, self.call(ReadPath::Chunks, 0, 0, false));
         let (mut reader, mut pieces) = (self.chunk_reader(0)?, Vec::new());
         while pieces.last().map_or(0, run_end_offset) < end {
-            let item = timeout(PROGRESS_TIMEOUT, reader.next()).await.context("read history")?;
+            let item = timeout(PROGRESS_TIMEOUT, reader.next())
+                .await
+                .context("read history")?;
             if let ReadEvent::Batches(batches) = item.context("the read ended early")?? {
                 for batch in &batches.batches {
                     pieces.push(decode_run(batch)?);
                 }
             }
         }
-        self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up: None });
+        self.recorder.ok(
+            name,
+            op,
+            OperationResult::Read {
+                pieces,
+                caught_up: None,
+            },
+        );
         Ok(())
     }
 
     fn chunk_reader(&self, from: u64) -> anyhow::Result<Reader> {
-        let ReaderConfig { writer, fetcher, entropy, .. } = &self.reader_config;
+        let ReaderConfig {
+            writer,
+            fetcher,
+            entropy,
+            ..
+        } = &self.reader_config;
         let client = Client::new(connection::Options {
             connect: Arc::clone(&writer.connect),
             entropy: Arc::clone(entropy),
@@ -228,7 +274,9 @@ impl SourceStream {
 
     async fn read_all(&self, path: ReadPath, complete: bool) -> anyhow::Result<()> {
         let name = "checker";
-        let op = self.recorder.invoke(name, self.call(path, path as u64, 0, complete));
+        let op = self
+            .recorder
+            .invoke(name, self.call(path, path as u64, 0, complete));
         let read = async {
             match path {
                 ReadPath::Writer => {
@@ -246,7 +294,14 @@ impl SourceStream {
         };
         let read = timeout(PROGRESS_TIMEOUT, read).await;
         let (pieces, end) = read.with_context(|| format!("read via {path:?}"))??;
-        self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up: Some(end) });
+        self.recorder.ok(
+            name,
+            op,
+            OperationResult::Read {
+                pieces,
+                caught_up: Some(end),
+            },
+        );
         Ok(())
     }
 
@@ -293,7 +348,9 @@ async fn read_call(responses: ReadCall, all: &mut Vec<RecordRun>) -> anyhow::Res
 
 /// Returns whether the call may succeed when it is retried.
 fn is_retryable(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Status>().is_some_and(|status| Refusal::from_status(status).retry)
+    error
+        .downcast_ref::<Status>()
+        .is_some_and(|status| Refusal::from_status(status).retry)
 }
 
 fn is_corruption(item: &read_response::Item) -> bool {
@@ -305,8 +362,10 @@ fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<RecordRun>, Opt
     match item {
         read_response::Item::Start(_) | read_response::Item::ContinueAt(_) => Ok((vec![], None)),
         read_response::Item::Batches(batches) => {
-            let pieces =
-                batches.batches.into_iter().map(|batch| decode_run(&Batch::decode(batch)?));
+            let pieces = batches
+                .batches
+                .into_iter()
+                .map(|batch| decode_run(&Batch::decode(batch)?));
             Ok((pieces.collect::<anyhow::Result<_>>()?, None))
         }
         read_response::Item::CaughtUp(caught_up) => Ok((vec![], Some(caught_up.next_offset))),

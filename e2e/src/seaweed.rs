@@ -64,12 +64,22 @@ impl SeaweedPorts {
     fn allocate() -> anyhow::Result<Self> {
         let pair = || Ok::<_, anyhow::Error>([free_port()?, free_port()?]);
         let (master, volume, filer, s3) = (pair()?, pair()?, pair()?, pair()?);
-        Ok(Self { master, volume, filer, s3, https: free_port()? })
+        Ok(Self {
+            master,
+            volume,
+            filer,
+            s3,
+            https: free_port()?,
+        })
     }
 
     fn port_list(&self) -> String {
         let ports = [self.master, self.volume, self.filer, self.s3].concat();
-        ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" ")
+        ports
+            .iter()
+            .map(u16::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
@@ -92,12 +102,20 @@ struct SupervisorShell {
 impl Seaweed {
     /// Starts an empty server and waits until it is ready.
     pub async fn start() -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("pyramid-s3-").tempdir()?.keep();
+        let dir = tempfile::Builder::new()
+            .prefix("pyramid-s3-")
+            .tempdir()?
+            .keep();
         std::fs::create_dir(dir.join("data"))?;
         std::fs::write(dir.join("identities.json"), identities())?;
         write_certificates(&dir)?;
         let ports = SeaweedPorts::allocate()?;
-        let server = Self { dir, ports, buckets: AtomicU32::new(0), supervisor: Mutex::new(None) };
+        let server = Self {
+            dir,
+            ports,
+            buckets: AtomicU32::new(0),
+            supervisor: Mutex::new(None),
+        };
         server.restart().await?;
         // Each bucket has its own volumes, so this waits until the server can create more.
         server.wait_until_writable("warm").await?;
@@ -121,7 +139,9 @@ impl Seaweed {
         let serving = wait_until("SeaweedFS is ready", DEADLINE, async || {
             Ok(self.create_bucket(bucket).await.is_ok() && self.probe_write(bucket).await)
         });
-        serving.await.with_context(|| log_tail(&self.dir.join("log")))
+        serving
+            .await
+            .with_context(|| log_tail(&self.dir.join("log")))
     }
 
     /// Tests a write and a read. The server knows buckets before its volumes are ready.
@@ -135,15 +155,24 @@ impl Seaweed {
 
     fn spawn(&self) -> anyhow::Result<SupervisorShell> {
         let path = |name: &str| self.dir.join(name).display().to_string();
-        let SeaweedPorts { master, volume, filer, s3, https } = self.ports;
+        let SeaweedPorts {
+            master,
+            volume,
+            filer,
+            s3,
+            https,
+        } = self.ports;
         let mut arguments = common_arguments();
         let mut set = |flag: &str, value: String| arguments.push(format!("-{flag}={value}"));
         set("ip", "127.0.0.1".into());
         set("ip.bind", "127.0.0.1".into());
         set("dir", path("data"));
-        for (part, [port, grpc]) in
-            [("master", master), ("volume", volume), ("filer", filer), ("s3", s3)]
-        {
+        for (part, [port, grpc]) in [
+            ("master", master),
+            ("volume", volume),
+            ("filer", filer),
+            ("s3", s3),
+        ] {
             set(&format!("{part}.port"), port.to_string());
             set(&format!("{part}.port.grpc"), grpc.to_string());
         }
@@ -165,7 +194,10 @@ impl Seaweed {
             .spawn()
             .context("start /bin/sh")?;
         let input = shell.stdin.take().context("standard input is not piped")?;
-        let output = shell.stdout.take().context("standard output is not piped")?;
+        let output = shell
+            .stdout
+            .take()
+            .context("standard output is not piped")?;
         let mut id = String::new();
         BufReader::new(output).read_line(&mut id)?;
         ensure!(
@@ -177,11 +209,20 @@ impl Seaweed {
 
     /// Kills the server with SIGKILL and waits until it has exited. Stored objects are kept.
     pub fn kill(&self) -> anyhow::Result<()> {
-        let SupervisorShell { mut shell, mut input } =
-            self.supervisor.lock().take().context("SeaweedFS is not running")?;
+        let SupervisorShell {
+            mut shell,
+            mut input,
+        } = self
+            .supervisor
+            .lock()
+            .take()
+            .context("SeaweedFS is not running")?;
         input.write_all(b"kill\n")?;
         let status = shell.wait()?;
-        ensure!(status.success(), "the SeaweedFS supervisor failed: {status}");
+        ensure!(
+            status.success(),
+            "the SeaweedFS supervisor failed: {status}"
+        );
         Ok(())
     }
 
@@ -232,10 +273,16 @@ impl Seaweed {
     ) -> anyhow::Result<[(&'static str, String); 4]> {
         Credentials::writer().write_files(&dir.join("credentials"))?;
         Ok([
-            ("--object-store", format!("s3://{}", self.new_bucket().await?)),
+            (
+                "--object-store",
+                format!("s3://{}", self.new_bucket().await?),
+            ),
             ("--store-endpoint", endpoint),
             ("--store-region", REGION.to_owned()),
-            ("--store-credentials", dir.join("credentials").display().to_string()),
+            (
+                "--store-credentials",
+                dir.join("credentials").display().to_string(),
+            ),
         ])
     }
 
@@ -308,7 +355,10 @@ pub(crate) fn common_arguments() -> Vec<String> {
 pub(crate) fn program() -> anyhow::Result<PathBuf> {
     let tools = concat!(env!("CARGO_MANIFEST_DIR"), "/../.tools/weed");
     let program = PathBuf::from(tools);
-    ensure!(File::open(&program).is_ok(), "SeaweedFS not found; install it with `make tools`");
+    ensure!(
+        File::open(&program).is_ok(),
+        "SeaweedFS not found; install it with `make tools`"
+    );
     Ok(program)
 }
 
@@ -324,10 +374,18 @@ pub(crate) fn identities() -> String {
         })
     };
     let identities = [
-        identity("admin", Credentials::admin(), &["Admin", "Read", "List", "Tagging", "Write"]),
+        identity(
+            "admin",
+            Credentials::admin(),
+            &["Admin", "Read", "List", "Tagging", "Write"],
+        ),
         identity("writer", Credentials::writer(), &["Read", "List", "Write"]),
         identity("reader", Credentials::reader(), &["Read", "List"]),
-        identity("stranger", Credentials::unprivileged(), &["Read:another-bucket"]),
+        identity(
+            "stranger",
+            Credentials::unprivileged(),
+            &["Read:another-bucket"],
+        ),
     ];
     serde_json::json!({ "identities": identities }).to_string()
 }
@@ -336,7 +394,9 @@ pub(crate) fn identities() -> String {
 fn write_certificates(dir: &Path) -> anyhow::Result<()> {
     let (ca, mut params) = (KeyPair::generate()?, CertificateParams::new([])?);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "object store CA");
+    params
+        .distinguished_name
+        .push(DnType::CommonName, "object store CA");
     std::fs::write(dir.join("ca.crt"), params.self_signed(&ca)?.pem())?;
     let key = KeyPair::generate()?;
     let server = CertificateParams::new(["127.0.0.1".to_owned(), "localhost".to_owned()])?;

@@ -68,7 +68,10 @@ impl Volume {
     /// Creates an image of this size and mounts it at a new directory. This requires root.
     pub async fn new(image: &Path, mount_point: &Path, bytes: u64) -> anyhow::Result<Self> {
         let user = std::fs::metadata("/proc/self")?.uid();
-        ensure!(user == 0, "only root can mount a disk; run this suite as root");
+        ensure!(
+            user == 0,
+            "only root can mount a disk; run this suite as root"
+        );
         File::create_new(image)?.set_len(bytes)?;
         std::fs::create_dir(mount_point)?;
         // No blocks are reserved for root, because the programs under test run as root.
@@ -93,7 +96,10 @@ impl Volume {
             .spawn()
             .context("start unshare (on Debian: apt-get install util-linux)")?;
         let input = supervisor.stdin.take();
-        let output = supervisor.stdout.take().context("standard output is not piped")?;
+        let output = supervisor
+            .stdout
+            .take()
+            .context("standard output is not piped")?;
         let volume = Self {
             image: image.to_owned(),
             mount_point: mount_point.to_owned(),
@@ -117,7 +123,10 @@ impl Volume {
     #[must_use]
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.supervisor.id()));
-        let mount_point = self.mount_point.strip_prefix("/").unwrap_or(&self.mount_point);
+        let mount_point = self
+            .mount_point
+            .strip_prefix("/")
+            .unwrap_or(&self.mount_point);
         root.join(mount_point).join(name)
     }
 
@@ -125,13 +134,18 @@ impl Volume {
     pub async fn cut_power(&self) -> anyhow::Result<()> {
         std::fs::write(self.join(UNSYNCED_FILE), UNSYNCED_FILE)?;
         let script = ["-S", "-E", "-c", SHUTDOWN_IOCTL_SCRIPT].map(str::to_owned);
-        run("python3", &[&script[..], &[path_string(&self.join(""))]].concat()).await?;
+        run(
+            "python3",
+            &[&script[..], &[path_string(&self.join(""))]].concat(),
+        )
+        .await?;
         Ok(())
     }
 
     /// Remounts the disk and returns whether unsynced data was lost.
     pub async fn restore_power(&self) -> anyhow::Result<bool> {
-        self.run_in_namespace(&["umount", &path_string(&self.mount_point)]).await?;
+        self.run_in_namespace(&["umount", &path_string(&self.mount_point)])
+            .await?;
         self.mount().await?;
         let unsynced = self.join(UNSYNCED_FILE);
         // An unrelated sync may have persisted the directory entry without the content.
@@ -145,8 +159,10 @@ impl Volume {
 
     /// Fills the disk to the last byte.
     pub fn fill(&self) -> anyhow::Result<()> {
-        let mut ballast =
-            OpenOptions::new().create(true).append(true).open(self.join(BALLAST_FILE))?;
+        let mut ballast = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.join(BALLAST_FILE))?;
         for piece in FILL_WRITE_SIZES {
             let zeros = vec![0; piece];
             loop {
@@ -163,7 +179,9 @@ impl Volume {
     /// Frees the space that [`Self::fill`] used, durably: a power cut does not fill the disk again.
     pub fn free_space(&self) -> anyhow::Result<()> {
         std::fs::remove_file(self.join(BALLAST_FILE)).context("remove the ballast file")?;
-        File::open(self.join("."))?.sync_all().context("sync the removal")
+        File::open(self.join("."))?
+            .sync_all()
+            .context("sync the removal")
     }
 
     async fn mount(&self) -> anyhow::Result<()> {
@@ -194,7 +212,10 @@ impl Drop for Volume {
         drop(self.input.take());
         match self.supervisor.wait() {
             Ok(status) if status.success() => {}
-            left => log_line(&format!("{} may still be mounted: {left:?}", self.image.display())),
+            left => log_line(&format!(
+                "{} may still be mounted: {left:?}",
+                self.image.display()
+            )),
         }
     }
 }
@@ -217,7 +238,9 @@ mod tests {
     const HALF_FILE_BYTES: usize = 4096;
 
     async fn volume(dir: &TestDir) -> Volume {
-        Volume::new(&dir.join("image"), &dir.join("disk"), DISK_BYTES).await.unwrap()
+        Volume::new(&dir.join("image"), &dir.join("disk"), DISK_BYTES)
+            .await
+            .unwrap()
     }
 
     /// Returns whether a loop device is attached to this image.
@@ -249,7 +272,10 @@ mod tests {
                 std::fs::write(volume.join("dark"), "x").is_err(),
                 "write succeeded without power"
             );
-            assert!(volume.restore_power().await.unwrap(), "unsynced data survived the cut");
+            assert!(
+                volume.restore_power().await.unwrap(),
+                "unsynced data survived the cut"
+            );
             let found = std::fs::read(&log).unwrap();
             assert_eq!(
                 found,
@@ -266,12 +292,18 @@ mod tests {
         volume.fill().unwrap();
         let write = || std::fs::write(volume.join("file"), "x");
         assert_eq!(write().unwrap_err().kind(), ErrorKind::StorageFull);
-        File::open(volume.join(BALLAST_FILE)).unwrap().sync_all().unwrap();
+        File::open(volume.join(BALLAST_FILE))
+            .unwrap()
+            .sync_all()
+            .unwrap();
         volume.free_space().unwrap();
         write().unwrap();
         volume.cut_power().await.unwrap();
         volume.restore_power().await.unwrap();
-        assert!(!volume.join(BALLAST_FILE).exists(), "the power cut filled the disk again");
+        assert!(
+            !volume.join(BALLAST_FILE).exists(),
+            "the power cut filled the disk again"
+        );
     }
 
     #[tokio::test]
@@ -283,11 +315,16 @@ mod tests {
         let spec = spec.args(["-c", script, &path_string(&dir.join("disk"))]);
         let _user = volume.spec(spec).start().await.unwrap();
         assert!(volume.join("open").exists());
-        assert!(!dir.join("disk/open").exists(), "the mount leaked out of its namespace");
+        assert!(
+            !dir.join("disk/open").exists(),
+            "the mount leaked out of its namespace"
+        );
         let image = dir.join("image");
         assert!(is_attached(&image));
         drop(volume);
         let is_free = async || Ok(!is_attached(&image));
-        wait_until("the loop device is released", PROGRESS_TIMEOUT, is_free).await.unwrap();
+        wait_until("the loop device is released", PROGRESS_TIMEOUT, is_free)
+            .await
+            .unwrap();
     }
 }

@@ -32,7 +32,10 @@ pub const SMALL_SEGMENTS: (&str, u32) = ("--segment-bytes", 16 << 20);
 /// key file `kek` is generated unless it exists.
 pub fn spec(program: PathBuf, dir: &TestDir) -> anyhow::Result<ProcessSpec> {
     if !dir.join("kek").exists() {
-        std::fs::write(dir.join("kek"), Keks::generate("kek-1", &SystemEntropy).as_bytes())?;
+        std::fs::write(
+            dir.join("kek"),
+            Keks::generate("kek-1", &SystemEntropy).as_bytes(),
+        )?;
     }
     let path = |name: &str| dir.join(name).display().to_string();
     Ok(ProcessSpec::new("writer", program, "ready ", dir)
@@ -64,9 +67,19 @@ impl WriterApi {
             Some(identities) => (identities.user(), identities.operator()),
             None => (Arc::new(TcpConnect), Arc::new(TcpConnect)),
         };
-        let admins = admins.iter().map(|admin| channel(Arc::clone(&operator), admin));
-        let admins = admins.map(|admin| admin.map(AdminClient::new)).collect::<Result<_, _>>()?;
-        Ok(Self { client: client(&user, &addresses)?, addresses, user, admins, identities })
+        let admins = admins
+            .iter()
+            .map(|admin| channel(Arc::clone(&operator), admin));
+        let admins = admins
+            .map(|admin| admin.map(AdminClient::new))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            client: client(&user, &addresses)?,
+            addresses,
+            user,
+            admins,
+            identities,
+        })
     }
 
     /// Connects to a Writer that was started from [`spec`].
@@ -77,14 +90,24 @@ impl WriterApi {
 
     /// Opens a new connection to the first replica, for calls that are not retried.
     pub fn calls(&self) -> anyhow::Result<WriterClient<Channel>> {
-        let address = self.addresses.first().context("the Writer has no address")?;
+        let address = self
+            .addresses
+            .first()
+            .context("the Writer has no address")?;
         Ok(WriterClient::new(channel(Arc::clone(&self.user), address)?))
     }
 
     /// Opens an append session on a new connection.
     pub fn session(&self, in_flight_max: usize) -> anyhow::Result<AppendSession> {
-        let options = append::Options { in_flight_max, timeout: DEADLINE, ..Default::default() };
-        Ok(AppendSession::new(client(&self.user, &self.addresses)?, options))
+        let options = append::Options {
+            in_flight_max,
+            timeout: DEADLINE,
+            ..Default::default()
+        };
+        Ok(AppendSession::new(
+            client(&self.user, &self.addresses)?,
+            options,
+        ))
     }
 
     /// Repeats an Admin call on the replicas in turn until one serves it. A leader may not have
@@ -107,10 +130,15 @@ impl WriterApi {
 
     /// Bootstraps a cluster with a single replica.
     pub async fn bootstrap(&self) -> anyhow::Result<()> {
-        let request =
-            pb::BootstrapRequest { cluster_id: CLUSTER_ID.to_vec().into(), ..Default::default() };
+        let request = pb::BootstrapRequest {
+            cluster_id: CLUSTER_ID.to_vec().into(),
+            ..Default::default()
+        };
         let call = async |mut admin: AdminClient<_>| admin.bootstrap(request.clone()).await;
-        self.call_admin(call).await.context("bootstrap the cluster").map(drop)
+        self.call_admin(call)
+            .await
+            .context("bootstrap the cluster")
+            .map(drop)
     }
 
     /// Declares streams with the default settings.
@@ -127,16 +155,37 @@ impl WriterApi {
         names: impl IntoIterator<Item: Into<String>>,
         settings: Option<pb::StreamSettings>,
     ) -> anyhow::Result<()> {
-        let permissions = self.identities.as_ref().map(Identities::permissions).transpose()?;
+        let permissions = self
+            .identities
+            .as_ref()
+            .map(Identities::permissions)
+            .transpose()?;
         let streams = names.into_iter().map(Into::into).map(|name: String| {
             let (object, permissions) = (Some(object_ref(&name)), permissions.clone());
-            pb::PutStream { object, name, settings, permissions, expected: None }
+            pb::PutStream {
+                object,
+                name,
+                settings,
+                permissions,
+                expected: None,
+            }
         });
         let (cluster_id, streams) = (CLUSTER_ID.to_vec().into(), streams.collect());
-        let request = pb::PutStreamsRequest { cluster_id, streams };
+        let request = pb::PutStreamsRequest {
+            cluster_id,
+            streams,
+        };
         let call = async |mut admin: AdminClient<_>| admin.put_streams(request.clone()).await;
-        for put in self.call_admin(call).await.context("declare the streams")?.results {
-            ensure!(matches!(put.result, Some(PutResult::Stream(_))), "not declared: {put:?}");
+        for put in self
+            .call_admin(call)
+            .await
+            .context("declare the streams")?
+            .results
+        {
+            ensure!(
+                matches!(put.result, Some(PutResult::Stream(_))),
+                "not declared: {put:?}"
+            );
         }
         Ok(())
     }
@@ -151,17 +200,29 @@ impl WriterApi {
         let subscriptions = vec![pb::PutSubscription {
             object: Some(object_ref(name)),
             name: name.to_owned(),
-            streams: streams.iter().map(|stream| stream.as_ref().to_owned()).collect(),
+            streams: streams
+                .iter()
+                .map(|stream| stream.as_ref().to_owned())
+                .collect(),
             start_from: pb::StartFrom::Earliest.into(),
             mode: pb::DeliveryMode::Broadcast.into(),
             service_accounts: pusher.collect::<anyhow::Result<_>>()?,
             ..Default::default()
         }];
-        let request =
-            pb::PutSubscriptionsRequest { cluster_id: CLUSTER_ID.to_vec().into(), subscriptions };
+        let request = pb::PutSubscriptionsRequest {
+            cluster_id: CLUSTER_ID.to_vec().into(),
+            subscriptions,
+        };
         let call = async |mut admin: AdminClient<_>| admin.put_subscriptions(request.clone()).await;
-        let results = self.call_admin(call).await.context("declare the subscription")?.results;
-        ensure!(results.iter().all(|put| put.refused.is_none()), "not declared: {results:?}");
+        let results = self
+            .call_admin(call)
+            .await
+            .context("declare the subscription")?
+            .results;
+        ensure!(
+            results.iter().all(|put| put.refused.is_none()),
+            "not declared: {results:?}"
+        );
         Ok(())
     }
 
@@ -173,26 +234,38 @@ impl WriterApi {
     ) -> anyhow::Result<AppendResult> {
         let (mut calls, requests) = (self.calls()?, tokio_stream::iter([records.request(stream)]));
         let call = async { calls.append(requests).await?.into_inner().message().await };
-        let response = timeout(DEADLINE, call).await.context("wait for the append response")??;
-        response.and_then(|response| response.result).context("append response is empty")
+        let response = timeout(DEADLINE, call)
+            .await
+            .context("wait for the append response")??;
+        response
+            .and_then(|response| response.result)
+            .context("append response is empty")
     }
 
     /// Sends one append like [`Self::try_append`], and fails unless it is acknowledged.
     pub async fn append(&self, stream: &str, records: &Records) -> anyhow::Result<()> {
         let response = self.try_append(stream, records).await?;
-        ensure!(matches!(response, AppendResult::Appended(_)), "{response:?}");
+        ensure!(
+            matches!(response, AppendResult::Appended(_)),
+            "{response:?}"
+        );
         Ok(())
     }
 
     /// Returns the state of a stream.
     pub async fn stream(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
-        let request = pb::GetStreamRequest { stream: stream.to_owned() };
+        let request = pb::GetStreamRequest {
+            stream: stream.to_owned(),
+        };
         Ok(self.client.get_stream(request).await?)
     }
 
     /// Seals the open chunk of a stream.
     pub async fn seal(&self, stream: &str) -> anyhow::Result<()> {
-        let request = pb::SealRequest { stream: stream.to_owned(), stream_id: None };
+        let request = pb::SealRequest {
+            stream: stream.to_owned(),
+            stream_id: None,
+        };
         self.client.seal(request).await.context("seal").map(drop)
     }
 
@@ -218,11 +291,23 @@ impl WriterApi {
         let (mut calls, mut locations) = (self.calls()?, Vec::<pb::ChunkLocation>::new());
         loop {
             let from = locations.last().map_or(0, |last| last.next_offset);
-            let (stream, start) = (stream.to_owned(), Some(pb::read_request::Start::Offset(from)));
+            let (stream, start) = (
+                stream.to_owned(),
+                Some(pb::read_request::Start::Offset(from)),
+            );
             let chunk_versions = pyramid_storage::chunk::READABLE_VERSIONS.to_vec();
-            let request = pb::ReadRequest { stream, start, chunk_versions, ..Default::default() };
+            let request = pb::ReadRequest {
+                stream,
+                start,
+                chunk_versions,
+                ..Default::default()
+            };
             let mut responses = calls.read(request).await?.into_inner();
-            while let Some(item) = responses.message().await?.and_then(|response| response.item) {
+            while let Some(item) = responses
+                .message()
+                .await?
+                .and_then(|response| response.item)
+            {
                 match item {
                     Item::Chunk(location) => locations.push(location),
                     Item::CaughtUp(_) => return Ok(locations),
@@ -236,10 +321,21 @@ impl WriterApi {
 }
 
 fn client(connect: &Arc<dyn Connect>, addresses: &[String]) -> anyhow::Result<Client> {
-    let (connect, options) = (Arc::clone(connect), connection::Options::tcp(addresses.to_vec()));
-    Ok(Client::new(connection::Options { connect, call_timeout: DEADLINE, ..options })?)
+    let (connect, options) = (
+        Arc::clone(connect),
+        connection::Options::tcp(addresses.to_vec()),
+    );
+    Ok(Client::new(connection::Options {
+        connect,
+        call_timeout: DEADLINE,
+        ..options
+    })?)
 }
 
 fn object_ref(name: &str) -> pb::ObjectRef {
-    pb::ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() }
+    pb::ObjectRef {
+        uid: format!("uid-{name}"),
+        generation: 1,
+        ..Default::default()
+    }
 }

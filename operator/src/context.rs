@@ -43,7 +43,15 @@ impl Context {
         reason: &str,
         note: String,
     ) {
-        publish(&self.recorder.current(), object, related, type_, reason, &note).await;
+        publish(
+            &self.recorder.current(),
+            object,
+            related,
+            type_,
+            reason,
+            &note,
+        )
+        .await;
     }
 
     /// Publishes an event that is never aggregated, because the note of an earlier one would mislead.
@@ -74,7 +82,11 @@ async fn publish(
         secondary: related,
     };
     if let Err(error) = recorder.publish(&event, object).await {
-        tracing::debug!(error = error_chain(&error), reason, "failed to publish event");
+        tracing::debug!(
+            error = error_chain(&error),
+            reason,
+            "failed to publish event"
+        );
     }
 }
 
@@ -93,7 +105,11 @@ pub(crate) struct EventRecorder {
 impl EventRecorder {
     pub(crate) fn new(client: kube::Client, reporter: Reporter) -> Self {
         let current = Mutex::new((Recorder::new(client.clone(), reporter.clone()), 0));
-        Self { client, reporter, current }
+        Self {
+            client,
+            reporter,
+            current,
+        }
     }
 
     fn fresh(&self) -> Recorder {
@@ -165,10 +181,19 @@ mod tests {
         let object = ObjectReference::default();
         for _ in 0..=EVENTS_REMEMBERED_MAX {
             context
-                .publish_event(&object, None, EventType::Normal, "StreamBound", String::new())
+                .publish_event(
+                    &object,
+                    None,
+                    EventType::Normal,
+                    "StreamBound",
+                    String::new(),
+                )
                 .await;
         }
         let repeats = vec![Method::PATCH; EVENTS_REMEMBERED_MAX - 1];
-        assert_eq!(*methods.lock(), [vec![Method::POST], repeats, vec![Method::POST]].concat());
+        assert_eq!(
+            *methods.lock(),
+            [vec![Method::POST], repeats, vec![Method::POST]].concat()
+        );
     }
 }

@@ -64,7 +64,12 @@ async fn run_cached(
     }
     // The lease alone is not reported, so that the alert also fires if the caches never sync.
     cache.context.metrics.set_leader(true);
-    let ReflectorStores { writers, streams, subscriptions, .. } = &cache.stores;
+    let ReflectorStores {
+        writers,
+        streams,
+        subscriptions,
+        ..
+    } = &cache.stores;
     cache.context.metrics.export_objects(objects::ObjectCaches {
         writers: writers.clone(),
         streams: streams.clone(),

@@ -71,10 +71,16 @@ static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
 
 /// Sends the input to the webhook as a request body.
 fn review(bytes: &[u8]) {
-    let Some(patch) = patch_for(bytes.to_vec()) else { return };
+    let Some(patch) = patch_for(bytes.to_vec()) else {
+        return;
+    };
     // Fields that the webhook skips may not parse.
-    let Ok(mut review) = serde_json::from_slice::<Value>(bytes) else { return };
-    let pod = review.pointer_mut("/request/object").expect("a patched review has a Pod");
+    let Ok(mut review) = serde_json::from_slice::<Value>(bytes) else {
+        return;
+    };
+    let pod = review
+        .pointer_mut("/request/object")
+        .expect("a patched review has a Pod");
     json_patch::patch(pod, &patch).expect("the patch should apply to its Pod");
     let again = serde_json::to_vec(&review).expect("a JSON value serializes");
     assert_eq!(patch_for(again), None, "the Pod was injected twice");
@@ -83,11 +89,14 @@ fn review(bytes: &[u8]) {
 /// Reviews a simple Pod with one annotation value per input line. An empty line omits the
 /// annotation.
 fn annotations(bytes: &[u8]) {
-    let Ok(text) = str::from_utf8(bytes) else { return };
+    let Ok(text) = str::from_utf8(bytes) else {
+        return;
+    };
     let lines = ANNOTATIONS.iter().zip(text.split('\n'));
     let given = lines.filter(|(_, line)| !line.is_empty());
-    let given: serde_json::Map<_, _> =
-        given.map(|(name, line)| ((*name).to_owned(), line.into())).collect();
+    let given: serde_json::Map<_, _> = given
+        .map(|(name, line)| ((*name).to_owned(), line.into()))
+        .collect();
     let pod = json!({
         "metadata": { "annotations": given },
         "spec": { "containers": [{ "name": "app" }] },
@@ -109,11 +118,19 @@ fn annotations(bytes: &[u8]) {
 /// Returns the webhook's patch, or `None` if it returned none.
 fn patch_for(body: Vec<u8>) -> Option<json_patch::Patch> {
     let (runtime, router) = &*WEBHOOK;
-    let request = Request::post("/inject").body(Body::from(body)).expect("the request is valid");
+    let request = Request::post("/inject")
+        .body(Body::from(body))
+        .expect("the request is valid");
     let reply = runtime.block_on(async {
-        let response = router.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
+        let response = router
+            .clone()
+            .oneshot(request)
+            .await
+            .unwrap_or_else(|never| match never {});
         let is_review = response.status() == StatusCode::OK;
-        let body = to_bytes(response.into_body(), usize::MAX).await.expect("the body is in memory");
+        let body = to_bytes(response.into_body(), usize::MAX)
+            .await
+            .expect("the body is in memory");
         is_review.then_some(body)
     });
     let mut reply: Value = serde_json::from_slice(&reply?).expect("the response is JSON");

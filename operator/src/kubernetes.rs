@@ -85,7 +85,11 @@ fn has_label_syntax(label: &str) -> bool {
 /// Returns the API server's error message. The `Display` output of kube includes the whole
 /// response.
 pub(crate) fn error_message(error: &kube::Error) -> String {
-    if let kube::Error::Api(status) = error { status.message.clone() } else { error_chain(error) }
+    if let kube::Error::Api(status) = error {
+        status.message.clone()
+    } else {
+        error_chain(error)
+    }
 }
 
 /// Creates a client from the Pod's service account or from the kubeconfig.
@@ -94,7 +98,10 @@ pub(crate) fn error_message(error: &kube::Error) -> String {
 ///
 /// Fails if the configuration is missing or invalid.
 pub(crate) async fn connect() -> kube::Result<Client> {
-    Client::try_default().await.map(with_timeout).map(sanitize::responses)
+    Client::try_default()
+        .await
+        .map(with_timeout)
+        .map(sanitize::responses)
 }
 
 fn with_timeout(unlimited: Client) -> Client {
@@ -121,7 +128,10 @@ async fn call(client: &Client, request: Request<Body>) -> kube::Result<Response<
         }
         // The timeout has to cover the body as well.
         let (head, body) = response.into_parts();
-        Ok(Response::from_parts(head, Body::from(body.collect_bytes().await?)))
+        Ok(Response::from_parts(
+            head,
+            Body::from(body.collect_bytes().await?),
+        ))
     };
     let result = timeout(CALL_TIMEOUT, exchange).await;
     result.unwrap_or_else(|_elapsed| Err(kube::Error::Service(RequestTimeout.into())))
@@ -149,7 +159,10 @@ async fn list(
             reduced.lock().remove(&path);
         }
     };
-    let mut len = reduced.lock().get(&path).map_or(requested_len, |len| requested_len.min(*len));
+    let mut len = reduced
+        .lock()
+        .get(&path)
+        .map_or(requested_len, |len| requested_len.min(*len));
     loop {
         request.uri = with_page_len(&request.uri, len).map_err(kube::Error::HttpError)?;
         let attempt = async {
@@ -182,7 +195,11 @@ async fn list(
 
 /// Returns the size of the page after one that took `bytes`. It doubles while there is room.
 fn next_page_len(len: u32, bytes: usize) -> u32 {
-    if bytes <= PAGE_BYTES_MAX / 2 { len.saturating_mul(2) } else { len }
+    if bytes <= PAGE_BYTES_MAX / 2 {
+        len.saturating_mul(2)
+    } else {
+        len
+    }
 }
 
 fn is_watch(uri: &Uri) -> bool {
@@ -191,7 +208,10 @@ fn is_watch(uri: &Uri) -> bool {
 
 /// Returns the page size of a list request, or `None` for any other request.
 fn page_len(uri: &Uri) -> Option<u32> {
-    parameters(uri).find_map(|parameter| parameter.strip_prefix(LIMIT_PARAMETER))?.parse().ok()
+    parameters(uri)
+        .find_map(|parameter| parameter.strip_prefix(LIMIT_PARAMETER))?
+        .parse()
+        .ok()
 }
 
 /// Returns the URI with a different page size. URIs built by kube have no host.
@@ -202,7 +222,10 @@ fn with_page_len(uri: &Uri, page_len: u32) -> Result<Uri, http::Error> {
 }
 
 fn parameters(uri: &Uri) -> impl Iterator<Item = &str> {
-    uri.query().into_iter().flat_map(|query| query.split('&')).filter(|one| !one.is_empty())
+    uri.query()
+        .into_iter()
+        .flat_map(|query| query.split('&'))
+        .filter(|one| !one.is_empty())
 }
 
 /// The number of objects per list page. A page is decoded whole before its objects are stripped, so
@@ -224,7 +247,9 @@ const WATCH_SECONDS: u32 = 200;
 /// Returns the configuration for all watches. Lists are paginated because not every API server
 /// supports streaming lists.
 pub(crate) fn watch_config() -> watcher::Config {
-    watcher::Config::default().page_size(PAGE_LEN).timeout(WATCH_SECONDS)
+    watcher::Config::default()
+        .page_size(PAGE_LEN)
+        .timeout(WATCH_SECONDS)
 }
 
 /// The delays between the attempts of a watch that fails. kube's default waits for up to a minute,
@@ -333,7 +358,8 @@ fn leading_entries(list: &str) -> &str {
     }
     let is_separator = |c: char| c == ',' || c.is_whitespace();
     let head = truncate(list, ANNOTATION_BYTES_MAX + 1);
-    head.rsplit_once(is_separator).map_or("", |(entries, _partial)| entries)
+    head.rsplit_once(is_separator)
+        .map_or("", |(entries, _partial)| entries)
 }
 
 /// Keeps only the parts of a Writer that Streams, Subscriptions and metrics depend on. The Writer
@@ -356,7 +382,9 @@ pub(crate) fn strip_writer(guarded: &mut DeserializeGuard<Writer>) {
     if let Ok(spec) = serde_json::from_value(read) {
         writer.spec = spec;
     }
-    let Some(status) = &mut writer.status else { return };
+    let Some(status) = &mut writer.status else {
+        return;
+    };
     (status.recovery, status.keys) = (None, Vec::new());
     for member in &mut status.members {
         (member.image, member.node_name, member.message) = (None, None, None);
@@ -401,7 +429,9 @@ mod tests {
 
     fn config_maps(sent: PartialResponse) -> Api<ConfigMap> {
         let service = tower::service_fn(move |_request: Request<Body>| async move {
-            let PartialResponse::Part(part) = sent else { return pending().await };
+            let PartialResponse::Part(part) = sent else {
+                return pending().await;
+            };
             let part = Ok::<_, Infallible>(Frame::data(Bytes::from_static(part.as_bytes())));
             let body = StreamBody::new(stream::iter([part]).chain(stream::pending()));
             Ok::<_, Infallible>(Response::new(body))
@@ -416,7 +446,10 @@ mod tests {
             let error = config_maps(sent).get("a").await.unwrap_err();
             assert!(start.elapsed() >= CALL_TIMEOUT, "{:?}", start.elapsed());
             let text = error_chain(&error);
-            assert!(text.contains("the API server did not respond within 30 s"), "{text}");
+            assert!(
+                text.contains("the API server did not respond within 30 s"),
+                "{text}"
+            );
         }
     }
 
@@ -445,7 +478,10 @@ mod tests {
             let page = ListParams::default().labels("team=shop").limit(len);
             config_maps.list(&page).await.unwrap().items.len()
         };
-        assert_eq!((listed(3).await, listed(32).await, listed(32).await), (3, 2, 2));
+        assert_eq!(
+            (listed(3).await, listed(32).await, listed(32).await),
+            (3, 2, 2)
+        );
         let requested = requested.lock().unwrap();
         let path = "/api/v1/namespaces/shop/configmaps?limit=";
         assert_eq!(
@@ -456,14 +492,19 @@ mod tests {
 
     #[test]
     fn failed_watch_is_retried_at_least_every_five_seconds() {
-        let delays: Vec<_> = watch_backoff().take(6).map(|delay| delay.as_secs()).collect();
+        let delays: Vec<_> = watch_backoff()
+            .take(6)
+            .map(|delay| delay.as_secs())
+            .collect();
         assert_eq!(delays, [1, 2, 4, 5, 5, 5]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn started_watch_may_stay_idle() {
         let watch = async |sent| {
-            let events = config_maps(sent).watch(&WatchParams::default(), "0").await?;
+            let events = config_maps(sent)
+                .watch(&WatchParams::default(), "0")
+                .await?;
             let mut events = events.boxed();
             let silent = async {
                 while let Some(event) = events.next().await {
@@ -498,7 +539,9 @@ mod tests {
     /// Returns an object in which every tenant-controlled field is large.
     fn oversized_object() -> ConfigMap {
         let many = |value: &str| -> Value {
-            (10..100).map(|number| (format!("team-{number}"), json!(value))).collect()
+            (10..100)
+                .map(|number| (format!("team-{number}"), json!(value)))
+                .collect()
         };
         let mut annotations = many("note");
         for name in [annotation::FORCE_DELETE, annotation::PURGE_STREAMS] {
@@ -547,7 +590,11 @@ mod tests {
     #[test]
     fn watch_restarts_before_load_balancer_timeout() {
         let idle_seconds_max = 240;
-        assert!(watch_config().timeout.is_some_and(|seconds| seconds < idle_seconds_max));
+        assert!(
+            watch_config()
+                .timeout
+                .is_some_and(|seconds| seconds < idle_seconds_max)
+        );
     }
 
     #[test]
@@ -580,7 +627,19 @@ mod tests {
         for name in ["a.b", &"a".repeat(64), &"a".repeat(253)] {
             assert_eq!(kinds(name), (false, true), "{name}");
         }
-        for name in ["", "-a", "a-", "A", ".", "..", "a/b", "a?b", "a#b", "%2f", &"a".repeat(254)] {
+        for name in [
+            "",
+            "-a",
+            "a-",
+            "A",
+            ".",
+            "..",
+            "a/b",
+            "a?b",
+            "a#b",
+            "%2f",
+            &"a".repeat(254),
+        ] {
             assert_eq!(kinds(name), (false, false), "{name}");
         }
     }
@@ -588,7 +647,10 @@ mod tests {
     #[test]
     fn page_grows_again_while_it_is_at_most_half_full() {
         let half = PAGE_BYTES_MAX / 2;
-        assert_eq!([half, half + 1].map(|bytes| next_page_len(6, bytes)), [12, 6]);
+        assert_eq!(
+            [half, half + 1].map(|bytes| next_page_len(6, bytes)),
+            [12, 6]
+        );
     }
 
     /// The API server needs a second for each object, and each takes half a page.
@@ -616,7 +678,10 @@ mod tests {
         let full = format!("{},123", "7".repeat(ANNOTATION_BYTES_MAX - 4));
         assert_eq!(leading_entries(&full), full);
         assert_eq!(leading_entries(&format!("{full} 5")), full);
-        assert_eq!(leading_entries(&format!("{full}4")), full.strip_suffix(",123").unwrap());
+        assert_eq!(
+            leading_entries(&format!("{full}4")),
+            full.strip_suffix(",123").unwrap()
+        );
         assert_eq!(leading_entries(&"7".repeat(ANNOTATION_BYTES_MAX + 1)), "");
     }
 
@@ -624,7 +689,10 @@ mod tests {
     fn dropped_finalizers_release_their_memory() {
         let mut object = oversized_object();
         strip_metadata(&mut object);
-        assert_eq!(object.metadata.finalizers.unwrap().capacity(), FINALIZERS_MAX);
+        assert_eq!(
+            object.metadata.finalizers.unwrap().capacity(),
+            FINALIZERS_MAX
+        );
     }
 
     #[test]

@@ -89,7 +89,11 @@ impl ElectionCandidate {
             let started = Instant::now();
             match timeout(self.duration, self.try_acquire(&mut observation)).await {
                 Ok(Ok(Some(held))) => {
-                    return Some(Leadership { candidate: self, lease: held, renewed_at: started });
+                    return Some(Leadership {
+                        candidate: self,
+                        lease: held,
+                        renewed_at: started,
+                    });
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
@@ -114,7 +118,9 @@ impl ElectionCandidate {
         observation: &mut Option<LeaseObservation>,
     ) -> Result<Option<Lease>, kube::Error> {
         let lease = self.leases.get_opt(LEASE_NAME).await?;
-        let version = lease.as_ref().and_then(|lease| lease.metadata.resource_version.clone());
+        let version = lease
+            .as_ref()
+            .and_then(|lease| lease.metadata.resource_version.clone());
         let before = observation.take();
         let since = match &before {
             Some(before) if before.version == version => before.since,
@@ -124,18 +130,32 @@ impl ElectionCandidate {
         // count is already in use.
         let last = lease.clone().or(before.and_then(|before| before.last));
         let decision = decide(last.as_ref(), &self.identity, since.elapsed());
-        *observation = Some(LeaseObservation { version, since, last });
+        *observation = Some(LeaseObservation {
+            version,
+            since,
+            last,
+        });
         let taken = match (decision, lease) {
             (ElectionAction::Wait, _) => return Ok(None),
             (ElectionAction::Acquire { transitions }, Some(lease)) => {
                 let spec = self.spec(transitions, None);
-                let lease = Lease { spec: Some(spec), ..lease };
-                self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await
+                let lease = Lease {
+                    spec: Some(spec),
+                    ..lease
+                };
+                self.leases
+                    .replace(LEASE_NAME, &PostParams::default(), &lease)
+                    .await
             }
             (ElectionAction::Acquire { transitions }, None) => {
-                let metadata =
-                    ObjectMeta { name: Some(LEASE_NAME.to_owned()), ..ObjectMeta::default() };
-                let lease = Lease { metadata, spec: Some(self.spec(transitions, None)) };
+                let metadata = ObjectMeta {
+                    name: Some(LEASE_NAME.to_owned()),
+                    ..ObjectMeta::default()
+                };
+                let lease = Lease {
+                    metadata,
+                    spec: Some(self.spec(transitions, None)),
+                };
                 let params = PostParams {
                     field_manager: Some(FIELD_MANAGER.to_owned()),
                     ..PostParams::default()
@@ -177,7 +197,11 @@ impl ElectionCandidate {
 impl Leadership {
     /// Returns the number of times that the lease has been acquired.
     pub fn transitions(&self) -> u32 {
-        let transitions = self.lease.spec.as_ref().and_then(|spec| spec.lease_transitions);
+        let transitions = self
+            .lease
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.lease_transitions);
         u32::try_from(transitions.unwrap_or(0)).unwrap_or(0)
     }
 
@@ -203,12 +227,20 @@ impl Leadership {
             if remaining.is_zero() {
                 let no_response = || "the API server is not responding".to_owned();
                 let cause = last.unwrap_or_else(no_response);
-                return LeadershipLost::Expired { after: self.renewed_at.elapsed(), cause };
+                return LeadershipLost::Expired {
+                    after: self.renewed_at.elapsed(),
+                    cause,
+                };
             }
             let started = Instant::now();
             // The client's own retries outlast the lease, and a lost request would hang forever.
             // The timeout leaves time for another attempt.
-            match timeout(remaining.min(deadline / ATTEMPTS_PER_DEADLINE), self.renew()).await {
+            match timeout(
+                remaining.min(deadline / ATTEMPTS_PER_DEADLINE),
+                self.renew(),
+            )
+            .await
+            {
                 Ok(Ok(RenewOutcome::Held(lease))) => {
                     self.lease = *lease;
                     self.renewed_at = started;
@@ -229,21 +261,33 @@ impl Leadership {
     }
 
     async fn renew(&self) -> Result<RenewOutcome, kube::Error> {
-        let ElectionCandidate { leases, identity, .. } = &self.candidate;
+        let ElectionCandidate {
+            leases, identity, ..
+        } = &self.candidate;
         let renewed = self.renewed_lease(&self.lease);
-        match leases.replace(LEASE_NAME, &PostParams::default(), &renewed).await {
+        match leases
+            .replace(LEASE_NAME, &PostParams::default(), &renewed)
+            .await
+        {
             Ok(lease) => return Ok(RenewOutcome::Held(Box::new(lease))),
             Err(kube::Error::Api(status)) if status.is_conflict() => {}
             Err(error) => return Err(error),
         }
         // Either another client modified the lease, or the response to our last write was lost.
         let current = leases.get(LEASE_NAME).await?;
-        let holder = current.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
+        let holder = current
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.holder_identity.clone());
         if holder.as_deref() != Some(identity) {
-            return Ok(RenewOutcome::Taken { holder: holder.unwrap_or_default() });
+            return Ok(RenewOutcome::Taken {
+                holder: holder.unwrap_or_default(),
+            });
         }
         let renewed = self.renewed_lease(&current);
-        let lease = leases.replace(LEASE_NAME, &PostParams::default(), &renewed).await?;
+        let lease = leases
+            .replace(LEASE_NAME, &PostParams::default(), &renewed)
+            .await?;
         Ok(RenewOutcome::Held(Box::new(lease)))
     }
 
@@ -251,7 +295,10 @@ impl Leadership {
         let held = self.lease.spec.as_ref();
         let transitions = held.and_then(|spec| spec.lease_transitions).unwrap_or(0);
         let acquired = held.and_then(|spec| spec.acquire_time.clone());
-        Lease { spec: Some(self.candidate.spec(transitions, acquired)), ..lease.clone() }
+        Lease {
+            spec: Some(self.candidate.spec(transitions, acquired)),
+            ..lease.clone()
+        }
     }
 
     /// Releases the lease so that the next leader does not have to wait for it to expire. Call this
@@ -307,7 +354,12 @@ fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Electio
     let Some(spec) = lease.and_then(|lease| lease.spec.as_ref()) else {
         return ElectionAction::Acquire { transitions: 1 };
     };
-    let LeaseSpec { holder_identity, lease_duration_seconds, lease_transitions, .. } = spec;
+    let LeaseSpec {
+        holder_identity,
+        lease_duration_seconds,
+        lease_transitions,
+        ..
+    } = spec;
     let holder = holder_identity.as_deref().unwrap_or_default();
     let duration = u64::try_from(lease_duration_seconds.unwrap_or(0)).unwrap_or(0);
     // The lease names this candidate if the response to its earlier write was lost. That starts a
@@ -315,7 +367,9 @@ fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Electio
     let is_free =
         holder.is_empty() || holder == identity || unchanged >= Duration::from_secs(duration);
     if is_free {
-        ElectionAction::Acquire { transitions: lease_transitions.unwrap_or(0).saturating_add(1) }
+        ElectionAction::Acquire {
+            transitions: lease_transitions.unwrap_or(0).saturating_add(1),
+        }
     } else {
         ElectionAction::Wait
     }
@@ -365,17 +419,26 @@ mod tests {
         /// Returns the holder and the transition count.
         fn holder(&self) -> (String, i32) {
             let spec = self.lease().unwrap().spec.unwrap();
-            (spec.holder_identity.unwrap(), spec.lease_transitions.unwrap())
+            (
+                spec.holder_identity.unwrap(),
+                spec.lease_transitions.unwrap(),
+            )
         }
 
         /// Creates or replaces the lease if its resource version is current.
         fn write(&self, mut lease: Lease) -> Result<Lease, &'static str> {
             let mut state = self.0.lock().unwrap();
-            let current =
-                state.lease.as_ref().and_then(|lease| lease.metadata.resource_version.clone());
+            let current = state
+                .lease
+                .as_ref()
+                .and_then(|lease| lease.metadata.resource_version.clone());
             let read = &mut lease.metadata.resource_version;
             if *read != current {
-                return Err(if read.is_none() { "AlreadyExists" } else { "Conflict" });
+                return Err(if read.is_none() {
+                    "AlreadyExists"
+                } else {
+                    "Conflict"
+                });
             }
             state.version += 1;
             *read = Some(state.version.to_string());
@@ -430,7 +493,10 @@ mod tests {
 
     impl FaultyConnection {
         fn new(server: &LeaseServer) -> Self {
-            Self { server: server.clone(), fault: Arc::default() }
+            Self {
+                server: server.clone(),
+                fault: Arc::default(),
+            }
         }
 
         fn set_fault(&self, fault: ConnectionFault) {
@@ -455,20 +521,26 @@ mod tests {
             request: Request<Body>,
         ) -> Result<Response<Body>, Box<dyn std::error::Error + Send + Sync>> {
             let bytes = request.into_body().collect_bytes().await?;
-            let written =
-                if bytes.is_empty() { None } else { Some(serde_json::from_slice(&bytes)?) };
+            let written = if bytes.is_empty() {
+                None
+            } else {
+                Some(serde_json::from_slice(&bytes)?)
+            };
             let (code, response) = match self.next_fault(written.is_some()) {
                 ConnectionFault::None => self.server.response(written),
                 ConnectionFault::Unresponsive | ConnectionFault::LostWrite => pending().await,
-                ConnectionFault::Forbidden => {
-                    (403, json!({"reason": "Forbidden", "code": 403, "message": FORBIDDEN_MESSAGE}))
-                }
+                ConnectionFault::Forbidden => (
+                    403,
+                    json!({"reason": "Forbidden", "code": 403, "message": FORBIDDEN_MESSAGE}),
+                ),
                 ConnectionFault::LostResponse => {
                     self.server.response(written);
                     return Err(io::Error::from(io::ErrorKind::ConnectionReset).into());
                 }
             };
-            Ok(Response::builder().status(code).body(Body::from(serde_json::to_vec(&response)?))?)
+            Ok(Response::builder()
+                .status(code)
+                .body(Body::from(serde_json::to_vec(&response)?))?)
         }
 
         fn candidate(&self, identity: &str) -> ElectionCandidate {
@@ -488,7 +560,10 @@ mod tests {
 
         /// Waits until this candidate is the leader.
         async fn acquire(&self, identity: &str) -> Leadership {
-            self.candidate(identity).acquire(&CancellationToken::new()).await.unwrap()
+            self.candidate(identity)
+                .acquire(&CancellationToken::new())
+                .await
+                .unwrap()
         }
     }
 
@@ -521,7 +596,10 @@ mod tests {
             let identity = leader.candidate.identity.clone();
             assert_eq!(server.holder(), (identity, transitions));
             assert_keeps_lease(&mut leader, TAKEOVER_TIMEOUT).await;
-            assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
+            assert!(
+                waiting.try_join_next().is_none(),
+                "two leaders at the same time"
+            );
             if transitions < 3 {
                 let stopped = Instant::now();
                 let successor = next(&mut waiting).await;
@@ -544,10 +622,15 @@ mod tests {
         assert_keeps_lease(&mut first, TAKEOVER_TIMEOUT).await;
         connection.set_fault(ConnectionFault::Unresponsive);
         let lost = first.renew_until_lost().await;
-        let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
+        let LeadershipLost::Expired { after, cause } = lost else {
+            panic!("{lost}")
+        };
         assert_eq!(after.as_secs(), DEADLINE_SECONDS);
         assert_eq!(cause, "the API server is not responding");
-        assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
+        assert!(
+            waiting.try_join_next().is_none(),
+            "two leaders at the same time"
+        );
         next(&mut waiting).await;
         assert_eq!(server.holder(), ("b".to_owned(), 2));
 
@@ -567,8 +650,13 @@ mod tests {
         assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
         connection.set_fault(ConnectionFault::Forbidden);
         let lost = leadership.renew_until_lost().await;
-        let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
-        assert_eq!((after.as_secs(), cause.as_str()), (DEADLINE_SECONDS, FORBIDDEN_MESSAGE));
+        let LeadershipLost::Expired { after, cause } = lost else {
+            panic!("{lost}")
+        };
+        assert_eq!(
+            (after.as_secs(), cause.as_str()),
+            (DEADLINE_SECONDS, FORBIDDEN_MESSAGE)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -596,7 +684,10 @@ mod tests {
         let start = Instant::now();
         let leadership = connection.acquire("a").await;
         assert_eq!(start.elapsed().as_secs(), POLL_INTERVAL.as_secs());
-        assert_eq!((leadership.transitions(), server.holder()), (2, ("a".to_owned(), 2)));
+        assert_eq!(
+            (leadership.transitions(), server.holder()),
+            (2, ("a".to_owned(), 2))
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -611,7 +702,10 @@ mod tests {
 
         server.change(|lease| lease.spec.as_mut().unwrap().holder_identity = Some("b".to_owned()));
         let lost = leadership.renew_until_lost().await;
-        assert!(matches!(&lost, LeadershipLost::Taken { holder } if holder == "b"), "{lost}");
+        assert!(
+            matches!(&lost, LeadershipLost::Taken { holder } if holder == "b"),
+            "{lost}"
+        );
         assert_eq!(server.holder(), ("b".to_owned(), 1));
     }
 
@@ -633,7 +727,10 @@ mod tests {
             "{waited:?}"
         );
         assert_eq!(server.holder(), ("b".to_owned(), 2));
-        assert!(second.term() > first.term(), "Writers would still accept the old leader");
+        assert!(
+            second.term() > first.term(),
+            "Writers would still accept the old leader"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -645,7 +742,11 @@ mod tests {
         let released = Instant::now();
         first.release().await;
         next(&mut waiting).await;
-        assert!(released.elapsed() < POLL_INTERVAL, "{:?}", released.elapsed());
+        assert!(
+            released.elapsed() < POLL_INTERVAL,
+            "{:?}",
+            released.elapsed()
+        );
         assert_eq!(server.holder(), ("b".to_owned(), 2));
     }
 
@@ -672,7 +773,10 @@ mod tests {
             lease_transitions: transitions,
             ..LeaseSpec::default()
         };
-        Lease { spec: Some(spec), ..Lease::default() }
+        Lease {
+            spec: Some(spec),
+            ..Lease::default()
+        }
     }
 
     #[test]
@@ -696,7 +800,11 @@ mod tests {
             (Some(lease(None, Some(i32::MAX))), i32::MAX),
         ] {
             let decision = decide(free.as_ref(), "me", Duration::ZERO);
-            assert_eq!(decision, ElectionAction::Acquire { transitions }, "{free:?}");
+            assert_eq!(
+                decision,
+                ElectionAction::Acquire { transitions },
+                "{free:?}"
+            );
         }
         assert_eq!(
             decide(Some(&lease(Some("m"), Some(4))), "me", Duration::ZERO),

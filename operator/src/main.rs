@@ -42,7 +42,12 @@ struct Args {
     #[arg(long, default_value = "[::]:8443", value_name = "ADDRESS")]
     issuer_listen: SocketAddr,
     /// Listen address for health probes and metrics (plain HTTP).
-    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "[::]:8444", value_name = "ADDRESS")]
+    #[arg(
+        long,
+        env = "PYRAMID_OPS_LISTEN",
+        default_value = "[::]:8444",
+        value_name = "ADDRESS"
+    )]
     ops_listen: SocketAddr,
     /// Directory for the operator's key and certificate; should be memory-backed.
     #[arg(long, default_value = "/var/run/pyramid/identity", value_name = "DIR")]
@@ -72,8 +77,15 @@ fn main() -> ExitCode {
     }
     // Panics are only logged, so that one bad Pod cannot take down the webhook.
     logs::log_panics();
-    let config =
-        Config { settings, namespace, pod, webhook_listen, issuer_listen, ops_listen, identity };
+    let config = Config {
+        settings,
+        namespace,
+        pod,
+        webhook_listen,
+        issuer_listen,
+        ops_listen,
+        identity,
+    };
     match (threads::runtime(WORKERS_MAX), check_release) {
         (Ok(runtime), None) => runtime.block_on(supervise(config)),
         (Ok(runtime), Some(writer)) => {
@@ -117,6 +129,10 @@ fn exit_code(outcome: Result<(), impl Error + 'static>) -> ExitCode {
 
 /// Prints the error and its sources on one line.
 fn report_error(error: &(dyn Error + 'static)) -> ExitCode {
-    drop(writeln!(std::io::stderr(), "pyramid-operator: {}", error_chain(error)));
+    drop(writeln!(
+        std::io::stderr(),
+        "pyramid-operator: {}",
+        error_chain(error)
+    ));
     ExitCode::FAILURE
 }

@@ -199,7 +199,8 @@ pub struct Metrics {
 impl Metrics {
     /// Records a completed reconcile.
     pub(crate) fn record_reconcile(&self, controller: Controller, is_ok: bool, latency: Duration) {
-        self.reconciles.inc((controller, Outcome::from_success(is_ok)));
+        self.reconciles
+            .inc((controller, Outcome::from_success(is_ok)));
         self.reconcile_duration.observe(controller, latency);
     }
 
@@ -269,11 +270,24 @@ impl Metrics {
         registry.register("webhook_bundle_writes", help, self.bundle_writes.clone());
         let watched = tls.clone();
         let certificate = move || {
-            let TlsStatus { not_after_ms, reload_failures, .. } = watched.status();
-            Some(Certificate { not_after_ms, reload_failures })
+            let TlsStatus {
+                not_after_ms,
+                reload_failures,
+                ..
+            } = watched.status();
+            Some(Certificate {
+                not_after_ms,
+                reload_failures,
+            })
         };
         register_certificate(&mut registry, Arc::new(certificate));
-        register(&mut registry, TlsCollector { tls: tls.clone(), ca_not_after_ms });
+        register(
+            &mut registry,
+            TlsCollector {
+                tls: tls.clone(),
+                ca_not_after_ms,
+            },
+        );
         registry
     }
 }
@@ -287,14 +301,20 @@ struct TlsCollector<F> {
 impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         scrape.build_info(env!("CARGO_PKG_VERSION"))?;
-        let TlsStatus { handshakes, refused, .. } = self.tls.status();
+        let TlsStatus {
+            handshakes,
+            refused,
+            ..
+        } = self.tls.status();
         let help = "Completed TLS handshakes of the webhook and the issuer";
         scrape.counter("handshakes", None, help, handshakes)?;
         scrape.counters(
             "handshakes_refused",
             None,
             "Refused TLS handshakes, by reason",
-            refused.into_iter().map(|(reason, count)| ([("reason", reason.as_str())], count)),
+            refused
+                .into_iter()
+                .map(|(reason, count)| ([("reason", reason.as_str())], count)),
         )?;
         scrape.gauge(
             "root_certificate_not_after_timestamp",
@@ -322,8 +342,13 @@ mod tests {
         let authority = Authority::generate("test.local", lifetime, &SystemClock).unwrap();
         let identity = SpiffeId::operator("test.local").unwrap();
         let (dns_names, ip_addresses) = (Vec::new(), Vec::new());
-        let request =
-            Request { identity, usage: LeafUsage::Client, dns_names, ip_addresses, lifetime };
+        let request = Request {
+            identity,
+            usage: LeafUsage::Client,
+            dns_names,
+            ip_addresses,
+            lifetime,
+        };
         let issued = authority.issue(&request, &SystemClock).unwrap();
         let directory = tempfile::TempDir::new().unwrap();
         write_directory(directory.path(), &issued, authority.bundle_pem()).unwrap();
@@ -365,7 +390,10 @@ mod tests {
             r#"pyramid_operator_injection_duration_seconds_bucket{le="0.0025"} 1"#,
             r#"pyramid_operator_injection_duration_seconds_bucket{le="0.001"} 0"#,
         ] {
-            assert!(text.lines().any(|line| line == expected), "{expected} in\n{text}");
+            assert!(
+                text.lines().any(|line| line == expected),
+                "{expected} in\n{text}"
+            );
         }
         for name in ["certificate", "root_certificate"] {
             let series = format!("\npyramid_operator_{name}_not_after_timestamp_seconds ");
@@ -384,7 +412,10 @@ mod tests {
         if std::env::var_os("PYRAMID_WRITE_DOCS").is_some() {
             std::fs::write(path, current).unwrap();
         } else {
-            assert!(written == current, "the metrics page is out of date; run `make reference`");
+            assert!(
+                written == current,
+                "the metrics page is out of date; run `make reference`"
+            );
         }
     }
 

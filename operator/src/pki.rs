@@ -92,10 +92,19 @@ pub(crate) fn writer_secret(
         None => {
             let lifetime = Duration::from_secs(settings.pki.writer_lifetime_seconds.into());
             let usage = LeafUsage::ServerAndClient;
-            let request =
-                Request { identity, usage, dns_names, ip_addresses: Vec::new(), lifetime };
-            let IssuedCertificate { key_pem, chain_pem, .. } =
-                trust.authority.issue(&request, clock).map_err(Error::Issue)?;
+            let request = Request {
+                identity,
+                usage,
+                dns_names,
+                ip_addresses: Vec::new(),
+                lifetime,
+            };
+            let IssuedCertificate {
+                key_pem, chain_pem, ..
+            } = trust
+                .authority
+                .issue(&request, clock)
+                .map_err(Error::Issue)?;
             (ByteString(key_pem.into()), ByteString(chain_pem.into()))
         }
     };
@@ -107,7 +116,11 @@ pub(crate) fn writer_secret(
         labels: Some([(label::MANAGED_BY.to_owned(), label::OPERATOR.to_owned())].into()),
         ..ObjectMeta::default()
     };
-    let data = [(PRIVATE_KEY_FILE, key_pem), (CERTIFICATE_FILE, chain_pem), (BUNDLE_FILE, bundle)];
+    let data = [
+        (PRIVATE_KEY_FILE, key_pem),
+        (CERTIFICATE_FILE, chain_pem),
+        (BUNDLE_FILE, bundle),
+    ];
     Ok(Some(Secret {
         metadata,
         type_: Some(TLS_TYPE.to_owned()),
@@ -124,12 +137,21 @@ fn reusable_pair<'a>(
     dns_names: &[String],
     clock: &dyn Clock,
 ) -> Option<(&'a ByteString, &'a ByteString)> {
-    let (key, chain) =
-        (secret_value(secret, PRIVATE_KEY_FILE)?, secret_value(secret, CERTIFICATE_FILE)?);
+    let (key, chain) = (
+        secret_value(secret, PRIVATE_KEY_FILE)?,
+        secret_value(secret, CERTIFICATE_FILE)?,
+    );
     let leaf = trust.authority.recognize(&key.0, &chain.0, clock)?;
     let matches_writer = leaf.identity == *identity && leaf.dns_names == dns_names;
-    let RecognizedLeaf { not_before_ms, not_after_ms, .. } = leaf;
-    let validity = Validity { not_before_ms, not_after_ms };
+    let RecognizedLeaf {
+        not_before_ms,
+        not_after_ms,
+        ..
+    } = leaf;
+    let validity = Validity {
+        not_before_ms,
+        not_after_ms,
+    };
     let is_due = validity.is_due(validity.renewal_ms(), clock.wall_ms());
     (matches_writer && !is_due).then_some((key, chain))
 }
@@ -141,8 +163,10 @@ pub(crate) fn current_serial(
     secret: &Secret,
     clock: &dyn Clock,
 ) -> Option<String> {
-    let (key, chain) =
-        (secret_value(secret, PRIVATE_KEY_FILE)?, secret_value(secret, CERTIFICATE_FILE)?);
+    let (key, chain) = (
+        secret_value(secret, PRIVATE_KEY_FILE)?,
+        secret_value(secret, CERTIFICATE_FILE)?,
+    );
     trust.authority.recognize(&key.0, &chain.0, clock)?;
     leaf_serial(&chain.0).filter(|_| has_bundle(secret, &trust.bundle_pem))
 }
@@ -151,7 +175,9 @@ pub(crate) fn current_serial(
 fn has_bundle(secret: &Secret, bundle_pem: &str) -> bool {
     let stored = secret_text(secret, BUNDLE_FILE);
     let digest = |pem| bundle::digest(pem).ok();
-    stored.and_then(digest).is_some_and(|stored| Some(stored) == digest(bundle_pem))
+    stored
+        .and_then(digest)
+        .is_some_and(|stored| Some(stored) == digest(bundle_pem))
 }
 
 fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a ByteString> {
@@ -173,7 +199,10 @@ mod tests {
     pub(super) const DAY: Duration = Duration::from_secs(86_400);
     /// The current time in tests, 2026-08-01T00:00:00Z.
     pub(super) const NOW_MS: u64 = 1_785_542_400_000;
-    const WRITER_KEY: WriterKey<'_> = WriterKey { namespace: "shop", name: "main" };
+    const WRITER_KEY: WriterKey<'_> = WriterKey {
+        namespace: "shop",
+        name: "main",
+    };
 
     pub(super) struct TestClock(AtomicU64);
 
@@ -215,7 +244,10 @@ mod tests {
 
     fn leaf(trust: &CaSecretData, clock: &TestClock, secret: &Secret) -> RecognizedLeaf {
         let pem = |key| &secret_value(secret, key).unwrap().0;
-        trust.authority.recognize(pem(PRIVATE_KEY_FILE), pem(CERTIFICATE_FILE), clock).unwrap()
+        trust
+            .authority
+            .recognize(pem(PRIVATE_KEY_FILE), pem(CERTIFICATE_FILE), clock)
+            .unwrap()
     }
 
     #[test]
@@ -237,12 +269,19 @@ mod tests {
             not_after_ms: NOW_MS + 3_000_000,
         };
         assert_eq!(leaf(&trust, &clock, &secret), expected);
-        assert_eq!(secret_value(&secret, BUNDLE_FILE).unwrap().0, trust.bundle_pem.as_bytes());
+        assert_eq!(
+            secret_value(&secret, BUNDLE_FILE).unwrap().0,
+            trust.bundle_pem.as_bytes()
+        );
         let metadata = ObjectMeta {
             name: Some("main-writer-tls".to_owned()),
             namespace: Some("shop".to_owned()),
             labels: Some(
-                [("app.kubernetes.io/managed-by".to_owned(), "pyramid-operator".to_owned())].into(),
+                [(
+                    "app.kubernetes.io/managed-by".to_owned(),
+                    "pyramid-operator".to_owned(),
+                )]
+                .into(),
             ),
             ..ObjectMeta::default()
         };
@@ -288,9 +327,16 @@ mod tests {
         let other = Authority::generate("test.local", DAY, &clock).unwrap();
         trust.bundle_pem = bundle::join(&[&trust.bundle_pem, other.bundle_pem()]).unwrap();
         let updated = next(&trust, &clock, Some(&secret)).unwrap();
-        assert_eq!(secret_value(&updated, BUNDLE_FILE).unwrap().0, trust.bundle_pem.as_bytes());
+        assert_eq!(
+            secret_value(&updated, BUNDLE_FILE).unwrap().0,
+            trust.bundle_pem.as_bytes()
+        );
         for same in [PRIVATE_KEY_FILE, CERTIFICATE_FILE] {
-            assert_eq!(secret_value(&updated, same), secret_value(&secret, same), "{same}");
+            assert_eq!(
+                secret_value(&updated, same),
+                secret_value(&secret, same),
+                "{same}"
+            );
         }
         assert_eq!(next(&trust, &clock, Some(&updated)), None);
     }
@@ -301,8 +347,14 @@ mod tests {
         let (old, new) = (trust(&clock), trust(&clock));
         let secret = stored_secret(&old, &clock);
         let both = bundle::join(&[&old.bundle_pem, &new.bundle_pem]).unwrap();
-        let old = CaSecretData { bundle_pem: both.clone(), ..old };
-        let new = CaSecretData { bundle_pem: both, ..new };
+        let old = CaSecretData {
+            bundle_pem: both.clone(),
+            ..old
+        };
+        let new = CaSecretData {
+            bundle_pem: both,
+            ..new
+        };
         let published = next(&old, &clock, Some(&secret)).unwrap();
         assert_eq!(next(&old, &clock, Some(&published)), None);
         let switched = next(&new, &clock, Some(&published)).unwrap();
@@ -310,7 +362,10 @@ mod tests {
             secret_value(&switched, PRIVATE_KEY_FILE),
             secret_value(&published, PRIVATE_KEY_FILE)
         );
-        assert_eq!(leaf(&new, &clock, &switched).not_after_ms, NOW_MS + 3_000_000);
+        assert_eq!(
+            leaf(&new, &clock, &switched).not_after_ms,
+            NOW_MS + 3_000_000
+        );
     }
 
     #[test]
@@ -329,7 +384,10 @@ mod tests {
                 assert_eq!(next(&trust, &clock, Some(&repaired)), None, "{key}");
             }
         }
-        let empty = Secret { data: None, ..secret };
+        let empty = Secret {
+            data: None,
+            ..secret
+        };
         assert!(next(&trust, &clock, Some(&empty)).is_some());
     }
 
@@ -339,15 +397,26 @@ mod tests {
         let trust = trust(&clock);
         let secret = stored_secret(&trust, &clock);
         for other in [
-            WriterKey { name: "other", ..WRITER_KEY },
-            WriterKey { namespace: "other", ..WRITER_KEY },
+            WriterKey {
+                name: "other",
+                ..WRITER_KEY
+            },
+            WriterKey {
+                namespace: "other",
+                ..WRITER_KEY
+            },
         ] {
             let result = writer_secret(&trust, &settings(), other, Some(&secret), &clock).unwrap();
             assert!(result.is_some(), "{other:?}");
         }
-        let elsewhere = Settings { cluster_domain: "corp.example".to_owned(), ..settings() };
+        let elsewhere = Settings {
+            cluster_domain: "corp.example".to_owned(),
+            ..settings()
+        };
         assert!(
-            writer_secret(&trust, &elsewhere, WRITER_KEY, Some(&secret), &clock).unwrap().is_some()
+            writer_secret(&trust, &elsewhere, WRITER_KEY, Some(&secret), &clock)
+                .unwrap()
+                .is_some()
         );
     }
 }

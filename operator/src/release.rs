@@ -110,7 +110,12 @@ fn judge(writer: &Writer, checksum: Option<&str>) -> Verdict {
     let has_key = find(&status.conditions, types::KEY_BACKED_UP).is_some();
     // A stalled Writer gets no key, however long the check waits.
     let stall = find(&status.conditions, types::STALLED).filter(|_| !has_key);
-    match status.conditions.iter().find(|it| REFUSALS.contains(&it.reason.as_str())).or(stall) {
+    match status
+        .conditions
+        .iter()
+        .find(|it| REFUSALS.contains(&it.reason.as_str()))
+        .or(stall)
+    {
         Some(refusal) => Verdict::Refused(format!("{}: {}", refusal.reason, refusal.message)),
         None if has_key => Verdict::Accepted,
         None => Verdict::Pending("its key does not exist; see its conditions".to_owned()),
@@ -147,18 +152,31 @@ mod tests {
 
     #[test]
     fn writer_needs_its_key_and_an_applied_spec() {
-        let (key, outage) = (("KeyBackedUp", "BackupUnconfirmed"), ("Ready", "QuorumLost"));
+        let (key, outage) = (
+            ("KeyBackedUp", "BackupUnconfirmed"),
+            ("Ready", "QuorumLost"),
+        );
         let refusal = ("Ready", "RefusedByAPIServer");
         assert_eq!(verdict(2, &[key, outage]), Verdict::Accepted);
-        assert_eq!(verdict(2, &[key, refusal]), Verdict::Refused("RefusedByAPIServer: why".into()));
-        for pending in [verdict(2, &[outage]), verdict(1, &[key]), verdict(1, &[refusal])] {
+        assert_eq!(
+            verdict(2, &[key, refusal]),
+            Verdict::Refused("RefusedByAPIServer: why".into())
+        );
+        for pending in [
+            verdict(2, &[outage]),
+            verdict(1, &[key]),
+            verdict(1, &[refusal]),
+        ] {
             assert!(matches!(pending, Verdict::Pending(_)), "{pending:?}");
         }
     }
 
     #[test]
     fn status_of_the_previous_operator_decides_nothing() {
-        for condition in [("KeyBackedUp", "BackupConfirmed"), ("Ready", "RefusedByAPIServer")] {
+        for condition in [
+            ("KeyBackedUp", "BackupConfirmed"),
+            ("Ready", "RefusedByAPIServer"),
+        ] {
             let pending = judge(&writer(2, &[condition]), Some("next"));
             assert!(matches!(pending, Verdict::Pending(_)), "{pending:?}");
         }
@@ -166,8 +184,14 @@ mod tests {
 
     #[test]
     fn stall_is_a_refusal_only_without_a_key() {
-        let (key, stall) = (("KeyBackedUp", "BackupUnconfirmed"), ("Stalled", "ForeignVolume"));
-        assert_eq!(verdict(2, &[stall]), Verdict::Refused("ForeignVolume: why".into()));
+        let (key, stall) = (
+            ("KeyBackedUp", "BackupUnconfirmed"),
+            ("Stalled", "ForeignVolume"),
+        );
+        assert_eq!(
+            verdict(2, &[stall]),
+            Verdict::Refused("ForeignVolume: why".into())
+        );
         assert_eq!(verdict(2, &[key, stall]), Verdict::Accepted);
     }
 

@@ -123,13 +123,17 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let Some(trust) = serve_probes_during(&config, trust).await? else {
         return Ok(());
     };
-    let location =
-        identity::IdentityLocation { directory: &config.identity, namespace: &config.namespace };
+    let location = identity::IdentityLocation {
+        directory: &config.identity,
+        namespace: &config.namespace,
+    };
     let tls = identity::open(location, &trust, &settings, Arc::clone(&clock))
         .map_err(|error| Error::Identity(error_chain(&error)))?;
     let (sender, trust) = watch::channel(Arc::new(trust));
-    let reporter =
-        Reporter { controller: FIELD_MANAGER.to_owned(), instance: Some(config.pod.clone()) };
+    let reporter = Reporter {
+        controller: FIELD_MANAGER.to_owned(),
+        instance: Some(config.pod.clone()),
+    };
     let metrics = Metrics::default();
     let writers = WriterPool::new(&tls, &settings.cluster_domain, metrics.clone());
     let context = Arc::new(Context {
@@ -141,7 +145,10 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         recorder: EventRecorder::new(client, reporter),
         metrics,
     });
-    let stop = ShutdownTokens { all: shutdown, serving: CancellationToken::new() };
+    let stop = ShutdownTokens {
+        all: shutdown,
+        serving: CancellationToken::new(),
+    };
     let mut tasks = JoinSet::new();
     serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
     spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
@@ -239,7 +246,9 @@ async fn load_ca(
 }
 
 async fn bind(address: SocketAddr) -> Result<TcpAccept, Error> {
-    TcpAccept::bind(address).await.map_err(|source| Error::Listen { address, source })
+    TcpAccept::bind(address)
+        .await
+        .map_err(|source| Error::Listen { address, source })
 }
 
 /// Starts the webhook, the issuer and the health endpoint.
@@ -254,16 +263,31 @@ async fn serve(
     let stopped = || stop.serving.clone();
     let metrics = &context.metrics;
     let (subscriptions, watching) = subscriptions::watch(context.client.clone());
-    spawn(tasks, "Subscription cache", stopped().run_until_cancelled_owned(watching));
+    spawn(
+        tasks,
+        "Subscription cache",
+        stopped().run_until_cancelled_owned(watching),
+    );
 
     let template = PusherTemplate::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
-    let router =
-        review::router(review::HandlerState::new(template, subscriptions.clone(), metrics.clone()));
+    let router = review::router(review::HandlerState::new(
+        template,
+        subscriptions.clone(),
+        metrics.clone(),
+    ));
     let listener = tls.accept_anonymous(bind(config.webhook_listen).await?, Protocols::Http);
-    spawn(tasks, "webhook", webhook::serve(listener, router, metrics.clone(), stopped()));
+    spawn(
+        tasks,
+        "webhook",
+        webhook::serve(listener, router, metrics.clone(), stopped()),
+    );
 
     let (access, watch) = AccessCache::new(subscriptions);
-    spawn(tasks, "Stream cache", watch.run(context.client.clone(), stopped()));
+    spawn(
+        tasks,
+        "Stream cache",
+        watch.run(context.client.clone(), stopped()),
+    );
     let issuer = Issuer {
         client: context.client.clone(),
         trust: context.trust.clone(),
@@ -284,9 +308,17 @@ async fn serve(
     let registry = metrics.registry(tls, move || trust.borrow().authority.not_after_ms());
     let probes = Arc::new(ProbeState::new(access, bundle, stop.all.clone()));
     let beating = probes.heartbeat.clone().run_heartbeat();
-    spawn(tasks, "heartbeat", stopped().run_until_cancelled_owned(beating));
+    spawn(
+        tasks,
+        "heartbeat",
+        stopped().run_until_cancelled_owned(beating),
+    );
     let listener = bind(config.ops_listen).await?.for_probes();
-    spawn(tasks, "health and metrics", ops::serve(listener, probes, registry, stopped()));
+    spawn(
+        tasks,
+        "health and metrics",
+        ops::serve(listener, probes, registry, stopped()),
+    );
     Ok(())
 }
 
@@ -307,9 +339,18 @@ fn spawn_certificate_tasks(
     clock: &Arc<dyn Clock>,
     stop: &ShutdownTokens,
 ) {
-    let Context { client, settings, namespace, trust, .. } = &**context;
-    let (namespace, settings, stopped) =
-        (|| namespace.clone(), || settings.clone(), || stop.serving.clone());
+    let Context {
+        client,
+        settings,
+        namespace,
+        trust,
+        ..
+    } = &**context;
+    let (namespace, settings, stopped) = (
+        || namespace.clone(),
+        || settings.clone(),
+        || stop.serving.clone(),
+    );
     let watching = authority::watch(client.clone(), namespace(), settings(), sender, stopped());
     spawn(tasks, "CA watch", watching);
     let (trust, clock) = (trust.clone(), Arc::clone(clock));
@@ -331,7 +372,13 @@ impl ProbeState {
     fn new(access: AccessCache, bundle: BundleReadyFlag, shutdown: CancellationToken) -> Self {
         let pulse = HeartbeatCounter::default();
         let monitor = StallMonitor::new(pulse.beats());
-        Self { access, bundle, shutdown, heartbeat: pulse, monitor }
+        Self {
+            access,
+            bundle,
+            shutdown,
+            heartbeat: pulse,
+            monitor,
+        }
     }
 }
 
@@ -341,7 +388,10 @@ impl Health for ProbeState {
     }
 
     fn alive(&self) -> ProbeResult {
-        check_progress("the runtime", self.monitor.stalled_for(self.heartbeat.beats()))
+        check_progress(
+            "the runtime",
+            self.monitor.stalled_for(self.heartbeat.beats()),
+        )
     }
 
     fn ready(&self) -> ProbeResult {
@@ -421,7 +471,9 @@ async fn wait_for_first_exit(controllers: &mut JoinSet<&'static str>) -> Error {
     match controllers.join_next().await {
         Some(Ok(task)) => Error::TaskExited { task },
         Some(Err(panicked)) => Error::Panicked(panicked),
-        None => Error::TaskExited { task: "controllers" },
+        None => Error::TaskExited {
+            task: "controllers",
+        },
     }
 }
 
@@ -462,7 +514,10 @@ mod tests {
     use super::*;
 
     fn stop() -> ShutdownTokens {
-        ShutdownTokens { all: CancellationToken::new(), serving: CancellationToken::new() }
+        ShutdownTokens {
+            all: CancellationToken::new(),
+            serving: CancellationToken::new(),
+        }
     }
 
     /// Supervises `task` next to one that never exits, and returns the resulting error text.
@@ -475,9 +530,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn task_exit_stops_the_operator() {
-        assert_eq!(exit_error(async { Ok("webhook") }).await, "task webhook exited unexpectedly");
+        assert_eq!(
+            exit_error(async { Ok("webhook") }).await,
+            "task webhook exited unexpectedly"
+        );
         let lost = Error::LeaseLost("another replica leads".to_owned());
-        assert_eq!(exit_error(async { Err(lost) }).await, "another replica leads");
+        assert_eq!(
+            exit_error(async { Err(lost) }).await,
+            "another replica leads"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -500,7 +561,11 @@ mod tests {
         let started = Instant::now();
         stop.all.cancel();
         supervise(tasks, &stop).await.unwrap();
-        assert!(started.elapsed() >= LAME_DUCK_PERIOD, "{:?}", started.elapsed());
+        assert!(
+            started.elapsed() >= LAME_DUCK_PERIOD,
+            "{:?}",
+            started.elapsed()
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -508,10 +573,20 @@ mod tests {
         let shutdown = CancellationToken::new();
         let bundle = BundleReadyFlag::default();
         let empty = ProbeState::new(AccessCache::unsynced(), bundle.clone(), shutdown.clone());
-        assert!(empty.ready().unwrap_err().starts_with("Streams and Subscriptions"));
+        assert!(
+            empty
+                .ready()
+                .unwrap_err()
+                .starts_with("Streams and Subscriptions")
+        );
         let access = AccessCache::with_objects(Vec::new(), Vec::new());
         let filled = ProbeState::new(access, bundle.clone(), shutdown.clone());
-        assert!(filled.ready().unwrap_err().starts_with("the webhook has no CA bundle"));
+        assert!(
+            filled
+                .ready()
+                .unwrap_err()
+                .starts_with("the webhook has no CA bundle")
+        );
         bundle.set();
         assert_eq!(filled.ready(), Ok(()));
         shutdown.cancel();
@@ -527,7 +602,10 @@ mod tests {
             controllers.spawn(async move { task() });
             error_chain(&wait_for_first_exit(&mut controllers).await)
         };
-        assert_eq!(exit_error(|| "writers").await, "task writers exited unexpectedly");
+        assert_eq!(
+            exit_error(|| "writers").await,
+            "task writers exited unexpectedly"
+        );
         let text = exit_error(|| panic!("injected panic")).await;
         assert!(text.contains("injected panic"), "{text}");
     }

@@ -132,14 +132,32 @@ impl PkiSettings {
 
     /// Returns an error for the first lifetime that is below its minimum.
     fn check_lifetimes(self) -> Option<Error> {
-        let signing = self.client_lifetime_seconds_max().saturating_mul(ROOT_CLIENT_LIFETIMES_MIN);
+        let signing = self
+            .client_lifetime_seconds_max()
+            .saturating_mul(ROOT_CLIENT_LIFETIMES_MIN);
         let root_min = signing.saturating_add(ROOT_MARGIN_SECONDS);
         [
             ("rootLifetimeSeconds", self.root_lifetime_seconds, root_min),
-            ("writerLifetimeSeconds", self.writer_lifetime_seconds, LIFETIME_SECONDS_MIN),
-            ("operatorLifetimeSeconds", self.operator_lifetime_seconds, LIFETIME_SECONDS_MIN),
-            ("podLifetimeSeconds", self.pod_lifetime_seconds, LIFETIME_SECONDS_MIN),
-            ("userLifetimeSeconds", self.user_lifetime_seconds, LIFETIME_SECONDS_MIN),
+            (
+                "writerLifetimeSeconds",
+                self.writer_lifetime_seconds,
+                LIFETIME_SECONDS_MIN,
+            ),
+            (
+                "operatorLifetimeSeconds",
+                self.operator_lifetime_seconds,
+                LIFETIME_SECONDS_MIN,
+            ),
+            (
+                "podLifetimeSeconds",
+                self.pod_lifetime_seconds,
+                LIFETIME_SECONDS_MIN,
+            ),
+            (
+                "userLifetimeSeconds",
+                self.user_lifetime_seconds,
+                LIFETIME_SECONDS_MIN,
+            ),
         ]
         .into_iter()
         .find(|(_, seconds, min)| seconds < min)
@@ -274,17 +292,23 @@ impl Settings {
     ///
     /// See [`Error`].
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| Error::Read { path: path.to_owned(), source })?;
-        let settings: Self = serde_saphyr::from_str(&text)
-            .map_err(|source| Error::Parse { path: path.to_owned(), source: source.into() })?;
+        let text = std::fs::read_to_string(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        let settings: Self = serde_saphyr::from_str(&text).map_err(|source| Error::Parse {
+            path: path.to_owned(),
+            source: source.into(),
+        })?;
         settings.pki.check_lifetimes().map_or(Ok(settings), Err)
     }
 
     /// Returns whether Writers may run in `namespace`.
     #[must_use]
     pub fn allows_writers_in(&self, namespace: &str) -> bool {
-        self.writer_namespaces.iter().any(|name| name == "*" || name == namespace)
+        self.writer_namespaces
+            .iter()
+            .any(|name| name == "*" || name == namespace)
     }
 }
 
@@ -430,10 +454,15 @@ waits:
 
     #[test]
     fn sections_can_be_set_partially() {
-        let settings =
-            read(&format!("{MINIMAL_YAML}waits: {{leaseSeconds: 3}}\npki: {{}}\n")).unwrap();
+        let settings = read(&format!(
+            "{MINIMAL_YAML}waits: {{leaseSeconds: 3}}\npki: {{}}\n"
+        ))
+        .unwrap();
         let expected = Settings {
-            waits: TimingSettings { lease_seconds: 3, ..TimingSettings::default() },
+            waits: TimingSettings {
+                lease_seconds: 3,
+                ..TimingSettings::default()
+            },
             ..read(MINIMAL_YAML).unwrap()
         };
         assert_eq!(settings, expected);
@@ -456,7 +485,10 @@ waits:
     #[test]
     fn too_short_lifetime_is_an_error() {
         let root_margin = u64::from(ROOT_MARGIN_SECONDS);
-        assert_eq!(root_margin, pyramid_tls::authority::ROOT_EXPIRY_MARGIN.as_secs());
+        assert_eq!(
+            root_margin,
+            pyramid_tls::authority::ROOT_EXPIRY_MARGIN.as_secs()
+        );
         let with = |lifetime: &str| read(&format!("{MINIMAL_YAML}pki: {{{lifetime}}}\n"));
         for (name, min) in [
             ("rootLifetimeSeconds", 10 * 86_400 + 3_600),
@@ -468,7 +500,10 @@ waits:
             assert!(with(&format!("{name}: {min}")).is_ok(), "{name}");
             let short = min - 1;
             let error = with(&format!("{name}: {short}")).unwrap_err().to_string();
-            assert_eq!(error, format!("pki.{name} is {short}, but must be at least {min} seconds"));
+            assert_eq!(
+                error,
+                format!("pki.{name} is {short}, but must be at least {min} seconds")
+            );
         }
     }
 
@@ -492,7 +527,10 @@ waits:
         let named = read(MINIMAL_YAML).unwrap();
         assert!(named.allows_writers_in("pyramid-system"));
         assert!(!named.allows_writers_in("shop"));
-        let all = Settings { writer_namespaces: vec!["*".to_owned()], ..named };
+        let all = Settings {
+            writer_namespaces: vec!["*".to_owned()],
+            ..named
+        };
         assert!(all.allows_writers_in("shop"));
     }
 }

@@ -76,8 +76,14 @@ async fn serve_connection(
     shutdown: CancellationToken,
 ) {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(REQUESTS_PER_CONNECTION_MAX);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(REQUESTS_PER_CONNECTION_MAX);
     let peer = connection.peer().clone();
     let has_request = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&has_request);
@@ -152,14 +158,20 @@ mod tests {
     }
 
     fn start() -> RunningWebhook {
-        let router = Router::new()
-            .route("/ok", get(|| async { "fine" }))
-            .route("/panic", get(|| async { if true { panic!("a bug") } else { "never" } }));
+        let router = Router::new().route("/ok", get(|| async { "fine" })).route(
+            "/panic",
+            get(|| async { if true { panic!("a bug") } else { "never" } }),
+        );
         let (port, accept) = pipes();
         let (metrics, shutdown) = (Metrics::default(), CancellationToken::new());
         let mut tasks = JoinSet::new();
         tasks.spawn(serve(accept, router, metrics.clone(), shutdown.clone()));
-        RunningWebhook { port, metrics, shutdown, tasks }
+        RunningWebhook {
+            port,
+            metrics,
+            shutdown,
+            tasks,
+        }
     }
 
     /// Sends one request on a new connection and returns the response.
@@ -186,7 +198,11 @@ mod tests {
         }
         assert_eq!(running.metrics.request_panics.get(), 2);
         running.shutdown.cancel();
-        timeout(DEADLINE, running.tasks.join_next()).await.unwrap().unwrap().unwrap();
+        timeout(DEADLINE, running.tasks.join_next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
         assert!(
             send_request(&running.port, "/ok").await.is_err(),
             "the server still runs after shutdown"
@@ -215,10 +231,16 @@ mod tests {
                 .route("/ok", get(|| async { "fine" })),
             metrics: Metrics::default(),
         };
-        for (path, status) in [("/ok", StatusCode::OK), ("/hang", StatusCode::SERVICE_UNAVAILABLE)]
-        {
+        for (path, status) in [
+            ("/ok", StatusCode::OK),
+            ("/hang", StatusCode::SERVICE_UNAVAILABLE),
+        ] {
             let request = Request::get(path).body(Body::empty()).unwrap();
-            assert_eq!(service.clone().handle(request).await.status(), status, "{path}");
+            assert_eq!(
+                service.clone().handle(request).await.status(),
+                status,
+                "{path}"
+            );
         }
         assert_eq!(service.metrics.request_panics.get(), 0);
     }

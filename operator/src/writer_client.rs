@@ -151,7 +151,9 @@ impl WriterPool {
             leaders: Mutex::default(),
             leader_failed: Notify::new(),
         };
-        Self { shared: Arc::new(shared) }
+        Self {
+            shared: Arc::new(shared),
+        }
     }
 
     /// Attaches `term` to all later calls. The process calls this when it becomes the leader.
@@ -161,8 +163,14 @@ impl WriterPool {
 
     /// Directs later calls of [`Self::leader`] to the replica with this ordinal.
     pub(crate) fn set_leader(&self, namespace: &str, writer: &str, ordinal: usize) {
-        let leader = KnownLeader { ordinal, has_failed: false };
-        self.shared.leaders.lock().insert(self.peers_host(namespace, writer), leader);
+        let leader = KnownLeader {
+            ordinal,
+            has_failed: false,
+        };
+        self.shared
+            .leaders
+            .lock()
+            .insert(self.peers_host(namespace, writer), leader);
     }
 
     /// Returns a handle for the replica that was last known to lead.
@@ -172,9 +180,18 @@ impl WriterPool {
         writer: &str,
     ) -> Result<ReplicaClient, AdminError> {
         let key = self.peers_host(namespace, writer);
-        let leader = self.shared.leaders.lock().get(&key).copied().unwrap_or_default();
+        let leader = self
+            .shared
+            .leaders
+            .lock()
+            .get(&key)
+            .copied()
+            .unwrap_or_default();
         let replica = self.replica(namespace, writer, leader.ordinal)?;
-        Ok(ReplicaClient { leader_of: Some(key), ..replica })
+        Ok(ReplicaClient {
+            leader_of: Some(key),
+            ..replica
+        })
     }
 
     /// Waits until a call to any leader finds it unreachable or deposed. This happens at most once
@@ -185,7 +202,11 @@ impl WriterPool {
 
     /// Returns the DNS name of a replica.
     pub(crate) fn replica_host(&self, namespace: &str, writer: &str, ordinal: usize) -> String {
-        format!("{}.{}", pod_name(writer, ordinal), self.peers_host(namespace, writer))
+        format!(
+            "{}.{}",
+            pod_name(writer, ordinal),
+            self.peers_host(namespace, writer)
+        )
     }
 
     /// Returns a handle for the replica `<writer>-writer-<ordinal>`.
@@ -199,7 +220,10 @@ impl WriterPool {
             namespace: namespace.to_owned(),
             writer: writer.to_owned(),
         };
-        let address = format!("{}:{ADMIN_PORT}", self.replica_host(namespace, writer, ordinal));
+        let address = format!(
+            "{}:{ADMIN_PORT}",
+            self.replica_host(namespace, writer, ordinal)
+        );
         let mut channels = self.shared.channels.lock();
         let channel = match channels.get(&address) {
             Some(channel) => channel.clone(),
@@ -214,7 +238,12 @@ impl WriterPool {
         let calls = AdminClient::with_interceptor(channel, self.shared.term.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(ReplicaClient { writers: self.clone(), client: calls, address, leader_of: None })
+        Ok(ReplicaClient {
+            writers: self.clone(),
+            client: calls,
+            address,
+            leader_of: None,
+        })
     }
 
     /// Closes the connections to a deleted Writer.
@@ -223,7 +252,9 @@ impl WriterPool {
         self.shared.leaders.lock().remove(&host);
         let end = format!(".{host}");
         self.shared.channels.lock().retain(|address, _| {
-            address.rsplit_once(':').is_none_or(|(host, _port)| !host.ends_with(&end))
+            address
+                .rsplit_once(':')
+                .is_none_or(|(host, _port)| !host.ends_with(&end))
         });
     }
 
@@ -232,7 +263,9 @@ impl WriterPool {
             Dialer::Tls(tls) => {
                 let domain = tls.identity().trust_domain().to_owned();
                 let identity = SpiffeId::writer(&domain, namespace, writer).ok()?;
-                Some(Arc::new(tls.connect(Arc::new(TcpConnect)).expecting(identity)))
+                Some(Arc::new(
+                    tls.connect(Arc::new(TcpConnect)).expecting(identity),
+                ))
             }
             #[cfg(test)]
             Dialer::Plain(connect) => Some(Arc::clone(connect)),
@@ -242,7 +275,10 @@ impl WriterPool {
     /// Returns the DNS name of the Writer's headless Service. It includes the cluster domain, which
     /// the resolver does not append if the operator's Pod has a low `ndots`.
     fn peers_host(&self, namespace: &str, writer: &str) -> String {
-        format!("{writer}-writer-peers.{namespace}.svc.{}", self.shared.cluster_domain)
+        format!(
+            "{writer}-writer-peers.{namespace}.svc.{}",
+            self.shared.cluster_domain
+        )
     }
 }
 
@@ -250,12 +286,19 @@ impl ReplicaClient {
     /// Returns the identity and state of the replica in the Pod with this UID. Replicas respond to
     /// this call in every state.
     pub(crate) async fn get_info(&self, pod_uid: &str) -> Result<pb::GetInfoResponse, AdminError> {
-        let info =
-            self.call(AdminCall::GetInfo, self.rpc().get_info(pb::GetInfoRequest {})).await?;
+        let info = self
+            .call(
+                AdminCall::GetInfo,
+                self.rpc().get_info(pb::GetInfoRequest {}),
+            )
+            .await?;
         if !info.instance_id.is_empty() && info.instance_id != pod_uid {
             self.drop_connection();
             let message = "the address still leads to another Pod".to_owned();
-            return Err(AdminError::Unreachable { address: self.address.clone(), message });
+            return Err(AdminError::Unreachable {
+                address: self.address.clone(),
+                message,
+            });
         }
         Ok(info)
     }
@@ -278,7 +321,8 @@ impl ReplicaClient {
             Step::ChangeVoters(_) => AdminCall::ChangeMembership,
         };
         let response = async { pyramid_membership::call(&mut self.rpc(), leader, step).await };
-        self.call(call, Box::pin(async { response.await.map(Response::new) })).await
+        self.call(call, Box::pin(async { response.await.map(Response::new) }))
+            .await
     }
 
     /// Stops or resumes all appends. The call is idempotent.
@@ -287,8 +331,13 @@ impl ReplicaClient {
         cluster_id: [u8; 16],
         drained: bool,
     ) -> Result<(), AdminError> {
-        let request = pb::SetDrainedRequest { cluster_id: cluster_id.to_vec().into(), drained };
-        self.call(AdminCall::SetDrained, self.rpc().set_drained(request)).await.map(drop)
+        let request = pb::SetDrainedRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            drained,
+        };
+        self.call(AdminCall::SetDrained, self.rpc().set_drained(request))
+            .await
+            .map(drop)
     }
 
     /// Ends the recovery window, unless it has ended again since `ended_index`.
@@ -302,7 +351,12 @@ impl ReplicaClient {
             expected_ended_index: Some(ended_index),
         };
         let mut rpc = self.rpc();
-        self.call(AdminCall::EndRecoveryWindow, rpc.end_recovery_window(request)).await.map(drop)
+        self.call(
+            AdminCall::EndRecoveryWindow,
+            rpc.end_recovery_window(request),
+        )
+        .await
+        .map(drop)
     }
 
     /// Lets the leader activate the key with this fingerprint. The call is idempotent.
@@ -315,7 +369,9 @@ impl ReplicaClient {
             cluster_id: cluster_id.to_vec().into(),
             fingerprint: fingerprint.to_vec().into(),
         };
-        self.call(AdminCall::ConfirmKek, self.rpc().confirm_kek(request)).await.map(drop)
+        self.call(AdminCall::ConfirmKek, self.rpc().confirm_kek(request))
+            .await
+            .map(drop)
     }
 
     /// Raises the feature level. The call is idempotent.
@@ -324,8 +380,16 @@ impl ReplicaClient {
         cluster_id: [u8; 16],
         level: u32,
     ) -> Result<(), AdminError> {
-        let request = pb::SetFeatureLevelRequest { cluster_id: cluster_id.to_vec().into(), level };
-        self.call(AdminCall::SetFeatureLevel, self.rpc().set_feature_level(request)).await.map(drop)
+        let request = pb::SetFeatureLevelRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            level,
+        };
+        self.call(
+            AdminCall::SetFeatureLevel,
+            self.rpc().set_feature_level(request),
+        )
+        .await
+        .map(drop)
     }
 
     /// Starts making this replica the only voter of the epoch after `epoch`. [`Self::get_info`]
@@ -342,9 +406,12 @@ impl ReplicaClient {
             allow_loss,
         };
         let mut rpc = self.rpc();
-        self.call(AdminCall::ContinueFromSurvivor, rpc.continue_from_survivor(request))
-            .await
-            .map(drop)
+        self.call(
+            AdminCall::ContinueFromSurvivor,
+            rpc.continue_from_survivor(request),
+        )
+        .await
+        .map(drop)
     }
 
     /// Bootstraps a single-voter cluster and returns the node id. The call is idempotent. It
@@ -354,16 +421,22 @@ impl ReplicaClient {
         cluster_id: [u8; 16],
         ignore_other_clusters: bool,
     ) -> Result<u64, AdminError> {
-        let request =
-            pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into(), ignore_other_clusters };
-        Ok(self.call(AdminCall::Bootstrap, self.rpc().bootstrap(request)).await?.node_id)
+        let request = pb::BootstrapRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            ignore_other_clusters,
+        };
+        Ok(self
+            .call(AdminCall::Bootstrap, self.rpc().bootstrap(request))
+            .await?
+            .node_id)
     }
 
     /// Starts recovering a cluster from the object store onto an empty replica. [`Self::get_info`]
     /// reports the progress. The call is idempotent.
     pub(crate) async fn recover(&self, request: pb::RecoverRequest) -> Result<(), AdminError> {
-        let pb::RecoverResponse {} =
-            self.call(AdminCall::Recover, self.rpc().recover(request)).await?;
+        let pb::RecoverResponse {} = self
+            .call(AdminCall::Recover, self.rpc().recover(request))
+            .await?;
         Ok(())
     }
 
@@ -374,8 +447,13 @@ impl ReplicaClient {
         streams: Vec<pb::PutStream>,
     ) -> Result<Vec<Result<PutStreamOutcome, AdminError>>, AdminError> {
         let requested = streams.len();
-        let request = pb::PutStreamsRequest { cluster_id: cluster_id.to_vec().into(), streams };
-        let response = self.call(AdminCall::PutStreams, self.rpc().put_streams(request)).await?;
+        let request = pb::PutStreamsRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            streams,
+        };
+        let response = self
+            .call(AdminCall::PutStreams, self.rpc().put_streams(request))
+            .await?;
         let results = response.results;
         if results.len() != requested {
             return Err(AdminError::internal(
@@ -383,11 +461,15 @@ impl ReplicaClient {
             ));
         }
         let results =
-            results.into_iter().map(|pb::PutStreamResult { result, created }| match result {
-                Some(PutResult::Stream(stream)) => Ok(PutStreamOutcome { stream, created }),
-                Some(PutResult::Refused(refusal)) => Err(AdminError::from_refusal(refusal)),
-                None => Err(AdminError::internal("the Writer returned an empty stream result")),
-            });
+            results
+                .into_iter()
+                .map(|pb::PutStreamResult { result, created }| match result {
+                    Some(PutResult::Stream(stream)) => Ok(PutStreamOutcome { stream, created }),
+                    Some(PutResult::Refused(refusal)) => Err(AdminError::from_refusal(refusal)),
+                    None => Err(AdminError::internal(
+                        "the Writer returned an empty stream result",
+                    )),
+                });
         Ok(results.collect())
     }
 
@@ -400,8 +482,14 @@ impl ReplicaClient {
         stream_id: u64,
     ) -> Result<(), AdminError> {
         let cluster_id = cluster_id.to_vec().into();
-        let request = pb::DeleteStreamRequest { cluster_id, name: name.to_owned(), stream_id };
-        self.call(AdminCall::DeleteStream, self.rpc().delete_stream(request)).await.map(drop)
+        let request = pb::DeleteStreamRequest {
+            cluster_id,
+            name: name.to_owned(),
+            stream_id,
+        };
+        self.call(AdminCall::DeleteStream, self.rpc().delete_stream(request))
+            .await
+            .map(drop)
     }
 
     /// Closes a stream for appends, or reopens it. Closing it `for_good` removes its producers.
@@ -415,9 +503,16 @@ impl ReplicaClient {
     ) -> Result<(), AdminError> {
         let cluster_id = cluster_id.to_vec().into();
         let name = name.to_owned();
-        let request = pb::SetClosedRequest { cluster_id, name, stream_id, closed, for_good };
-        let pb::SetClosedResponse {} =
-            self.call(AdminCall::SetClosed, self.rpc().set_closed(request)).await?;
+        let request = pb::SetClosedRequest {
+            cluster_id,
+            name,
+            stream_id,
+            closed,
+            for_good,
+        };
+        let pb::SetClosedResponse {} = self
+            .call(AdminCall::SetClosed, self.rpc().set_closed(request))
+            .await?;
         Ok(())
     }
 
@@ -429,18 +524,27 @@ impl ReplicaClient {
     ) -> Result<Vec<Result<(), AdminError>>, AdminError> {
         let requested = subscriptions.len();
         let cluster_id = cluster_id.to_vec().into();
-        let request = pb::PutSubscriptionsRequest { cluster_id, subscriptions };
-        let response =
-            self.call(AdminCall::PutSubscriptions, self.rpc().put_subscriptions(request)).await?;
+        let request = pb::PutSubscriptionsRequest {
+            cluster_id,
+            subscriptions,
+        };
+        let response = self
+            .call(
+                AdminCall::PutSubscriptions,
+                self.rpc().put_subscriptions(request),
+            )
+            .await?;
         let results = response.results;
         if results.len() != requested {
             return Err(AdminError::internal(
                 "the Writer returned the wrong number of subscription results",
             ));
         }
-        let results = results.into_iter().map(|pb::PutSubscriptionResult { refused }| {
-            refused.map_or(Ok(()), |refusal| Err(AdminError::from_refusal(refusal)))
-        });
+        let results = results
+            .into_iter()
+            .map(|pb::PutSubscriptionResult { refused }| {
+                refused.map_or(Ok(()), |refusal| Err(AdminError::from_refusal(refusal)))
+            });
         Ok(results.collect())
     }
 
@@ -458,7 +562,10 @@ impl ReplicaClient {
             object: Some(object),
         };
         let pb::DeleteSubscriptionResponse {} = self
-            .call(AdminCall::DeleteSubscription, self.rpc().delete_subscription(request))
+            .call(
+                AdminCall::DeleteSubscription,
+                self.rpc().delete_subscription(request),
+            )
             .await?;
         Ok(())
     }
@@ -473,7 +580,10 @@ impl ReplicaClient {
         listed.unwrap_or_else(|_elapsed| {
             let message =
                 format!("listing the Writer's objects timed out after {LISTING_TIMEOUT:?}");
-            Err(AdminError::Unreachable { address: self.address.clone(), message })
+            Err(AdminError::Unreachable {
+                address: self.address.clone(),
+                message,
+            })
         })
     }
 
@@ -485,11 +595,18 @@ impl ReplicaClient {
         let mut after = String::new();
         loop {
             let mut calls = self.rpc();
-            let request = pb::ListConfigRequest { after, limit: PAGE_OBJECTS };
-            let page = self.call(AdminCall::ListConfig, calls.list_config(request)).await?;
+            let request = pb::ListConfigRequest {
+                after,
+                limit: PAGE_OBJECTS,
+            };
+            let page = self
+                .call(AdminCall::ListConfig, calls.list_config(request))
+                .await?;
             count += page.objects.len();
             if count > OBJECTS_MAX {
-                return Err(AdminError::internal("the Writer lists more than 200,000 objects"));
+                return Err(AdminError::internal(
+                    "the Writer lists more than 200,000 objects",
+                ));
             }
             on_page(page.objects);
             if page.next.is_empty() {
@@ -508,7 +625,10 @@ impl ReplicaClient {
         let listed = timeout(STATS_TIMEOUT, Box::pin(self.list_stats_pages(on_stats))).await;
         listed.unwrap_or_else(|_elapsed| {
             let message = format!("listing the statistics timed out after {STATS_TIMEOUT:?}");
-            Err(AdminError::Unreachable { address: self.address.clone(), message })
+            Err(AdminError::Unreachable {
+                address: self.address.clone(),
+                message,
+            })
         })
     }
 
@@ -525,10 +645,14 @@ impl ReplicaClient {
                 streams_max: STATUS_STREAMS_MAX.try_into().unwrap_or_default(),
                 ..pb::ListSubscriptionStatsRequest::default()
             });
-            let page = self.call(AdminCall::ListSubscriptionStats, response).await?;
+            let page = self
+                .call(AdminCall::ListSubscriptionStats, response)
+                .await?;
             count += page.subscriptions.len();
             if count > OBJECTS_MAX {
-                return Err(AdminError::internal("the Writer lists more than 200,000 objects"));
+                return Err(AdminError::internal(
+                    "the Writer lists more than 200,000 objects",
+                ));
             }
             page.subscriptions.iter().for_each(&mut on_stats);
             if !page.more {
@@ -551,7 +675,10 @@ impl ReplicaClient {
     ) -> Result<T, AdminError> {
         let start = Instant::now();
         let result = self.send(response).await;
-        self.writers.shared.metrics.record_admin_call(call, result.is_ok(), start.elapsed());
+        self.writers
+            .shared
+            .metrics
+            .record_admin_call(call, result.is_ok(), start.elapsed());
         if result.as_ref().is_err_and(AdminError::is_transient) {
             self.report_leader_failure();
         }
@@ -572,14 +699,18 @@ impl ReplicaClient {
         &self,
         response: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, AdminError> {
-        let unreachable =
-            |message: String| AdminError::Unreachable { address: self.address.clone(), message };
+        let unreachable = |message: String| AdminError::Unreachable {
+            address: self.address.clone(),
+            message,
+        };
         let status = match timeout(CALL_TIMEOUT, response).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => status,
             Err(_elapsed) => {
                 self.drop_connection();
-                return Err(unreachable(format!("the call timed out after {CALL_TIMEOUT:?}")));
+                return Err(unreachable(format!(
+                    "the call timed out after {CALL_TIMEOUT:?}"
+                )));
             }
         };
         if status.metadata().get_bin(TRAILER).is_some() {
@@ -591,7 +722,9 @@ impl ReplicaClient {
         let refusal = Refusal::from_status(&status);
         if refusal.reason() == Reason::Unavailable {
             let cause = error_chain(&status);
-            return Err(unreachable(truncate(&cause, REMOTE_TEXT_BYTES_MAX).to_owned()));
+            return Err(unreachable(
+                truncate(&cause, REMOTE_TEXT_BYTES_MAX).to_owned(),
+            ));
         }
         Err(AdminError::from_refusal(refusal))
     }
@@ -605,7 +738,9 @@ impl ReplicaClient {
 
 impl fmt::Debug for ReplicaClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replica").field("address", &self.address).finish_non_exhaustive()
+        f.debug_struct("Replica")
+            .field("address", &self.address)
+            .finish_non_exhaustive()
     }
 }
 
@@ -624,7 +759,10 @@ pub(crate) enum AdminError {
     /// The Writer is starting, has no leader, has a full log, or has fenced this operator, which is
     /// then about to notice that it lost the lease. Retry later.
     #[error("the Writer is temporarily unavailable: {message}")]
-    Unavailable { message: String, retry_after: Duration },
+    Unavailable {
+        message: String,
+        retry_after: Duration,
+    },
     /// The object's namespace has used up its share of the Writer, which works for all others.
     #[error("{message}")]
     ShareExhausted { message: String },
@@ -659,7 +797,9 @@ impl AdminError {
     }
 
     fn internal(message: &str) -> Self {
-        Self::Internal { message: message.to_owned() }
+        Self::Internal {
+            message: message.to_owned(),
+        }
     }
 
     fn from_refusal(refusal: Refusal) -> Self {
@@ -674,7 +814,10 @@ impl AdminError {
             | Reason::StaleTerm
             | Reason::Dropped => {
                 let retry_after = Duration::from_millis(refusal.retry_after_ms.into());
-                Self::Unavailable { message, retry_after }
+                Self::Unavailable {
+                    message,
+                    retry_after,
+                }
             }
             Reason::ResourceExhausted => Self::ShareExhausted { message },
             Reason::NotFound => Self::NotFound { message },

@@ -43,7 +43,10 @@ struct RecentAppends {
 
 impl RecentAppends {
     fn overdue(&self) -> Option<&AppendProblem> {
-        self.waiting.values().next().filter(|it| it.since.elapsed() >= WAIT_MAX)
+        self.waiting
+            .values()
+            .next()
+            .filter(|it| it.since.elapsed() >= WAIT_MAX)
     }
 }
 
@@ -60,7 +63,12 @@ struct AppendProblem {
 impl AppendProblem {
     fn new(stream: &str, is_write: bool) -> Self {
         let stream = truncate(stream, STREAM_NAME_BYTES_MAX).to_owned();
-        Self { stream, since: Instant::now(), cause: None, is_write }
+        Self {
+            stream,
+            since: Instant::now(),
+            cause: None,
+            is_write,
+        }
     }
 
     fn set_cause(&mut self, refusal: &Refusal) {
@@ -68,7 +76,10 @@ impl AppendProblem {
     }
 
     fn message(&self) -> String {
-        let cause = self.cause.as_deref().unwrap_or("the Writer has not responded");
+        let cause = self
+            .cause
+            .as_deref()
+            .unwrap_or("the Writer has not responded");
         match self.stream.as_str() {
             "" => format!("appends are failing: {cause}"),
             stream => format!("appends to {} are failing: {cause}", stream.escape_debug()),
@@ -79,7 +90,10 @@ impl AppendProblem {
 impl AppendHealth {
     /// Starts tracking an append with a qualified stream name.
     pub(crate) fn track(&self, request: &pb::AppendRequest) -> Box<dyn AppendObserver> {
-        let is_check = request.cursor.as_ref().is_some_and(pb::CursorUpdate::is_check);
+        let is_check = request
+            .cursor
+            .as_ref()
+            .is_some_and(pb::CursorUpdate::is_check);
         self.start(AppendProblem::new(&request.stream, !is_check))
     }
 
@@ -88,18 +102,25 @@ impl AppendHealth {
         let id = appends.next_id;
         appends.next_id += 1;
         appends.waiting.insert(id, append);
-        Box::new(TrackedAppend { health: self.clone(), id })
+        Box::new(TrackedAppend {
+            health: self.clone(),
+            id,
+        })
     }
 
     /// Records an append that the pusher has refused itself. `stream` is empty if it is unknown.
     pub(crate) fn record_refusal(&self, stream: &str, refusal: &Refusal) {
-        self.start(AppendProblem::new(stream, false)).on_result(&Err(refusal.clone()));
+        self.start(AppendProblem::new(stream, false))
+            .on_result(&Err(refusal.clone()));
     }
 
     /// Returns the reason why appends are failing, if they are.
     pub(crate) fn error(&self) -> Option<String> {
         let appends = self.appends.lock();
-        let failed = appends.failed.back().filter(|it| it.since.elapsed() < FAILURE_TTL);
+        let failed = appends
+            .failed
+            .back()
+            .filter(|it| it.since.elapsed() < FAILURE_TTL);
         appends.overdue().or(failed).map(AppendProblem::message)
     }
 
@@ -124,7 +145,10 @@ impl AppendHealth {
         if appends.failed.len() == FAILED_STREAMS_MAX {
             appends.failed.pop_front();
         }
-        appends.failed.push_back(AppendProblem { since: Instant::now(), ..append });
+        appends.failed.push_back(AppendProblem {
+            since: Instant::now(),
+            ..append
+        });
     }
 }
 
@@ -148,7 +172,9 @@ impl AppendObserver for TrackedAppend {
     }
 
     fn on_result(&self, result: &AppendResult) {
-        let Some(mut append) = self.finish() else { return };
+        let Some(mut append) = self.finish() else {
+            return;
+        };
         match result {
             // This only repeats an earlier refusal, or the request may never have left the pusher.
             Err(refusal) if matches!(refusal.reason(), Reason::SessionBroken | Reason::Invalid) => {
@@ -163,7 +189,11 @@ impl AppendObserver for TrackedAppend {
                     (it.stream.is_empty() || it.stream == append.stream)
                         && (append.is_write || !it.is_write)
                 };
-                self.health.appends.lock().failed.retain(|it| !is_resolved(it));
+                self.health
+                    .appends
+                    .lock()
+                    .failed
+                    .retain(|it| !is_resolved(it));
             }
         }
     }
@@ -171,7 +201,10 @@ impl AppendObserver for TrackedAppend {
 
 impl Drop for TrackedAppend {
     fn drop(&mut self) {
-        if let Some(append) = self.finish().filter(|it| it.since.elapsed() >= ABANDONED_WAIT_MIN) {
+        if let Some(append) = self
+            .finish()
+            .filter(|it| it.since.elapsed() >= ABANDONED_WAIT_MIN)
+        {
             self.health.record_failure(append);
         }
     }
@@ -208,7 +241,9 @@ mod tests {
     }
 
     fn succeed(health: &AppendHealth, stream: &str) {
-        health.track(&request(stream, "x")).on_result(&Ok(pb::Appended::default()));
+        health
+            .track(&request(stream, "x"))
+            .on_result(&Ok(pb::Appended::default()));
     }
 
     #[tokio::test(start_paused = true)]
@@ -238,10 +273,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn check_of_a_cursor_does_not_hide_a_failed_write() {
         let cursor = Some(pb::CursorUpdate::default());
-        let check = pb::AppendRequest { stream: "a".to_owned(), cursor, ..Default::default() };
+        let check = pb::AppendRequest {
+            stream: "a".to_owned(),
+            cursor,
+            ..Default::default()
+        };
         for (failed, remains) in [(check.clone(), false), (request("a", "x"), true)] {
             let health = AppendHealth::default();
-            health.track(&failed).on_result(&Err(Refusal::new(Reason::Closed, "cause")));
+            health
+                .track(&failed)
+                .on_result(&Err(Refusal::new(Reason::Closed, "cause")));
             health.track(&check).on_result(&Ok(pb::Appended::default()));
             assert_eq!(health.error().is_some(), remains);
         }
@@ -257,7 +298,10 @@ mod tests {
         let silent = "appends to a are failing: the Writer has not responded";
         assert_eq!(health.error().unwrap(), silent);
         append.on_retry(&Refusal::new(Reason::NotLeader, "no leader"));
-        assert_eq!(health.error().unwrap(), "appends to a are failing: no leader");
+        assert_eq!(
+            health.error().unwrap(),
+            "appends to a are failing: no leader"
+        );
         append.on_result(&Ok(pb::Appended::default()));
         drop(append);
         assert_eq!(health.error(), None);
@@ -266,7 +310,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn append_that_is_abandoned_late_has_failed() {
         let health = AppendHealth::default();
-        for (wait, has_failed) in [(ABANDONED_WAIT_MIN - TICK, false), (ABANDONED_WAIT_MIN, true)] {
+        for (wait, has_failed) in [
+            (ABANDONED_WAIT_MIN - TICK, false),
+            (ABANDONED_WAIT_MIN, true),
+        ] {
             let append = health.track(&request("a", "x"));
             advance(wait).await;
             drop(append);

@@ -48,7 +48,11 @@ impl Target {
     /// Returns the target for gRPC at `host:port`, with the default limits.
     #[must_use]
     pub fn grpc(address: String) -> Self {
-        Self { address, http_path: None, limits: PushLimits::default() }
+        Self {
+            address,
+            http_path: None,
+            limits: PushLimits::default(),
+        }
     }
 }
 
@@ -57,7 +61,11 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, InvalidTarget> {
         let is_port = text.bytes().all(|byte| byte.is_ascii_digit());
-        let text = if is_port { format!("127.0.0.1:{text}") } else { text.to_owned() };
+        let text = if is_port {
+            format!("127.0.0.1:{text}")
+        } else {
+            text.to_owned()
+        };
         let uri: Uri = text.parse().map_err(|_| InvalidTarget)?;
         let (host, port) = uri.host().zip(uri.port_u16()).ok_or(InvalidTarget)?;
         if host.is_empty() || port == 0 || uri.query().is_some() || text.contains('@') {
@@ -68,7 +76,10 @@ impl FromStr for Target {
             Some("http") => Some(uri.path().to_owned()),
             Some(_) => return Err(InvalidTarget),
         };
-        Ok(Self { http_path, ..Self::grpc(format!("{host}:{port}")) })
+        Ok(Self {
+            http_path,
+            ..Self::grpc(format!("{host}:{port}"))
+        })
     }
 }
 
@@ -101,7 +112,10 @@ pub enum Error {
          target.protocol of the Subscription (outside Kubernetes, http://HOST:PORT means HTTP, and \
          a plain port means gRPC)"
     )]
-    OtherProtocol { address: String, expected: &'static str },
+    OtherProtocol {
+        address: String,
+        expected: &'static str,
+    },
     /// The push timed out. The application may still apply it; its position check prevents
     /// duplicates.
     #[error(
@@ -112,7 +126,12 @@ pub enum Error {
     Timeout { address: String, deadline: Duration },
     /// The application returned an error, or an HTTP response that the protocol does not define.
     #[error("the application at {address} returned {status}: {message}; {advice}")]
-    Failed { address: String, status: String, message: String, advice: &'static str },
+    Failed {
+        address: String,
+        status: String,
+        message: String,
+        advice: &'static str,
+    },
     /// A batch was corrupted in memory, and must be read again.
     #[error("the push is corrupt and was not sent")]
     Corrupt,
@@ -189,7 +208,13 @@ impl ApplicationClient {
         let target = Arc::new(target.clone());
         let request_limit = Arc::new(Mutex::new(RequestLimit::new()));
         let trial = Arc::new(Semaphore::new(1));
-        Ok(Self { transport, target, disconnects, request_limit, trial })
+        Ok(Self {
+            transport,
+            target,
+            disconnects,
+            request_limit,
+            trial,
+        })
     }
 
     /// Returns a counter of lost connections. After each loss, the application may be a new process
@@ -202,14 +227,29 @@ impl ApplicationClient {
     /// has one.
     pub(crate) fn push_records_max(&self) -> u64 {
         let of_protocol = self.target.http_path.as_ref().map(|_| APPEND_RECORDS_MAX);
-        let limits = self.target.limits.push_records_max.into_iter().chain(of_protocol);
-        limits.min().map_or(u64::MAX, |records| records.max(1).into())
+        let limits = self
+            .target
+            .limits
+            .push_records_max
+            .into_iter()
+            .chain(of_protocol);
+        limits
+            .min()
+            .map_or(u64::MAX, |records| records.max(1).into())
     }
 
     /// Returns the size limit for the batches of the next push.
     pub(crate) fn push_bytes_max(&self) -> usize {
-        let default = self.target.http_path.as_ref().map_or(PUSH_BYTES_MAX, |_| HTTP_PUSH_BYTES);
-        let configured = self.target.limits.push_bytes_max.and_then(|it| it.try_into().ok());
+        let default = self
+            .target
+            .http_path
+            .as_ref()
+            .map_or(PUSH_BYTES_MAX, |_| HTTP_PUSH_BYTES);
+        let configured = self
+            .target
+            .limits
+            .push_bytes_max
+            .and_then(|it| it.try_into().ok());
         configured.unwrap_or(default)
     }
 
@@ -239,13 +279,17 @@ impl ApplicationClient {
             Err(error) => return Ok(Err(error)),
         };
         let bytes = push.len();
-        let oversized =
-            |bytes_max| Oversized { records_max: records_that_fit(records, bytes, bytes_max) };
+        let oversized = |bytes_max| Oversized {
+            records_max: records_that_fit(records, bytes, bytes_max),
+        };
         let limit = self.request_limit.lock().clone();
         let _trial = if records <= 1 || bytes <= limit.safe_bytes() {
             None
         } else {
-            let trial = self.trial.try_acquire().map_err(|_| oversized(limit.safe_bytes()))?;
+            let trial = self
+                .trial
+                .try_acquire()
+                .map_err(|_| oversized(limit.safe_bytes()))?;
             let bytes_max = limit.trial_bytes(Instant::now());
             if bytes > bytes_max {
                 return Err(oversized(bytes_max));
@@ -255,7 +299,9 @@ impl ApplicationClient {
         let result = self.send(push, deadline).await;
         let (mut limit, now) = (self.request_limit.lock(), Instant::now());
         match &result {
-            Ok(pb::PushResponse { result: Some(PushResult::Accepted(_)) }) => {
+            Ok(pb::PushResponse {
+                result: Some(PushResult::Accepted(_)),
+            }) => {
                 limit.record_accepted(bytes);
             }
             Err(Error::Failed { advice, .. }) if records > 1 && *advice == TOO_LARGE => {
@@ -294,7 +340,10 @@ impl ApplicationClient {
             EncodedPush::Grpc(client, request) => timeout(deadline, client.push(request)).await,
             EncodedPush::Http(client, body) => timeout(deadline, client.push(body)).await,
         };
-        result.map_err(|_| Error::Timeout { address: self.target.to_string(), deadline })?
+        result.map_err(|_| Error::Timeout {
+            address: self.target.to_string(),
+            deadline,
+        })?
     }
 }
 

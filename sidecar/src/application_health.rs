@@ -53,11 +53,21 @@ impl History {
     fn after(before: Option<Self>, is_responding: bool, now: Instant) -> Self {
         let outage = match before {
             None => Duration::ZERO,
-            Some(run) if run.is_responding == is_responding => return Self { last_at: now, ..run },
+            Some(run) if run.is_responding == is_responding => {
+                return Self {
+                    last_at: now,
+                    ..run
+                };
+            }
             Some(run) if run.is_responding => run.outage.saturating_sub(run.last_at - run.first_at),
             Some(run) => (run.outage + (now - run.first_at)).min(OUTAGE_MAX),
         };
-        Self { is_responding, first_at: now, last_at: now, outage }
+        Self {
+            is_responding,
+            first_at: now,
+            last_at: now,
+            outage,
+        }
     }
 
     fn health(self, now: Instant) -> ApplicationHealth {
@@ -74,7 +84,12 @@ impl History {
 
     fn needs_probe(self, now: Instant) -> bool {
         let is_healthy = self.health(now) == ApplicationHealth::Healthy;
-        now - self.last_at >= if is_healthy { IDLE_PROBE_INTERVAL } else { PROBE_INTERVAL }
+        now - self.last_at
+            >= if is_healthy {
+                IDLE_PROBE_INTERVAL
+            } else {
+                PROBE_INTERVAL
+            }
     }
 }
 
@@ -92,13 +107,21 @@ pub(crate) struct HealthMonitor {
 
 impl HealthMonitor {
     pub(crate) fn new(subscription: Arc<str>, metrics: Metrics, stop: CancellationToken) -> Self {
-        Self { subscription, history: Arc::default(), is_logged: Arc::default(), metrics, stop }
+        Self {
+            subscription,
+            history: Arc::default(),
+            is_logged: Arc::default(),
+            metrics,
+            stop,
+        }
     }
 
     /// Returns the health to report. A pusher that is stopping must not attract streams.
     pub(crate) fn health(&self) -> ApplicationHealth {
         let history = self.history.lock().filter(|_| !self.stop.is_cancelled());
-        history.map_or(ApplicationHealth::Unspecified, |history| history.health(Instant::now()))
+        history.map_or(ApplicationHealth::Unspecified, |history| {
+            history.health(Instant::now())
+        })
     }
 
     /// Records the result of a stream's push, unless it may be caused by the records.
@@ -117,8 +140,9 @@ impl HealthMonitor {
         };
         let subscription = &*self.subscription;
         if health == ApplicationHealth::Down && !self.is_logged.swap(true, Ordering::Relaxed) {
-            let cause =
-                result.as_ref().map_or_else(ToString::to_string, |_| "it is not ready".into());
+            let cause = result
+                .as_ref()
+                .map_or_else(ToString::to_string, |_| "it is not ready".into());
             tracing::warn!(
                 subscription,
                 "the application is down, so other Pods get its streams: {cause}"
@@ -151,7 +175,10 @@ impl HealthMonitor {
                     }
                     continue;
                 };
-                let is_due = self.history.lock().is_none_or(|it| it.needs_probe(Instant::now()));
+                let is_due = self
+                    .history
+                    .lock()
+                    .is_none_or(|it| it.needs_probe(Instant::now()));
                 if is_due {
                     let result = application.push(request, timeout).await;
                     if let Err(error) = &result {
@@ -169,7 +196,10 @@ impl HealthMonitor {
 
 /// Returns whether the application has responded with anything but `NotReady`.
 fn is_ready(result: &SendResult) -> bool {
-    let response = result.as_ref().ok().and_then(|response| response.result.as_ref());
+    let response = result
+        .as_ref()
+        .ok()
+        .and_then(|response| response.result.as_ref());
     response.is_some_and(|it| !matches!(it, push_response::Result::NotReady(_)))
 }
 
@@ -183,13 +213,19 @@ fn probe(
     if assignment.mode() != DeliveryMode::Exclusive || assignment.paused {
         return None;
     }
-    let mut existing = assignment.streams.iter().filter(|it| it.stream_id.is_some());
+    let mut existing = assignment
+        .streams
+        .iter()
+        .filter(|it| it.stream_id.is_some());
     let index = turn.checked_rem(existing.clone().count())?;
     let assigned = existing.nth(index)?;
     let settings = StreamSettings::from_assignment(assignment, assigned, &[], default_timeout)?;
     // With shards, no slow push holds a lock on the position of the whole stream.
     let stream: StreamName = assigned.stream.parse().ok()?;
-    let key = SubscribedStream { subscription: subscription.into(), cursor: stream.into() };
+    let key = SubscribedStream {
+        subscription: subscription.into(),
+        cursor: stream.into(),
+    };
     let request = cursor_request::probe(&key, StreamId::new(settings.stream_id)?);
     Some((request, settings.push_timeout))
 }

@@ -78,7 +78,9 @@ impl AttachmentTask {
                 AttachOutcome::Refused(refusal) => refusal,
             };
             let is_first_failure = !retry.has_backed_off();
-            let Some(wait) = retry.record_failure(&writer, &refusal) else { continue };
+            let Some(wait) = retry.record_failure(&writer, &refusal) else {
+                continue;
+            };
             let refusal = retry.final_error(refusal);
             self.metrics.attach_failures.inc();
             if matches!(refusal.reason(), Reason::NotFound | Reason::Denied) {
@@ -127,7 +129,10 @@ impl AttachmentTask {
         send(&requests, Request::Hello(hello));
         let mut changes = self.board.changes();
         let opening = async {
-            let mut messages = calls.attach(ReceiverStream::new(outgoing)).await?.into_inner();
+            let mut messages = calls
+                .attach(ReceiverStream::new(outgoing))
+                .await?
+                .into_inner();
             let first = messages.message().await?;
             Ok::<_, tonic::Status>((first, messages))
         };
@@ -193,19 +198,30 @@ impl AttachmentTask {
     }
 
     fn publish_assignment(&self, assignment: pb::Assignment) {
-        let before = self.assignment.borrow().as_ref().map_or(0, |before| before.number);
+        let before = self
+            .assignment
+            .borrow()
+            .as_ref()
+            .map_or(0, |before| before.number);
         let number = before + 1;
         // Record the number first, so that an older applied assignment is not mistaken for this
         // one.
         self.board.assignment_received(&self.subscription, number);
         let received_at = Instant::now();
-        self.assignment.send_replace(Some(ReceivedAssignment { number, assignment, received_at }));
+        self.assignment.send_replace(Some(ReceivedAssignment {
+            number,
+            assignment,
+            received_at,
+        }));
     }
 
     /// Returns the leases in the last assignment, even if they have expired since.
     fn lease_claims(&self) -> Vec<pb::LeaseClaim> {
         let assigned = self.assignment.borrow();
-        let leased = assigned.iter().flat_map(|it| &it.assignment.streams).filter(|it| it.leased);
+        let leased = assigned
+            .iter()
+            .flat_map(|it| &it.assignment.streams)
+            .filter(|it| it.leased);
         leased
             .map(|it| pb::LeaseClaim {
                 stream: it.stream.clone(),
@@ -217,7 +233,9 @@ impl AttachmentTask {
 
     fn is_exclusive(&self) -> bool {
         let assigned = self.assignment.borrow();
-        assigned.as_ref().is_some_and(|one| one.assignment.mode() == pb::DeliveryMode::Exclusive)
+        assigned
+            .as_ref()
+            .is_some_and(|one| one.assignment.mode() == pb::DeliveryMode::Exclusive)
     }
 
     /// Handles a message from the Writer.
@@ -242,7 +260,11 @@ impl AttachmentTask {
         let (streams, version) = self.board.reports(&self.subscription, version);
         let health = self.application_health.health().into();
         let append_error = self.board.appends().error().unwrap_or_default();
-        let report = pb::AttachReport { streams, health, append_error };
+        let report = pb::AttachReport {
+            streams,
+            health,
+            append_error,
+        };
         send(requests, Request::Report(report)).then_some(version)
     }
 }
@@ -255,7 +277,11 @@ async fn detach(messages: &mut tonic::Streaming<pb::AttachResponse>) {
 }
 
 fn send(requests: &mpsc::Sender<pb::AttachRequest>, message: Request) -> bool {
-    requests.try_send(pb::AttachRequest { message: Some(message) }).is_ok()
+    requests
+        .try_send(pb::AttachRequest {
+            message: Some(message),
+        })
+        .is_ok()
 }
 
 fn connection_lost(message: &str) -> Refusal {

@@ -35,7 +35,11 @@ const PUSH_HEADING: &str = "Push options";
 /// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
 /// Such a value is not meant as a setting.
 fn parse_port_or_default(text: &str) -> Result<u16, ParseIntError> {
-    if text.contains("://") { Ok(APP_PORT) } else { text.parse() }
+    if text.contains("://") {
+        Ok(APP_PORT)
+    } else {
+        text.parse()
+    }
 }
 
 fn parse_push_bytes(text: &str) -> Result<u32, String> {
@@ -91,7 +95,12 @@ pub struct Args {
     ops_listen: SocketAddr,
 
     /// Condition under which the pod reports ready.
-    #[arg(long, env = "PYRAMID_READINESS", default_value = "Local", value_name = "CONDITION")]
+    #[arg(
+        long,
+        env = "PYRAMID_READINESS",
+        default_value = "Local",
+        value_name = "CONDITION"
+    )]
     readiness: Readiness,
 
     /// Directory to read chunks from if the Writer uses a `file:` object store.
@@ -227,8 +236,11 @@ impl TryFrom<Args> for Config {
     type Error = Error;
 
     fn try_from(args: Args) -> Result<Self, Error> {
-        let (texts, app_port, pushes_max) =
-            (args.subscriptions, args.app_port, args.max_concurrent_pushes);
+        let (texts, app_port, pushes_max) = (
+            args.subscriptions,
+            args.app_port,
+            args.max_concurrent_pushes,
+        );
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
@@ -243,8 +255,13 @@ impl TryFrom<Args> for Config {
         for text in texts {
             let subscription = parse_subscription(&text, app_port, limits)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
-            if subscriptions.iter().any(|other| other.name == subscription.name) {
-                return Err(Error::Duplicate { name: subscription.name });
+            if subscriptions
+                .iter()
+                .any(|other| other.name == subscription.name)
+            {
+                return Err(Error::Duplicate {
+                    name: subscription.name,
+                });
             }
             subscriptions.push(subscription);
         }
@@ -260,7 +277,10 @@ impl TryFrom<Args> for Config {
             object_store_ca: args.store_ca,
             object_store_http: args.store_http,
             pushes_max,
-            timing: Timing { push_timeout: args.push_timeout, ..Timing::DEFAULT },
+            timing: Timing {
+                push_timeout: args.push_timeout,
+                ..Timing::DEFAULT
+            },
         })
     }
 }
@@ -274,10 +294,17 @@ fn random_pod_name() -> String {
 fn parse_subscription(text: &str, app_port: u16, limits: PushLimits) -> Option<Subscription> {
     let app_port = app_port.to_string();
     let (name, target) = text.rsplit_once('=').unwrap_or((text, &app_port));
-    let application = Target { limits, ..target.parse().ok()? };
+    let application = Target {
+        limits,
+        ..target.parse().ok()?
+    };
     // Pushes have no TLS, so records must not leave this machine.
-    ((1..=NAME_BYTES_MAX).contains(&name.len()) && is_loopback(&application.address))
-        .then(|| Subscription { name: name.to_owned(), application })
+    ((1..=NAME_BYTES_MAX).contains(&name.len()) && is_loopback(&application.address)).then(|| {
+        Subscription {
+            name: name.to_owned(),
+            application,
+        }
+    })
 }
 
 #[cfg(test)]
@@ -309,8 +336,14 @@ mod tests {
         let expected = Config {
             writers: vec!["a:1".to_owned(), "b:2".to_owned()],
             subscriptions: vec![
-                Subscription { name: "x".to_owned(), application: "50051".parse().unwrap() },
-                Subscription { name: "y=z".to_owned(), application: "7".parse().unwrap() },
+                Subscription {
+                    name: "x".to_owned(),
+                    application: "50051".parse().unwrap(),
+                },
+                Subscription {
+                    name: "y=z".to_owned(),
+                    application: "7".parse().unwrap(),
+                },
             ],
             pod: "pusher".to_owned(),
             local: Some("127.0.0.1:7410".parse().unwrap()),
@@ -335,7 +368,15 @@ mod tests {
     #[test]
     fn readiness_is_chosen_by_its_name() {
         let flags = |readiness| {
-            ["pusher", "--writer", "a:1", "--subscriptions", "x", "--readiness", readiness]
+            [
+                "pusher",
+                "--writer",
+                "a:1",
+                "--subscriptions",
+                "x",
+                "--readiness",
+                readiness,
+            ]
         };
         let named = [
             ("Local", Readiness::Local),
@@ -351,13 +392,28 @@ mod tests {
 
     #[test]
     fn subscriptions_have_a_name_and_a_port() {
-        for text in
-            ["=1", "x=0", "x=65536", "x=", "x=http://10.0.0.1:1", &"n".repeat(NAME_BYTES_MAX + 1)]
-        {
-            assert_eq!(config(text), Err(Error::Subscription { text: text.to_owned() }));
+        for text in [
+            "=1",
+            "x=0",
+            "x=65536",
+            "x=",
+            "x=http://10.0.0.1:1",
+            &"n".repeat(NAME_BYTES_MAX + 1),
+        ] {
+            assert_eq!(
+                config(text),
+                Err(Error::Subscription {
+                    text: text.to_owned()
+                })
+            );
         }
         assert!(config(&"n".repeat(NAME_BYTES_MAX)).is_ok());
-        assert_eq!(config("x=1,x=2"), Err(Error::Duplicate { name: "x".to_owned() }));
+        assert_eq!(
+            config("x=1,x=2"),
+            Err(Error::Duplicate {
+                name: "x".to_owned()
+            })
+        );
     }
 
     #[test]
@@ -395,7 +451,12 @@ mod tests {
 
     #[test]
     fn pod_has_at_most_64_subscriptions() {
-        let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
+        let names = |count: usize| {
+            (0..count)
+                .map(|n| n.to_string())
+                .collect::<Vec<_>>()
+                .join(",")
+        };
         assert!(config(&names(SUBSCRIPTIONS_MAX)).is_ok());
         let given = SUBSCRIPTIONS_MAX + 1;
         assert_eq!(config(&names(given)), Err(Error::TooMany { given }));

@@ -51,7 +51,11 @@ pub(crate) fn empty(
 
 /// Returns a push from a position that cannot exist, which therefore changes nothing.
 pub(crate) fn probe(key: &SubscribedStream, stream_id: StreamId) -> pb::PushRequest {
-    let position = Position { stream_id, epoch: 0, offset: Offset::new(PROBE_OFFSET) };
+    let position = Position {
+        stream_id,
+        epoch: 0,
+        offset: Offset::new(PROBE_OFFSET),
+    };
     empty(key, Some(position), position)
 }
 
@@ -77,7 +81,12 @@ pub(crate) async fn send(
 ) -> Result<Reply, Error> {
     let parse = |position: Option<pb::Position>| Position::try_from(position?).ok();
     let next = parse(request.next).ok_or(application::Error::Corrupt)?;
-    let pushed = PushSummary { base: parse(request.base), next, runs: Vec::new(), is_move: true };
+    let pushed = PushSummary {
+        base: parse(request.base),
+        next,
+        runs: Vec::new(),
+        is_move: true,
+    };
     match next_step(&pushed, application.push(request, timeout).await?.result)? {
         PushAction::Accepted(_) => Ok(Reply::Accepted),
         PushAction::Resume(stored) => Ok(Reply::Stored(Some(stored))),

@@ -33,7 +33,10 @@ pub enum Error {
     NotLoopback { address: SocketAddr },
     /// A port could not be bound.
     #[error("listen on {address}")]
-    Listen { address: SocketAddr, source: io::Error },
+    Listen {
+        address: SocketAddr,
+        source: io::Error,
+    },
     /// A task panicked, which is a bug. The pusher must be restarted.
     #[error("a pusher task failed")]
     Task(#[source] JoinError),

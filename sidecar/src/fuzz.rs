@@ -30,7 +30,10 @@ pub const TARGETS: [(&str, FuzzTarget); 4] = [
 /// Checks that any headers and body either are refused, or become records that survive their JSON
 /// form. The input is lines of `name:value`, an empty line, and the body.
 fn http_append(bytes: &[u8]) {
-    let split = bytes.windows(2).position(|pair| pair == b"\n\n").unwrap_or(bytes.len());
+    let split = bytes
+        .windows(2)
+        .position(|pair| pair == b"\n\n")
+        .unwrap_or(bytes.len());
     let (head, rest) = bytes.split_at(split);
     let head = String::from_utf8_lossy(head);
     let header = |line: &str| {
@@ -40,18 +43,25 @@ fn http_append(bytes: &[u8]) {
     let headers: HeaderMap = head.lines().take(100).filter_map(header).collect();
     drop(append_options(&headers));
     let content = Bytes::copy_from_slice(rest.get(2..).unwrap_or_default());
-    let Ok(Some(records)) = body::parse(&headers, content) else { return };
+    let Ok(Some(records)) = body::parse(&headers, content) else {
+        return;
+    };
     for record in records::Iter::new(records.bytes().clone()) {
         let record = record.expect("valid records can be decoded");
         let json = serde_json::to_vec(&JsonRecord::new(None, Offset::START, 0, &record));
-        assert_eq!(JsonRecord::parse(&json.expect("records serialize")).ok(), Some(record));
+        assert_eq!(
+            JsonRecord::parse(&json.expect("records serialize")).ok(),
+            Some(record)
+        );
     }
 }
 
 /// Checks that any body of a relayed push either is refused, or becomes a valid append that stores
 /// the position that it acknowledges. A split stores that position for the shards.
 fn http_push(bytes: &[u8]) {
-    let Ok(push::PushAppend { request, accepted }) = push::parse(bytes) else { return };
+    let Ok(push::PushAppend { request, accepted }) = push::parse(bytes) else {
+        return;
+    };
     let update = request.cursor.expect("a push has a cursor");
     assert!(update.validate(!request.records.is_empty()).is_ok());
     if update.others.is_empty() {
@@ -65,8 +75,12 @@ fn http_push(bytes: &[u8]) {
 /// Checks that only 200 with a valid position acknowledges a push. The input is three digits of
 /// status, and the body.
 fn http_response(bytes: &[u8]) {
-    let Some((status, body)) = bytes.split_at_checked(3) else { return };
-    let Ok(status) = StatusCode::from_bytes(status) else { return };
+    let Some((status, body)) = bytes.split_at_checked(3) else {
+        return;
+    };
+    let Ok(status) = StatusCode::from_bytes(status) else {
+        return;
+    };
     if let Ok(PushResult::Accepted(Accepted { next })) =
         interpret(status, str::from_utf8(body).ok(), body)
     {
@@ -81,11 +95,26 @@ fn push_result(mut bytes: &[u8]) {
     let rest = &mut bytes;
     let (has_base, base) = (!take_number(rest).is_multiple_of(4), take_position(rest));
     let records = if has_base { take_number(rest) } else { 0 };
-    let Ok(base) = pyramid_protocol::Position::try_from(base) else { return };
-    let Some(end) = base.offset.advance(records) else { return };
-    let next = pyramid_protocol::Position { offset: end, ..base };
-    let runs = (records > 0).then_some(base.offset..end).into_iter().collect();
-    let pushed = PushSummary { base: has_base.then_some(base), next, runs, is_move: false };
+    let Ok(base) = pyramid_protocol::Position::try_from(base) else {
+        return;
+    };
+    let Some(end) = base.offset.advance(records) else {
+        return;
+    };
+    let next = pyramid_protocol::Position {
+        offset: end,
+        ..base
+    };
+    let runs = (records > 0)
+        .then_some(base.offset..end)
+        .into_iter()
+        .collect();
+    let pushed = PushSummary {
+        base: has_base.then_some(base),
+        next,
+        runs,
+        is_move: false,
+    };
     let named = take_position(rest);
     let is_there = !take_number(rest).is_multiple_of(4);
     let (stored, offset) = (is_there.then_some(named), named.offset);
@@ -93,7 +122,9 @@ fn push_result(mut bytes: &[u8]) {
         0 => None,
         1 => Some(PushResult::Accepted(Accepted { next: stored })),
         2 => Some(PushResult::WrongOffset(WrongOffset { stored })),
-        3 => Some(PushResult::NotReady(NotReady { retry_after_ms: u32::from(is_there) })),
+        3 => Some(PushResult::NotReady(NotReady {
+            retry_after_ms: u32::from(is_there),
+        })),
         _ => Some(PushResult::Rejected(Rejected {
             offset,
             reason: String::from_utf8_lossy(rest).into_owned(),
@@ -106,18 +137,34 @@ fn push_result(mut bytes: &[u8]) {
                 stored,
                 "the position differs from the response"
             );
-            assert!(position.offset <= next.offset, "accepted beyond the end of the push");
-            assert!(!has_base || position.offset >= base.offset, "accepted backwards");
+            assert!(
+                position.offset <= next.offset,
+                "accepted beyond the end of the push"
+            );
+            assert!(
+                !has_base || position.offset >= base.offset,
+                "accepted backwards"
+            );
         }
         Ok(PushAction::Resume(position)) => assert_eq!(Some(Position::from(position)), stored),
         Ok(PushAction::Rejected { offset, reason }) => {
-            assert!(offset == base.offset && offset < next.offset, "not the first pushed record");
+            assert!(
+                offset == base.offset && offset < next.offset,
+                "not the first pushed record"
+            );
             let key = SubscribedStream::whole("s", "a");
             let key_of_record = reason.clone().into();
-            let halt =
-                HaltReason::Rejected { offset, key: key_of_record, reason, not_parked: None };
+            let halt = HaltReason::Rejected {
+                offset,
+                key: key_of_record,
+                reason,
+                not_parked: None,
+            };
             let message = halt_message(&key, &halt, &HaltContext::default());
-            assert!(message.len() <= MESSAGE_BYTES_MAX, "the halt message is too long");
+            assert!(
+                message.len() <= MESSAGE_BYTES_MAX,
+                "the halt message is too long"
+            );
         }
         Ok(PushAction::PushBefore(rejected)) => {
             assert!(
@@ -141,7 +188,11 @@ fn take_number(rest: &mut &[u8]) -> u64 {
 
 fn take_position(rest: &mut &[u8]) -> Position {
     let (stream_id, epoch) = (take_number(rest), u32::from(rest.try_get_u8().unwrap_or(0)));
-    Position { stream_id, epoch, offset: take_number(rest) }
+    Position {
+        stream_id,
+        epoch,
+        offset: take_number(rest),
+    }
 }
 
 pyramid_protocol::fuzz_corpus_test!();

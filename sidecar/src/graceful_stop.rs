@@ -60,12 +60,17 @@ impl GracefulStop {
 
     /// Returns how long to wait for an in-flight push after stopping.
     pub(crate) fn final_push_timeout(&self) -> Duration {
-        if self.requested.is_cancelled() { self.wait } else { FINAL_PUSH_TIMEOUT }
+        if self.requested.is_cancelled() {
+            self.wait
+        } else {
+            FINAL_PUSH_TIMEOUT
+        }
     }
 
     /// Records that a subscription has finished.
     pub(crate) fn subscription_finished(&self) {
-        self.active_subscriptions.send_modify(|left| *left = left.saturating_sub(1));
+        self.active_subscriptions
+            .send_modify(|left| *left = left.saturating_sub(1));
     }
 
     /// Stops all pushes and waits until all subscriptions have finished.
@@ -100,10 +105,16 @@ pub struct Args {
 pub enum Error {
     /// The call failed. The pusher may have exited already or may listen on another port.
     #[error("failed to stop the pushes of the pusher at {address}: {message}")]
-    Refused { address: SocketAddr, message: String },
+    Refused {
+        address: SocketAddr,
+        message: String,
+    },
     /// The call timed out. The stop continues in the background.
     #[error("the pusher at {address} did not stop its pushes within {waited:?}")]
-    Timeout { address: SocketAddr, waited: Duration },
+    Timeout {
+        address: SocketAddr,
+        waited: Duration,
+    },
 }
 
 /// Stops the pushes of this pod's pusher, and waits for those in flight.

@@ -56,7 +56,11 @@ impl HaltedShards {
             HaltReason::AheadOfStream { stored, next } => (stored, after(next)),
             HaltReason::Rejected { .. } | HaltReason::Shards(_) => return None,
         };
-        let mut found = Self { indexes: Vec::new(), from: stored, through: stored.offset };
+        let mut found = Self {
+            indexes: Vec::new(),
+            from: stored,
+            through: stored.offset,
+        };
         for (index, at) in positions.iter().enumerate() {
             if (at.stream_id, at.epoch) == (stored.stream_id, stored.epoch)
                 && offsets.contains(&at.offset.get())
@@ -79,7 +83,13 @@ pub(crate) fn halt_message(
     let commands = fit_names(key, |name, stream| advice(name, stream, halt, context));
     let room = MESSAGE_BYTES_MAX - commands.len();
     let note = match (halt, &context.failed_move) {
-        (HaltReason::Rejected { not_parked: Some(why), .. }, _) => {
+        (
+            HaltReason::Rejected {
+                not_parked: Some(why),
+                ..
+            },
+            _,
+        ) => {
             format!("; the record was not parked, because {why}")
         }
         (_, Some(why)) => format!("; the recorded move was not made: {why}"),
@@ -103,9 +113,15 @@ pub(crate) fn failing_record_message(
     error: &str,
 ) -> String {
     let commands = fit_names(key, |name, stream| {
-        format!("; if the record is the cause, run {}", skip_command(name, stream, offset))
+        format!(
+            "; if the record is the cause, run {}",
+            skip_command(name, stream, offset)
+        )
     });
-    format!("{}{commands}", truncate(error, MESSAGE_BYTES_MAX - commands.len()))
+    format!(
+        "{}{commands}",
+        truncate(error, MESSAGE_BYTES_MAX - commands.len())
+    )
 }
 
 /// Returns the commands for the subscription and the stream, or with placeholders if they are too
@@ -170,7 +186,10 @@ fn stream_flag(stream: &str) -> String {
 
 fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
     let flags = format!("{} --offset {offset} --reason TEXT", stream_flag(stream));
-    format!("{}, with --to-offset for a range", command("skip", subscription, &flags))
+    format!(
+        "{}, with --to-offset for a range",
+        command("skip", subscription, &flags)
+    )
 }
 
 /// Names the flag that limits a skip to `key`. A key that is long or not plain text is left out.
@@ -182,28 +201,37 @@ fn key_advice(key: &[u8]) -> String {
         None => "KEY",
     };
     let separator = if text.starts_with('-') { '=' } else { ' ' };
-    format!("; add --key{separator}{} to limit the range to this record's key", shell_quote(text))
+    format!(
+        "; add --key{separator}{} to limit the range to this record's key",
+        shell_quote(text)
+    )
 }
 
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
     let (stored, lead_in, offset) = match *halt {
-        HaltReason::Rejected { offset, ref key, .. } => {
+        HaltReason::Rejected {
+            offset, ref key, ..
+        } => {
             let skip = skip_command(subscription, stream, offset) + key_advice(key).as_str();
             let retry = command("retry", subscription, "");
             return format!("; fix the cause and run {retry}, or run {skip}");
         }
-        HaltReason::StreamRecreated { stored, .. } => {
-            (stored, "decide what to do with the old records, then", Some(Offset::START))
-        }
+        HaltReason::StreamRecreated { stored, .. } => (
+            stored,
+            "decide what to do with the old records, then",
+            Some(Offset::START),
+        ),
         HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects, then", safe),
         HaltReason::SiblingPastLoss { past, safe } => {
             (past, "undo their effects, then", Some(safe))
         }
         // No command ends it, and its cause names the fix.
         HaltReason::Shards(_) => return String::new(),
-        HaltReason::Trimmed { stored } => {
-            (stored, "restore the missing data, then", Some(stored.offset))
-        }
+        HaltReason::Trimmed { stored } => (
+            stored,
+            "restore the missing data, then",
+            Some(stored.offset),
+        ),
         HaltReason::RecordsLost { stored, end } => (
             stored,
             "restore their objects, which ends the halt; or, to do without them,",
@@ -212,9 +240,22 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         HaltReason::AheadOfStream { stored, next } => (stored, "find the cause, then", Some(next)),
     };
     let to = match (context.stream, offset) {
-        (Some(StreamView { stream_id, epoch, first_offset, .. }), Some(offset)) => {
+        (
+            Some(StreamView {
+                stream_id,
+                epoch,
+                first_offset,
+                ..
+            }),
+            Some(offset),
+        ) => {
             let offset = offset.max(first_offset);
-            PositionToken(Position { stream_id, epoch, offset }).to_string()
+            PositionToken(Position {
+                stream_id,
+                epoch,
+                offset,
+            })
+            .to_string()
         }
         // A guess could leave records out or repeat them.
         (Some(view), None) => format!("{}:{}:OFFSET", view.stream_id, view.epoch),
@@ -222,7 +263,11 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
     };
     let stream = stream_flag(stream);
     let from = match &context.shards {
-        Some(shards) => format!("{} --through {}", PositionToken(shards.from), shards.through),
+        Some(shards) => format!(
+            "{} --through {}",
+            PositionToken(shards.from),
+            shards.through
+        ),
         None => PositionToken(stored).to_string(),
     };
     let flags = format!("{stream} --from {from} --to {to} --reason TEXT");
@@ -242,13 +287,30 @@ mod tests {
         let key = SubscribedStream::whole(subscription, stream);
         let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
         let stream_id = StreamId::new(8).unwrap();
-        let stream = Some(StreamView { stream_id, epoch: 2, first_offset, next_offset });
-        halt_message(&key, halt, &HaltContext { stream, ..HaltContext::default() })
+        let stream = Some(StreamView {
+            stream_id,
+            epoch: 2,
+            first_offset,
+            next_offset,
+        });
+        halt_message(
+            &key,
+            halt,
+            &HaltContext {
+                stream,
+                ..HaltContext::default()
+            },
+        )
     }
 
     fn rejected(reason: &str, not_parked: Option<NotParked>) -> HaltReason {
         let (offset, reason) = (Offset::new(4), reason.to_owned());
-        HaltReason::Rejected { offset, key: "".into(), reason, not_parked }
+        HaltReason::Rejected {
+            offset,
+            key: "".into(),
+            reason,
+            not_parked,
+        }
     }
 
     #[test]
@@ -290,14 +352,45 @@ mod tests {
     #[test]
     fn other_halts_name_a_move_into_the_stream() {
         let stream_id = StreamId::new(8).unwrap();
-        let stored = Position { stream_id, epoch: 1, offset: Offset::new(3) };
+        let stored = Position {
+            stream_id,
+            epoch: 1,
+            offset: Offset::new(3),
+        };
         for (halt, to) in [
-            (HaltReason::StreamRecreated { stored, now: stream_id }, "8:2:5"),
+            (
+                HaltReason::StreamRecreated {
+                    stored,
+                    now: stream_id,
+                },
+                "8:2:5",
+            ),
             (HaltReason::Trimmed { stored }, "8:2:5"),
-            (HaltReason::RecordsLost { stored, end: Offset::new(7) }, "8:2:7"),
-            (HaltReason::EpochChanged { stored, safe: Some(Offset::new(9)) }, "8:2:9"),
-            (HaltReason::EpochChanged { stored, safe: None }, "8:2:OFFSET"),
-            (HaltReason::AheadOfStream { stored, next: Offset::new(12) }, "8:2:12"),
+            (
+                HaltReason::RecordsLost {
+                    stored,
+                    end: Offset::new(7),
+                },
+                "8:2:7",
+            ),
+            (
+                HaltReason::EpochChanged {
+                    stored,
+                    safe: Some(Offset::new(9)),
+                },
+                "8:2:9",
+            ),
+            (
+                HaltReason::EpochChanged { stored, safe: None },
+                "8:2:OFFSET",
+            ),
+            (
+                HaltReason::AheadOfStream {
+                    stored,
+                    next: Offset::new(12),
+                },
+                "8:2:12",
+            ),
         ] {
             let command = format!("move s --stream a --from 8:1:3 --to {to} --reason TEXT`");
             let message = message("s", "a", &halt);
@@ -308,43 +401,86 @@ mod tests {
     #[test]
     fn one_move_covers_the_shards_with_the_same_halt() {
         let stream_id = StreamId::new(8).unwrap();
-        let at = |epoch, offset| Position { stream_id, epoch, offset: Offset::new(offset) };
+        let at = |epoch, offset| Position {
+            stream_id,
+            epoch,
+            offset: Offset::new(offset),
+        };
         let (first_offset, next_offset) = (Offset::new(5), Offset::new(20));
-        let stream = StreamView { stream_id, epoch: 2, first_offset, next_offset };
+        let stream = StreamView {
+            stream_id,
+            epoch: 2,
+            first_offset,
+            next_offset,
+        };
         let positions = [3, 4, 5, 9, 10, 30].map(|offset| at(1, offset));
         let positions = [&positions[..], &[at(2, 4), at(2, 12)]].concat();
         let safe = Offset::new(9);
         for (halt, shards, flags) in [
-            (HaltReason::Trimmed { stored: at(1, 4) }, "0, 1", "8:1:3 --through 4 --to 8:2:5"),
             (
-                HaltReason::EpochChanged { stored: at(1, 10), safe: Some(safe) },
+                HaltReason::Trimmed { stored: at(1, 4) },
+                "0, 1",
+                "8:1:3 --through 4 --to 8:2:5",
+            ),
+            (
+                HaltReason::EpochChanged {
+                    stored: at(1, 10),
+                    safe: Some(safe),
+                },
                 "4, 5",
                 "8:1:10 --through 30 --to 8:2:9",
             ),
             (
-                HaltReason::SiblingPastLoss { past: at(1, 30), safe },
+                HaltReason::SiblingPastLoss {
+                    past: at(1, 30),
+                    safe,
+                },
                 "4, 5",
                 "8:1:10 --through 30 --to 8:2:9",
             ),
             (
-                HaltReason::RecordsLost { stored: at(1, 5), end: Offset::new(10) },
+                HaltReason::RecordsLost {
+                    stored: at(1, 5),
+                    end: Offset::new(10),
+                },
                 "2, 3",
                 "8:1:5 --through 9 --to 8:2:10",
             ),
         ] {
             let found = HaltedShards::find(&halt, stream, &positions);
-            let context = HaltContext { stream: Some(stream), failed_move: None, shards: found };
+            let context = HaltContext {
+                stream: Some(stream),
+                failed_move: None,
+                shards: found,
+            };
             let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
-            assert!(message.contains(&format!("; affected shards: {shards};")), "{message}");
-            assert!(message.ends_with(&format!("--from {flags} --reason TEXT`")), "{message}");
+            assert!(
+                message.contains(&format!("; affected shards: {shards};")),
+                "{message}"
+            );
+            assert!(
+                message.ends_with(&format!("--from {flags} --reason TEXT`")),
+                "{message}"
+            );
         }
     }
 
     #[test]
     fn restoring_lost_records_needs_no_move() {
         let stream_id = StreamId::new(8).unwrap();
-        let stored = Position { stream_id, epoch: 2, offset: Offset::new(6) };
-        let message = message("s", "a", &HaltReason::RecordsLost { stored, end: Offset::new(7) });
+        let stored = Position {
+            stream_id,
+            epoch: 2,
+            offset: Offset::new(6),
+        };
+        let message = message(
+            "s",
+            "a",
+            &HaltReason::RecordsLost {
+                stored,
+                end: Offset::new(7),
+            },
+        );
         let advice = "which ends the halt; or, to do without them, run `pyramid sub move s ";
         assert!(message.contains(advice), "{message}");
     }
@@ -352,8 +488,16 @@ mod tests {
     #[test]
     fn names_are_quoted_for_a_shell() {
         for (subscription, stream, command) in [
-            ("a b", "it's $x", r"skip 'a b' --stream 'it'\''s $x' --offset 4 --reason TEXT`"),
-            ("-s", "-a", "skip --stream=-a --offset 4 --reason TEXT -- -s`"),
+            (
+                "a b",
+                "it's $x",
+                r"skip 'a b' --stream 'it'\''s $x' --offset 4 --reason TEXT`",
+            ),
+            (
+                "-s",
+                "-a",
+                "skip --stream=-a --offset 4 --reason TEXT -- -s`",
+            ),
         ] {
             let message = message(subscription, stream, &rejected("bad", None));
             let end = format!("{command}, with --to-offset for a range");
@@ -367,9 +511,11 @@ mod tests {
         let subscription = "s".repeat(256);
         let fixed = advice(&subscription, "a", &halt, &HaltContext::default()).len() - 1;
         let longest = "a".repeat(MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN - fixed);
-        for (stream, shown) in
-            [("a", "a"), (&longest, &longest), (&format!("{longest}a"), "STREAM")]
-        {
+        for (stream, shown) in [
+            ("a", "a"),
+            (&longest, &longest),
+            (&format!("{longest}a"), "STREAM"),
+        ] {
             let message = message(&subscription, stream, &halt);
             assert_eq!(message.len(), MESSAGE_BYTES_MAX);
             assert!(message.ends_with(&format!("--stream {shown} {SKIP_END}")));

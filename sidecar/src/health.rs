@@ -77,14 +77,21 @@ fn check_ready(readiness: Readiness, inputs: &HealthInputs) -> ProbeResult {
 fn check_connected(inputs: &HealthInputs) -> ProbeResult {
     let links = &inputs.links;
     let is_lost = |link: &&AttachmentStatus| {
-        link.detached_for.is_none_or(|lost_for| lost_for > DETACHED_GRACE_PERIOD)
+        link.detached_for
+            .is_none_or(|lost_for| lost_for > DETACHED_GRACE_PERIOD)
     };
     match links.iter().filter(is_lost).count() {
         0 => Ok(()),
         lost => {
-            let reason =
-                inputs.waiting_for.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-            Err(format!("{lost} of {} subscriptions are not attached{reason}", links.len()))
+            let reason = inputs
+                .waiting_for
+                .as_ref()
+                .map(|reason| format!(": {reason}"))
+                .unwrap_or_default();
+            Err(format!(
+                "{lost} of {} subscriptions are not attached{reason}",
+                links.len()
+            ))
         }
     }
 }
@@ -98,7 +105,9 @@ fn check_caught_up(inputs: &HealthInputs) -> ProbeResult {
             "{} of {} streams have not caught up",
             inputs.lagging_streams, inputs.streams
         )),
-        unknown => Err(format!("{unknown} subscriptions have not received their assignment yet")),
+        unknown => Err(format!(
+            "{unknown} subscriptions have not received their assignment yet"
+        )),
     }
 }
 
@@ -166,7 +175,10 @@ impl HealthSampler {
             serving: self.serving.load(Ordering::Acquire),
             stopping: self.stop.is_cancelled(),
             links,
-            waiting_for: routes.waiting_for().or(unknown_subscription).map(str::to_owned),
+            waiting_for: routes
+                .waiting_for()
+                .or(unknown_subscription)
+                .map(str::to_owned),
             lagging_streams: lagging,
             streams,
             was_caught_up: self.was_caught_up.load(Ordering::Acquire),
@@ -191,7 +203,10 @@ impl Health for HealthSampler {
     }
 
     fn alive(&self) -> ProbeResult {
-        check_progress("the runtime", self.monitor.stalled_for(self.runtime.beats()))
+        check_progress(
+            "the runtime",
+            self.monitor.stalled_for(self.runtime.beats()),
+        )
     }
 
     fn ready(&self) -> ProbeResult {
@@ -206,11 +221,16 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const ALL_MODES: [Readiness; 3] = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
 
-    const ATTACHED: AttachmentStatus =
-        AttachmentStatus { detached_for: Some(Duration::ZERO), is_synced: true };
+    const ATTACHED: AttachmentStatus = AttachmentStatus {
+        detached_for: Some(Duration::ZERO),
+        is_synced: true,
+    };
 
     fn detached_link(lost_for: Option<Duration>) -> AttachmentStatus {
-        AttachmentStatus { detached_for: lost_for, is_synced: false }
+        AttachmentStatus {
+            detached_for: lost_for,
+            is_synced: false,
+        }
     }
 
     /// Returns the state of a pusher with two subscriptions whose streams have all caught up.
@@ -234,13 +254,34 @@ mod tests {
     fn each_readiness_mode_is_stricter_than_the_last() {
         let table = [
             (healthy_inputs(), [true, true, true]),
-            (HealthInputs { serving: false, ..healthy_inputs() }, [false, false, false]),
-            (HealthInputs { stopping: true, ..healthy_inputs() }, [false, false, false]),
             (
-                HealthInputs { links: vec![ATTACHED, detached_link(None)], ..healthy_inputs() },
+                HealthInputs {
+                    serving: false,
+                    ..healthy_inputs()
+                },
+                [false, false, false],
+            ),
+            (
+                HealthInputs {
+                    stopping: true,
+                    ..healthy_inputs()
+                },
+                [false, false, false],
+            ),
+            (
+                HealthInputs {
+                    links: vec![ATTACHED, detached_link(None)],
+                    ..healthy_inputs()
+                },
                 [true, false, false],
             ),
-            (HealthInputs { lagging_streams: 1, ..healthy_inputs() }, [true, true, false]),
+            (
+                HealthInputs {
+                    lagging_streams: 1,
+                    ..healthy_inputs()
+                },
+                [true, true, false],
+            ),
         ];
         for (inputs, expected) in table {
             assert_eq!(ready_by_mode(&inputs), expected, "{inputs:?}");
@@ -274,25 +315,44 @@ mod tests {
 
     #[test]
     fn caught_up_is_sticky_while_connected() {
-        let lagging = HealthInputs { lagging_streams: 2, ..healthy_inputs() };
+        let lagging = HealthInputs {
+            lagging_streams: 2,
+            ..healthy_inputs()
+        };
         let expected = Err("2 of 3 streams have not caught up".to_owned());
         assert_eq!(check_ready(Readiness::CaughtUp, &lagging), expected);
-        let was = HealthInputs { was_caught_up: true, ..lagging };
+        let was = HealthInputs {
+            was_caught_up: true,
+            ..lagging
+        };
         assert_eq!(check_ready(Readiness::CaughtUp, &was), Ok(()));
-        let lost = HealthInputs { links: vec![ATTACHED, detached_link(None)], ..was };
+        let lost = HealthInputs {
+            links: vec![ATTACHED, detached_link(None)],
+            ..was
+        };
         assert_eq!(ready_by_mode(&lost), [true, false, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn stream_end_stays_valid_for_ten_seconds() {
-        let stream_end = StreamEnd { end: Offset::new(5), at: Instant::now() };
+        let stream_end = StreamEnd {
+            end: Offset::new(5),
+            at: Instant::now(),
+        };
         let caught_up = |accepted, after| {
-            has_caught_up(Offset::new(accepted), Some(stream_end), stream_end.at + after)
+            has_caught_up(
+                Offset::new(accepted),
+                Some(stream_end),
+                stream_end.at + after,
+            )
         };
         assert!(caught_up(5, CAUGHT_UP_WINDOW));
         assert!(!caught_up(5, CAUGHT_UP_WINDOW + SECOND));
         assert!(!caught_up(4, Duration::ZERO));
         assert!(caught_up(6, Duration::ZERO));
-        assert!(!has_caught_up(Offset::new(5), None, stream_end.at), "the end is not known yet");
+        assert!(
+            !has_caught_up(Offset::new(5), None, stream_end.at),
+            "the end is not known yet"
+        );
     }
 }

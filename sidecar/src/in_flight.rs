@@ -53,11 +53,23 @@ impl InFlightMemory {
         bytes: usize,
         is_retry: bool,
     ) -> impl Future<Output = PushReservation> + use<> {
-        let share = if is_retry { &self.retries } else { &self.first_attempts }.share();
+        let share = if is_retry {
+            &self.retries
+        } else {
+            &self.first_attempts
+        }
+        .share();
         async move {
             let needs_permit = is_retry || bytes > PUSH_BYTES_MIN;
-            let permit = if needs_permit { Some(share.acquire(bytes).await) } else { None };
-            PushReservation { bytes, _permit: permit }
+            let permit = if needs_permit {
+                Some(share.acquire(bytes).await)
+            } else {
+                None
+            };
+            PushReservation {
+                bytes,
+                _permit: permit,
+            }
         }
     }
 }
@@ -73,7 +85,12 @@ mod tests {
     fn pushes_shrink_instead_of_waiting() {
         let memory = InFlightMemory::factory(1)();
         assert_eq!(memory.push_bytes_max(), PUSH_BYTES_MAX);
-        let reserve = |_| memory.reserve(memory.push_bytes_max(), false).now_or_never().unwrap();
+        let reserve = |_| {
+            memory
+                .reserve(memory.push_bytes_max(), false)
+                .now_or_never()
+                .unwrap()
+        };
         let sent: Vec<_> = (0..DEFAULT_PUSHES_MAX).map(reserve).collect();
         assert_eq!(sent.last().unwrap().bytes, PUSH_BYTES_MIN);
         assert!(sent.iter().map(|it| it.bytes).sum::<usize>() <= IN_FLIGHT_BYTES_MAX);

@@ -86,7 +86,11 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn assigned_stream(leased: bool) -> pb::AssignedStream {
-        pb::AssignedStream { leased, lease_ms: 4_000, ..pb::AssignedStream::default() }
+        pb::AssignedStream {
+            leased,
+            lease_ms: 4_000,
+            ..pb::AssignedStream::default()
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -96,16 +100,26 @@ mod tests {
             (DeliveryMode::Broadcast, false, Lease::NotNeeded),
             (DeliveryMode::Unspecified, false, Lease::NotNeeded),
             (DeliveryMode::Exclusive, false, Lease::Absent),
-            (DeliveryMode::Exclusive, true, Lease::Until(now + 3 * SECOND)),
+            (
+                DeliveryMode::Exclusive,
+                true,
+                Lease::Until(now + 3 * SECOND),
+            ),
         ] {
-            assert_eq!(Lease::from_assignment(mode, &assigned_stream(leased), now), lease);
+            assert_eq!(
+                Lease::from_assignment(mode, &assigned_stream(leased), now),
+                lease
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn lease_ends_a_quarter_early() {
-        let lease =
-            Lease::from_assignment(DeliveryMode::Exclusive, &assigned_stream(true), Instant::now());
+        let lease = Lease::from_assignment(
+            DeliveryMode::Exclusive,
+            &assigned_stream(true),
+            Instant::now(),
+        );
         advance(3 * SECOND - Duration::from_millis(1)).await;
         assert!(lease.is_held());
         advance(Duration::from_millis(1)).await;

@@ -95,7 +95,12 @@ pub(crate) async fn serve(
     let limits = Limits::new();
     let appends = service.board.appends().clone();
     let sessions = Arc::new(SessionPool::new(Arc::clone(&limits.clients), appends));
-    let http = http::router(service.clone(), hosts, Arc::clone(&limits), Arc::clone(&sessions));
+    let http = http::router(
+        service.clone(),
+        hosts,
+        Arc::clone(&limits),
+        Arc::clone(&sessions),
+    );
     let as_writer = WriterServer::new(service.clone())
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -116,11 +121,17 @@ pub(crate) async fn serve(
         .add_service(as_writer)
         .add_service(health_service.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(
-            reflection().build_v1().expect(valid).max_decoding_message_size(REQUEST_BYTES_MAX),
+            reflection()
+                .build_v1()
+                .expect(valid)
+                .max_decoding_message_size(REQUEST_BYTES_MAX),
         )
         // Python's client knows only this older version.
         .add_service(
-            reflection().build_v1alpha().expect(valid).max_decoding_message_size(REQUEST_BYTES_MAX),
+            reflection()
+                .build_v1alpha()
+                .expect(valid)
+                .max_decoding_message_size(REQUEST_BYTES_MAX),
         )
         .prepare()
         .into_axum_router();
@@ -140,7 +151,14 @@ pub(crate) async fn serve(
     });
     let serve = |(connection, share): (AcceptedConnection, Share)| {
         let activity = Activity::new(Arc::clone(&limits));
-        serve_connection(connection, share, activity, grpc.clone(), http.clone(), stop.clone())
+        serve_connection(
+            connection,
+            share,
+            activity,
+            grpc.clone(),
+            http.clone(),
+            stop.clone(),
+        )
     };
     // A read with `follow` set would block the shutdown forever without the timeout.
     tokio::select! {
@@ -214,11 +232,16 @@ impl Local for LocalService {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let body = request.extensions().get::<AppendBody>().and_then(AppendBody::take);
+        let body = request
+            .extensions()
+            .get::<AppendBody>()
+            .and_then(AppendBody::take);
         let (upload, busy) =
             body.ok_or_else(|| Refusal::new(Reason::Internal, "the call has no body attached"))?;
         drop(request);
-        append_call::start(AppendSessions::new(self.clone()), upload, busy).await.map(Response::new)
+        append_call::start(AppendSessions::new(self.clone()), upload, busy)
+            .await
+            .map(Response::new)
     }
 
     async fn init_producer(
@@ -229,7 +252,9 @@ impl Local for LocalService {
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
         let result = upstream.client.init_producer(request).await;
-        result.map(Response::new).map_err(|error| strip_redirect(error.into_refusal()).into())
+        result
+            .map(Response::new)
+            .map_err(|error| strip_redirect(error.into_refusal()).into())
     }
 
     async fn get_stream(
@@ -240,7 +265,9 @@ impl Local for LocalService {
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
         let result = upstream.client.get_stream(request).await;
-        result.map(Response::new).map_err(|error| strip_redirect(error.into_refusal()).into())
+        result
+            .map(Response::new)
+            .map_err(|error| strip_redirect(error.into_refusal()).into())
     }
 
     async fn read(
@@ -255,7 +282,9 @@ impl Local for LocalService {
         request: Request<pb::WaitAppliedRequest>,
     ) -> Result<Response<pb::WaitAppliedResponse>, Status> {
         let position = Box::pin(applied::wait(self, request.into_inner())).await?;
-        Ok(Response::new(pb::WaitAppliedResponse { position: Some(position.into()) }))
+        Ok(Response::new(pb::WaitAppliedResponse {
+            position: Some(position.into()),
+        }))
     }
 
     async fn status(
@@ -263,7 +292,12 @@ impl Local for LocalService {
         _request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let connected = self.board.is_attached();
-        let streams = self.board.all().into_iter().map(pb::StreamStatus::from).collect();
+        let streams = self
+            .board
+            .all()
+            .into_iter()
+            .map(pb::StreamStatus::from)
+            .collect();
         Ok(Response::new(pb::StatusResponse { connected, streams }))
     }
 
@@ -275,7 +309,7 @@ impl Local for LocalService {
         let peer = net::Peer::source_of(request.extensions());
         if !peer.is_loopback() && !peer.is_unspecified() {
             return Err(
-                Refusal::new(Reason::Denied, "only a local process may stop the pushes").into()
+                Refusal::new(Reason::Denied, "only a local process may stop the pushes").into(),
             );
         }
         self.graceful_stop.stop_pushes().await;
@@ -288,7 +322,11 @@ fn strip_redirect(refusal: Refusal) -> Refusal {
     if refusal.reason() != Reason::NotLeader {
         return refusal;
     }
-    Refusal { reason: Reason::Unavailable.into(), detail: None, ..refusal }
+    Refusal {
+        reason: Reason::Unavailable.into(),
+        detail: None,
+        ..refusal
+    }
 }
 
 fn invalid_argument(message: &str) -> Status {
@@ -329,7 +367,11 @@ enum PendingAppend {
 
 impl AppendSessions {
     fn new(service: LocalService) -> Self {
-        Self { service, by_writer: BTreeMap::new(), refused_streams: BTreeSet::new() }
+        Self {
+            service,
+            by_writer: BTreeMap::new(),
+            refused_streams: BTreeSet::new(),
+        }
     }
 
     /// Queues an append once its session has capacity. Fails if appends to too many streams were
@@ -345,16 +387,25 @@ impl AppendSessions {
         let is_full = self.refused_streams.len() > REFUSED_STREAMS_MAX;
         if is_full || self.refused_streams.contains(&name) {
             let message = "an earlier append to this stream was refused; start a new session";
-            return self.refuse(&request.stream, Refusal::new(Reason::SessionBroken, message));
+            return self.refuse(
+                &request.stream,
+                Refusal::new(Reason::SessionBroken, message),
+            );
         }
         request.stream = name;
-        let session = self.by_writer.entry(Arc::clone(&upstream.writer)).or_insert_with(|| {
-            let client = upstream.client.clone();
-            Arc::new(AppendSession::new(client, append::Options::default()))
-        });
+        let session = self
+            .by_writer
+            .entry(Arc::clone(&upstream.writer))
+            .or_insert_with(|| {
+                let client = upstream.client.clone();
+                Arc::new(AppendSession::new(client, append::Options::default()))
+            });
         let observer = self.service.board.appends().track(&request);
         let pending = session.append_observed(request, observer).await;
-        Ok(PendingAppend::Sent { pending, _session: Arc::clone(session) })
+        Ok(PendingAppend::Sent {
+            pending,
+            _session: Arc::clone(session),
+        })
     }
 
     fn refuse(&mut self, stream: &str, refusal: Refusal) -> Result<PendingAppend, Status> {
@@ -369,7 +420,8 @@ impl AppendSessions {
     /// Refuses later appends to `stream`, even if its session is replaced.
     fn mark_refused(&mut self, stream: &str) {
         if stream.len() <= STREAM_NAME_BYTES_MAX {
-            self.refused_streams.insert(self.service.routes.borrow().qualified_name(stream));
+            self.refused_streams
+                .insert(self.service.routes.borrow().qualified_name(stream));
         }
     }
 }

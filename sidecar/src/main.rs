@@ -66,7 +66,9 @@ fn main() -> ExitCode {
     let command = Command::parse();
     let runtime = threads::runtime(WORKERS_MAX).context("start the runtime");
     let ended = runtime.and_then(|runtime| runtime.block_on(run(command)));
-    let Err(error) = ended else { return ExitCode::SUCCESS };
+    let Err(error) = ended else {
+        return ExitCode::SUCCESS;
+    };
     // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "pyramid-pusher: {error:#}"));
     match error.downcast_ref::<pyramid_pusher::Error>() {
@@ -109,7 +111,9 @@ async fn run_until_signal(
     let signals = async {
         if let Ok(ListenAddresses { local, ops }) = ready.await {
             let named = |name, address: Option<SocketAddr>| {
-                address.map(|address| format!(" {name}={address}")).unwrap_or_default()
+                address
+                    .map(|address| format!(" {name}={address}"))
+                    .unwrap_or_default()
             };
             let (local, ops) = (named("local", local), named("ops", ops));
             // With port 0, this line is the only way for the parent process to learn the ports.
@@ -135,11 +139,13 @@ mod tests {
 
     fn mode(arguments: &[&str]) -> Result<&'static str, clap::error::ErrorKind> {
         let command = Command::try_parse_from([&["pyramid-pusher"], arguments].concat());
-        command.map_err(|error| error.kind()).map(|command| match command.mode {
-            None => "flags",
-            Some(RunMode::Run(_)) => "run",
-            Some(RunMode::StopPushes(_)) => "stop-pushes",
-        })
+        command
+            .map_err(|error| error.kind())
+            .map(|command| match command.mode {
+                None => "flags",
+                Some(RunMode::Run(_)) => "run",
+                Some(RunMode::StopPushes(_)) => "stop-pushes",
+            })
     }
 
     #[test]

@@ -44,8 +44,13 @@ pub(crate) enum PushOutcome {
 
 impl Label for PushOutcome {
     const NAME: &'static str = "result";
-    const ALL: &'static [Self] =
-        &[Self::Accepted, Self::WrongOffset, Self::NotReady, Self::Rejected, Self::Invalid];
+    const ALL: &'static [Self] = &[
+        Self::Accepted,
+        Self::WrongOffset,
+        Self::NotReady,
+        Self::Rejected,
+        Self::Invalid,
+    ];
 
     fn text(self) -> &'static str {
         match self {
@@ -151,13 +156,15 @@ impl Metrics {
             BatchOrigin::Writer => ReadSource::Writer,
             BatchOrigin::Chunk => ReadSource::ObjectStore,
         };
-        self.read.inc_by(from, u64::try_from(bytes).unwrap_or(u64::MAX));
+        self.read
+            .inc_by(from, u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
     /// Records that a push was sent.
     pub(crate) fn record_push(&self, records: u64, bytes: usize) {
         self.pushed_records.inc_by(records);
-        self.pushed_bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
+        self.pushed_bytes
+            .inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
     /// Interprets a push response and counts its outcome.
@@ -169,7 +176,11 @@ impl Metrics {
     ) -> Result<PushAction, ProtocolViolation> {
         let classified = PushOutcome::from(result.as_ref());
         let step = next_step(pushed, result);
-        let outcome = if step.is_ok() { classified } else { PushOutcome::Invalid };
+        let outcome = if step.is_ok() {
+            classified
+        } else {
+            PushOutcome::Invalid
+        };
         if pushed.records() > 0 {
             self.pushes.inc(outcome);
             self.push_duration.observe(took);
@@ -293,8 +304,9 @@ impl Collector for StatusCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         scrape.build_info(env!("CARGO_PKG_VERSION"))?;
         let links = self.0.links();
-        let attached =
-            links.iter().filter(|link| link.detached_for.is_some_and(|lost| lost.is_zero()));
+        let attached = links
+            .iter()
+            .filter(|link| link.detached_for.is_some_and(|lost| lost.is_zero()));
         scrape.gauge(
             "subscriptions",
             None,
@@ -320,14 +332,19 @@ impl Collector for StatusCollector {
 impl StatusCollector {
     fn encode_streams(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let streams = self.0.all();
-        let mut states: BTreeMap<&str, u64> =
-            PushState::ALL.iter().map(|state| (state.text(), 0)).collect();
+        let mut states: BTreeMap<&str, u64> = PushState::ALL
+            .iter()
+            .map(|state| (state.text(), 0))
+            .collect();
         // A stream with shards has the values of its worst one.
         let (mut lags, mut retrying) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
         for stream in &streams {
             let report = &stream.report;
             *states.entry(report.state().text()).or_default() += 1;
-            let labels = [("subscription", &*stream.subscription), ("stream", &*report.stream)];
+            let labels = [
+                ("subscription", &*stream.subscription),
+                ("stream", &*report.stream),
+            ];
             if report.state() == PushState::Retrying {
                 let seconds = retrying.entry(labels).or_default();
                 *seconds = (*seconds).max(report.retrying_ms / 1_000);
@@ -343,15 +360,23 @@ impl StatusCollector {
             None,
             "Number of streams or their shards, by the delivery state reported to the Writer. \
              Stable",
-            states.iter().map(|(state, count)| ([(PushState::NAME, *state)], *count)),
+            states
+                .iter()
+                .map(|(state, count)| ([(PushState::NAME, *state)], *count)),
         )?;
-        let lag_series = if lags.len() > SERIES_MAX { 0 } else { lags.len() };
+        let lag_series = if lags.len() > SERIES_MAX {
+            0
+        } else {
+            lags.len()
+        };
         scrape.gauges(
             "stream_lag_records",
             None,
             "Records not yet accepted by the application; absent if there are more than 1000 \
              streams. Labels: subscription, stream. Stable",
-            lags.iter().take(lag_series).map(|(labels, lag)| (*labels, *lag)),
+            lags.iter()
+                .take(lag_series)
+                .map(|(labels, lag)| (*labels, *lag)),
         )?;
         scrape.gauges(
             "stream_retrying",
@@ -365,7 +390,8 @@ impl StatusCollector {
             "lag_records",
             None,
             "Records not yet accepted by applications, summed over all streams",
-            lags.values().fold(0_u64, |sum, lag| sum.saturating_add(*lag)),
+            lags.values()
+                .fold(0_u64, |sum, lag| sum.saturating_add(*lag)),
         )
     }
 

@@ -70,7 +70,9 @@ impl PushSummary {
 
 /// Returns the number of offsets in `runs` that precede `end`.
 pub(crate) fn records_before(runs: &[Range<Offset>], end: Offset) -> u64 {
-    runs.iter().map(|run| run.end.min(end).get().saturating_sub(run.start.get())).sum()
+    runs.iter()
+        .map(|run| run.end.min(end).get().saturating_sub(run.start.get()))
+        .sum()
 }
 
 /// The action to take after a push response.
@@ -230,15 +232,18 @@ pub(crate) fn next_step(
         PushResult::Accepted(pb::Accepted { next }) => handle_accepted(pushed, next),
         PushResult::WrongOffset(pb::WrongOffset { stored }) => handle_wrong_offset(pushed, stored),
         PushResult::NotReady(pb::NotReady { retry_after_ms: 0 }) => Ok(PushAction::Wait(None)),
-        PushResult::NotReady(pb::NotReady { retry_after_ms }) => {
-            Ok(PushAction::Wait(Some(Duration::from_millis(retry_after_ms.into()))))
-        }
+        PushResult::NotReady(pb::NotReady { retry_after_ms }) => Ok(PushAction::Wait(Some(
+            Duration::from_millis(retry_after_ms.into()),
+        ))),
         PushResult::Rejected(pb::Rejected { offset, reason }) => {
             let offset = Offset::new(offset);
             if !pushed.runs.iter().any(|run| run.contains(&offset)) {
                 Err(ProtocolViolation::RejectedOutside { offset })
             } else if offset == pushed.first() {
-                Ok(PushAction::Rejected { offset, reason: truncate_reason(reason) })
+                Ok(PushAction::Rejected {
+                    offset,
+                    reason: truncate_reason(reason),
+                })
             } else {
                 Ok(PushAction::PushBefore(offset))
             }
@@ -286,7 +291,9 @@ fn handle_wrong_offset(
         (None, None) => Err(ProtocolViolation::FirstNotStored { next: pushed.next }),
         (Some(stored), base) => {
             let stored = Position::try_from(stored).map_err(|invalid| {
-                ProtocolViolation::InvalidPosition { stream_id: invalid.stream_id }
+                ProtocolViolation::InvalidPosition {
+                    stream_id: invalid.stream_id,
+                }
             })?;
             match base {
                 Some(base) if base == stored => Err(ProtocolViolation::OffsetNotWrong { base }),
@@ -311,7 +318,11 @@ pub(crate) fn first_position(start_from: StartFrom, stream: StreamView) -> Posit
         StartFrom::Unspecified | StartFrom::Earliest => stream.first_offset,
         StartFrom::Latest => stream.next_offset,
     };
-    Position { stream_id: stream.stream_id, epoch: stream.epoch, offset }
+    Position {
+        stream_id: stream.stream_id,
+        epoch: stream.epoch,
+        offset,
+    }
 }
 
 /// The leader's view of a stream.
@@ -339,8 +350,18 @@ impl TryFrom<&pb::StreamInfo> for StreamView {
     type Error = pyramid_protocol::offset::InvalidStreamId;
 
     fn try_from(info: &pb::StreamInfo) -> Result<Self, Self::Error> {
-        let pb::StreamInfo { stream_id, epoch, first_offset, next_offset, .. } = *info;
-        let position = Position::try_from(pb::Position { stream_id, epoch, offset: next_offset })?;
+        let pb::StreamInfo {
+            stream_id,
+            epoch,
+            first_offset,
+            next_offset,
+            ..
+        } = *info;
+        let position = Position::try_from(pb::Position {
+            stream_id,
+            epoch,
+            offset: next_offset,
+        })?;
         Ok(Self {
             stream_id: position.stream_id,
             epoch,
@@ -375,9 +396,10 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
         }
         // Without the offset, the Writer has not confirmed a loss, and may still repair it.
         Reason::Damaged => match refusal.detail {
-            Some(Detail::NextOffset(end)) => {
-                RefusalAction::Halt(HaltReason::RecordsLost { stored, end: Offset::new(end) })
-            }
+            Some(Detail::NextOffset(end)) => RefusalAction::Halt(HaltReason::RecordsLost {
+                stored,
+                end: Offset::new(end),
+            }),
             _ => RefusalAction::Retry,
         },
         Reason::AheadOfStream | Reason::StreamRecreated => RefusalAction::QueryLeader,
@@ -414,7 +436,10 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
 /// Checks a stored position against the leader's view, and returns the resulting halt, if any.
 pub(crate) fn check_against_leader(stored: Position, stream: StreamView) -> Option<HaltReason> {
     if stored.stream_id != stream.stream_id && !Canary::IgnoresStreamId.is_planted() {
-        return Some(HaltReason::StreamRecreated { stored, now: stream.stream_id });
+        return Some(HaltReason::StreamRecreated {
+            stored,
+            now: stream.stream_id,
+        });
     }
     if stored.epoch > stream.epoch {
         // The leader does not know this epoch yet.
@@ -424,7 +449,10 @@ pub(crate) fn check_against_leader(stored: Position, stream: StreamView) -> Opti
         return Some(if stored.epoch < stream.epoch {
             HaltReason::EpochChanged { stored, safe: None }
         } else {
-            HaltReason::AheadOfStream { stored, next: stream.next_offset }
+            HaltReason::AheadOfStream {
+                stored,
+                next: stream.next_offset,
+            }
         });
     }
     None
@@ -441,17 +469,32 @@ mod tests {
     }
 
     fn position_in_epoch(epoch: u32, offset: u64) -> Position {
-        Position { stream_id: StreamId::new(7).unwrap(), epoch, offset: Offset::new(offset) }
+        Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch,
+            offset: Offset::new(offset),
+        }
     }
 
     fn position_in_stream(stream_id: u64, offset: u64) -> Position {
-        Position { stream_id: StreamId::new(stream_id).unwrap(), ..position_at(offset) }
+        Position {
+            stream_id: StreamId::new(stream_id).unwrap(),
+            ..position_at(offset)
+        }
     }
 
     /// Returns a push from offset 10 to `next`, with the records between each pair of offsets.
     fn push_of(runs: &[(u64, u64)], next: u64) -> PushSummary {
-        let runs = runs.iter().map(|(start, end)| Offset::new(*start)..Offset::new(*end)).collect();
-        PushSummary { base: Some(position_at(10)), next: position_at(next), runs, is_move: false }
+        let runs = runs
+            .iter()
+            .map(|(start, end)| Offset::new(*start)..Offset::new(*end))
+            .collect();
+        PushSummary {
+            base: Some(position_at(10)),
+            next: position_at(next),
+            runs,
+            is_move: false,
+        }
     }
 
     fn push() -> PushSummary {
@@ -463,26 +506,39 @@ mod tests {
     }
 
     fn first_push() -> PushSummary {
-        PushSummary { base: None, ..position_check() }
+        PushSummary {
+            base: None,
+            ..position_check()
+        }
     }
 
     fn accepted_response(next: Position) -> Option<PushResult> {
-        Some(PushResult::Accepted(Accepted { next: Some(next.into()) }))
+        Some(PushResult::Accepted(Accepted {
+            next: Some(next.into()),
+        }))
     }
 
     fn wrong_position(stored: Option<Position>) -> Option<PushResult> {
-        Some(PushResult::WrongOffset(WrongOffset { stored: stored.map(pb::Position::from) }))
+        Some(PushResult::WrongOffset(WrongOffset {
+            stored: stored.map(pb::Position::from),
+        }))
     }
 
     fn rejected_response(offset: u64) -> Option<PushResult> {
-        Some(PushResult::Rejected(Rejected { offset, reason: "poison".to_owned() }))
+        Some(PushResult::Rejected(Rejected {
+            offset,
+            reason: "poison".to_owned(),
+        }))
     }
 
     fn accepted_outside_error(
         pushed: &PushSummary,
         accepted: Position,
     ) -> Result<PushAction, ProtocolViolation> {
-        Err(ProtocolViolation::AcceptedOutside { accepted, next: pushed.next })
+        Err(ProtocolViolation::AcceptedOutside {
+            accepted,
+            next: pushed.next,
+        })
     }
 
     #[test]
@@ -515,10 +571,16 @@ mod tests {
 
     #[test]
     fn accepted_position_must_be_in_the_new_epoch() {
-        let push = PushSummary { next: position_in_epoch(2, 14), ..push() };
+        let push = PushSummary {
+            next: position_in_epoch(2, 14),
+            ..push()
+        };
         for offset in 10..=14 {
             let next = position_in_epoch(2, offset);
-            assert_eq!(next_step(&push, accepted_response(next)), Ok(PushAction::Accepted(next)));
+            assert_eq!(
+                next_step(&push, accepted_response(next)),
+                Ok(PushAction::Accepted(next))
+            );
         }
         // A position in the old epoch would attribute the records to the wrong history.
         assert_eq!(
@@ -537,9 +599,15 @@ mod tests {
             next_step(&position_check(), accepted_response(position_at(10))),
             Ok(PushAction::Accepted(position_at(10)))
         );
-        let raised = PushSummary { next: position_in_epoch(2, 10), ..position_check() };
+        let raised = PushSummary {
+            next: position_in_epoch(2, 10),
+            ..position_check()
+        };
         for key in [position_at(10), position_in_epoch(2, 10)] {
-            assert_eq!(next_step(&raised, accepted_response(key)), Ok(PushAction::Accepted(key)));
+            assert_eq!(
+                next_step(&raised, accepted_response(key)),
+                Ok(PushAction::Accepted(key))
+            );
         }
         for wrong in [position_at(9), position_at(11), position_in_epoch(2, 10)] {
             assert_eq!(
@@ -555,9 +623,12 @@ mod tests {
             next_step(&first_push(), accepted_response(position_at(10))),
             Ok(PushAction::Accepted(position_at(10)))
         );
-        for wrong in
-            [position_at(9), position_at(11), position_in_epoch(2, 10), position_in_stream(8, 10)]
-        {
+        for wrong in [
+            position_at(9),
+            position_at(11),
+            position_in_epoch(2, 10),
+            position_in_stream(8, 10),
+        ] {
             assert_eq!(
                 next_step(&first_push(), accepted_response(wrong)),
                 accepted_outside_error(&first_push(), wrong)
@@ -592,20 +663,36 @@ mod tests {
 
     #[test]
     fn wrong_offset_equal_to_base_is_a_violation() {
-        let violation = Err(ProtocolViolation::OffsetNotWrong { base: position_at(10) });
-        assert_eq!(next_step(&push(), wrong_position(Some(position_at(10)))), violation);
-        assert_eq!(next_step(&position_check(), wrong_position(Some(position_at(10)))), violation);
+        let violation = Err(ProtocolViolation::OffsetNotWrong {
+            base: position_at(10),
+        });
+        assert_eq!(
+            next_step(&push(), wrong_position(Some(position_at(10)))),
+            violation
+        );
+        assert_eq!(
+            next_step(&position_check(), wrong_position(Some(position_at(10)))),
+            violation
+        );
     }
 
     #[test]
     fn lost_database_starts_over() {
-        assert_eq!(next_step(&push(), wrong_position(None)), Ok(PushAction::StartOver));
-        assert_eq!(next_step(&position_check(), wrong_position(None)), Ok(PushAction::StartOver));
+        assert_eq!(
+            next_step(&push(), wrong_position(None)),
+            Ok(PushAction::StartOver)
+        );
+        assert_eq!(
+            next_step(&position_check(), wrong_position(None)),
+            Ok(PushAction::StartOver)
+        );
     }
 
     #[test]
     fn unstored_first_position_is_a_violation() {
-        let violation = Err(ProtocolViolation::FirstNotStored { next: position_at(10) });
+        let violation = Err(ProtocolViolation::FirstNotStored {
+            next: position_at(10),
+        });
         assert_eq!(next_step(&first_push(), wrong_position(None)), violation);
     }
 
@@ -621,7 +708,10 @@ mod tests {
 
     #[test]
     fn only_a_pushed_record_can_be_rejected() {
-        let step = PushAction::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
+        let step = PushAction::Rejected {
+            offset: Offset::new(10),
+            reason: "poison".to_owned(),
+        };
         assert_eq!(next_step(&push(), rejected_response(10)), Ok(step));
         // The records before it are not accepted yet.
         for offset in 11..14 {
@@ -635,8 +725,14 @@ mod tests {
             (position_check(), 10),
             (first_push(), 10),
         ] {
-            let violation = Err(ProtocolViolation::RejectedOutside { offset: Offset::new(offset) });
-            assert_eq!(next_step(&pushed, rejected_response(offset)), violation, "{pushed:?}");
+            let violation = Err(ProtocolViolation::RejectedOutside {
+                offset: Offset::new(offset),
+            });
+            assert_eq!(
+                next_step(&pushed, rejected_response(offset)),
+                violation,
+                "{pushed:?}"
+            );
         }
     }
 
@@ -644,13 +740,19 @@ mod tests {
     fn gaps_of_a_push_are_not_its_records() {
         let pushed = push_of(&[(12, 14), (17, 18)], 20);
         assert_eq!(pushed.describe("slow"), "records at offsets 12 to 17: slow");
-        assert_eq!(push_of(&[(12, 13)], 20).describe("slow"), "record at offset 12: slow");
+        assert_eq!(
+            push_of(&[(12, 13)], 20).describe("slow"),
+            "record at offset 12: slow"
+        );
         let before = [12, 13, 17, 18, 20].map(|end| records_before(&pushed.runs, Offset::new(end)));
         assert_eq!(before, [0, 1, 2, 3, 3]);
         for offset in 10..=20 {
             let at = Offset::new(offset);
             let expected = match offset {
-                12 => Ok(PushAction::Rejected { offset: at, reason: "poison".to_owned() }),
+                12 => Ok(PushAction::Rejected {
+                    offset: at,
+                    reason: "poison".to_owned(),
+                }),
                 13 | 17 => Ok(PushAction::PushBefore(at)),
                 _ => Err(ProtocolViolation::RejectedOutside { offset: at }),
             };
@@ -660,21 +762,39 @@ mod tests {
 
     #[test]
     fn long_reason_is_truncated_at_a_char_boundary() {
-        for (reason, kept) in [("é".repeat(350), 700), (format!("x{}", "é".repeat(350)), 699)] {
-            let result = PushResult::Rejected(Rejected { offset: 10, reason: reason.clone() });
+        for (reason, kept) in [
+            ("é".repeat(350), 700),
+            (format!("x{}", "é".repeat(350)), 699),
+        ] {
+            let result = PushResult::Rejected(Rejected {
+                offset: 10,
+                reason: reason.clone(),
+            });
             let pushed = push_of(&[(10, 11)], 11);
-            let step =
-                PushAction::Rejected { offset: Offset::new(10), reason: reason[..kept].to_owned() };
+            let step = PushAction::Rejected {
+                offset: Offset::new(10),
+                reason: reason[..kept].to_owned(),
+            };
             assert_eq!(next_step(&pushed, Some(result)), Ok(step));
         }
     }
 
     #[test]
     fn invalid_positions_and_empty_responses_are_violations() {
-        let none = Some(pb::Position { stream_id: 0, epoch: 1, offset: 12 });
+        let none = Some(pb::Position {
+            stream_id: 0,
+            epoch: 1,
+            offset: 12,
+        });
         let accepted = |next| Some(PushResult::Accepted(Accepted { next }));
-        assert_eq!(next_step(&push(), accepted(None)), Err(ProtocolViolation::MissingPosition));
-        assert_eq!(next_step(&push(), accepted(none)), Err(ProtocolViolation::MissingPosition));
+        assert_eq!(
+            next_step(&push(), accepted(None)),
+            Err(ProtocolViolation::MissingPosition)
+        );
+        assert_eq!(
+            next_step(&push(), accepted(none)),
+            Err(ProtocolViolation::MissingPosition)
+        );
         let stored = Some(PushResult::WrongOffset(WrongOffset { stored: none }));
         assert_eq!(
             next_step(&push(), stored),
@@ -694,22 +814,42 @@ mod tests {
 
     #[test]
     fn first_position_follows_start_from() {
-        assert_eq!(first_position(StartFrom::Earliest, stream()), position_in_epoch(2, 5));
-        assert_eq!(first_position(StartFrom::Unspecified, stream()), position_in_epoch(2, 5));
-        assert_eq!(first_position(StartFrom::Latest, stream()), position_in_epoch(2, 20));
+        assert_eq!(
+            first_position(StartFrom::Earliest, stream()),
+            position_in_epoch(2, 5)
+        );
+        assert_eq!(
+            first_position(StartFrom::Unspecified, stream()),
+            position_in_epoch(2, 5)
+        );
+        assert_eq!(
+            first_position(StartFrom::Latest, stream()),
+            position_in_epoch(2, 20)
+        );
     }
 
     #[test]
     fn trimmed_or_lost_position_halts_immediately() {
-        let refusal = |reason, detail| Refusal { detail, ..Refusal::new(reason, "test") };
+        let refusal = |reason, detail| Refusal {
+            detail,
+            ..Refusal::new(reason, "test")
+        };
         assert_eq!(
             classify_refused_read(position_at(4), &refusal(Reason::Trimmed, None)),
-            RefusalAction::Halt(HaltReason::Trimmed { stored: position_at(4) })
+            RefusalAction::Halt(HaltReason::Trimmed {
+                stored: position_at(4)
+            })
         );
-        for (detail, safe) in [(Some(Detail::SafeOffset(3)), Some(Offset::new(3))), (None, None)] {
+        for (detail, safe) in [
+            (Some(Detail::SafeOffset(3)), Some(Offset::new(3))),
+            (None, None),
+        ] {
             assert_eq!(
                 classify_refused_read(position_at(4), &refusal(Reason::EpochChanged, detail)),
-                RefusalAction::Halt(HaltReason::EpochChanged { stored: position_at(4), safe })
+                RefusalAction::Halt(HaltReason::EpochChanged {
+                    stored: position_at(4),
+                    safe
+                })
             );
         }
     }
@@ -722,7 +862,12 @@ mod tests {
                 RefusalAction::QueryLeader
             );
         }
-        for reason in [Reason::NotFound, Reason::Unavailable, Reason::Internal, Reason::Damaged] {
+        for reason in [
+            Reason::NotFound,
+            Reason::Unavailable,
+            Reason::Internal,
+            Reason::Damaged,
+        ] {
             assert_eq!(
                 classify_refused_read(position_at(4), &Refusal::new(reason, "test")),
                 RefusalAction::Retry
@@ -746,13 +891,19 @@ mod tests {
             (position_in_epoch(1, 20), None),
             (
                 position_in_epoch(1, 21),
-                Some(HaltReason::EpochChanged { stored: position_in_epoch(1, 21), safe: None }),
+                Some(HaltReason::EpochChanged {
+                    stored: position_in_epoch(1, 21),
+                    safe: None,
+                }),
             ),
             // The leader does not know this epoch yet.
             (position_in_epoch(3, 21), None),
             (
                 replaced,
-                Some(HaltReason::StreamRecreated { stored: replaced, now: stream().stream_id }),
+                Some(HaltReason::StreamRecreated {
+                    stored: replaced,
+                    now: stream().stream_id,
+                }),
             ),
         ] {
             assert_eq!(check_against_leader(stored, stream()), halt, "{stored}");
@@ -769,11 +920,21 @@ mod tests {
 
     #[test]
     fn move_is_accepted_exactly() {
-        for next in
-            [position_at(11), position_at(3), position_in_epoch(2, 10), position_in_stream(8, 0)]
-        {
-            let pushed = PushSummary { next, is_move: true, ..position_check() };
-            assert_eq!(next_step(&pushed, accepted_response(next)), Ok(PushAction::Accepted(next)));
+        for next in [
+            position_at(11),
+            position_at(3),
+            position_in_epoch(2, 10),
+            position_in_stream(8, 0),
+        ] {
+            let pushed = PushSummary {
+                next,
+                is_move: true,
+                ..position_check()
+            };
+            assert_eq!(
+                next_step(&pushed, accepted_response(next)),
+                Ok(PushAction::Accepted(next))
+            );
             let unmoved = next_step(&pushed, accepted_response(position_at(10)));
             assert_eq!(unmoved, Err(ProtocolViolation::NotMoved { next }));
         }
@@ -782,9 +943,16 @@ mod tests {
     #[test]
     fn stream_contains_its_first_and_next_offset() {
         for (offset, contains) in [(4, false), (5, true), (20, true), (21, false)] {
-            assert_eq!(stream().contains(position_in_epoch(2, offset)), contains, "{offset}");
+            assert_eq!(
+                stream().contains(position_in_epoch(2, offset)),
+                contains,
+                "{offset}"
+            );
         }
-        let replaced = Position { epoch: 2, ..position_in_stream(8, 10) };
+        let replaced = Position {
+            epoch: 2,
+            ..position_in_stream(8, 10)
+        };
         for other in [position_in_epoch(1, 10), position_in_epoch(3, 10), replaced] {
             assert!(!stream().contains(other), "{other}");
         }
@@ -801,12 +969,23 @@ mod tests {
                 PushState::HaltedStreamRecreated,
             ),
             (
-                HaltReason::EpochChanged { stored: position_at(4), safe: Some(Offset::new(3)) },
+                HaltReason::EpochChanged {
+                    stored: position_at(4),
+                    safe: Some(Offset::new(3)),
+                },
                 PushState::HaltedEpochChanged,
             ),
-            (HaltReason::Trimmed { stored: position_at(4) }, PushState::HaltedTrimmed),
             (
-                HaltReason::AheadOfStream { stored: position_at(4), next: Offset::new(3) },
+                HaltReason::Trimmed {
+                    stored: position_at(4),
+                },
+                PushState::HaltedTrimmed,
+            ),
+            (
+                HaltReason::AheadOfStream {
+                    stored: position_at(4),
+                    next: Offset::new(3),
+                },
                 PushState::HaltedAheadOfStream,
             ),
             (

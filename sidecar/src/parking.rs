@@ -57,14 +57,23 @@ impl ParkingTarget {
         rejected: RejectedRecord<'_>,
         in_a_row: u32,
     ) -> Result<pb::AppendRequest, NotParked> {
-        let RejectedRecord { key, at, mut record, reason } = rejected;
+        let RejectedRecord {
+            key,
+            at,
+            mut record,
+            reason,
+        } = rejected;
         if let Some(refusal) = &self.refusal {
             return Err(NotParked::Refused(refusal.clone()));
         }
         if in_a_row >= self.in_a_row_max {
             return Err(NotParked::TooMany(self.in_a_row_max));
         }
-        if record.headers.iter().any(|header| header.name == POSITION_HEADER) {
+        if record
+            .headers
+            .iter()
+            .any(|header| header.name == POSITION_HEADER)
+        {
             return Err(NotParked::AlreadyParked);
         }
         let headers = [
@@ -78,7 +87,9 @@ impl ParkingTarget {
             value: value.into(),
         };
         // The producer must not be able to forge them.
-        record.headers.retain(|own| headers.iter().all(|(name, _)| own.name != *name));
+        record
+            .headers
+            .retain(|own| headers.iter().all(|(name, _)| own.name != *name));
         record.headers.extend(headers.map(header));
         // The original was valid, so only a limit can fail.
         let records = Records::encode(&[record]).map_err(|_limit| NotParked::TooLarge)?;
@@ -92,7 +103,12 @@ impl ParkingTarget {
 /// Returns whether an append will be refused until an administrator changes something. All other
 /// failures are retried.
 pub(crate) fn is_permanent(refusal: &Refusal) -> bool {
-    let permanent = [Reason::Denied, Reason::NotFound, Reason::Closed, Reason::Invalid];
+    let permanent = [
+        Reason::Denied,
+        Reason::NotFound,
+        Reason::Closed,
+        Reason::Invalid,
+    ];
     refusal.effect() == Effect::NoEffect && !refusal.retry && permanent.contains(&refusal.reason())
 }
 
@@ -163,7 +179,10 @@ impl OmissionTracker {
 
     /// Records that the application has accepted records.
     pub(crate) fn reset(&mut self) {
-        *self = Self { has_accepted: true, ..Self::default() };
+        *self = Self {
+            has_accepted: true,
+            ..Self::default()
+        };
     }
 
     /// Records the loss of the lease. If its next holder moves the position, that one's count applies.
@@ -207,10 +226,15 @@ impl OmissionTracker {
         } else {
             let before = self.run.filter(|run| is_passed(run.up_to));
             let parked = passed.is_some_and(|(at, how)| how == Omission::Parked && is_passed(at));
-            before.map_or(0, |run| run.records).saturating_add(u32::from(parked))
+            before
+                .map_or(0, |run| run.records)
+                .saturating_add(u32::from(parked))
         };
         let reported = reported.filter(|_| !self.has_accepted);
-        self.run = Some(ParkedRun { up_to: position, records: own.max(count(reported)) });
+        self.run = Some(ParkedRun {
+            up_to: position,
+            records: own.max(count(reported)),
+        });
         completed
     }
 }
@@ -223,22 +247,44 @@ mod tests {
     use super::*;
 
     fn at(offset: u64) -> Position {
-        Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(offset) }
+        Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 2,
+            offset: Offset::new(offset),
+        }
     }
 
     fn record(value_bytes: usize, headers: &[&str]) -> pb::Record {
-        let header = |name: &&str| pb::Header { name: (*name).to_owned(), value: "v".into() };
+        let header = |name: &&str| pb::Header {
+            name: (*name).to_owned(),
+            value: "v".into(),
+        };
         let headers = headers.iter().map(header).collect();
-        pb::Record { value: vec![b'x'; value_bytes].into(), headers, ..pb::Record::default() }
+        pb::Record {
+            value: vec![b'x'; value_bytes].into(),
+            headers,
+            ..pb::Record::default()
+        }
     }
 
     /// Returns the size of the encoded copy.
     fn park(record: pb::Record, in_a_row: u32) -> Result<usize, NotParked> {
-        let target = ParkingTarget { stream: "p".to_owned(), in_a_row_max: 3, refusal: None };
+        let target = ParkingTarget {
+            stream: "p".to_owned(),
+            in_a_row_max: 3,
+            refusal: None,
+        };
         let key = SubscribedStream::whole("s", "a");
-        let rejected = RejectedRecord { key: &key, at: at(4), record, reason: "poison" };
+        let rejected = RejectedRecord {
+            key: &key,
+            at: at(4),
+            record,
+            reason: "poison",
+        };
         // The record is preceded by a tag and a length, which takes three bytes if it is large.
-        target.request(rejected, in_a_row).map(|request| request.records.len() - 4)
+        target
+            .request(rejected, in_a_row)
+            .map(|request| request.records.len() - 4)
     }
 
     #[test]
@@ -249,13 +295,19 @@ mod tests {
 
     #[test]
     fn copy_is_not_parked_again() {
-        assert_eq!(park(record(1, &["parked-position"]), 0), Err(NotParked::AlreadyParked));
+        assert_eq!(
+            park(record(1, &["parked-position"]), 0),
+            Err(NotParked::AlreadyParked)
+        );
     }
 
     #[test]
     fn copy_must_fit_the_limits_of_a_record() {
         assert!(park(record(1, &["h"; HEADERS_MAX - 4]), 0).is_ok());
-        assert_eq!(park(record(1, &["h"; HEADERS_MAX - 3]), 0), Err(NotParked::TooLarge));
+        assert_eq!(
+            park(record(1, &["h"; HEADERS_MAX - 3]), 0),
+            Err(NotParked::TooLarge)
+        );
         let largest = RECORD_BYTES_MAX - (park(record(100_000, &[]), 0).unwrap() - 100_000);
         assert_eq!(park(record(largest, &[]), 0), Ok(RECORD_BYTES_MAX));
         assert_eq!(park(record(largest + 1, &[]), 0), Err(NotParked::TooLarge));
@@ -281,14 +333,20 @@ mod tests {
         assert_eq!(tracker.observe(at(4), None), None);
         assert!(tracker.is_parked(at(4)) && !tracker.is_parked(Position { epoch: 3, ..at(4) }));
         assert_eq!(tracker.observe(at(5), None), Some(Omission::Parked));
-        let skipped = Omission::Skipped { records: 1, end: Offset::new(6) };
+        let skipped = Omission::Skipped {
+            records: 1,
+            end: Offset::new(6),
+        };
         tracker.start(at(5), skipped);
         assert_eq!(tracker.observe(at(6), None), Some(skipped));
         assert_eq!(tracker.observe(Position { epoch: 3, ..at(6) }, None), None);
         assert_eq!(tracker.parked_in_a_row(), 1);
         tracker.start(at(6), Omission::Parked);
         assert_eq!(tracker.observe(at(8), None), None);
-        assert_eq!((tracker.parked_in_a_row(), tracker.is_parked(at(6))), (2, false));
+        assert_eq!(
+            (tracker.parked_in_a_row(), tracker.is_parked(at(6))),
+            (2, false)
+        );
         tracker.observe(at(20), None);
         assert_eq!(tracker.parked_in_a_row(), 2);
         tracker.observe(at(19), None);
@@ -297,7 +355,12 @@ mod tests {
 
     #[test]
     fn count_of_another_pod_applies_only_after_a_standby() {
-        let run = |offset| Some(ParkedRun { up_to: at(offset), records: 3 });
+        let run = |offset| {
+            Some(ParkedRun {
+                up_to: at(offset),
+                records: 3,
+            })
+        };
         let mut tracker = OmissionTracker::default();
         tracker.reset();
         tracker.observe(at(9), run(9));
@@ -333,13 +396,22 @@ mod tests {
         tracker.start(at(4), Omission::Parked);
         assert_eq!(tracker.observe(at(2), None), None);
         assert_eq!(tracker.observe(at(5), None), Some(Omission::Parked));
-        assert_eq!((tracker.observe(at(9), None), tracker.parked_in_a_row()), (None, 1));
+        assert_eq!(
+            (tracker.observe(at(9), None), tracker.parked_in_a_row()),
+            (None, 1)
+        );
     }
 
     #[test]
     fn count_continues_only_at_the_reported_position() {
-        let reported = Some(ParkedRun { up_to: at(9), records: 3 });
-        let other_stream = Position { stream_id: StreamId::new(8).unwrap(), ..at(9) };
+        let reported = Some(ParkedRun {
+            up_to: at(9),
+            records: 3,
+        });
+        let other_stream = Position {
+            stream_id: StreamId::new(8).unwrap(),
+            ..at(9)
+        };
         for (position, count) in [(at(8), 0), (at(9), 3), (at(10), 0), (other_stream, 0)] {
             let mut tracker = OmissionTracker::default();
             tracker.observe(position, reported);

@@ -78,7 +78,11 @@ pub async fn run(
 ) -> Result<(), Error> {
     let local = listen(Some(config.local), TcpAccept::with_small_buffers).await?;
     let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
-    let ports = Ports { local, ops, local_hosts: Vec::new() };
+    let ports = Ports {
+        local,
+        ops,
+        local_hosts: Vec::new(),
+    };
     run_with(config, environment, ports, ready, shutdown).await
 }
 
@@ -170,7 +174,11 @@ fn upstream_pool(
 
 /// Qualifies a name with the namespace, as the Writer expects it.
 fn qualified_name(namespace: &str, name: &str) -> String {
-    if name.contains('/') { name.to_owned() } else { format!("{namespace}/{name}") }
+    if name.contains('/') {
+        name.to_owned()
+    } else {
+        format!("{namespace}/{name}")
+    }
 }
 
 /// Runs a task until `stop`, so that a pending call cannot delay the shutdown.
@@ -209,8 +217,10 @@ async fn update_routes(
     routes: watch::Sender<Arc<Routes>>,
 ) {
     loop {
-        let (loaded, certificate) =
-            (updates.borrow_and_update().clone(), tls.borrow_and_update().clone());
+        let (loaded, certificate) = (
+            updates.borrow_and_update().clone(),
+            tls.borrow_and_update().clone(),
+        );
         let made = match (loaded, certificate) {
             (Err(reason), _) => Routes::unresolved(&upstreams.namespace, reason),
             (Ok(_), None) => {
@@ -266,7 +276,13 @@ impl UpstreamPool {
                 http_path: key.http_path.clone(),
                 limits: key.limits,
             };
-            deliveries.insert(Arc::clone(qualified_name), DeliveryRoute { upstream, application });
+            deliveries.insert(
+                Arc::clone(qualified_name),
+                DeliveryRoute {
+                    upstream,
+                    application,
+                },
+            );
         }
         let upstream = |(stream, writer): (&String, &String)| {
             Some((stream.clone(), self.upstream(bootstrap, writer)?))
@@ -291,7 +307,10 @@ impl UpstreamPool {
 
     fn upstream(&self, bootstrap: &Bootstrap, writer: &str) -> Option<Arc<Upstream>> {
         let is_named = bootstrap.writers.contains_key(writer);
-        self.by_writer.get(writer).filter(|_| is_named).map(|(_, upstream)| Arc::clone(upstream))
+        self.by_writer
+            .get(writer)
+            .filter(|_| is_named)
+            .map(|(_, upstream)| Arc::clone(upstream))
     }
 
     /// Creates or updates the client for a Writer.
@@ -302,7 +321,11 @@ impl UpstreamPool {
         trust_domain: &str,
         tls: &Tls,
     ) -> anyhow::Result<()> {
-        if self.by_writer.get(name).is_some_and(|(loaded, _)| loaded == address) {
+        if self
+            .by_writer
+            .get(name)
+            .is_some_and(|(loaded, _)| loaded == address)
+        {
             return Ok(());
         }
         let client = match self.by_writer.get(name) {
@@ -314,14 +337,20 @@ impl UpstreamPool {
         };
         let store =
             |address: &WriterAddress| (address.object_store_ca.clone(), address.object_store_http);
-        let same = self.by_writer.get(name).filter(|(loaded, _)| store(loaded) == store(address));
+        let same = self
+            .by_writer
+            .get(name)
+            .filter(|(loaded, _)| store(loaded) == store(address));
         let upstream = match same {
             Some((_, upstream)) => Arc::clone(upstream),
-            None => {
-                Arc::new(Upstream { writer: name.into(), client, fetcher: fetcher(name, address) })
-            }
+            None => Arc::new(Upstream {
+                writer: name.into(),
+                client,
+                fetcher: fetcher(name, address),
+            }),
         };
-        self.by_writer.insert(name.to_owned(), (address.clone(), upstream));
+        self.by_writer
+            .insert(name.to_owned(), (address.clone(), upstream));
         Ok(())
     }
 
@@ -350,7 +379,10 @@ fn fetcher(writer: &str, address: &WriterAddress) -> Option<Fetcher> {
     let plain = address.object_store_http;
     let fetcher = match &address.object_store_ca {
         Some(ca_pem) => Fetcher::new().with_http_ca_pem(ca_pem, plain),
-        None => Fetcher::new().with_http(HttpSettings { ca_file: None, allows_plain_http: plain }),
+        None => Fetcher::new().with_http(HttpSettings {
+            ca_file: None,
+            allows_plain_http: plain,
+        }),
     };
     fetcher
         .inspect_err(|error| {

@@ -52,7 +52,11 @@ impl CheckSchedule {
     /// Creates a schedule with at least `gap` between two turns.
     pub(crate) fn new(gap: Duration) -> Self {
         let next_turn = Arc::new(Mutex::new(Instant::now()));
-        Self { gap, next_turn, mismatches: watch::Sender::new(()) }
+        Self {
+            gap,
+            next_turn,
+            mismatches: watch::Sender::new(()),
+        }
     }
 
     /// Returns when a stream that is due at `due` should check its position or ask again.
@@ -132,7 +136,11 @@ mod tests {
     #[test]
     fn only_an_unexplained_mismatch_checks_all() {
         let stream_id = StreamId::new(7).unwrap();
-        let at = |offset| Position { stream_id, epoch: 1, offset: Offset::new(offset) };
+        let at = |offset| Position {
+            stream_id,
+            epoch: 1,
+            offset: Offset::new(offset),
+        };
         for (cause, actual, checks_all) in [
             (Some(CheckCause::Periodic), Some(at(6)), true),
             (Some(CheckCause::Event), None, false),
@@ -140,7 +148,11 @@ mod tests {
             (None, Some(at(4)), true),
             (None, Some(at(6)), false),
         ] {
-            assert_eq!(must_check_all(cause, at(5), actual), checks_all, "{cause:?} {actual:?}");
+            assert_eq!(
+                must_check_all(cause, at(5), actual),
+                checks_all,
+                "{cause:?} {actual:?}"
+            );
         }
     }
 }

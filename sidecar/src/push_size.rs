@@ -74,7 +74,9 @@ impl PushSize {
     ///
     /// A push stops before a rejected record, and that record is then pushed alone.
     pub(crate) fn offsets_max(&self, first: Offset) -> u64 {
-        let before = self.rejected_offset.and_then(|at| at.get().checked_sub(first.get()));
+        let before = self
+            .rejected_offset
+            .and_then(|at| at.get().checked_sub(first.get()));
         before.map_or(u64::MAX, |before| before.max(1))
     }
 
@@ -87,7 +89,9 @@ impl PushSize {
         }
         let longest = timeout.max(SINGLE_RECORD_TIMEOUT_MAX);
         // The maximum is reached long before 2^20 times the initial timeout.
-        timeout.saturating_mul(1 << self.timeouts.min(20)).min(longest)
+        timeout
+            .saturating_mul(1 << self.timeouts.min(20))
+            .min(longest)
     }
 
     /// Records that `records` records were accepted in `took`, given the subscription's `timeout`.
@@ -176,7 +180,9 @@ impl PushSize {
             self.timed_out_size = u64::MAX;
         }
         (self.timeouts, self.steady_pushes, self.steady_pushes_left) = (0, 0, 0);
-        self.records_max = self.records_max.max(INITIAL_RECORDS_MAX.min(self.timed_out_size / 2));
+        self.records_max = self
+            .records_max
+            .max(INITIAL_RECORDS_MAX.min(self.timed_out_size / 2));
     }
 }
 
@@ -214,12 +220,17 @@ impl RequestLimit {
 
     /// Returns the size that any number of requests may have.
     pub(crate) fn safe_bytes(&self) -> usize {
-        self.accepted_bytes.max(ASSUMED_REQUEST_BYTES.min(self.bytes_max))
+        self.accepted_bytes
+            .max(ASSUMED_REQUEST_BYTES.min(self.bytes_max))
     }
 
     /// Returns the size that a trial may have.
     pub(crate) fn trial_bytes(&self, now: Instant) -> usize {
-        if self.is_expired(now) { usize::MAX } else { self.bytes_max }
+        if self.is_expired(now) {
+            usize::MAX
+        } else {
+            self.bytes_max
+        }
     }
 
     pub(crate) fn record_accepted(&mut self, bytes: usize) {
@@ -309,7 +320,10 @@ mod tests {
 
     #[test]
     fn growth_ends_above_a_quarter_of_the_timeout() {
-        for (took, next) in [(TIMEOUT / 4, 1024), (TIMEOUT / 4 + Duration::from_nanos(1), 512)] {
+        for (took, next) in [
+            (TIMEOUT / 4, 1024),
+            (TIMEOUT / 4 + Duration::from_nanos(1), 512),
+        ] {
             let mut size = PushSize::new();
             size.record_accepted(256, took / 2, TIMEOUT);
             size.record_accepted(512, took, TIMEOUT);
@@ -348,7 +362,11 @@ mod tests {
     fn pushes_with_a_high_fixed_cost_grow_again_after_an_outage() {
         let costly = |_first: u64, _records: u64| (TIMEOUT * 2 / 3, true);
         for is_timeout in [false, true] {
-            let took = if is_timeout { Duration::MAX } else { Duration::ZERO };
+            let took = if is_timeout {
+                Duration::MAX
+            } else {
+                Duration::ZERO
+            };
             let outage = |_first: u64, _records: u64| (took, false);
             let (size, at, _spent) = simulate_delivery(PushSize::new(), outage, 20);
             assert_eq!((at, size.records_max(Offset::START)), (0, 1));
@@ -378,12 +396,19 @@ mod tests {
         let mut size = PushSize::new();
         size.record_failure(9, true);
         let mut sizes = Vec::new();
-        for took in [TIMEOUT / 2, TIMEOUT / 2 + Duration::from_nanos(1), Duration::ZERO] {
+        for took in [
+            TIMEOUT / 2,
+            TIMEOUT / 2 + Duration::from_nanos(1),
+            Duration::ZERO,
+        ] {
             let records = size.records_max(Offset::START);
             sizes.push(records);
             size.record_accepted(records, took, TIMEOUT);
         }
-        assert_eq!((sizes, size.records_max(Offset::START)), (vec![4, 8, 8], 16));
+        assert_eq!(
+            (sizes, size.records_max(Offset::START)),
+            (vec![4, 8, 8], 16)
+        );
         // A push may be below the limit because no more records are available.
         size.record_accepted(1, Duration::ZERO, TIMEOUT);
         assert_eq!(size.records_max(Offset::START), 16);
@@ -400,12 +425,21 @@ mod tests {
         }
         assert_eq!(seconds, [30, 60, 120, 240, 300, 300]);
         let hour = Duration::from_secs(3600);
-        assert_eq!((size.timeout(1, hour), size.timeout(0, TIMEOUT)), (hour, TIMEOUT));
+        assert_eq!(
+            (size.timeout(1, hour), size.timeout(0, TIMEOUT)),
+            (hour, TIMEOUT)
+        );
         // The next record may take just as long.
         size.record_accepted(1, 4 * TIMEOUT, TIMEOUT);
-        assert_eq!((size.timeout(1, TIMEOUT), size.records_max(Offset::START)), (10 * TIMEOUT, 1));
+        assert_eq!(
+            (size.timeout(1, TIMEOUT), size.records_max(Offset::START)),
+            (10 * TIMEOUT, 1)
+        );
         size.record_accepted(1, Duration::ZERO, TIMEOUT);
-        assert_eq!((size.timeout(1, TIMEOUT), size.records_max(Offset::START)), (TIMEOUT, 2));
+        assert_eq!(
+            (size.timeout(1, TIMEOUT), size.records_max(Offset::START)),
+            (TIMEOUT, 2)
+        );
     }
 
     #[test]
@@ -480,9 +514,18 @@ mod tests {
         for record in [RequestLimit::record_refusal, RequestLimit::record_failure] {
             let (mut limit, mut now) = (RequestLimit::new(), Instant::now());
             // Halving takes 4 refusals, and trials follow after 1, 9 and 73 minutes.
-            assert_eq!(simulate_requests(&mut limit, &mut now, 5, 100_000, record), (7, 64 << 10));
-            assert_eq!(simulate_requests(&mut limit, &mut now, 24, 100_000, record), (6, 64 << 10));
-            assert_eq!(simulate_requests(&mut limit, &mut now, 4, 1 << 20, record), (0, 1 << 20));
+            assert_eq!(
+                simulate_requests(&mut limit, &mut now, 5, 100_000, record),
+                (7, 64 << 10)
+            );
+            assert_eq!(
+                simulate_requests(&mut limit, &mut now, 24, 100_000, record),
+                (6, 64 << 10)
+            );
+            assert_eq!(
+                simulate_requests(&mut limit, &mut now, 4, 1 << 20, record),
+                (0, 1 << 20)
+            );
             assert_eq!(limit.safe_bytes(), 1 << 20);
         }
     }
@@ -493,7 +536,10 @@ mod tests {
         limit.record_failure(ASSUMED_REQUEST_BYTES, now);
         assert_eq!(limit, RequestLimit::new());
         limit.record_failure(ASSUMED_REQUEST_BYTES + 1, now);
-        assert_eq!([limit.safe_bytes(), limit.trial_bytes(now)], [ASSUMED_REQUEST_BYTES; 2]);
+        assert_eq!(
+            [limit.safe_bytes(), limit.trial_bytes(now)],
+            [ASSUMED_REQUEST_BYTES; 2]
+        );
         limit.record_accepted(1000);
         limit.record_refusal(1000, now);
         assert_eq!([limit.safe_bytes(), limit.trial_bytes(now)], [500; 2]);

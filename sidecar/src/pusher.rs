@@ -114,12 +114,16 @@ impl Environment {
             ca_file: config.object_store_ca.clone(),
             allows_plain_http: config.object_store_http,
         };
-        let mut fetcher = Fetcher::new().with_http(http).map_err(Error::ObjectStoreCa)?;
+        let mut fetcher = Fetcher::new()
+            .with_http(http)
+            .map_err(Error::ObjectStoreCa)?;
         if let Some(directory) = &config.store_dir {
             fetcher = fetcher.with_directory(directory.clone());
         }
-        let tls =
-            config.tls.as_deref().map(|directory| Tls::open(directory, Arc::new(SystemClock)));
+        let tls = config
+            .tls
+            .as_deref()
+            .map(|directory| Tls::open(directory, Arc::new(SystemClock)));
         let tls = tls.transpose().map_err(Error::Tls)?;
         Ok(Self {
             connect: writer_transport(&config.writers, tls.as_ref())?,
@@ -137,7 +141,9 @@ fn writer_transport(addresses: &[String], tls: Option<&Tls>) -> Result<Arc<dyn C
         return Ok(Arc::new(tls.connect(Arc::new(TcpConnect))));
     }
     match addresses.iter().find(|address| !net::is_loopback(address)) {
-        Some(address) => Err(Error::NoTls { address: address.clone() }),
+        Some(address) => Err(Error::NoTls {
+            address: address.clone(),
+        }),
         None => Ok(Arc::new(TcpConnect)),
     }
 }
@@ -154,7 +160,11 @@ impl Ports {
         }
         let local = listen(config.local, TcpAccept::with_small_buffers).await?;
         let ops = listen(config.ops, TcpAccept::for_probes).await?;
-        Ok(Self { local, ops, local_hosts: Vec::new() })
+        Ok(Self {
+            local,
+            ops,
+            local_hosts: Vec::new(),
+        })
     }
 }
 
@@ -163,7 +173,9 @@ pub(crate) async fn listen(
     address: Option<SocketAddr>,
     clients: fn(TcpAccept) -> TcpAccept,
 ) -> Result<Option<BoundListener>, Error> {
-    let Some(address) = address else { return Ok(None) };
+    let Some(address) = address else {
+        return Ok(None);
+    };
     let listen = |source| Error::Listen { address, source };
     let accept = TcpAccept::bind(address).await.map_err(listen)?;
     let bound = accept.local_address().map_err(listen)?;
@@ -182,19 +194,48 @@ pub async fn run_with(
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let Config { writers, subscriptions, pod, timing, pushes_max, readiness, .. } = config;
-    let Environment { connect, connect_application, entropy, fetcher, tls } = environment;
+    let Config {
+        writers,
+        subscriptions,
+        pod,
+        timing,
+        pushes_max,
+        readiness,
+        ..
+    } = config;
+    let Environment {
+        connect,
+        connect_application,
+        entropy,
+        fetcher,
+        tls,
+    } = environment;
     let call_timeout = timing.call_timeout;
-    let options = connection::Options { addresses: writers, connect, entropy, call_timeout };
+    let options = connection::Options {
+        addresses: writers,
+        connect,
+        entropy,
+        call_timeout,
+    };
     let client = Client::new(options).map_err(Error::Writer)?;
-    let upstream = Arc::new(Upstream { writer: "".into(), client, fetcher: Some(fetcher) });
+    let upstream = Arc::new(Upstream {
+        writer: "".into(),
+        client,
+        fetcher: Some(fetcher),
+    });
     let mut names: Vec<Arc<str>> = Vec::new();
     let mut deliveries = Vec::new();
     for subscription in subscriptions {
         let name: Arc<str> = subscription.name.into();
         names.push(Arc::clone(&name));
         let upstream = Arc::clone(&upstream);
-        deliveries.push((name, DeliveryRoute { upstream, application: subscription.application }));
+        deliveries.push((
+            name,
+            DeliveryRoute {
+                upstream,
+                application: subscription.application,
+            },
+        ));
     }
     let (_fixed, routes) = watch::channel(Arc::new(Routes::single_writer(upstream, deliveries)));
     let mut parts = PusherParts {
@@ -249,9 +290,20 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let PusherParts {
-        routes, subscriptions, readiness, pushes_max, timing, mut tasks, stop, ..
+        routes,
+        subscriptions,
+        readiness,
+        pushes_max,
+        timing,
+        mut tasks,
+        stop,
+        ..
     } = parts;
-    let Ports { local, ops, local_hosts } = ports;
+    let Ports {
+        local,
+        ops,
+        local_hosts,
+    } = ports;
     let metrics = Metrics::default();
     let board = StatusBoard::new(subscriptions.iter().cloned());
     let graceful_stop = GracefulStop::new(&stop, subscriptions.len(), timing.graceful_stop);
@@ -293,9 +345,17 @@ pub(crate) async fn serve(
         });
     }
     let local = local.map(|(address, accept)| {
-        let (reads, queries) =
-            (ReadResources::default(), PositionQueries::new(parts.connect_application));
-        let service = local::LocalService { routes, reads, board, queries, graceful_stop };
+        let (reads, queries) = (
+            ReadResources::default(),
+            PositionQueries::new(parts.connect_application),
+        );
+        let service = local::LocalService {
+            routes,
+            reads,
+            board,
+            queries,
+            graceful_stop,
+        };
         tasks.spawn(local::serve(service, accept, local_hosts, stop.clone()).map(Ok));
         address
     });
@@ -334,8 +394,15 @@ fn serve_ops(
 
 /// Returns the metrics for the current certificate.
 pub(crate) fn certificate_metrics(tls: &Tls) -> Certificate {
-    let TlsStatus { not_after_ms, reload_failures, .. } = tls.status();
-    Certificate { not_after_ms, reload_failures }
+    let TlsStatus {
+        not_after_ms,
+        reload_failures,
+        ..
+    } = tls.status();
+    Certificate {
+        not_after_ms,
+        reload_failures,
+    }
 }
 
 /// Returns a function that creates one of `parts` equal partitions of the budget.

@@ -170,9 +170,15 @@ impl Resolver {
         } else if self.split == Some((shard, stored)) {
             Step::Done(Err(ShardFault::IgnoresPositions))
         } else if self.is_handler_tested {
-            Step::Split { parent: shard, at: stored }
+            Step::Split {
+                parent: shard,
+                at: stored,
+            }
         } else {
-            Step::TestHandler { parent: shard, at: stored }
+            Step::TestHandler {
+                parent: shard,
+                at: stored,
+            }
         }
     }
 
@@ -216,9 +222,19 @@ pub(crate) fn split_positions(
     at: Position,
     count: ShardCount,
 ) -> impl Iterator<Item = (Shard, Position)> {
-    let seal = if Canary::SplitsWithoutSeal.is_planted() { at } else { count.seal(at) };
-    let offset = if Canary::ShardStartsAtZero.is_planted() { Offset::START } else { at.offset };
-    let children = parent.split(count).map(move |child| (child, Position { offset, ..at }));
+    let seal = if Canary::SplitsWithoutSeal.is_planted() {
+        at
+    } else {
+        count.seal(at)
+    };
+    let offset = if Canary::ShardStartsAtZero.is_planted() {
+        Offset::START
+    } else {
+        at.offset
+    };
+    let children = parent
+        .split(count)
+        .map(move |child| (child, Position { offset, ..at }));
     children.chain([(parent, seal)])
 }
 
@@ -231,7 +247,11 @@ mod tests {
     type Rows = BTreeMap<Shard, Position>;
 
     fn at(offset: u64) -> Position {
-        Position { stream_id: StreamId::new(7).unwrap(), epoch: 1, offset: Offset::new(offset) }
+        Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 1,
+            offset: Offset::new(offset),
+        }
     }
 
     fn shard(index: u32, count: u32) -> Shard {
@@ -289,7 +309,10 @@ mod tests {
             let found = resolve(leaf, &mut seals, |step| correct(&mut rows, leaf, step));
             assert_eq!(found, (Ok(at(3)), requests));
         }
-        assert_eq!((rows.len(), rows[&Shard::WHOLE]), (65, count(64).seal(at(3))));
+        assert_eq!(
+            (rows.len(), rows[&Shard::WHOLE]),
+            (65, count(64).seal(at(3)))
+        );
     }
 
     #[test]
@@ -329,7 +352,10 @@ mod tests {
     fn outdated_seals_are_corrected_after_a_restore() {
         let (mut rows, leaf) = (Rows::from([(Shard::WHOLE, at(5))]), shard(3, 4));
         let mut seals = Seals::from([(Shard::WHOLE, count(2)), (shard(1, 2), count(4))]);
-        assert_eq!(resolve(leaf, &mut seals, |step| correct(&mut rows, leaf, step)).0, Ok(at(5)));
+        assert_eq!(
+            resolve(leaf, &mut seals, |step| correct(&mut rows, leaf, step)).0,
+            Ok(at(5))
+        );
         assert_eq!(seals, Seals::from([(Shard::WHOLE, count(4))]));
     }
 
@@ -365,7 +391,11 @@ mod tests {
         let (mut rows, leaf) = (Rows::from([(Shard::WHOLE, at(5))]), shard(1, 2));
         let found = resolve(leaf, &mut Seals::new(), |step| {
             let is_split = matches!(step, Step::Split { .. });
-            if is_split { Reply::Accepted } else { correct(&mut rows, leaf, step) }
+            if is_split {
+                Reply::Accepted
+            } else {
+                correct(&mut rows, leaf, step)
+            }
         });
         assert_eq!(found.0, Err(ShardFault::IgnoresPositions));
     }

@@ -23,7 +23,10 @@ pub(crate) struct RetryDelays {
 
 impl RetryDelays {
     pub(crate) const fn new() -> Self {
-        Self { failures: Backoff::new(BACKOFF_MIN, BACKOFF_MAX), resumes: 0 }
+        Self {
+            failures: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+            resumes: 0,
+        }
     }
 
     /// Returns the delay after a failure.
@@ -73,7 +76,10 @@ mod tests {
         let entropy = SeededEntropy::new(3);
         let mut delays = RetryDelays::new();
         let first = delays.after_failure(&entropy);
-        assert!(BACKOFF_MIN / 2 <= first && first <= BACKOFF_MIN, "{first:?}");
+        assert!(
+            BACKOFF_MIN / 2 <= first && first <= BACKOFF_MIN,
+            "{first:?}"
+        );
         for _ in 0..20 {
             delays.after_failure(&entropy);
         }

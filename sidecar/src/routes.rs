@@ -47,7 +47,10 @@ enum StreamRoutes {
     /// One Writer serves all streams, under the names that the application uses.
     Single(Arc<Upstream>),
     /// The streams that a namespace may use, keyed as in the bootstrap configuration.
-    Namespace { namespace: String, upstreams: BTreeMap<String, Arc<Upstream>> },
+    Namespace {
+        namespace: String,
+        upstreams: BTreeMap<String, Arc<Upstream>>,
+    },
 }
 
 impl Routes {
@@ -65,9 +68,15 @@ impl Routes {
 
     /// Creates empty routes for a namespace whose configuration is not available yet.
     pub(crate) fn unresolved(namespace: &str, waiting_for: String) -> Self {
-        let streams =
-            StreamRoutes::Namespace { namespace: namespace.to_owned(), upstreams: BTreeMap::new() };
-        Self { deliveries: BTreeMap::new(), streams, waiting_for: Some(waiting_for) }
+        let streams = StreamRoutes::Namespace {
+            namespace: namespace.to_owned(),
+            upstreams: BTreeMap::new(),
+        };
+        Self {
+            deliveries: BTreeMap::new(),
+            streams,
+            waiting_for: Some(waiting_for),
+        }
     }
 
     /// Creates the routes of a namespace. `deliveries` is keyed by qualified subscription name, and
@@ -77,8 +86,15 @@ impl Routes {
         deliveries: BTreeMap<Arc<str>, DeliveryRoute>,
         upstreams: BTreeMap<String, Arc<Upstream>>,
     ) -> Self {
-        let streams = StreamRoutes::Namespace { namespace: namespace.to_owned(), upstreams };
-        Self { deliveries, streams, waiting_for: None }
+        let streams = StreamRoutes::Namespace {
+            namespace: namespace.to_owned(),
+            upstreams,
+        };
+        Self {
+            deliveries,
+            streams,
+            waiting_for: None,
+        }
     }
 
     /// Returns the route of a subscription, if it is known.
@@ -125,7 +141,10 @@ impl Routes {
     pub(crate) fn upstream(&self, qualified_name: &str) -> Result<&Arc<Upstream>, Refusal> {
         let (namespace, upstreams) = match &self.streams {
             StreamRoutes::Single(upstream) => return Ok(upstream),
-            StreamRoutes::Namespace { namespace, upstreams } => (namespace, upstreams),
+            StreamRoutes::Namespace {
+                namespace,
+                upstreams,
+            } => (namespace, upstreams),
         };
         if let Some(waiting_for) = &self.waiting_for {
             let message = format!("this pod has no Writer yet: {waiting_for}; retry later");

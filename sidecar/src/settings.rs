@@ -37,7 +37,9 @@ impl StreamSettings {
         skips: &[pb::Skip],
         default_timeout: Duration,
     ) -> Option<Self> {
-        let up_to = assigned.parked_up_to.and_then(|up_to| Position::try_from(up_to).ok());
+        let up_to = assigned
+            .parked_up_to
+            .and_then(|up_to| Position::try_from(up_to).ok());
         // A retry resets the count, even if no pusher was running at the time.
         let up_to = up_to.filter(|_| assigned.retry_hash == retry_hash(&assignment.retry_token));
         Some(Self {
@@ -58,22 +60,30 @@ impl StreamSettings {
                 in_a_row_max: parking.max_in_a_row,
                 refusal: Some(assigned.parking_refusal.clone()).filter(|text| !text.is_empty()),
             }),
-            parked: up_to.map(|up_to| ParkedRun { up_to, records: assigned.parked_in_a_row }),
+            parked: up_to.map(|up_to| ParkedRun {
+                up_to,
+                records: assigned.parked_in_a_row,
+            }),
             parked_records: assigned.parked_records,
         })
     }
 
     /// Returns whether the configuration has changed, as opposed to the pusher's own progress.
     pub(crate) fn is_reconfigured(&self, before: &Self) -> bool {
-        Self { parked: before.parked, parked_records: before.parked_records, ..self.clone() }
-            != *before
+        Self {
+            parked: before.parked,
+            parked_records: before.parked_records,
+            ..self.clone()
+        } != *before
     }
 
     /// Returns whether the change from `before` ends this halt, so that the rejected record is
     /// read again, and then skipped or pushed. If a recovery has lost it, the read leads to the halt
     /// that a move ends.
     pub(crate) fn ends_halt(&self, before: &Self, halt: &HaltReason) -> bool {
-        let HaltReason::Rejected { offset, .. } = halt else { return false };
+        let HaltReason::Rejected { offset, .. } = halt else {
+            return false;
+        };
         let rejected = *offset..Offset::new(offset.get().saturating_add(1));
         self.retry_token != before.retry_token
             || self.skips.has_new_skip(&before.skips, &rejected)
@@ -107,7 +117,10 @@ mod tests {
 
     fn settings(changes: &[Change]) -> StreamSettings {
         let mut assignment = pb::Assignment::default();
-        let mut assigned = pb::AssignedStream { stream_id: Some(7), ..Default::default() };
+        let mut assigned = pb::AssignedStream {
+            stream_id: Some(7),
+            ..Default::default()
+        };
         for change in changes {
             change(&mut assignment, &mut assigned);
         }
@@ -121,11 +134,18 @@ mod tests {
     }
 
     fn at(offset: u64) -> pb::Position {
-        pb::Position { stream_id: 7, epoch: 1, offset }
+        pb::Position {
+            stream_id: 7,
+            epoch: 1,
+            offset,
+        }
     }
 
     fn skip(offset: u64) -> pb::Skip {
-        pb::Skip { at: Some(at(offset)), ..pb::Skip::default() }
+        pb::Skip {
+            at: Some(at(offset)),
+            ..pb::Skip::default()
+        }
     }
 
     #[test]
@@ -140,13 +160,24 @@ mod tests {
             (nothing, timeout, false),
             (nothing, park, true),
             (park, timeout, true),
-            (park, |_, one| one.parking_refusal = "closed".to_owned(), true),
+            (
+                park,
+                |_, one| one.parking_refusal = "closed".to_owned(),
+                true,
+            ),
             (park, |_, one| one.parked_up_to = Some(at(4)), false),
             (park, |_, one| one.parked_records = 1, false),
         ];
         let (offset, reason) = (Offset::new(4), String::new());
-        let rejected = HaltReason::Rejected { offset, key: "k".into(), reason, not_parked: None };
-        let trimmed = HaltReason::Trimmed { stored: at(4).try_into().unwrap() };
+        let rejected = HaltReason::Rejected {
+            offset,
+            key: "k".into(),
+            reason,
+            not_parked: None,
+        };
+        let trimmed = HaltReason::Trimmed {
+            stored: at(4).try_into().unwrap(),
+        };
         for (index, (base, change, ends)) in cases.into_iter().enumerate() {
             let (before, after) = (settings(&[base]), settings(&[base, change]));
             assert_eq!(after.ends_halt(&before, &rejected), ends, "case {index}");

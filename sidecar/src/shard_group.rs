@@ -90,7 +90,10 @@ impl ShardGroup {
     /// Discards what is known, because a position has changed in an unexpected way.
     pub(crate) fn forget(&self) {
         let mut cache = self.cache.lock();
-        *cache = Cache { generation: cache.generation + 1, ..Cache::default() };
+        *cache = Cache {
+            generation: cache.generation + 1,
+            ..Cache::default()
+        };
     }
 
     /// Subscribes to the events after which a halt must be reviewed.
@@ -177,7 +180,9 @@ impl GroupClient {
 
     /// Replaces the position of the worker's own shard. Returns whether that was accepted.
     pub(crate) async fn store(self, stored: Position, next: Position) -> bool {
-        self.send(cursor_request::empty(&self.key, Some(stored), next)).await == Ok(Reply::Accepted)
+        self.send(cursor_request::empty(&self.key, Some(stored), next))
+            .await
+            == Ok(Reply::Accepted)
     }
 
     /// Returns the positions of all shards, which may be a few seconds old.
@@ -211,13 +216,17 @@ impl GroupClient {
         if try_join_all(fences).await?.contains(&false) {
             return Ok(Gate::Changed);
         }
-        self.group.update(generation, |cache| cache.open = Some(current));
+        self.group
+            .update(generation, |cache| cache.open = Some(current));
         self.group.progress.send_replace(());
         Ok(Gate::Open)
     }
 
     async fn search_all(&self, stream: StreamView) -> Result<Survey, String> {
-        let (generation, last) = (self.group.generation(), self.group.cache.lock().survey.clone());
+        let (generation, last) = (
+            self.group.generation(),
+            self.group.cache.lock().survey.clone(),
+        );
         if let Some((_, survey)) = last.filter(|it| it.0.elapsed() < self.shared.timing.halt_check)
         {
             return Ok(survey);
@@ -228,8 +237,9 @@ impl GroupClient {
             searches.push(self.search(shard, Some(stream)));
         }
         let survey: Survey = try_join_all(searches).await?.into_iter().collect();
-        self.group
-            .update(generation, |cache| cache.survey = Some((Instant::now(), survey.clone())));
+        self.group.update(generation, |cache| {
+            cache.survey = Some((Instant::now(), survey.clone()))
+        });
         Ok(survey)
     }
 
@@ -294,7 +304,8 @@ impl GroupClient {
                 }
             };
             resolver.observe(reply);
-            self.group.update(generation, |cache| cache.seals.extend(resolver.seals()));
+            self.group
+                .update(generation, |cache| cache.seals.extend(resolver.seals()));
         }
         Err("the application's position keeps changing, so it cannot be split yet".to_owned())
     }
@@ -316,7 +327,11 @@ impl GroupClient {
         let reported = self.shared.board.accepted(&self.key.with_shard(parent));
         position.send_replace(reported);
         self.report_parent(parent, reported);
-        ParentTurn { parent, position, _guard: guard }
+        ParentTurn {
+            parent,
+            position,
+            _guard: guard,
+        }
     }
 
     /// Reports the position of a parent that is not split yet as that of the worker's own shard.
@@ -340,24 +355,37 @@ impl GroupClient {
     fn impossible_probe(&self, stream_id: StreamId) -> pb::PushRequest {
         let probe = cursor_request::probe(&self.key, stream_id);
         let cursor = cursor_name(&probe.stream, Some(IMPOSSIBLE_SHARD));
-        let positions = probe.next.map(|next| (cursor.clone(), next)).into_iter().collect();
-        pb::PushRequest { cursor, positions, ..probe }
+        let positions = probe
+            .next
+            .map(|next| (cursor.clone(), next))
+            .into_iter()
+            .collect();
+        pb::PushRequest {
+            cursor,
+            positions,
+            ..probe
+        }
     }
 
     async fn start(&self) -> Result<Reply, String> {
         let stream = self.shared.stream_view(&self.key.cursor.stream).await?;
         let next = first_position(self.settings.start_from, stream);
         let request = cursor_request::empty(&self.key.with_shard(Shard::WHOLE), None, next);
-        self.send(pb::PushRequest { stream_next_offset: stream.next_offset.get(), ..request }).await
+        self.send(pb::PushRequest {
+            stream_next_offset: stream.next_offset.get(),
+            ..request
+        })
+        .await
     }
 
     async fn split(&self, parent: Shard, at: Position) -> Result<Reply, String> {
         let (key, count) = (self.key.with_shard(parent), self.key.cursor.shard.count());
         let mut request = cursor_request::empty(&key, Some(at), at);
         for (shard, position) in split_positions(parent, at, count) {
-            request
-                .positions
-                .insert(self.key.with_shard(shard).cursor.to_string(), position.into());
+            request.positions.insert(
+                self.key.with_shard(shard).cursor.to_string(),
+                position.into(),
+            );
         }
         let reply = self.send(request).await?;
         let event = format!("{} is split at {at}", key.cursor);
@@ -401,12 +429,16 @@ impl GroupClient {
                 return Ok(None);
             }
             Ok(Some(Err(read::Error::Refused(refusal)))) => refusal,
-            _ => return Err(format!("the Writer has not confirmed the position {position}")),
+            _ => {
+                return Err(format!(
+                    "the Writer has not confirmed the position {position}"
+                ));
+            }
         };
         match classify_refused_read(position, &refusal) {
-            RefusalAction::Halt(HaltReason::EpochChanged { safe: Some(safe), .. }) => {
-                Ok(Some(safe))
-            }
+            RefusalAction::Halt(HaltReason::EpochChanged {
+                safe: Some(safe), ..
+            }) => Ok(Some(safe)),
             // The Writer checks the epoch first. These halts concern only their own shard.
             RefusalAction::Halt(HaltReason::Trimmed { .. } | HaltReason::RecordsLost { .. }) => {
                 Ok(None)
@@ -440,7 +472,8 @@ impl GroupClient {
 /// another stream is halted by itself, and has applied nothing of this one.
 fn outdated(own: Shard, positions: &[Position], stream: StreamView) -> Vec<(Shard, Position)> {
     let all = own.count().shards().zip(positions.iter().copied());
-    all.filter(|(_, at)| at.stream_id == stream.stream_id && at.epoch < stream.epoch).collect()
+    all.filter(|(_, at)| at.stream_id == stream.stream_id && at.epoch < stream.epoch)
+        .collect()
 }
 
 /// Returns the highest position of each epoch. If that one is valid, so are the others.
@@ -456,17 +489,40 @@ mod tests {
     use super::*;
 
     fn at(stream_id: u64, epoch: u32, offset: u64) -> Position {
-        pb::Position { stream_id, epoch, offset }.try_into().unwrap()
+        pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        }
+        .try_into()
+        .unwrap()
     }
 
     #[test]
     fn gate_checks_the_furthest_position_of_each_earlier_epoch() {
         let (first_offset, next_offset) = (Offset::START, Offset::new(20));
         let stream_id = StreamId::new(7).unwrap();
-        let stream = StreamView { stream_id, epoch: 3, first_offset, next_offset };
-        let positions = [at(7, 1, 9), at(7, 3, 15), at(7, 1, 4), at(6, 1, 50), at(7, 2, 6)];
+        let stream = StreamView {
+            stream_id,
+            epoch: 3,
+            first_offset,
+            next_offset,
+        };
+        let positions = [
+            at(7, 1, 9),
+            at(7, 3, 15),
+            at(7, 1, 4),
+            at(6, 1, 50),
+            at(7, 2, 6),
+        ];
         let outdated = outdated(Shard::new(0, 8).unwrap(), &positions, stream);
-        assert_eq!(outdated.iter().map(|(shard, _)| shard.index()).collect::<Vec<_>>(), [0, 2, 4]);
+        assert_eq!(
+            outdated
+                .iter()
+                .map(|(shard, _)| shard.index())
+                .collect::<Vec<_>>(),
+            [0, 2, 4]
+        );
         assert_eq!(furthest_per_epoch(&outdated), [at(7, 1, 9), at(7, 2, 6)]);
     }
 

@@ -70,10 +70,20 @@ impl SharedReads {
         *known = Arc::downgrade(&group);
         let (signals, now) = (Arc::new(ShardSignals::default()), Instant::now());
         let inbox = Inbox::new(shard, position);
-        let state =
-            ShardState { inbox, allowance: ALLOWANCE, error: None, signals: Arc::clone(&signals) };
+        let state = ShardState {
+            inbox,
+            allowance: ALLOWANCE,
+            error: None,
+            signals: Arc::clone(&signals),
+        };
         let id = group.lock().add_shard(state);
-        ShardReader { group, id, signals, joined_at: now, collected_at: now }
+        ShardReader {
+            group,
+            id,
+            signals,
+            joined_at: now,
+            collected_at: now,
+        }
     }
 }
 
@@ -123,11 +133,19 @@ impl ShardReader {
         let mut group = self.group.lock();
         let limits = group.limits();
         let ReadGroup { shards, reads, .. } = &mut *group;
-        let shard = shards.get_mut(&self.id).expect("only its reader removes a shard");
+        let shard = shards
+            .get_mut(&self.id)
+            .expect("only its reader removes a shard");
         let has_consumed = shard.inbox.consume(consumed, limits);
-        let (batches, scanned) = (std::mem::take(&mut shard.inbox.batches), shard.inbox.scanned);
+        let (batches, scanned) = (
+            std::mem::take(&mut shard.inbox.batches),
+            shard.inbox.scanned,
+        );
         let (error, needs_read) = (shard.error.clone(), shard.needs_read_at(scanned));
-        let mut status = ReadStatus { error, ..ReadStatus::default() };
+        let mut status = ReadStatus {
+            error,
+            ..ReadStatus::default()
+        };
         let read = reads.values_mut().find(|read| read.position == scanned);
         if let Some(read) = read.filter(|_| status.error.is_none()) {
             status = read.status.clone();
@@ -140,7 +158,11 @@ impl ShardReader {
         } else if needs_read {
             group.start_read(Arc::clone(&self.group), scanned, self.joined_at);
         }
-        ShardUpdate { batches, scanned, status }
+        ShardUpdate {
+            batches,
+            scanned,
+            status,
+        }
     }
 }
 
@@ -215,19 +237,36 @@ impl ReadGroup {
         self.last_id += 1;
         let (id, demand, mut task) = (self.last_id, Arc::new(Notify::new()), JoinSet::new());
         let (target, count) = (self.target.clone(), self.count);
-        let read = ReadTask { group, id, target, count, demand: Arc::clone(&demand) };
+        let read = ReadTask {
+            group,
+            id,
+            target,
+            count,
+            demand: Arc::clone(&demand),
+        };
         task.spawn(read.run(position, joined_at));
         let status = ReadStatus::default();
         self.reads.insert(
             id,
-            ReadState { position, status, has_caught_up: false, wait: None, demand, _task: task },
+            ReadState {
+                position,
+                status,
+                has_caught_up: false,
+                wait: None,
+                demand,
+                _task: task,
+            },
         );
     }
 
     /// Returns whether a shard needs the next batch of a read, or `None` if the read has ended.
     fn is_needed(&self, id: u64) -> Option<bool> {
         let position = self.reads.get(&id)?.position;
-        Some(self.shards.values().any(|shard| shard.needs_read_at(position)))
+        Some(
+            self.shards
+                .values()
+                .any(|shard| shard.needs_read_at(position)),
+        )
     }
 
     /// Starts or continues the wait of a read for the full shards at its position. Returns when to
@@ -241,7 +280,9 @@ impl ReadGroup {
         }
         let shards = self.shards.values_mut();
         let full = shards.filter(|it| it.is_at(position) && it.inbox.demand == Demand::Full);
-        let until = full.filter_map(|it| wait.deadline(&mut it.allowance, now)).min()?;
+        let until = full
+            .filter_map(|it| wait.deadline(&mut it.allowance, now))
+            .min()?;
         read.wait = Some(wait);
         Some(until)
     }
@@ -251,7 +292,9 @@ impl ReadGroup {
     fn apply(&mut self, id: u64, item: Option<Result<ReadEvent, read::Error>>) -> Option<Batches> {
         let read = self.reads.get_mut(&id)?;
         let before = read.position;
-        let batches = read.status.apply(item, &mut read.position.epoch, &self.target.metrics);
+        let batches = read
+            .status
+            .apply(item, &mut read.position.epoch, &self.target.metrics);
         read.has_caught_up |= read.status.is_live;
         if batches.is_none() {
             for shard in self.shards.values_mut().filter(|shard| shard.is_at(before)) {
@@ -266,10 +309,18 @@ impl ReadGroup {
     /// Offers the next batch of a read to all shards that need it next.
     fn offer(&mut self, id: u64, hashed: &HashedBatch, permit: &mut BytePermit) {
         let limits = self.limits();
-        let Some(read) = self.reads.get_mut(&id) else { return };
+        let Some(read) = self.reads.get_mut(&id) else {
+            return;
+        };
         let start = read.position;
         read.position.offset = hashed.next_offset();
-        for ShardState { inbox, allowance, error, signals } in self.shards.values_mut() {
+        for ShardState {
+            inbox,
+            allowance,
+            error,
+            signals,
+        } in self.shards.values_mut()
+        {
             if error.is_some() || !hashed.contains(start, inbox.scanned) {
                 continue;
             }
@@ -280,7 +331,11 @@ impl ReadGroup {
                 }
             }
             let has_records = !inbox.batches.is_empty();
-            let signal = if has_records { &signals.records } else { &signals.progress };
+            let signal = if has_records {
+                &signals.records
+            } else {
+                &signals.progress
+            };
             signal.notify_one();
         }
         self.end_surplus_reads(id, |position| hashed.contains(start, position));
@@ -290,13 +345,19 @@ impl ReadGroup {
     /// have only left the positions that it `has_passed`.
     fn end_surplus_reads(&mut self, id: u64, has_passed: impl Fn(Position) -> bool) {
         let Self { shards, reads, .. } = self;
-        let Some(position) = reads.get(&id).map(|read| read.position) else { return };
-        let met = reads.iter().find(|(other, read)| **other != id && read.position == position);
+        let Some(position) = reads.get(&id).map(|read| read.position) else {
+            return;
+        };
+        let met = reads
+            .iter()
+            .find(|(other, read)| **other != id && read.position == position);
         if let Some((&other, read)) = met {
             // A read that is not live may not have started yet, or may be unable to continue.
             let surplus = if read.status.is_live { id } else { other };
             read.demand.notify_one();
-            let has_caught_up = reads.remove(&surplus).is_some_and(|read| read.has_caught_up);
+            let has_caught_up = reads
+                .remove(&surplus)
+                .is_some_and(|read| read.has_caught_up);
             if let Some(read) = reads.get_mut(&id) {
                 read.has_caught_up |= has_caught_up;
             }
@@ -328,7 +389,14 @@ impl ReadTask {
             self.wait_until_needed().await?;
             let item = reader.next().await;
             let read = self.group.lock().apply(self.id, item);
-            let Some(Batches { batches, mut permit, .. }) = read else { continue };
+            let Some(Batches {
+                batches,
+                mut permit,
+                ..
+            }) = read
+            else {
+                continue;
+            };
             // What a hung shard holds must not keep the read from using the reserve.
             permit.detach();
             for batch in batches {
@@ -337,7 +405,9 @@ impl ReadTask {
                 match HashedBatch::new(batch, self.count) {
                     Ok(hashed) => self.group.lock().offer(self.id, &hashed, &mut permit),
                     Err(error) => {
-                        let error = read::Error::NoAnswer { last: error.to_string() };
+                        let error = read::Error::NoAnswer {
+                            last: error.to_string(),
+                        };
                         self.group.lock().apply(self.id, Some(Err(error)));
                         return None;
                     }
@@ -355,7 +425,11 @@ impl ReadTask {
                 sleep_until(until).await;
             }
             let group = self.group.lock();
-            if group.shards.values().all(|shard| shard.inbox.scanned.offset >= start.offset) {
+            if group
+                .shards
+                .values()
+                .all(|shard| shard.inbox.scanned.offset >= start.offset)
+            {
                 return;
             }
         }

@@ -24,7 +24,9 @@ impl Skips {
     pub(crate) fn from_assignment(skips: &[pb::Skip]) -> Self {
         let mut parsed = Self::default();
         for skip in skips {
-            let Some(Ok(at)) = skip.at.map(Position::try_from) else { continue };
+            let Some(Ok(at)) = skip.at.map(Position::try_from) else {
+                continue;
+            };
             let end = Offset::new(skip.end_offset());
             match skip.resume_at.map(Position::try_from) {
                 None if skip.key.is_empty() => parsed.ranges.push((at, end)),
@@ -49,10 +51,19 @@ impl Skips {
                 && first.offset < *end
                 && let Some(run) = first_run(key, at.offset.max(first.offset)..*end)
             {
-                ranges.push((Position { offset: run.start, ..*at }, run.end));
+                ranges.push((
+                    Position {
+                        offset: run.start,
+                        ..*at
+                    },
+                    run.end,
+                ));
             }
         }
-        Self { ranges, ..Self::default() }
+        Self {
+            ranges,
+            ..Self::default()
+        }
     }
 
     /// Returns the end of the skip that contains the record at `record`, if there is one.
@@ -85,8 +96,14 @@ impl Skips {
     pub(crate) fn has_new_skip(&self, before: &Self, offsets: &Range<Offset>) -> bool {
         let overlaps =
             |at: &Position, end: &Offset| at.offset.max(offsets.start) < offsets.end.min(*end);
-        let mut new = self.ranges.iter().filter(|range| !before.ranges.contains(range));
-        let mut by_key = self.key_ranges.iter().filter(|range| !before.key_ranges.contains(range));
+        let mut new = self
+            .ranges
+            .iter()
+            .filter(|range| !before.ranges.contains(range));
+        let mut by_key = self
+            .key_ranges
+            .iter()
+            .filter(|range| !before.key_ranges.contains(range));
         new.any(|(at, end)| overlaps(at, end)) || by_key.any(|(at, end, _)| overlaps(at, end))
     }
 
@@ -122,7 +139,11 @@ mod tests {
     use super::*;
 
     fn wire(stream_id: u64, epoch: u32, offset: u64) -> pb::Position {
-        pb::Position { stream_id, epoch, offset }
+        pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        }
     }
 
     fn position(stream_id: u64, epoch: u32, offset: u64) -> Position {
@@ -130,7 +151,11 @@ mod tests {
     }
 
     fn skip(at: pb::Position, resume_at: Option<pb::Position>) -> pb::Skip {
-        pb::Skip { at: Some(at), resume_at, ..pb::Skip::default() }
+        pb::Skip {
+            at: Some(at),
+            resume_at,
+            ..pb::Skip::default()
+        }
     }
 
     #[test]
@@ -153,7 +178,10 @@ mod tests {
 
     #[test]
     fn range_covers_its_offsets_in_its_epoch() {
-        let range = pb::Skip { to_offset: 13, ..skip(wire(7, 2, 10), None) };
+        let range = pb::Skip {
+            to_offset: 13,
+            ..skip(wire(7, 2, 10), None)
+        };
         let skips = Skips::from_assignment(&[skip(wire(7, 2, 12), None), range]);
         for (first, end, offsets_max) in [
             (position(7, 2, 9), None, 1),
@@ -170,7 +198,11 @@ mod tests {
 
     #[test]
     fn skip_by_key_covers_only_the_records_of_its_key() {
-        let skip = pb::Skip { to_offset: 20, key: "k".into(), ..skip(wire(7, 2, 10), None) };
+        let skip = pb::Skip {
+            to_offset: 20,
+            key: "k".into(),
+            ..skip(wire(7, 2, 10), None)
+        };
         let skips = Skips::from_assignment(&[skip]);
         let find = |key: &[u8], within: Range<Offset>| {
             assert_eq!(key, b"k");
@@ -195,7 +227,10 @@ mod tests {
 
     #[test]
     fn move_covers_its_range_in_its_epoch() {
-        let range = pb::Skip { to_offset: 13, ..skip(wire(7, 2, 10), Some(wire(7, 3, 5))) };
+        let range = pb::Skip {
+            to_offset: 13,
+            ..skip(wire(7, 2, 10), Some(wire(7, 3, 5)))
+        };
         let skips = Skips::from_assignment(&[range]);
         let is_moved = |offset| skips.move_from(position(7, 2, offset)).is_some();
         assert_eq!([9, 10, 12, 13].map(is_moved), [false, true, true, false]);

@@ -58,13 +58,25 @@ pub(crate) struct PushContent {
 impl PushContent {
     /// Returns a push that only queries the application's position.
     pub(crate) fn empty(next: Position) -> Self {
-        Self { batches: Vec::new(), records: 0, runs: Vec::new(), next, omitted: None }
+        Self {
+            batches: Vec::new(),
+            records: 0,
+            runs: Vec::new(),
+            next,
+            omitted: None,
+        }
     }
 
     /// Returns a push that moves the application past the records from `first` to `next`.
     pub(crate) fn omit(cause: pb::OmissionCause, first: Position, next: Position) -> Self {
-        let omitted = pb::Omitted { cause: cause.into(), position: Some(first.into()) };
-        Self { omitted: Some(omitted), ..Self::empty(next) }
+        let omitted = pb::Omitted {
+            cause: cause.into(),
+            position: Some(first.into()),
+        };
+        Self {
+            omitted: Some(omitted),
+            ..Self::empty(next)
+        }
     }
 
     /// Adds a batch that has the records at `offsets`.
@@ -113,8 +125,20 @@ impl ReadContext {
 impl StreamSource {
     /// Creates a source that starts reading at `position`.
     pub(crate) fn open(read_context: &ReadContext, cursor: &Cursor, position: Position) -> Self {
-        let ReadContext { client, fetcher, budget, metrics, shared } = read_context.clone();
-        let target = ReadTarget { stream: cursor.stream.clone(), client, fetcher, budget, metrics };
+        let ReadContext {
+            client,
+            fetcher,
+            budget,
+            metrics,
+            shared,
+        } = read_context.clone();
+        let target = ReadTarget {
+            stream: cursor.stream.clone(),
+            client,
+            fetcher,
+            budget,
+            metrics,
+        };
         let is_shard = cursor.shard != Shard::WHOLE;
         let mut source = Self {
             shard_reader: is_shard.then(|| shared.join(&target, cursor.shard, position)),
@@ -125,7 +149,10 @@ impl StreamSource {
             scanned: position.offset,
             buffered: VecDeque::new(),
             buffered_bytes: 0,
-            status: ReadStatus { stream_next: position.offset, ..ReadStatus::default() },
+            status: ReadStatus {
+                stream_next: position.offset,
+                ..ReadStatus::default()
+            },
         };
         source.collect_shared();
         source
@@ -155,34 +182,55 @@ impl StreamSource {
     }
 
     async fn fill(&mut self) {
-        let reader = self.reader.get_or_insert_with(|| self.target.open(self.position));
+        let reader = self
+            .reader
+            .get_or_insert_with(|| self.target.open(self.position));
         let item = reader.next().await;
         self.read_at = Instant::now();
         // All buffered records precede a position that is valid in a new epoch.
-        if let Some(read) = self.status.apply(item, &mut self.position.epoch, &self.target.metrics)
+        if let Some(read) = self
+            .status
+            .apply(item, &mut self.position.epoch, &self.target.metrics)
         {
             self.buffer(read);
         }
     }
 
     fn buffer(&mut self, read: Batches) {
-        let Batches { batches, mut permit, .. } = read;
+        let Batches {
+            batches,
+            mut permit,
+            ..
+        } = read;
         for batch in batches {
             self.scanned = batch.next_offset();
             self.buffered_bytes += batch.encoded_len();
-            self.buffered.push_back(BufferedBatch::copy(&batch, &mut permit));
+            self.buffered
+                .push_back(BufferedBatch::copy(&batch, &mut permit));
         }
     }
 
     /// For a shard, buffers what the shared reads have found, and reports what was consumed.
     fn collect_shared(&mut self) {
-        let Some(shard_reader) = &mut self.shard_reader else { return };
-        let ShardUpdate { batches, scanned, status } = shard_reader.collect(self.position.offset);
+        let Some(shard_reader) = &mut self.shard_reader else {
+            return;
+        };
+        let ShardUpdate {
+            batches,
+            scanned,
+            status,
+        } = shard_reader.collect(self.position.offset);
         self.buffered_bytes += batches.iter().map(|it| it.encoded.len()).sum::<usize>();
         self.buffered.extend(batches);
         (self.position.epoch, self.scanned) = (scanned.epoch, scanned.offset);
-        let stream_next = status.stream_next.max(self.status.stream_next).max(scanned.offset);
-        self.status = ReadStatus { stream_next, ..status };
+        let stream_next = status
+            .stream_next
+            .max(self.status.stream_next)
+            .max(scanned.offset);
+        self.status = ReadStatus {
+            stream_next,
+            ..status
+        };
     }
 
     /// Buffers the items that are available without waiting, up to a full push.
@@ -206,7 +254,10 @@ impl StreamSource {
     /// While the read is live and the buffer is empty, the end is the scanned position.
     pub(crate) fn end_of_stream(&self) -> Option<StreamEnd> {
         if self.status.is_live && self.buffered.is_empty() {
-            return Some(StreamEnd { end: self.scanned, at: Instant::now() });
+            return Some(StreamEnd {
+                end: self.scanned,
+                at: Instant::now(),
+            });
         }
         self.status.stream_end
     }
@@ -229,7 +280,10 @@ impl StreamSource {
             Some(read::Error::Refused(refusal)) => refusal.reason() == pb::Reason::Damaged,
             Some(read::Error::NoAnswer { .. }) | None => false,
         };
-        self.status.error.as_ref().filter(|_| !is_damage || self.buffered.is_empty())
+        self.status
+            .error
+            .as_ref()
+            .filter(|_| !is_damage || self.buffered.is_empty())
     }
 
     pub(crate) fn interruption(&self) -> Option<&str> {
@@ -243,7 +297,10 @@ impl StreamSource {
 
     /// Returns the position up to which the stream was examined, in its current epoch.
     pub(crate) fn scanned(&self) -> Position {
-        Position { offset: self.scanned, ..self.position }
+        Position {
+            offset: self.scanned,
+            ..self.position
+        }
     }
 
     /// Returns the offset of the first buffered record.
@@ -253,12 +310,16 @@ impl StreamSource {
 
     /// Returns the offset after the last buffered record.
     pub(crate) fn buffer_end(&self) -> Offset {
-        self.buffered.back().map_or(self.position.offset, |last| last.batch.next_offset())
+        self.buffered
+            .back()
+            .map_or(self.position.offset, |last| last.batch.next_offset())
     }
 
     /// Returns the append time of the first buffered record.
     pub(crate) fn first_time_ms(&self) -> Option<u64> {
-        self.buffered.front().map(|front| front.batch.append_time_ms)
+        self.buffered
+            .front()
+            .map(|front| front.batch.append_time_ms)
     }
 
     /// Returns the first buffered record, or `None` if it is missing or was corrupted in memory.
@@ -275,7 +336,9 @@ impl StreamSource {
         within: Range<Offset>,
     ) -> impl Iterator<Item = Offset> {
         let Range { start, end } = within;
-        let first = self.buffered.partition_point(|it| it.batch.next_offset() <= start);
+        let first = self
+            .buffered
+            .partition_point(|it| it.batch.next_offset() <= start);
         self.buffered
             .range(first..)
             .flat_map(|it| it.batch.keys().map_while(Result::ok))
@@ -297,8 +360,10 @@ impl StreamSource {
         bytes_max: usize,
         records_max: u64,
     ) -> Result<PushContent, batch::Error> {
-        let too_large =
-            self.buffered.front().filter(|it| it.encoded.len() + FIELD_LEN_MAX > bytes_max);
+        let too_large = self
+            .buffered
+            .front()
+            .filter(|it| it.encoded.len() + FIELD_LEN_MAX > bytes_max);
         let records_max = too_large.map_or(records_max, |first| {
             records_within(&first.batch, bytes_max).clamp(1, records_max)
         });
@@ -356,11 +421,14 @@ impl StreamSource {
 
 /// Returns the number of leading records with which a batch stays within `bytes_max` in a push.
 fn records_within(batch: &Batch, bytes_max: usize) -> u64 {
-    let sizes = batch.iter().map_while(Result::ok).scan(batch::FIXED_LEN, |bytes, (_, record)| {
-        let len = prost::Message::encoded_len(&record);
-        *bytes += 1 + prost::length_delimiter_len(len) + len;
-        Some(*bytes + FIELD_LEN_MAX)
-    });
+    let sizes = batch
+        .iter()
+        .map_while(Result::ok)
+        .scan(batch::FIXED_LEN, |bytes, (_, record)| {
+            let len = prost::Message::encoded_len(&record);
+            *bytes += 1 + prost::length_delimiter_len(len) + len;
+            Some(*bytes + FIELD_LEN_MAX)
+        });
     sizes.take_while(|bytes| *bytes <= bytes_max).count() as u64
 }
 
@@ -374,13 +442,20 @@ mod tests {
     use super::*;
 
     fn position_at(offset: u64) -> Position {
-        Position { stream_id: StreamId::new(7).unwrap(), epoch: 1, offset: Offset::new(offset) }
+        Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 1,
+            offset: Offset::new(offset),
+        }
     }
 
     /// Returns a batch of `count` records with an encoded size of about `bytes`.
     fn batch(base: u64, count: usize, bytes: usize) -> Batch {
         let value = vec![b'x'; bytes / count];
-        let record = pb::Record { value: value.into(), ..pb::Record::default() };
+        let record = pb::Record {
+            value: value.into(),
+            ..pb::Record::default()
+        };
         let records = Records::encode(&vec![record; count]).unwrap();
         Batch::new(Offset::new(base), 1, &records)
     }
@@ -398,14 +473,27 @@ mod tests {
         };
         let cursor = Cursor::from("a".parse::<StreamName>().unwrap());
         let mut source = StreamSource::open(&read_context, &cursor, position_at(10));
-        assert!(source.fill().now_or_never().is_none(), "this opens the reader");
-        let permit = budget.share().acquire(batches.iter().map(Batch::encoded_len).sum()).await;
-        source.buffer(Batches { batches, permit, origin: BatchOrigin::Writer });
+        assert!(
+            source.fill().now_or_never().is_none(),
+            "this opens the reader"
+        );
+        let permit = budget
+            .share()
+            .acquire(batches.iter().map(Batch::encoded_len).sum())
+            .await;
+        source.buffer(Batches {
+            batches,
+            permit,
+            origin: BatchOrigin::Writer,
+        });
         (source, budget)
     }
 
     fn offsets(load: &PushContent) -> Vec<u64> {
-        let batches = load.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap());
+        let batches = load
+            .batches
+            .iter()
+            .map(|bytes| Batch::decode(bytes.clone()).unwrap());
         batches.map(|batch| batch.base_offset.get()).collect()
     }
 
@@ -431,16 +519,32 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn record_limit_splits_the_last_batch() {
         let (source, _budget) = source(vec![batch(10, 2, 100), batch(12, 3, 100)]).await;
-        for (records_max, counts) in
-            [(1, vec![1]), (2, vec![2]), (3, vec![2, 1]), (5, vec![2, 3]), (6, vec![2, 3])]
-        {
+        for (records_max, counts) in [
+            (1, vec![1]),
+            (2, vec![2]),
+            (3, vec![2, 1]),
+            (5, vec![2, 3]),
+            (6, vec![2, 3]),
+        ] {
             let load = source.next_push(usize::MAX, records_max).unwrap();
-            let batches = load.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap());
+            let batches = load
+                .batches
+                .iter()
+                .map(|bytes| Batch::decode(bytes.clone()).unwrap());
             let batches: Vec<Batch> = batches.collect();
             assert!(batches.iter().all(|batch| batch.verify().is_ok()));
-            assert_eq!(batches.iter().map(|batch| batch.record_count).collect::<Vec<_>>(), counts);
+            assert_eq!(
+                batches
+                    .iter()
+                    .map(|batch| batch.record_count)
+                    .collect::<Vec<_>>(),
+                counts
+            );
             let records = records_max.min(5);
-            assert_eq!((load.records, load.next), (records, position_at(10 + records)));
+            assert_eq!(
+                (load.records, load.next),
+                (records, position_at(10 + records))
+            );
         }
     }
 
@@ -448,13 +552,25 @@ mod tests {
     async fn accepted_batches_are_released() {
         let (mut source, budget) = source(vec![batch(10, 2, 100), batch(12, 2, 100)]).await;
         assert_eq!(source.advance(position_at(12)), Ok(true));
-        assert_eq!(offsets(&source.next_push(usize::MAX, u64::MAX).unwrap()), [12]);
+        assert_eq!(
+            offsets(&source.next_push(usize::MAX, u64::MAX).unwrap()),
+            [12]
+        );
         assert_eq!(source.advance(position_at(13)), Ok(true));
         let load = source.next_push(usize::MAX, u64::MAX).unwrap();
-        assert_eq!((offsets(&load), load.records, load.next), (vec![13], 1, position_at(14)));
-        Batch::decode(load.batches[0].clone()).unwrap().verify().unwrap();
+        assert_eq!(
+            (offsets(&load), load.records, load.next),
+            (vec![13], 1, position_at(14))
+        );
+        Batch::decode(load.batches[0].clone())
+            .unwrap()
+            .verify()
+            .unwrap();
         assert_eq!(source.advance(position_at(14)), Ok(true));
-        assert_eq!((source.is_empty(), source.buffered_bytes, budget.free()), (true, 0, 64 << 20));
+        assert_eq!(
+            (source.is_empty(), source.buffered_bytes, budget.free()),
+            (true, 0, 64 << 20)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -462,15 +578,24 @@ mod tests {
         let elsewhere = [
             position_at(9),
             position_at(15),
-            Position { epoch: 2, ..position_at(12) },
-            Position { stream_id: StreamId::new(8).unwrap(), ..position_at(12) },
+            Position {
+                epoch: 2,
+                ..position_at(12)
+            },
+            Position {
+                stream_id: StreamId::new(8).unwrap(),
+                ..position_at(12)
+            },
         ];
         let (mut source, _budget) = source(vec![batch(10, 4, 100)]).await;
         for stored in elsewhere {
             assert_eq!(source.advance(stored), Ok(false), "{stored}");
         }
         assert_eq!(source.advance(position_at(10)), Ok(true));
-        assert_eq!(source.next_push(usize::MAX, u64::MAX).unwrap().next, position_at(14));
+        assert_eq!(
+            source.next_push(usize::MAX, u64::MAX).unwrap().next,
+            position_at(14)
+        );
     }
 
     fn large_batch(base: u64) -> Batch {
@@ -479,7 +604,11 @@ mod tests {
 
     async fn next_batches(base: u64, budget: &ByteBudget) -> Batches {
         let permit = budget.share().acquire(1).await;
-        Batches { batches: vec![large_batch(base)], permit, origin: BatchOrigin::Writer }
+        Batches {
+            batches: vec![large_batch(base)],
+            permit,
+            origin: BatchOrigin::Writer,
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -503,7 +632,12 @@ mod tests {
         let (mut source, _budget) = source(vec![batch(10, 2, 100)]).await;
         assert_eq!(source.end_of_stream(), None);
         let started = Instant::now();
-        let stream_end = |end, at| Some(StreamEnd { end: Offset::new(end), at });
+        let stream_end = |end, at| {
+            Some(StreamEnd {
+                end: Offset::new(end),
+                at,
+            })
+        };
         source.status.observe_end(Offset::new(20));
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(source.end_of_stream(), stream_end(20, started));

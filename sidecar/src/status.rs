@@ -36,15 +36,24 @@ pub(crate) struct SubscribedStream {
 impl SubscribedStream {
     /// Returns the key of another shard of the same stream.
     pub(crate) fn with_shard(&self, shard: Shard) -> Self {
-        let cursor = Cursor { stream: self.cursor.stream.clone(), shard };
-        Self { subscription: Arc::clone(&self.subscription), cursor }
+        let cursor = Cursor {
+            stream: self.cursor.stream.clone(),
+            shard,
+        };
+        Self {
+            subscription: Arc::clone(&self.subscription),
+            cursor,
+        }
     }
 
     /// Returns the key of a stream without shards.
     #[cfg(any(test, feature = "fuzz"))]
     pub(crate) fn whole(subscription: &str, stream: &str) -> Self {
         let stream: StreamName = stream.parse().expect("the name is valid");
-        Self { subscription: subscription.into(), cursor: stream.into() }
+        Self {
+            subscription: subscription.into(),
+            cursor: stream.into(),
+        }
     }
 }
 
@@ -140,9 +149,28 @@ pub(crate) struct ReportedStream {
 
 impl From<ReportedStream> for pb::StreamStatus {
     fn from(reported: ReportedStream) -> Self {
-        let ReportedStream { subscription, report, stream_next_offset } = reported;
-        let pb::StreamReport { stream, shard, accepted, state, message, .. } = report;
-        Self { subscription, stream, shard, accepted, state, message, stream_next_offset }
+        let ReportedStream {
+            subscription,
+            report,
+            stream_next_offset,
+        } = reported;
+        let pb::StreamReport {
+            stream,
+            shard,
+            accepted,
+            state,
+            message,
+            ..
+        } = report;
+        Self {
+            subscription,
+            stream,
+            shard,
+            accepted,
+            state,
+            message,
+            stream_next_offset,
+        }
     }
 }
 
@@ -165,8 +193,10 @@ struct BoardInner {
 impl StatusBoard {
     /// Creates a board for these subscriptions.
     pub(crate) fn new(subscriptions: impl IntoIterator<Item = Arc<str>>) -> Self {
-        let links =
-            subscriptions.into_iter().map(|name| (name, AttachmentState::default())).collect();
+        let links = subscriptions
+            .into_iter()
+            .map(|name| (name, AttachmentState::default()))
+            .collect();
         Self(Arc::new(BoardInner {
             statuses: Mutex::default(),
             version: watch::Sender::new(0),
@@ -193,9 +223,13 @@ impl StatusBoard {
         change(status);
         status.retrying_since = (status.state == PushState::Retrying)
             .then(|| before.retrying_since.unwrap_or_else(Instant::now));
-        let is_busy =
-            matches!(status.state, PushState::Asking | PushState::Pushing | PushState::Retrying);
-        let busy_since = before.busy_since.filter(|_| status.accepted == before.accepted);
+        let is_busy = matches!(
+            status.state,
+            PushState::Asking | PushState::Pushing | PushState::Retrying
+        );
+        let busy_since = before
+            .busy_since
+            .filter(|_| status.accepted == before.accepted);
         status.busy_since = is_busy.then(|| busy_since.unwrap_or_else(Instant::now));
         if status.accepted != before.accepted
             && let Some(link) = self.0.links.get(&key.subscription)
@@ -262,7 +296,10 @@ impl StatusBoard {
             .iter()
             .filter(|(key, status)| self.stalled_for(key, status).is_some())
             .map(|(key, status)| {
-                ((Arc::clone(&key.subscription), status.wait.stall_message()), key.cursor.clone())
+                (
+                    (Arc::clone(&key.subscription), status.wait.stall_message()),
+                    key.cursor.clone(),
+                )
             })
             .collect()
     }
@@ -347,8 +384,13 @@ impl StatusBoard {
     /// Returns the latest end of a stream that any worker has seen.
     pub(crate) fn stream_next(&self, stream: &StreamName) -> Offset {
         let statuses = self.0.statuses.lock();
-        let of_stream = statuses.iter().filter(|(key, _)| key.cursor.stream == *stream);
-        of_stream.map(|(_, status)| status.stream_next).max().unwrap_or_default()
+        let of_stream = statuses
+            .iter()
+            .filter(|(key, _)| key.cursor.stream == *stream);
+        of_stream
+            .map(|(_, status)| status.stream_next)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Marks a subscription as attached until the returned guard is dropped.
@@ -356,7 +398,10 @@ impl StatusBoard {
         if let Some(link) = self.0.links.get(subscription) {
             link.attached.store(true, Ordering::Release);
         }
-        AttachGuard { board: self.clone(), subscription: Arc::clone(subscription) }
+        AttachGuard {
+            board: self.clone(),
+            subscription: Arc::clone(subscription),
+        }
     }
 
     /// Records that a subscription received its assignment with this sequence number.
@@ -412,9 +457,14 @@ impl StatusBoard {
         let mut streams = BTreeMap::<_, bool>::new();
         for (key, status) in statuses.iter() {
             let is_lagging = status.state != PushState::Standby && !caught_up.contains(key);
-            *streams.entry((&key.subscription, &key.cursor.stream)).or_default() |= is_lagging;
+            *streams
+                .entry((&key.subscription, &key.cursor.stream))
+                .or_default() |= is_lagging;
         }
-        (streams.len(), streams.values().filter(|is_lagging| **is_lagging).count())
+        (
+            streams.len(),
+            streams.values().filter(|is_lagging| **is_lagging).count(),
+        )
     }
 
     /// Records that a subscription has applied an assignment. Only the first call has an effect.
@@ -429,11 +479,17 @@ impl StatusBoard {
     /// Returns whether all subscriptions have an assignment, so that a stream that is missing from
     /// the board is not pushed by this pusher.
     pub(crate) fn is_complete(&self) -> bool {
-        self.0.links.values().all(|link| link.was_assigned.load(Ordering::Acquire))
+        self.0
+            .links
+            .values()
+            .all(|link| link.was_assigned.load(Ordering::Acquire))
     }
 
     pub(crate) fn is_attached(&self) -> bool {
-        self.0.links.values().any(|link| link.attached.load(Ordering::Acquire))
+        self.0
+            .links
+            .values()
+            .any(|link| link.attached.load(Ordering::Acquire))
     }
 }
 
@@ -506,7 +562,9 @@ fn report(
         parked_records: status.parked_records,
         parked_time_ms: status.parked_time_ms,
     };
-    let Some(stalled_for) = stalled_for else { return report };
+    let Some(stalled_for) = stalled_for else {
+        return report;
+    };
     let stall = status.wait.stall_message();
     if status.state == PushState::Retrying {
         return pb::StreamReport {
@@ -546,7 +604,10 @@ mod tests {
             let report = board.all().remove(0).report;
             retrying.push((report.retrying_ms, report.push_records));
         }
-        assert_eq!(retrying, [(0, 0), (3_000, 8), (6_000, 4), (0, 0), (3_000, 1)]);
+        assert_eq!(
+            retrying,
+            [(0, 0), (3_000, 8), (6_000, 4), (0, 0), (3_000, 1)]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -565,11 +626,23 @@ mod tests {
             (PushState::Pushing, 1, STALL_TIME - tick, PushState::Pushing),
             (PushState::Standby, 1, STALL_TIME, PushState::Standby),
         ] {
-            let accepted = pb::Position { stream_id: 1, epoch: 1, offset }.try_into().ok();
-            board.update(&key, |status| (status.state, status.accepted) = (state, accepted));
+            let accepted = pb::Position {
+                stream_id: 1,
+                epoch: 1,
+                offset,
+            }
+            .try_into()
+            .ok();
+            board.update(&key, |status| {
+                (status.state, status.accepted) = (state, accepted)
+            });
             tokio::time::advance(wait).await;
             assert_eq!(board.all().remove(0).report.state(), expected, "{state:?}");
-            assert_eq!(board.stalls().len(), usize::from(state != expected), "{state:?}");
+            assert_eq!(
+                board.stalls().len(),
+                usize::from(state != expected),
+                "{state:?}"
+            );
         }
     }
 
@@ -580,11 +653,19 @@ mod tests {
         let [waiting, busy] = ["a", "b"].map(|name| SubscribedStream::whole(&subscription, name));
         board.update(&waiting, |status| status.state = PushState::Pushing);
         tokio::time::advance(STALL_TIME).await;
-        let accepted = pb::Position { stream_id: 1, epoch: 1, offset: 1 }.try_into().ok();
+        let accepted = pb::Position {
+            stream_id: 1,
+            epoch: 1,
+            offset: 1,
+        }
+        .try_into()
+        .ok();
         board.update(&busy, |status| status.accepted = accepted);
-        for (wait, stalls) in
-            [(WaitCause::Writer, 1), (WaitCause::PushSlot, 0), (WaitCause::Memory, 0)]
-        {
+        for (wait, stalls) in [
+            (WaitCause::Writer, 1),
+            (WaitCause::PushSlot, 0),
+            (WaitCause::Memory, 0),
+        ] {
             board.set_wait(&waiting, wait);
             assert_eq!(board.stalls().len(), stalls, "{wait:?}");
         }
@@ -597,14 +678,19 @@ mod tests {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
         let key = SubscribedStream::whole(&subscription, "a");
-        board.update(&key, |it| (it.state, it.message) = (PushState::Retrying, "500".to_owned()));
+        board.update(&key, |it| {
+            (it.state, it.message) = (PushState::Retrying, "500".to_owned())
+        });
         board.set_wait(&key, WaitCause::Application);
         let message = || board.all().remove(0).report.message;
         tokio::time::advance(STALL_TIME).await;
         board.set_wait(&key, WaitCause::Memory);
         assert_eq!(message(), "500");
         tokio::time::advance(STALL_TIME).await;
-        assert_eq!(message(), format!("{}; before that: 500", WaitCause::Memory.stall_message()));
+        assert_eq!(
+            message(),
+            format!("{}; before that: 500", WaitCause::Memory.stall_message())
+        );
     }
 
     #[test]

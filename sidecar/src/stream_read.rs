@@ -42,7 +42,11 @@ impl ReadTarget {
 
     /// Returns the size of a buffer at which its cursor stops reading.
     pub(crate) fn read_ahead_bytes(&self) -> usize {
-        if self.budget.is_half_free() { READ_AHEAD_BYTES } else { SCARCE_READ_AHEAD_BYTES }
+        if self.budget.is_half_free() {
+            READ_AHEAD_BYTES
+        } else {
+            SCARCE_READ_AHEAD_BYTES
+        }
     }
 }
 
@@ -78,7 +82,12 @@ impl ReadStatus {
         metrics: &Metrics,
     ) -> Option<Batches> {
         match item {
-            Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset, is_stale })) => {
+            Some(Ok(ReadEvent::Started {
+                position,
+                first_offset: _,
+                next_offset,
+                is_stale,
+            })) => {
                 *epoch = position.epoch;
                 (self.interruption, self.is_live) = (None, false);
                 if is_stale {
@@ -88,7 +97,10 @@ impl ReadStatus {
                 }
             }
             Some(Ok(ReadEvent::Batches(read))) => {
-                metrics.record_read(read.origin, read.batches.iter().map(Batch::encoded_len).sum());
+                metrics.record_read(
+                    read.origin,
+                    read.batches.iter().map(Batch::encoded_len).sum(),
+                );
                 let next = read.batches.last().map(Batch::next_offset);
                 self.stream_next = self.stream_next.max(next.unwrap_or_default());
                 return Some(read);
@@ -116,7 +128,10 @@ impl ReadStatus {
     /// Records the end of the stream that the Writer reported.
     pub(crate) fn observe_end(&mut self, end: Offset) {
         self.stream_next = self.stream_next.max(end);
-        self.stream_end = Some(StreamEnd { end, at: Instant::now() });
+        self.stream_end = Some(StreamEnd {
+            end,
+            at: Instant::now(),
+        });
     }
 }
 
@@ -134,7 +149,14 @@ impl BufferedBatch {
     /// a small batch does not pin a whole frame in memory.
     pub(crate) fn copy(batch: &Batch, permit: &mut BytePermit) -> Self {
         let encoded = batch.encode();
-        let batch = Batch { records: encoded.slice(batch::FIXED_LEN..), ..*batch };
-        Self { _permit: permit.split(encoded.len()), encoded, batch }
+        let batch = Batch {
+            records: encoded.slice(batch::FIXED_LEN..),
+            ..*batch
+        };
+        Self {
+            _permit: permit.split(encoded.len()),
+            encoded,
+            batch,
+        }
     }
 }

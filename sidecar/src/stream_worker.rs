@@ -77,7 +77,9 @@ pub(crate) struct WorkerContext {
 impl WorkerContext {
     /// Fetches the leader's view of a stream. Fails with a message for the status.
     pub(crate) async fn stream_view(&self, stream: &StreamName) -> Result<StreamView, String> {
-        let request = pb::GetStreamRequest { stream: stream.to_string() };
+        let request = pb::GetStreamRequest {
+            stream: stream.to_string(),
+        };
         match self.read_context.client.get_stream(request).await {
             Ok(info) => StreamView::try_from(&info).map_err(|no_id| no_id.to_string()),
             Err(connection::Error::Refused(refusal)) => {
@@ -235,7 +237,8 @@ impl StreamWorker {
         if self.applied.retry_token != before.retry_token {
             self.omissions.reset_count();
         }
-        self.halt.take_if(|halt| self.applied.ends_halt(&before, halt));
+        self.halt
+            .take_if(|halt| self.applied.ends_halt(&before, halt));
         self.needs_review = true;
         true
     }
@@ -247,7 +250,8 @@ impl StreamWorker {
         if self.disconnects.has_changed().unwrap_or(false) {
             self.disconnects.mark_unchanged();
             self.needs_check = Some(CheckCause::Event);
-            self.halt.take_if(|halt| matches!(halt, HaltReason::Rejected { .. }));
+            self.halt
+                .take_if(|halt| matches!(halt, HaltReason::Rejected { .. }));
             self.unparked = None;
         }
         if self.mismatches.has_changed().unwrap_or(false) {
@@ -262,9 +266,20 @@ impl StreamWorker {
 
     /// Returns when the periodic position check is next considered.
     fn next_check(&mut self) -> Instant {
-        let Timing { idle_check, halt_check, .. } = self.shared.timing;
-        let due = self.last_push + if self.halt.is_some() { halt_check } else { idle_check };
-        self.shared.checks.check_at(&mut self.check_turn, due, Instant::now())
+        let Timing {
+            idle_check,
+            halt_check,
+            ..
+        } = self.shared.timing;
+        let due = self.last_push
+            + if self.halt.is_some() {
+                halt_check
+            } else {
+                idle_check
+            };
+        self.shared
+            .checks
+            .check_at(&mut self.check_turn, due, Instant::now())
     }
 
     fn forget_failures(&mut self) {
@@ -275,7 +290,9 @@ impl StreamWorker {
     /// Queries the application's position, and proposes a start position in case it has none.
     async fn first_push(&mut self) -> Result<(), WorkerStopped> {
         self.set_state_unless_failing(PushState::Asking);
-        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+        let Some(stream) = self.fetch_from_leader().await? else {
+            return Ok(());
+        };
         self.set_stream_next(stream.next_offset);
         let next = crate::negotiation::first_position(self.applied.start_from, stream);
         self.push(None, PushContent::empty(next)).await.map(drop)
@@ -292,10 +309,14 @@ impl StreamWorker {
         }
         // A position check can also introduce a new epoch, once a read has confirmed it at this
         // offset. Shards leave that to the gate.
-        let confirmed = self.source.as_ref().map(StreamSource::position).filter(|position| {
-            !self.is_shard()
-                && (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
-        });
+        let confirmed = self
+            .source
+            .as_ref()
+            .map(StreamSource::position)
+            .filter(|position| {
+                !self.is_shard()
+                    && (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
+            });
         let next = confirmed.unwrap_or(stored);
         if let PushResult::At(position) = self.push(Some(stored), PushContent::empty(next)).await? {
             self.halt.take_if(|_| position != stored);
@@ -308,16 +329,24 @@ impl StreamWorker {
     /// attention.
     async fn deliver(&mut self, stored: Position) -> Result<(), WorkerStopped> {
         if self.source.is_none() {
-            self.source =
-                Some(StreamSource::open(&self.shared.read_context, &self.key.cursor, stored));
+            self.source = Some(StreamSource::open(
+                &self.shared.read_context,
+                &self.key.cursor,
+                stored,
+            ));
         }
-        let Some(source) = &mut self.source else { return Ok(()) };
+        let Some(source) = &mut self.source else {
+            return Ok(());
+        };
         // The records that arrive together with an error get one push.
         let error = source.error().cloned();
         if !source.is_empty() {
             source.fill_available();
         }
-        let first = source.first_offset().map(|offset| Position { offset, ..source.position() });
+        let first = source.first_offset().map(|offset| Position {
+            offset,
+            ..source.position()
+        });
         // This follows the last read, because any read can reach a new epoch.
         if self.is_at_gate(stored) {
             return self.pass_gate(stored).await;
@@ -352,7 +381,9 @@ impl StreamWorker {
 
     /// Waits for records, but at most `until` a shard has to store its position.
     async fn wait_for_records(&mut self, until: Option<Instant>) -> Result<(), WorkerStopped> {
-        let Some(source) = &self.source else { return Ok(()) };
+        let Some(source) = &self.source else {
+            return Ok(());
+        };
         let interrupted = source.interruption().map(str::to_owned);
         // Until the Writer has responded, the source only knows its own position.
         let end = source.end_of_stream().map(|end| end.end);
@@ -377,7 +408,9 @@ impl StreamWorker {
         // The cause can change without an event.
         let update_at = (!is_at_end).then(|| Instant::now() + WAIT_CAUSE_INTERVAL);
         match until.or(update_at) {
-            Some(until) => timeout_at(until, self.wait_for_event()).await.unwrap_or(Ok(())),
+            Some(until) => timeout_at(until, self.wait_for_event())
+                .await
+                .unwrap_or(Ok(())),
             None => self.wait_for_event().await,
         }
     }
@@ -401,7 +434,9 @@ impl StreamWorker {
             // The lease was lost, or a record may have been skipped, while waiting for a slot.
             return Ok(PushResult::Failed);
         }
-        self.shared.board.set_wait(&self.key, WaitCause::Application);
+        self.shared
+            .board
+            .set_wait(&self.key, WaitCause::Application);
         let (pushed, records) = (summary(base, &load), load.records);
         let bytes = load.batches.iter().map(Bytes::len).sum();
         let _reservation = self.reservation.take_if(|_| records > 0);
@@ -412,9 +447,14 @@ impl StreamWorker {
         // The connection may have been lost while this push waited for a slot.
         self.handle_events();
         let result = {
-            let result = self.application.push_within_limit(request, records, deadline);
-            let skipped =
-                wait_until_skipped(self.settings.clone(), Arc::clone(&self.applied), pushed.span());
+            let result = self
+                .application
+                .push_within_limit(request, records, deadline);
+            let skipped = wait_until_skipped(
+                self.settings.clone(),
+                Arc::clone(&self.applied),
+                pushed.span(),
+            );
             let contended = self.shared.wait_for_memory_contention(started_at);
             tokio::pin!(result, skipped, contended);
             loop {
@@ -457,7 +497,8 @@ impl StreamWorker {
         self.shared.read_context.metrics.record_push(records, bytes);
         match result {
             Ok(response) => {
-                self.handle_response(&pushed, started_at.elapsed(), response.result).await
+                self.handle_response(&pushed, started_at.elapsed(), response.result)
+                    .await
             }
             Err(error) => self.handle_push_error(&pushed, &error).await,
         }
@@ -481,11 +522,14 @@ impl StreamWorker {
         }
         if pushed.records() > 0 {
             let is_disconnected = matches!(error, application::Error::Disconnected { .. });
-            self.disconnected_at =
-                [is_disconnected.then(|| pushed.first()), self.disconnected_at[0]];
+            self.disconnected_at = [
+                is_disconnected.then(|| pushed.first()),
+                self.disconnected_at[0],
+            ];
         }
         self.size.record_failure(pushed.records(), is_timeout);
-        self.handle_push_failure(pushed, reason.text(), &error.to_string()).await
+        self.handle_push_failure(pushed, reason.text(), &error.to_string())
+            .await
     }
 
     /// Publishes that a push is about to be sent, unless it only concerns the position.
@@ -494,7 +538,10 @@ impl StreamWorker {
             return;
         }
         self.report_progress(PushState::Pushing);
-        let known = self.source.as_ref().map_or(load.next.offset, StreamSource::stream_next);
+        let known = self
+            .source
+            .as_ref()
+            .map_or(load.next.offset, StreamSource::stream_next);
         self.shared.board.update(&self.key, |status| {
             status.push_records = load.records;
             status.stream_next = status.stream_next.max(known);
@@ -502,7 +549,10 @@ impl StreamWorker {
     }
 
     fn request(&self, base: Option<Position>, load: PushContent) -> pb::PushRequest {
-        let known = self.source.as_ref().map_or(Offset::START, StreamSource::stream_next);
+        let known = self
+            .source
+            .as_ref()
+            .map_or(Offset::START, StreamSource::stream_next);
         let known = known.max(self.shared.board.stream_next(&self.key.cursor.stream));
         pb::PushRequest {
             batches: load.batches,
@@ -519,7 +569,12 @@ impl StreamWorker {
         took: Duration,
         result: Option<push_response::Result>,
     ) -> Result<PushResult, WorkerStopped> {
-        let step = match self.shared.read_context.metrics.record_response(pushed, took, result) {
+        let step = match self
+            .shared
+            .read_context
+            .metrics
+            .record_response(pushed, took, result)
+        {
             Ok(step) => step,
             Err(violation) => {
                 let error = violation.to_string();
@@ -530,7 +585,9 @@ impl StreamWorker {
                     );
                 }
                 self.size.record_failure(pushed.records(), false);
-                return self.handle_push_failure(pushed, PushOutcome::Invalid.text(), &error).await;
+                return self
+                    .handle_push_failure(pushed, PushOutcome::Invalid.text(), &error)
+                    .await;
             }
         };
         let cause = self.needs_check.take();
@@ -551,22 +608,32 @@ impl StreamWorker {
                 let message = "the application accepted none of the records; it should return NotReady if \
                  it cannot process them now";
                 self.size.record_failure(pushed.records(), false);
-                self.handle_push_failure(pushed, PushOutcome::Invalid.text(), message).await
+                self.handle_push_failure(pushed, PushOutcome::Invalid.text(), message)
+                    .await
             }
             PushAction::Wait(advised) => {
                 // `NotReady` is unrelated to the records, so the push size stays the same.
                 let message = "the application is not ready";
                 let error = self.record_failure(pushed, PushOutcome::NotReady.text(), message);
-                let wait =
-                    self.delays.after_not_ready(advised, self.shared.read_context.client.entropy());
-                self.retry_after(wait, error, self.is_shard().then_some(message)).await
+                let wait = self
+                    .delays
+                    .after_not_ready(advised, self.shared.read_context.client.entropy());
+                self.retry_after(wait, error, self.is_shard().then_some(message))
+                    .await
             }
             PushAction::PushBefore(rejected) => {
                 self.size.record_rejection(pushed.records(), rejected);
                 Ok(PushResult::Failed)
             }
             PushAction::Rejected { offset, reason } => {
-                self.handle_rejection(Position { offset, ..pushed.next }, reason).await?;
+                self.handle_rejection(
+                    Position {
+                        offset,
+                        ..pushed.next
+                    },
+                    reason,
+                )
+                .await?;
                 Ok(PushResult::Failed)
             }
         }
@@ -581,7 +648,11 @@ impl StreamWorker {
     ) -> Result<(), WorkerStopped> {
         // Another stream may have noticed the same restore during this push.
         let is_known = self.mismatches.has_changed().unwrap_or(false);
-        if !is_known && pushed.base.is_some_and(|base| must_check_all(cause, base, actual)) {
+        if !is_known
+            && pushed
+                .base
+                .is_some_and(|base| must_check_all(cause, base, actual))
+        {
             self.shared.checks.check_all();
             self.mismatches.mark_unchanged();
         }
@@ -604,12 +675,19 @@ impl StreamWorker {
             self.group.forget();
             self.stored_position = None;
             self.source = None;
-            self.shared.board.update(&self.key, |status| status.accepted = None);
+            self.shared
+                .board
+                .update(&self.key, |status| status.accepted = None);
         }
         if let Some(count) = seal.filter(|_| !self.is_shard()) {
-            self.halt(HaltReason::Shards(ShardFault::TooFew(count)), &HaltContext::default());
+            self.halt(
+                HaltReason::Shards(ShardFault::TooFew(count)),
+                &HaltContext::default(),
+            );
         }
-        let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
+        let wait = self
+            .delays
+            .after_resume(self.shared.read_context.client.entropy());
         self.pause(Some(wait)).await
     }
 
@@ -637,7 +715,8 @@ impl StreamWorker {
     fn handle_accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
         let records = records_before(&pushed.runs, position.offset);
         if records > 0 {
-            self.size.record_accepted(records, took, self.applied.push_timeout);
+            self.size
+                .record_accepted(records, took, self.applied.push_timeout);
             self.omissions.reset();
         } else {
             self.track_omissions(position);
@@ -656,16 +735,29 @@ impl StreamWorker {
     fn track_omissions(&mut self, position: Position) {
         // A shard reports a later position than the one that it has stored.
         let reported = self.applied.parked.map(|run| {
-            let offset = if self.is_shard() { position.offset } else { run.up_to.offset };
+            let offset = if self.is_shard() {
+                position.offset
+            } else {
+                run.up_to.offset
+            };
             ParkedRun {
-                up_to: Position { offset: offset.min(run.up_to.offset), ..run.up_to },
+                up_to: Position {
+                    offset: offset.min(run.up_to.offset),
+                    ..run.up_to
+                },
                 ..run
             }
         });
-        let Some(omission) = self.omissions.observe(position, reported) else { return };
+        let Some(omission) = self.omissions.observe(position, reported) else {
+            return;
+        };
         self.size.record_omission();
         if let Omission::Skipped { records, .. } = omission {
-            self.shared.read_context.metrics.skipped_records.inc_by(records);
+            self.shared
+                .read_context
+                .metrics
+                .skipped_records
+                .inc_by(records);
             tracing::info!(
                 stream = %self.key.cursor, subscription = &*self.key.subscription,
                 "skipped {records} records before {position}"
@@ -721,7 +813,9 @@ impl StreamWorker {
         error: &str,
     ) -> Result<PushResult, WorkerStopped> {
         let described = self.record_failure(pushed, reason, error);
-        let wait = self.delays.after_failure(self.shared.read_context.client.entropy());
+        let wait = self
+            .delays
+            .after_failure(self.shared.read_context.client.entropy());
         // An unreachable application is one fault, whichever records each stream was pushing.
         let fault = (reason == PushFailure::Unreachable.text()).then_some(reason);
         // Shards that fail in the same way differ only in their offsets.
@@ -751,14 +845,21 @@ impl StreamWorker {
                     || [PushFailure::Failed, PushFailure::Timeout]
                         .map(PushFailure::text)
                         .contains(&reason));
-            let failed = FailedPush { first_offset, reason, error: error.clone(), record_fails };
+            let failed = FailedPush {
+                first_offset,
+                reason,
+                error: error.clone(),
+                record_fails,
+            };
             self.failed_push = Some(failed);
         }
         error
     }
 
     async fn back_off(&mut self, message: String) -> Result<PushResult, WorkerStopped> {
-        let wait = self.delays.after_failure(self.shared.read_context.client.entropy());
+        let wait = self
+            .delays
+            .after_failure(self.shared.read_context.client.entropy());
         self.retry_after(wait, message, None).await
     }
 
@@ -820,7 +921,10 @@ impl StreamWorker {
             None => error.to_owned(),
         };
         if self.set_state(PushState::Retrying, message.clone())
-            && self.shared.faults.admit(fault.unwrap_or(error), Instant::now())
+            && self
+                .shared
+                .faults
+                .admit(fault.unwrap_or(error), Instant::now())
         {
             tracing::warn!(
                 stream = %self.key.cursor, subscription = &*self.key.subscription, "{message}"
@@ -845,12 +949,16 @@ impl StreamWorker {
     }
 
     fn set_stream_next(&self, stream_next: Offset) {
-        self.shared.board.update(&self.key, |status| status.stream_next = stream_next);
+        self.shared
+            .board
+            .update(&self.key, |status| status.stream_next = stream_next);
     }
 
     /// Marks the stream as caught up if the application has reached its end.
     fn update_caught_up(&self) {
-        let Some((stored, source)) = self.stored_position.zip(self.source.as_ref()) else { return };
+        let Some((stored, source)) = self.stored_position.zip(self.source.as_ref()) else {
+            return;
+        };
         let accepted = self.passed_offset(stored).unwrap_or(stored.offset);
         if has_caught_up(accepted, source.end_of_stream(), Instant::now()) {
             self.shared.board.mark_caught_up(&self.key);
@@ -863,8 +971,10 @@ impl StreamWorker {
         stored: Position,
         error: read::Error,
     ) -> Result<(), WorkerStopped> {
-        let was_read =
-            self.source.take().is_some_and(|source| source.scanned().offset > stored.offset);
+        let was_read = self
+            .source
+            .take()
+            .is_some_and(|source| source.scanned().offset > stored.offset);
         if was_read {
             // The refusal applies to a later position, which the application may never reach in
             // this epoch. Reading again from the application's own position gives the relevant
@@ -881,7 +991,9 @@ impl StreamWorker {
             RefusalAction::Retry => return self.back_off(refusal.message).await.map(drop),
         };
         // Even a certain halt needs the leader's view, for the command in its message.
-        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+        let Some(stream) = self.fetch_from_leader().await? else {
+            return Ok(());
+        };
         self.set_stream_next(stream.next_offset);
         let Some(halt) = halt.or_else(|| check_against_leader(stored, stream)) else {
             return self.back_off(refusal.message).await.map(drop);
@@ -892,7 +1004,12 @@ impl StreamWorker {
     /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.
     async fn fetch_from_leader(&mut self) -> Result<Option<StreamView>, WorkerStopped> {
         let fetching = self.shared.stream_view(&self.key.cursor.stream);
-        let message = match self.stop.run_until_cancelled(fetching).await.ok_or(WorkerStopped)? {
+        let message = match self
+            .stop
+            .run_until_cancelled(fetching)
+            .await
+            .ok_or(WorkerStopped)?
+        {
             Ok(stream) => return Ok(Some(stream)),
             Err(message) => message,
         };
@@ -945,7 +1062,12 @@ async fn read_ahead(source: Option<&mut StreamSource>) {
 fn summary(base: Option<Position>, load: &PushContent) -> PushSummary {
     let passes_records = base.is_some_and(|base| base.offset != load.next.offset);
     let is_move = load.omitted.is_some() || (load.records == 0 && passes_records);
-    PushSummary { base, next: load.next, runs: load.runs.clone(), is_move }
+    PushSummary {
+        base,
+        next: load.next,
+        runs: load.runs.clone(),
+        is_move,
+    }
 }
 
 /// Waits until a skip is added for one of these offsets.

@@ -60,7 +60,11 @@ impl SubscriptionTask {
     pub(crate) async fn run(mut self) -> Result<(), Error> {
         let stop = self.graceful_stop.stop_token().clone();
         while !stop.is_cancelled() {
-            let delivery = self.routes.borrow_and_update().delivery(&self.name).cloned();
+            let delivery = self
+                .routes
+                .borrow_and_update()
+                .delivery(&self.name)
+                .cloned();
             if let Some(delivery) = delivery {
                 self.follow(&delivery, &stop).await?;
                 continue;
@@ -108,9 +112,16 @@ impl SubscriptionTask {
         delivery: &DeliveryRoute,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<>, Error> {
-        let DeliveryRoute { upstream, application } = delivery;
-        let application = ApplicationClient::new(Arc::clone(&self.connect), application)
-            .map_err(|_invalid| Error::Application { address: application.to_string() })?;
+        let DeliveryRoute {
+            upstream,
+            application,
+        } = delivery;
+        let application =
+            ApplicationClient::new(Arc::clone(&self.connect), application).map_err(|_invalid| {
+                Error::Application {
+                    address: application.to_string(),
+                }
+            })?;
         let (assignment, assigned) = watch::channel(None);
         let application_health =
             HealthMonitor::new(Arc::clone(&self.name), self.metrics.clone(), stop.clone());
@@ -188,7 +199,13 @@ impl WorkerSet {
         subscription: Arc<str>,
         application: ApplicationClient,
     ) -> Self {
-        Self { shared, subscription, application, running: BTreeMap::new(), tasks: JoinSet::new() }
+        Self {
+            shared,
+            subscription,
+            application,
+            running: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        }
     }
 
     /// Runs one worker per assigned cursor, until it is stopped and all workers have exited.
@@ -201,7 +218,9 @@ impl WorkerSet {
             let assignment = assigned.borrow_and_update().clone();
             if let Some(assigned) = assignment {
                 self.reconcile(&assigned, &stop);
-                self.shared.board.assignment_applied(&self.subscription, assigned.number);
+                self.shared
+                    .board
+                    .assignment_applied(&self.subscription, assigned.number);
                 self.shared.board.mark_assigned(&self.subscription);
             }
             tokio::select! {
@@ -228,7 +247,11 @@ impl WorkerSet {
 
     /// Starts, updates and stops workers to match an assignment.
     fn reconcile(&mut self, assigned: &ReceivedAssignment, stop: &CancellationToken) {
-        let ReceivedAssignment { assignment, received_at, .. } = assigned;
+        let ReceivedAssignment {
+            assignment,
+            received_at,
+            ..
+        } = assigned;
         let push_timeout = self.shared.timing.push_timeout;
         let unsupported = unsupported_reason(assignment);
         let mut wanted = BTreeMap::new();
@@ -242,7 +265,9 @@ impl WorkerSet {
                 continue;
             };
             let cursor = Cursor { stream, shard };
-            let skips = *skips.entry(&assigned.stream).or_insert(assigned.skips.as_slice());
+            let skips = *skips
+                .entry(&assigned.stream)
+                .or_insert(assigned.skips.as_slice());
             let settings =
                 StreamSettings::from_assignment(assignment, assigned, skips, push_timeout);
             let settings = settings.filter(|_| unsupported.is_none());
@@ -264,7 +289,9 @@ impl WorkerSet {
                     if **running.settings.borrow() != settings {
                         running.settings.send_replace(Arc::new(settings));
                     }
-                    running.lease.send_if_modified(|now| std::mem::replace(now, lease) != lease);
+                    running
+                        .lease
+                        .send_if_modified(|now| std::mem::replace(now, lease) != lease);
                 }
                 (Some((settings, lease)), None) => self.start(cursor, settings, lease, stop),
                 (None, Some(_)) => {}
@@ -287,7 +314,9 @@ impl WorkerSet {
         lease: Lease,
         stop: &CancellationToken,
     ) {
-        self.shared.board.update(&self.key(&cursor), |status| status.state = PushState::Asking);
+        self.shared.board.update(&self.key(&cursor), |status| {
+            status.state = PushState::Asking
+        });
         let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
@@ -305,7 +334,15 @@ impl WorkerSet {
             lease_rx,
             stop.clone(),
         );
-        self.running.insert(cursor.clone(), RunningWorker { settings, lease, group, stop });
+        self.running.insert(
+            cursor.clone(),
+            RunningWorker {
+                settings,
+                lease,
+                group,
+                stop,
+            },
+        );
         self.tasks.spawn(async move {
             worker.run().await;
             cursor
@@ -313,6 +350,9 @@ impl WorkerSet {
     }
 
     fn key(&self, cursor: &Cursor) -> SubscribedStream {
-        SubscribedStream { subscription: Arc::clone(&self.subscription), cursor: cursor.clone() }
+        SubscribedStream {
+            subscription: Arc::clone(&self.subscription),
+            cursor: cursor.clone(),
+        }
     }
 }

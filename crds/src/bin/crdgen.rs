@@ -11,7 +11,9 @@ fn main() -> anyhow::Result<()> {
         std::env::args_os().len() == 1,
         "crdgen takes no arguments; it rewrites the files in {CHART_CRD_DIR}"
     );
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(CHART_CRD_DIR);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("..")
+        .join(CHART_CRD_DIR);
     // Start from an empty directory, so that the files of removed kinds are deleted.
     if dir.exists() {
         fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;

@@ -49,7 +49,10 @@ pub struct PodSettings {
     /// An existing service account to use instead of "NAME-writer", which the operator creates. It
     /// must have the label pyramid.dev/allow-writers=true, and must not be the operator's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 253),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     pub service_account_name: Option<String>,
     /// Annotations for the service account "NAME-writer", such as eks.amazonaws.com/role-arn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,7 +79,10 @@ pub struct PodSettings {
     pub tolerations: Option<Vec<Toleration>>,
     /// The PriorityClass of the replica Pods. It must exist, and must not be a system class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 253),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     #[x_kube(validation = Rule::new("!self.startsWith('system-')")
         .message("pod.priorityClassName must not be a system class, which could preempt the cluster's own Pods; create a PriorityClass"))]
     pub priority_class_name: Option<String>,
@@ -99,7 +105,10 @@ pub struct PodSettings {
 )]
 pub struct Variable {
     /// The name of the variable. Of the Writer's own variables, only PYRAMID_LOG is allowed.
-    #[schemars(length(min = 1, max = 128), regex(pattern = "^[A-Za-z_][A-Za-z0-9_]*$"))]
+    #[schemars(
+        length(min = 1, max = 128),
+        regex(pattern = "^[A-Za-z_][A-Za-z0-9_]*$")
+    )]
     #[x_kube(validation = Rule::new(VARIABLE_RULE)
         .message("pod.env must not set AWS_ENDPOINT_URL, AWS_ENDPOINT_URL_S3 or a PYRAMID_ variable other than PYRAMID_LOG; use the fields of the Writer"))]
     pub name: String,
@@ -124,7 +133,10 @@ pub struct VariableSource {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SecretKeyRef {
     /// The name of the Secret.
-    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[schemars(
+        length(min = 1, max = 253),
+        regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")
+    )]
     pub name: String,
     /// The key in the Secret.
     #[schemars(length(min = 1, max = 253), regex(pattern = "^[A-Za-z0-9._-]+$"))]

@@ -22,7 +22,12 @@ fn ready_condition(status: &str) -> Vec<Condition> {
 
 fn updated_ready_condition(previous: &[Condition]) -> Condition {
     let now = parse_time("2030-01-02T12:00:00Z");
-    ConditionContext { previous, generation: 2, now }.condition(
+    ConditionContext {
+        previous,
+        generation: 2,
+        now,
+    }
+    .condition(
         types::READY,
         ConditionStatus::True,
         reasons::READY,
@@ -40,7 +45,11 @@ fn status_change_updates_transition_time() {
         observed_generation: Some(2),
         last_transition_time: parse_time("2030-01-02T12:00:00Z"),
     };
-    for previous in [ready_condition("False"), ready_condition("Unknown"), Vec::new()] {
+    for previous in [
+        ready_condition("False"),
+        ready_condition("Unknown"),
+        Vec::new(),
+    ] {
         assert_eq!(updated_ready_condition(&previous), expected);
     }
 }
@@ -70,7 +79,11 @@ fn is_true_requires_matching_type_and_status() {
 fn long_message_is_truncated() {
     use pyramid_crds::condition::MESSAGE_BYTES_MAX;
     let now = Time(k8s_openapi::jiff::Timestamp::UNIX_EPOCH);
-    let context = ConditionContext { previous: &[], generation: 1, now };
+    let context = ConditionContext {
+        previous: &[],
+        generation: 1,
+        now,
+    };
     for len in [MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX + 1] {
         let condition = context.condition("Ready", true.into(), "Ready", "x".repeat(len));
         assert_eq!(condition.message.len(), MESSAGE_BYTES_MAX);

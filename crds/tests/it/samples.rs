@@ -26,20 +26,31 @@ struct SampleManifest {
 impl SampleManifest {
     /// Returns the rest of the first line if it starts with `prefix`.
     fn header(&self, prefix: &str) -> Option<&str> {
-        self.text.lines().next().and_then(|line| line.strip_prefix(prefix))
+        self.text
+            .lines()
+            .next()
+            .and_then(|line| line.strip_prefix(prefix))
     }
 }
 
 fn load_samples(dir: &str) -> Vec<SampleManifest> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(dir);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("samples")
+        .join(dir);
     let mut samples: Vec<SampleManifest> = fs::read_dir(&dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .map(|path| {
             let text = fs::read_to_string(&path).unwrap();
-            let objects = text.split("---\n").map(|part| serde_saphyr::from_str(part).unwrap());
+            let objects = text
+                .split("---\n")
+                .map(|part| serde_saphyr::from_str(part).unwrap());
             let name = path.file_stem().unwrap().to_str().unwrap().to_owned();
-            SampleManifest { name, objects: objects.collect(), text }
+            SampleManifest {
+                name,
+                objects: objects.collect(),
+                text,
+            }
         })
         .collect();
     samples.sort_by(|a, b| a.name.cmp(&b.name));
@@ -52,7 +63,10 @@ fn schemas() -> BTreeMap<String, Value> {
     definition::all()
         .into_iter()
         .map(|definition| {
-            let kind = definition.object["spec"]["names"]["kind"].as_str().unwrap().to_owned();
+            let kind = definition.object["spec"]["names"]["kind"]
+                .as_str()
+                .unwrap()
+                .to_owned();
             let version = &definition.object["spec"]["versions"][0];
             (kind, version["schema"]["openAPIV3Schema"].clone())
         })
@@ -73,7 +87,12 @@ fn violations(sample: &SampleManifest) -> Vec<String> {
 fn rules_accept_valid_samples() {
     for dir in ["accept", "accept-update"] {
         for sample in load_samples(dir) {
-            assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
+            assert_eq!(
+                violations(&sample),
+                Vec::<String>::new(),
+                "{dir}/{}",
+                sample.name
+            );
         }
     }
 }
@@ -102,7 +121,12 @@ fn update_samples_start_from_a_valid_object() {
         for mut sample in load_samples(dir) {
             assert_eq!(sample.objects.len(), 2, "{}", sample.name);
             sample.objects.truncate(1);
-            assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
+            assert_eq!(
+                violations(&sample),
+                Vec::<String>::new(),
+                "{dir}/{}",
+                sample.name
+            );
         }
     }
 }
@@ -111,19 +135,27 @@ fn update_samples_start_from_a_valid_object() {
 fn every_rule_has_a_rejected_sample() {
     fn collect_rule_messages(schema: &Value, into: &mut BTreeSet<String>) {
         match schema {
-            Value::Array(items) => items.iter().for_each(|item| collect_rule_messages(item, into)),
+            Value::Array(items) => items
+                .iter()
+                .for_each(|item| collect_rule_messages(item, into)),
             Value::Object(fields) => {
-                let rules = fields.get("x-kubernetes-validations").and_then(Value::as_array);
+                let rules = fields
+                    .get("x-kubernetes-validations")
+                    .and_then(Value::as_array);
                 for rule in rules.into_iter().flatten() {
                     into.insert(rule["message"].as_str().unwrap().to_owned());
                 }
-                fields.values().for_each(|field| collect_rule_messages(field, into));
+                fields
+                    .values()
+                    .for_each(|field| collect_rule_messages(field, into));
             }
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
     }
     let mut rules = BTreeSet::new();
-    schemas().values().for_each(|schema| collect_rule_messages(schema, &mut rules));
+    schemas()
+        .values()
+        .for_each(|schema| collect_rule_messages(schema, &mut rules));
     let sampled: BTreeSet<String> = ["reject", "reject-update"]
         .into_iter()
         .flat_map(load_samples)

@@ -12,14 +12,23 @@ fn visit_schemas(path: &str, schema: &Value, visit: &mut impl FnMut(&str, &Value
             visit_schemas(&format!("{path}[]"), inner, visit);
         }
     }
-    for (name, inner) in schema.get("properties").and_then(Value::as_object).into_iter().flatten() {
+    for (name, inner) in schema
+        .get("properties")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+    {
         visit_schemas(&format!("{path}.{name}"), inner, visit);
     }
 }
 
 fn schemas() -> Vec<(String, Value)> {
-    let schema =
-        |object: &Value| object.pointer("/spec/versions/0/schema/openAPIV3Schema").unwrap().clone();
+    let schema = |object: &Value| {
+        object
+            .pointer("/spec/versions/0/schema/openAPIV3Schema")
+            .unwrap()
+            .clone()
+    };
     definition::all()
         .into_iter()
         .map(|definition| (definition.plural, schema(&definition.object)))
@@ -59,7 +68,9 @@ fn nothing_is_nullable() {
     assert_no_problems(|_, schema| {
         let text = json!({"enum": schema.get("enum"), "nullable": schema.get("nullable")});
         (text["nullable"] != Value::Null
-            || text["enum"].as_array().is_some_and(|values| values.contains(&Value::Null)))
+            || text["enum"]
+                .as_array()
+                .is_some_and(|values| values.contains(&Value::Null)))
         .then_some("accepts null")
     });
 }
@@ -108,7 +119,10 @@ fn member_may_have_a_later_role() {
     let role = &members["items"]["properties"]["role"];
     assert_eq!((&role["type"], role.get("enum")), (&json!("string"), None));
     let member = json!({"name": "w-0", "id": "1", "role": "Witness"});
-    assert_eq!(serde_json::from_value::<Member>(member).unwrap().role, Role::Unknown);
+    assert_eq!(
+        serde_json::from_value::<Member>(member).unwrap().role,
+        Role::Unknown
+    );
 }
 
 #[test]
@@ -137,7 +151,11 @@ fn only_stream_spec_is_optional() {
     let required: Vec<(String, Value, Value)> = schemas()
         .into_iter()
         .map(|(plural, schema)| {
-            (plural, schema["required"].clone(), schema["properties"]["spec"]["default"].clone())
+            (
+                plural,
+                schema["required"].clone(),
+                schema["properties"]["spec"]["default"].clone(),
+            )
         })
         .collect();
     let expected = [
@@ -163,7 +181,10 @@ fn schemas_contain_no_floats() {
     }
     let (_, schema) = schemas().remove(2);
     let port = &schema["properties"]["spec"]["properties"]["target"]["properties"]["port"];
-    assert_eq!((&port["minimum"], &port["maximum"]), (&json!(1), &json!(65535)));
+    assert_eq!(
+        (&port["minimum"], &port["maximum"]),
+        (&json!(1), &json!(65535))
+    );
 }
 
 #[test]
@@ -173,10 +194,17 @@ fn columns_and_short_names_match_the_docs() {
         .map(|definition| {
             let version = &definition.object["spec"]["versions"][0];
             let columns = version["additionalPrinterColumns"].as_array().unwrap();
-            let columns: Vec<&str> =
-                columns.iter().map(|column| column["name"].as_str().unwrap()).collect();
+            let columns: Vec<&str> = columns
+                .iter()
+                .map(|column| column["name"].as_str().unwrap())
+                .collect();
             let names = &definition.object["spec"]["names"];
-            format!("{} {}: {}", names["shortNames"][0], names["categories"][0], columns.join(" "))
+            format!(
+                "{} {}: {}",
+                names["shortNames"][0],
+                names["categories"][0],
+                columns.join(" ")
+            )
         })
         .collect();
     let expected = [

@@ -19,7 +19,10 @@ pub const IV_LEN: usize = 16;
 pub const BLOCK_LEN: usize = 16;
 
 /// Pads and encrypts `plain`, and appends the ciphertext to `object`.
-#[expect(clippy::missing_panics_doc, reason = "the buffer always has room for the padding")]
+#[expect(
+    clippy::missing_panics_doc,
+    reason = "the buffer always has room for the padding"
+)]
 pub fn encrypt(key: &[u8; KEY_LEN], iv: &[u8; IV_LEN], plain: &[u8], object: &mut Vec<u8>) {
     let start = object.len();
     object.resize(start + (plain.len() / BLOCK_LEN + 1) * BLOCK_LEN, 0);
@@ -77,7 +80,10 @@ mod tests {
         assert_eq!(object[..16], CIPHERTEXT);
         // A full block is followed by a block of padding.
         assert_eq!(object.len(), 32);
-        assert_eq!(decrypt(&key(), &IV, &object, &mut [7; 32]), Some(&PLAIN[..]));
+        assert_eq!(
+            decrypt(&key(), &IV, &object, &mut [7; 32]),
+            Some(&PLAIN[..])
+        );
     }
 
     #[test]

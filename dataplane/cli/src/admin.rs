@@ -73,7 +73,12 @@ impl AdminConnection {
         caller: CallerIdentity,
     ) -> anyhow::Result<Self> {
         let (rpc, info) = replicas.leader().await?;
-        Ok(Self { rpc, replicas, cluster_id: info.cluster_id, caller })
+        Ok(Self {
+            rpc,
+            replicas,
+            cluster_id: info.cluster_id,
+            caller,
+        })
     }
 
     /// Finds the current leader and returns its status.
@@ -133,7 +138,9 @@ impl AdminConnection {
         &mut self,
         name: &StreamName,
     ) -> anyhow::Result<Option<pb::GetStreamConfigResponse>> {
-        let request = pb::GetStreamConfigRequest { name: name.to_string() };
+        let request = pb::GetStreamConfigRequest {
+            name: name.to_string(),
+        };
         let get =
             |mut rpc: AdminClient<_>, request| async move { rpc.get_stream_config(request).await };
         match self.call(request, get).await? {
@@ -145,8 +152,14 @@ impl AdminConnection {
 
     /// Stops or resumes all appends.
     pub(crate) async fn set_drained(&mut self, drained: bool) -> anyhow::Result<()> {
-        let request = pb::SetDrainedRequest { cluster_id: self.cluster_id.clone(), drained };
-        let set = self.call(request, |mut rpc, it| async move { rpc.set_drained(it).await });
+        let request = pb::SetDrainedRequest {
+            cluster_id: self.cluster_id.clone(),
+            drained,
+        };
+        let set = self.call(
+            request,
+            |mut rpc, it| async move { rpc.set_drained(it).await },
+        );
         set.await?.map(drop).map_err(status_error)
     }
 
@@ -156,8 +169,9 @@ impl AdminConnection {
             cluster_id: self.cluster_id.clone(),
             expected_ended_index: None,
         };
-        let end =
-            self.call(request, |mut rpc, it| async move { rpc.end_recovery_window(it).await });
+        let end = self.call(request, |mut rpc, it| async move {
+            rpc.end_recovery_window(it).await
+        });
         end.await?.map(drop).map_err(status_error)
     }
 
@@ -170,9 +184,16 @@ impl AdminConnection {
         let mut after = String::new();
         loop {
             let request = pb::ListConfigRequest { after, limit: 0 };
-            let page = self.call(request, |mut rpc, it| async move { rpc.list_config(it).await });
+            let page = self.call(
+                request,
+                |mut rpc, it| async move { rpc.list_config(it).await },
+            );
             let page = page.await?.map_err(status_error)?.into_inner();
-            found.extend(page.objects.into_iter().filter(|object| object.kind == kind));
+            found.extend(
+                page.objects
+                    .into_iter()
+                    .filter(|object| object.kind == kind),
+            );
             if page.next.is_empty() {
                 return Ok(found);
             }
@@ -185,7 +206,9 @@ impl AdminConnection {
         &mut self,
         name: &str,
     ) -> anyhow::Result<Option<pb::PutSubscription>> {
-        let request = pb::GetSubscriptionRequest { name: name.to_owned() };
+        let request = pb::GetSubscriptionRequest {
+            name: name.to_owned(),
+        };
         let get = |mut rpc: AdminClient<_>, it| {
             with_deadline(async move { rpc.get_subscription(it).await })
         };
@@ -206,8 +229,16 @@ impl AdminConnection {
         };
         let mut found = Vec::new();
         loop {
-            let page = self.call(request.clone(), list).await?.map_err(status_error)?.into_inner();
-            let last = page.subscriptions.last().filter(|_| page.more).map(|it| it.name.clone());
+            let page = self
+                .call(request.clone(), list)
+                .await?
+                .map_err(status_error)?
+                .into_inner();
+            let last = page
+                .subscriptions
+                .last()
+                .filter(|_| page.more)
+                .map(|it| it.name.clone());
             found.extend(page.subscriptions);
             let Some(last) = last else { return Ok(found) };
             request.after = last;
@@ -237,14 +268,19 @@ impl AdminConnection {
             }
             // An earlier attempt may have created the stream before a failover lost its response.
             let is_create = put.expected.as_ref().is_some_and(|it| it.uid.is_empty());
-            let exists = outcome.refusal().is_some_and(|it| it.reason() == Reason::AlreadyExists);
+            let exists = outcome
+                .refusal()
+                .is_some_and(|it| it.reason() == Reason::AlreadyExists);
             if is_create
                 && exists
                 && !self.replicas.is_single()
                 && let Some(config) = self.stream_config(&put.name.parse()?).await?
                 && let Some(info) = config.stream.filter(|_| config.object == put.object)
             {
-                *outcome = PutOutcome::Applied { info, created: false };
+                *outcome = PutOutcome::Applied {
+                    info,
+                    created: false,
+                };
             }
         }
         Ok(outcomes)
@@ -255,8 +291,14 @@ impl AdminConnection {
         streams: Vec<pb::PutStream>,
     ) -> anyhow::Result<Vec<PutOutcome>> {
         let (cluster_id, expected) = (self.cluster_id.clone(), streams.len());
-        let request = pb::PutStreamsRequest { cluster_id, streams };
-        let response = self.call(request, |mut rpc, it| async move { rpc.put_streams(it).await });
+        let request = pb::PutStreamsRequest {
+            cluster_id,
+            streams,
+        };
+        let response = self.call(
+            request,
+            |mut rpc, it| async move { rpc.put_streams(it).await },
+        );
         let results = response.await?.map_err(status_error)?.into_inner().results;
         ensure!(
             results.len() == expected,
@@ -264,9 +306,10 @@ impl AdminConnection {
             results.len()
         );
         let put = |put: pb::PutStreamResult| match put.result {
-            Some(pb::put_stream_result::Result::Stream(info)) => {
-                Ok(PutOutcome::Applied { info, created: put.created })
-            }
+            Some(pb::put_stream_result::Result::Stream(info)) => Ok(PutOutcome::Applied {
+                info,
+                created: put.created,
+            }),
             Some(pb::put_stream_result::Result::Refused(refusal)) => {
                 Ok(PutOutcome::Refused(refusal))
             }
@@ -280,12 +323,18 @@ impl AdminConnection {
         &mut self,
         subscriptions: Vec<pb::PutSubscription>,
     ) -> anyhow::Result<Vec<Option<Refusal>>> {
-        let request =
-            pb::PutSubscriptionsRequest { cluster_id: self.cluster_id.clone(), subscriptions };
+        let request = pb::PutSubscriptionsRequest {
+            cluster_id: self.cluster_id.clone(),
+            subscriptions,
+        };
         let refusals = self.call(request, |mut rpc, request| async move {
             let results = rpc.put_subscriptions(request).await?.into_inner().results;
             let refusals: Vec<_> = results.into_iter().map(|result| result.refused).collect();
-            if let Some(refusal) = refusals.iter().flatten().find(|refusal| is_failover(refusal)) {
+            if let Some(refusal) = refusals
+                .iter()
+                .flatten()
+                .find(|refusal| is_failover(refusal))
+            {
                 return Err(refusal.clone().into_status());
             }
             Ok(refusals)
@@ -300,11 +349,20 @@ impl AdminConnection {
         object: pb::ObjectRef,
     ) -> anyhow::Result<()> {
         let (cluster_id, object) = (self.cluster_id.clone(), Some(object));
-        let request = pb::DeleteSubscriptionRequest { cluster_id, name: name.to_owned(), object };
-        let removed =
-            self.call(request, |mut rpc, it| async move { rpc.delete_subscription(it).await });
-        let removed = removed.await.and_then(|removed| removed.map_err(status_error));
-        removed.map(drop).with_context(|| format!("delete subscription {name}"))
+        let request = pb::DeleteSubscriptionRequest {
+            cluster_id,
+            name: name.to_owned(),
+            object,
+        };
+        let removed = self.call(request, |mut rpc, it| async move {
+            rpc.delete_subscription(it).await
+        });
+        let removed = removed
+            .await
+            .and_then(|removed| removed.map_err(status_error));
+        removed
+            .map(drop)
+            .with_context(|| format!("delete subscription {name}"))
     }
 
     /// Removes producers of a stream, and returns their number.
@@ -313,9 +371,13 @@ impl AdminConnection {
         request: pb::RemoveProducersRequest,
     ) -> anyhow::Result<u64> {
         let (cluster_id, request) = (self.cluster_id.clone(), Some(request));
-        let request = pb::AdminRemoveProducersRequest { cluster_id, request };
-        let removed =
-            self.call(request, |mut rpc, it| async move { rpc.remove_producers(it).await });
+        let request = pb::AdminRemoveProducersRequest {
+            cluster_id,
+            request,
+        };
+        let removed = self.call(request, |mut rpc, it| async move {
+            rpc.remove_producers(it).await
+        });
         Ok(removed.await?.map_err(status_error)?.into_inner().removed)
     }
 
@@ -326,9 +388,17 @@ impl AdminConnection {
     ) -> anyhow::Result<Vec<pb::Cursor>> {
         let mut cursors: Vec<pb::Cursor> = Vec::new();
         loop {
-            let after = cursors.last().map_or_else(String::new, |last| last.name.clone());
-            let request = pb::ListCursorsRequest { stream: stream.to_string(), after };
-            let page = self.call(request, |mut rpc, it| async move { rpc.list_cursors(it).await });
+            let after = cursors
+                .last()
+                .map_or_else(String::new, |last| last.name.clone());
+            let request = pb::ListCursorsRequest {
+                stream: stream.to_string(),
+                after,
+            };
+            let page = self.call(
+                request,
+                |mut rpc, it| async move { rpc.list_cursors(it).await },
+            );
             let page = page.await?.map_err(status_error)?.into_inner();
             let is_last = !page.more || page.cursors.is_empty();
             cursors.extend(page.cursors);
@@ -344,7 +414,10 @@ impl AdminConnection {
         request: pb::ChangeCursorsRequest,
     ) -> anyhow::Result<u64> {
         let (cluster_id, request) = (self.cluster_id.clone(), Some(request));
-        let request = pb::AdminChangeCursorsRequest { cluster_id, request };
+        let request = pb::AdminChangeCursorsRequest {
+            cluster_id,
+            request,
+        };
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let result = self.rpc.change_cursors(request.clone()).await;
@@ -364,28 +437,52 @@ impl AdminConnection {
         stream_id: u64,
     ) -> anyhow::Result<u64> {
         let cluster_id = self.cluster_id.clone();
-        let request = pb::DeleteStreamRequest { cluster_id, name: name.to_string(), stream_id };
-        let removed = self.call(request, |mut rpc, it| async move { rpc.delete_stream(it).await });
-        let removed = removed.await.and_then(|removed| removed.map_err(status_error));
-        Ok(removed.with_context(|| format!("remove stream {name}"))?.into_inner().objects_left)
+        let request = pb::DeleteStreamRequest {
+            cluster_id,
+            name: name.to_string(),
+            stream_id,
+        };
+        let removed = self.call(
+            request,
+            |mut rpc, it| async move { rpc.delete_stream(it).await },
+        );
+        let removed = removed
+            .await
+            .and_then(|removed| removed.map_err(status_error));
+        Ok(removed
+            .with_context(|| format!("remove stream {name}"))?
+            .into_inner()
+            .objects_left)
     }
 }
 
 /// Fails a call to a Writer that keeps its connection alive, but is too busy to respond.
 async fn with_deadline<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let elapsed = |_| format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
-    timeout(RESPONSE_TIMEOUT, call).await.map_err(elapsed).map_err(Status::deadline_exceeded)?
+    timeout(RESPONSE_TIMEOUT, call)
+        .await
+        .map_err(elapsed)
+        .map_err(Status::deadline_exceeded)?
 }
 
 /// Converts the status of a failed Admin call into an error with the Writer's message.
-#[expect(clippy::needless_pass_by_value, reason = "the signature suits `map_err`")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "the signature suits `map_err`"
+)]
 pub(crate) fn status_error(status: Status) -> anyhow::Error {
     let refusal = Refusal::from_status(&status);
     if refusal.reason() == Reason::Denied {
-        return anyhow!("{}; pass --tls with an operator certificate", refusal.message);
+        return anyhow!(
+            "{}; pass --tls with an operator certificate",
+            refusal.message
+        );
     }
     if refusal.reason() == Reason::NotLeader {
-        return anyhow!("{}; list the Admin addresses of all replicas in --admin", refusal.message);
+        return anyhow!(
+            "{}; list the Admin addresses of all replicas in --admin",
+            refusal.message
+        );
     }
     if refusal.reason() == Reason::Unavailable && Refusal::from_trailer(&status).is_none() {
         let cause = status.source().map_or(refusal.message, error_chain);
@@ -405,7 +502,11 @@ pub(crate) fn create_request(
     permissions: pb::StreamPermissions,
 ) -> pb::PutStream {
     pb::PutStream {
-        object: Some(pb::ObjectRef { uid, generation: 1, ..Default::default() }),
+        object: Some(pb::ObjectRef {
+            uid,
+            generation: 1,
+            ..Default::default()
+        }),
         name: name.to_string(),
         settings: Some(settings),
         permissions: Some(permissions),
@@ -420,7 +521,11 @@ pub(crate) fn subscription_request(
     service_accounts: Vec<String>,
 ) -> pb::PutSubscription {
     pb::PutSubscription {
-        object: Some(pb::ObjectRef { uid: name.clone(), generation: 1, ..Default::default() }),
+        object: Some(pb::ObjectRef {
+            uid: name.clone(),
+            generation: 1,
+            ..Default::default()
+        }),
         name,
         streams: vec![stream.to_string()],
         start_from: pb::StartFrom::Earliest.into(),
@@ -442,7 +547,9 @@ pub(crate) fn grant_to_creator(
         CallerIdentity::Certificate { user } => grant_all(permissions, user),
         CallerIdentity::Dev { user } => {
             grant_all(permissions, user);
-            let pusher = [certificates::pusher(user.trust_domain())?.as_str().to_owned()];
+            let pusher = [certificates::pusher(user.trust_domain())?
+                .as_str()
+                .to_owned()];
             add_identities(&mut permissions.appenders, &pusher);
             add_identities(&mut permissions.readers, &pusher);
         }
@@ -453,8 +560,14 @@ pub(crate) fn grant_to_creator(
 /// Grants all permissions to an identity.
 pub(crate) fn grant_all(permissions: &mut pb::StreamPermissions, identity: &SpiffeId) {
     let all = [identity.as_str().to_owned()];
-    let pb::StreamPermissions { appenders, readers, managers } = permissions;
-    [appenders, readers, managers].into_iter().for_each(|list| add_identities(list, &all));
+    let pb::StreamPermissions {
+        appenders,
+        readers,
+        managers,
+    } = permissions;
+    [appenders, readers, managers]
+        .into_iter()
+        .for_each(|list| add_identities(list, &all));
 }
 
 /// Adds the identities that are not in the list yet.
@@ -473,7 +586,10 @@ pub(crate) fn update_request(
     object: pb::ObjectRef,
     permissions: pb::StreamPermissions,
 ) -> pb::PutStream {
-    let next = pb::ObjectRef { generation: object.generation.saturating_add(1), ..object.clone() };
+    let next = pb::ObjectRef {
+        generation: object.generation.saturating_add(1),
+        ..object.clone()
+    };
     pb::PutStream {
         object: Some(next),
         name: name.to_string(),
@@ -496,7 +612,11 @@ mod tests {
             })
         };
         respond_after(RESPONSE_TIMEOUT - RETRY_DELAY).await.unwrap();
-        let error = status_error(respond_after(RESPONSE_TIMEOUT + RETRY_DELAY).await.unwrap_err());
+        let error = status_error(
+            respond_after(RESPONSE_TIMEOUT + RETRY_DELAY)
+                .await
+                .unwrap_err(),
+        );
         let expected = "the Writer did not respond (timed out after 20 s); it may be overloaded";
         assert!(error.to_string().starts_with(expected), "{error}");
         let refused = Refusal::new(Reason::Unavailable, "starting").into_status();

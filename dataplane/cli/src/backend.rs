@@ -44,18 +44,28 @@ impl BackendArgs {
     /// Returns the flags with which another command selects the same system.
     pub(crate) fn to_flags(&self) -> Vec<String> {
         let flags = self.writer.flags().into_iter().chain(self.cluster.flags());
-        flags.filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect()
+        flags
+            .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
+            .collect()
     }
 
     /// Returns the value of `-n` if it is a number. Namespaces can have such names, so the long
     /// form of the flag is not reported.
     pub(crate) fn numeric_short_namespace(&self) -> Option<u64> {
         let is_long = std::env::args_os().any(|it| it.to_string_lossy().starts_with("--namespace"));
-        self.cluster.namespace_flag().filter(|_| !is_long)?.parse().ok()
+        self.cluster
+            .namespace_flag()
+            .filter(|_| !is_long)?
+            .parse()
+            .ok()
     }
 
     fn selects_cluster(&self) -> anyhow::Result<bool> {
-        let Self { writer, cluster, is_plugin } = self;
+        let Self {
+            writer,
+            cluster,
+            is_plugin,
+        } = self;
         let has_writer_flag = writer.has_writer_flag() || writer.data_dir.is_some();
         if cluster.has_flags() && has_writer_flag {
             bail!(
@@ -104,7 +114,11 @@ impl Args {
     /// Like [`BackendArgs::require_writer`], for a command without cluster flags.
     pub(crate) fn require_writer(self, alternative: &str) -> anyhow::Result<Self> {
         let cluster = cluster::Args::default();
-        let backend = BackendArgs { writer: self, cluster, is_plugin: is_called_by_kubectl() };
+        let backend = BackendArgs {
+            writer: self,
+            cluster,
+            is_plugin: is_called_by_kubectl(),
+        };
         backend.require_writer(alternative)
     }
 }

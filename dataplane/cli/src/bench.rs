@@ -58,7 +58,10 @@ enum WriterBenchmark {
 
 /// Runs the benchmark and deletes its temporary stream, even after Ctrl-C.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args { connection, command } = args;
+    let Args {
+        connection,
+        command,
+    } = args;
     let command = match command {
         Command::Writer(command) => command,
         Command::Machine(args) => {
@@ -179,7 +182,15 @@ async fn run_append(
     target: &WriterTarget,
     temp: &mut TempStream,
 ) -> anyhow::Result<BenchResult> {
-    let AppendArgs { producers, records, record_bytes, in_flight, seconds, appends, .. } = args;
+    let AppendArgs {
+        producers,
+        records,
+        record_bytes,
+        in_flight,
+        seconds,
+        appends,
+        ..
+    } = args;
     let streams = temp.multiply(args.streams.into()).await?;
     let (end, progress) = match appends {
         Some(appends) => (
@@ -188,7 +199,10 @@ async fn run_append(
         ),
         None => {
             let time = Duration::from_secs(seconds.into());
-            (StopCondition::After(time), ProgressIndicator::records_for(time))
+            (
+                StopCondition::After(time),
+                ProgressIndicator::records_for(time),
+            )
         }
     };
     let load = Workload {
@@ -205,8 +219,9 @@ async fn run_append(
     let mut appended = load.run(&client, &streams, &progress).await?;
     drop(progress);
     let written = u64::try_from(appended.latencies.len())?;
-    let missed_rate =
-        args.rate.and_then(|rate| format_missed_rate(rate, written, appended.elapsed));
+    let missed_rate = args
+        .rate
+        .and_then(|rate| format_missed_rate(rate, written, appended.elapsed));
     if args.shipped {
         // All streams are sealed before the first wait, so that their uploads overlap.
         for wait in [false, true] {
@@ -218,7 +233,11 @@ async fn run_append(
         appended.elapsed = start.elapsed();
     }
 
-    let rate = Throughput::new(written * u64::from(records), load.record_bytes, appended.elapsed);
+    let rate = Throughput::new(
+        written * u64::from(records),
+        load.record_bytes,
+        appended.elapsed,
+    );
     let latency = LatencySummary::from_samples(std::mem::take(&mut appended.latencies));
     let mut text = format!("{}: {rate}", pluralize(written, "append"));
     if args.shipped {
@@ -256,10 +275,15 @@ fn format_disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
     let mut text = String::new();
     if appended.longest_pause > REPORTED_PAUSE_MIN {
         let pause_ms = millis(appended.longest_pause);
-        text.push_str(&format!("\nlongest pause between acknowledgements: {pause_ms} ms"));
+        text.push_str(&format!(
+            "\nlongest pause between acknowledgements: {pause_ms} ms"
+        ));
     }
     for (reason, count) in &appended.refusals {
-        text.push_str(&format!("\nrefused: {} with {reason}", pluralize(*count, "append")));
+        text.push_str(&format!(
+            "\nrefused: {} with {reason}",
+            pluralize(*count, "append")
+        ));
     }
     if appended.unknown > 0 && !is_idempotent {
         text.push_str(&format!(
@@ -311,7 +335,12 @@ async fn run_read(
     target: &WriterTarget,
     temp: &TempStream,
 ) -> anyhow::Result<BenchResult> {
-    let ReadArgs { megabytes, record_bytes, readers, chunks } = args;
+    let ReadArgs {
+        megabytes,
+        record_bytes,
+        readers,
+        chunks,
+    } = args;
     let append_bytes = record_bytes * u64::from(RECORDS_PER_APPEND);
     let appends = (u64::from(megabytes) * 1_000_000).div_ceil(append_bytes);
     let records = appends * u64::from(RECORDS_PER_APPEND);
@@ -327,13 +356,25 @@ async fn run_read(
     let client = target.client().await?;
     let (stream, fetcher) = (&temp.stream, target.fetcher(chunks)?);
     let appended = load
-        .run(&client, std::slice::from_ref(stream), &ProgressIndicator::records(records))
+        .run(
+            &client,
+            std::slice::from_ref(stream),
+            &ProgressIndicator::records(records),
+        )
         .await?;
-    ensure!(appended.refusals.is_empty(), "appends were refused: {:?}", appended.refusals);
+    ensure!(
+        appended.refusals.is_empty(),
+        "appends were refused: {:?}",
+        appended.refusals
+    );
 
     let rate = |(count, elapsed)| Throughput::new(count, load.record_bytes, elapsed);
-    let source =
-        |fetcher| ReadTask { client: client.clone(), stream: stream.clone(), fetcher, records };
+    let source = |fetcher| ReadTask {
+        client: client.clone(),
+        stream: stream.clone(),
+        fetcher,
+        records,
+    };
     let live = rate(read_concurrently(readers, source(None)).await?);
     seal_stream(&client, stream, AccessMethod::Direct, true).await?;
     let chunks = read_concurrently(readers, source(Some(fetcher))).await;
@@ -363,7 +404,10 @@ struct ReadTask {
 
 /// Runs concurrent readers. Returns the total number of records read and the elapsed time.
 async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u64, Duration)> {
-    let (progress, start) = (ProgressIndicator::records_for(READ_DURATION), Instant::now());
+    let (progress, start) = (
+        ProgressIndicator::records_for(READ_DURATION),
+        Instant::now(),
+    );
     let mut reading = JoinSet::new();
     for _ in 0..readers {
         reading.spawn(source.clone().read_repeatedly(progress.clone()));
@@ -378,7 +422,12 @@ async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u6
 impl ReadTask {
     /// Reads the whole stream repeatedly and returns the number of records read.
     async fn read_repeatedly(self, progress: ProgressIndicator) -> anyhow::Result<u64> {
-        let Self { client, stream, fetcher, records } = self;
+        let Self {
+            client,
+            stream,
+            fetcher,
+            records,
+        } = self;
         let start = Instant::now();
         let mut all = 0;
         while start.elapsed() < READ_DURATION {
@@ -389,14 +438,20 @@ impl ReadTask {
             let mut reader = Reader::new(client.clone(), options);
             let mut read = 0;
             while let Some(item) = reader.next().await {
-                let ReadEvent::Batches(batches) = item? else { continue };
+                let ReadEvent::Batches(batches) = item? else {
+                    continue;
+                };
                 let is_expected = fetcher.is_none() || batches.origin == BatchOrigin::Chunk;
                 ensure!(
                     is_expected,
                     "expected chunks, but the Writer sent the records itself; check that this machine \
                      can read from the object store"
                 );
-                let count = batches.batches.iter().map(|batch| u64::from(batch.record_count)).sum();
+                let count = batches
+                    .batches
+                    .iter()
+                    .map(|batch| u64::from(batch.record_count))
+                    .sum();
                 read += count;
                 progress.add(count);
             }
@@ -418,6 +473,9 @@ mod tests {
     fn rate_below_90_percent_of_the_request_is_reported() {
         let report = |appends| format_missed_rate(1000, appends, Duration::from_secs(2));
         assert_eq!(report(1800), None);
-        assert_eq!(report(1798).unwrap(), "\nreached only 899 of the 1000 appends/s of --rate");
+        assert_eq!(
+            report(1798).unwrap(),
+            "\nreached only 899 of the 1000 appends/s of --rate"
+        );
     }
 }

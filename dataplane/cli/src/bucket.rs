@@ -101,7 +101,12 @@ impl BucketArgs {
     pub(crate) fn with_recorded_flags(self, data_dir: &Path) -> anyhow::Result<Self> {
         let (object_store, objects) =
             store::merge_recorded_flags(data_dir, self.object_store, self.objects)?;
-        Ok(Self { object_store, objects, kek_file: self.kek_file, cluster_id: self.cluster_id })
+        Ok(Self {
+            object_store,
+            objects,
+            kek_file: self.kek_file,
+            cluster_id: self.cluster_id,
+        })
     }
 
     /// Opens the objects for reading. Without `--cluster-id`, the store must contain exactly one.
@@ -111,22 +116,37 @@ impl BucketArgs {
             None => format!("file:{}", objects_dir(data_dir)?.display()),
         };
         let (settings, prefix) = self.objects.clone().into_settings(&url)?;
-        let keks = Keks::load(&self.kek_file.clone().unwrap_or_else(|| data_dir.join("kek")))?;
+        let keks = Keks::load(
+            &self
+                .kek_file
+                .clone()
+                .unwrap_or_else(|| data_dir.join("kek")),
+        )?;
         if let StoreSettings::Directory(directory) = &settings
             && !directory.is_dir()
         {
-            let error =
-                anyhow!("directory {} does not exist; check --object-store", directory.display());
+            let error = anyhow!(
+                "directory {} does not exist; check --object-store",
+                directory.display()
+            );
             return Err(error.context(StoreUnavailableError));
         }
         let store = settings.open_to_read().await;
-        let store = store.map_err(anyhow::Error::from).context(StoreUnavailableError)?;
+        let store = store
+            .map_err(anyhow::Error::from)
+            .context(StoreUnavailableError)?;
         let cluster = match self.cluster_id {
             Some(cluster) => cluster,
             None => find_sole_cluster(Arc::clone(&store), &prefix, &settings).await?,
         };
         let names = ObjectNames::new(&prefix, cluster).context("--store-prefix")?;
-        Ok(Bucket { settings, prefix, store, names, keks })
+        Ok(Bucket {
+            settings,
+            prefix,
+            store,
+            names,
+            keks,
+        })
     }
 }
 
@@ -137,7 +157,9 @@ impl Bucket {
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
     ) -> anyhow::Result<Recovery> {
-        Recovery::open(self.source(), options, progress).await.map_err(explain_error)
+        Recovery::open(self.source(), options, progress)
+            .await
+            .map_err(explain_error)
     }
 
     pub(crate) fn source(&self) -> RecoverySource {
@@ -170,7 +192,9 @@ async fn find_sole_cluster(
     prefix: &str,
     settings: &StoreSettings,
 ) -> anyhow::Result<ClusterId> {
-    let found = clusters::find(store, prefix).await.context(StoreUnavailableError)?;
+    let found = clusters::find(store, prefix)
+        .await
+        .context(StoreUnavailableError)?;
     let with_file = || found.iter().filter(|cluster| cluster.has_cluster_file);
     let location = if prefix.is_empty() {
         settings.to_string()
@@ -178,13 +202,19 @@ async fn find_sole_cluster(
         format!("{settings} under {prefix}/")
     };
     match (with_file().count(), &found[..]) {
-        (1, _) => with_file().map(|cluster| cluster.id).next().context("no cluster found"),
+        (1, _) => with_file()
+            .map(|cluster| cluster.id)
+            .next()
+            .context("no cluster found"),
         (0, [orphan]) => Ok(orphan.id),
         (_, []) => Err(anyhow!(
             "{location} contains no Pyramid objects; check --object-store and --store-prefix"
         )),
         (_, several) => {
-            let ids: Vec<_> = several.iter().map(|cluster| cluster.id.to_string()).collect();
+            let ids: Vec<_> = several
+                .iter()
+                .map(|cluster| cluster.id.to_string())
+                .collect();
             Err(anyhow!(
                 "{location} contains several clusters; pass --cluster-id with one of {}",
                 ids.join(", ")
@@ -201,7 +231,10 @@ where
     W: Future<Output = anyhow::Result<T>>,
 {
     let (progress, mut changes) = watch::channel(RecoveryProgress::default());
-    let (line, interrupt) = (output::ProgressIndicator::steps(), ShutdownSignal::listen()?);
+    let (line, interrupt) = (
+        output::ProgressIndicator::steps(),
+        ShutdownSignal::listen()?,
+    );
     let mut work = Box::pin(work(progress));
     let mut step = None;
     loop {

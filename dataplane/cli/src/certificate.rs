@@ -114,7 +114,14 @@ async fn init(ca_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
 /// Issues the certificate. Fails if the CA is missing or if the identity is outside its trust
 /// domain.
 fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
-    let IssueArgs { identity, replica: _, out, days: lifetime_days, host, ca_dir } = args;
+    let IssueArgs {
+        identity,
+        replica: _,
+        out,
+        days: lifetime_days,
+        host,
+        ca_dir,
+    } = args;
     let authority = certificates::load_ca(&ca_dir)?;
     let identity = match identity {
         Some(identity) => identity.resolve(Some(authority.trust_domain()))?,
@@ -133,7 +140,11 @@ fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
     let is_server = !dns_names.is_empty() || !ip_addresses.is_empty();
     let request = Request {
         identity: identity.clone(),
-        usage: if is_server { LeafUsage::ServerAndClient } else { LeafUsage::Client },
+        usage: if is_server {
+            LeafUsage::ServerAndClient
+        } else {
+            LeafUsage::Client
+        },
         dns_names,
         ip_addresses,
         lifetime: days(lifetime_days),
@@ -193,7 +204,10 @@ fn ensure_tls_directory(out: &PathBuf) -> anyhow::Result<()> {
     }
     let at = || format!("--out {}", out.display());
     if fs::read_dir(out).with_context(at)?.next().is_some() {
-        bail!("{} is not empty and has no tls.crt; choose a new directory", at());
+        bail!(
+            "{} is not empty and has no tls.crt; choose a new directory",
+            at()
+        );
     }
     Ok(())
 }

@@ -49,7 +49,12 @@ pub(crate) struct InspectArgs {
 /// Inspects the chunk. Fails if it is invalid or damaged, or if its keys are missing.
 pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
     let Command::Inspect(args) = command;
-    let InspectArgs { file, kek_file, key_object, print_records } = args;
+    let InspectArgs {
+        file,
+        kek_file,
+        key_object,
+        print_records,
+    } = args;
     let bytes = fs::read(&file).with_context(|| format!("read {}", file.display()))?;
     let name = file.display().to_string();
     let outline = outline(&name, &bytes).ok().with_context(|| {
@@ -63,12 +68,18 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         bail!(
             "{name} is damaged: the header specifies {} bytes, but the file has {stored}{}",
             outline.header.total_len,
-            if stored < outline.header.total_len { "; the file is truncated" } else { "" }
+            if stored < outline.header.total_len {
+                "; the file is truncated"
+            } else {
+                ""
+            }
         );
     }
     let Some(kek_file) = kek_file else {
         let hint = "Not verified. To verify the chunk, pass the Writer's key file with --kek-file.";
-        let lines = to_text(&outline).into_iter().chain([String::new(), hint.to_owned()]);
+        let lines = to_text(&outline)
+            .into_iter()
+            .chain([String::new(), hint.to_owned()]);
         return output.print_all(lines, [to_json(&outline, None)]);
     };
     let keks = Keks::load(&kek_file)?;
@@ -90,7 +101,9 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
     if output.format() == OutputFormat::Json {
         output.json(&to_json(&outline, Some(&verified)))?;
     } else {
-        to_text(&outline).iter().try_for_each(|line| output.line(line))?;
+        to_text(&outline)
+            .iter()
+            .try_for_each(|line| output.line(line))?;
         output.line("")?;
         output.line(format!(
             "Verified: {} in {} of stream {:?}; the chunk is intact.",
@@ -120,14 +133,24 @@ fn verify(
          the key object belongs to another stream",
     )?;
     let batches = chunk.open_all(bytes)?;
-    let digests = outline.header.digests(&stream.key).context("decrypt the digests")?;
+    let digests = outline
+        .header
+        .digests(&stream.key)
+        .context("decrypt the digests")?;
     let mut digest = DigestChain::new(&stream.key, digests.before);
     batches.iter().for_each(|batch| digest.push(batch));
     if digest.digest() != digests.after {
         bail!("{name} is damaged: its records do not match its digest");
     }
-    let records = batches.iter().map(|batch| u64::from(batch.record_count)).sum();
-    Ok(VerifiedChunk { stream: stream.name.clone(), records, batches })
+    let records = batches
+        .iter()
+        .map(|batch| u64::from(batch.record_count))
+        .sum();
+    Ok(VerifiedChunk {
+        stream: stream.name.clone(),
+        records,
+        batches,
+    })
 }
 
 /// Finds the key objects of the chunk's stream, assuming the bucket layout:
@@ -137,10 +160,16 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
     let dir = chunk.ancestors().nth(4).map(|cluster| cluster.join("k"));
     let listed = dir.as_ref().and_then(|dir| fs::read_dir(dir).ok());
     let prefix = format!("{:016}-", stream_id.get());
-    let paths = listed.into_iter().flatten().filter_map(|entry| entry.ok().map(|e| e.path()));
+    let paths = listed
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry.ok().map(|e| e.path()));
     let mut found: Vec<_> = paths
         .filter(|path| {
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            let name = path
+                .file_name()
+                .and_then(|name| name.to_str())
+                .unwrap_or_default();
             name.starts_with(&prefix) && name.ends_with(".pyk")
         })
         .collect();
@@ -188,24 +217,52 @@ fn open_key(
 }
 
 fn to_text(outline: &ChunkOutline) -> Vec<String> {
-    let ChunkOutline { header, head_len, frames } = outline;
+    let ChunkOutline {
+        header,
+        head_len,
+        frames,
+    } = outline;
     let rows = [
         ("cluster", header.cluster_id.to_string()),
         ("stream id", header.stream_id.to_string()),
         ("epoch", header.epoch.to_string()),
-        ("offsets", format!("{} to {} (exclusive)", header.base_offset, header.next_offset)),
-        ("appended", format_time_range(header.first_time_ms, header.last_time_ms)),
+        (
+            "offsets",
+            format!(
+                "{} to {} (exclusive)",
+                header.base_offset, header.next_offset
+            ),
+        ),
+        (
+            "appended",
+            format_time_range(header.first_time_ms, header.last_time_ms),
+        ),
         ("batches", header.batch_count.to_string()),
         ("intent", header.intent.to_string()),
-        ("content", format!("zstd, {} uncompressed", format_bytes(header.plain_bytes))),
+        (
+            "content",
+            format!("zstd, {} uncompressed", format_bytes(header.plain_bytes)),
+        ),
         (
             "cipher",
-            format!("AES-256-CBC with keyed BLAKE3, key generation {}", header.key_generation),
+            format!(
+                "AES-256-CBC with keyed BLAKE3, key generation {}",
+                header.key_generation
+            ),
         ),
-        ("length", format!("{}, including a {head_len} B head", format_bytes(header.total_len))),
+        (
+            "length",
+            format!(
+                "{}, including a {head_len} B head",
+                format_bytes(header.total_len)
+            ),
+        ),
         ("frames", frames.len().to_string()),
     ];
-    let mut lines: Vec<_> = rows.iter().map(|(name, value)| format!("{name:<11}{value}")).collect();
+    let mut lines: Vec<_> = rows
+        .iter()
+        .map(|(name, value)| format!("{name:<11}{value}"))
+        .collect();
     lines.extend(frames.iter().map(|frame| {
         format!(
             "  from offset {}: {}, {} uncompressed, bytes {} to {}",
@@ -224,7 +281,11 @@ fn format_time_range(first_ms: u64, last_ms: u64) -> String {
 }
 
 fn to_json(outline: &ChunkOutline, verified: Option<&VerifiedChunk>) -> Value {
-    let ChunkOutline { header, head_len, frames } = outline;
+    let ChunkOutline {
+        header,
+        head_len,
+        frames,
+    } = outline;
     let frames = frames.iter().map(|frame| {
         json!({
             "first_offset": frame.first_offset.get(),

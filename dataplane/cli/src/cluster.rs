@@ -95,14 +95,23 @@ pub(crate) struct DiscoveryConfig {
 impl Args {
     /// Returns whether any flag selects a cluster.
     pub(crate) fn has_flags(&self) -> bool {
-        let Self { kubeconfig, context, namespace, service_account, cache_home: _ } = self;
+        let Self {
+            kubeconfig,
+            context,
+            namespace,
+            service_account,
+            cache_home: _,
+        } = self;
         let names = [context, namespace, service_account];
         kubeconfig.is_some() || names.into_iter().any(Option::is_some)
     }
 
     pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
         vec![
-            ("kubeconfig", self.kubeconfig.as_ref().map(|it| it.display().to_string())),
+            (
+                "kubeconfig",
+                self.kubeconfig.as_ref().map(|it| it.display().to_string()),
+            ),
             ("context", self.context.clone()),
             ("namespace", self.namespace.clone()),
             ("service-account", self.service_account.clone()),
@@ -118,7 +127,9 @@ impl Args {
     /// counts, so that its error is reported.
     pub(crate) fn has_kubeconfig(&self) -> bool {
         match self.read() {
-            Ok(kubeconfig) => kubeconfig.current_context.is_some_and(|name| !name.is_empty()),
+            Ok(kubeconfig) => kubeconfig
+                .current_context
+                .is_some_and(|name| !name.is_empty()),
             Err(error) => !is_not_found(&error),
         }
     }
@@ -131,16 +142,19 @@ impl Args {
             return Kubeconfig::read();
         };
         // Like kubectl, skip missing files and treat an empty context name as unset.
-        let files: Vec<PathBuf> =
-            std::env::split_paths(&list).filter(|path| path.exists()).collect();
+        let files: Vec<PathBuf> = std::env::split_paths(&list)
+            .filter(|path| path.exists())
+            .collect();
         if files.is_empty() {
             return Err(KubeconfigError::FindPath);
         }
-        files.iter().try_fold(Kubeconfig::default(), |merged, path| {
-            let mut next = Kubeconfig::read_from(path)?;
-            next.current_context = next.current_context.filter(|name| !name.is_empty());
-            merged.merge(next)
-        })
+        files
+            .iter()
+            .try_fold(Kubeconfig::default(), |merged, path| {
+                let mut next = Kubeconfig::read_from(path)?;
+                next.current_context = next.current_context.filter(|name| !name.is_empty());
+                merged.merge(next)
+            })
     }
 
     /// Returns the configuration of the CLI's own Pod, unless a kubeconfig is named or exists.
@@ -166,10 +180,17 @@ impl Args {
             error.into()
         })?;
         let context = self.context.clone();
-        let context_name = context.clone().or_else(|| kubeconfig.current_context.clone());
-        let options = KubeConfigOptions { context, ..KubeConfigOptions::default() };
-        let mut clusters =
-            kubeconfig.clusters.iter().filter_map(|context_name| context_name.cluster.as_ref());
+        let context_name = context
+            .clone()
+            .or_else(|| kubeconfig.current_context.clone());
+        let options = KubeConfigOptions {
+            context,
+            ..KubeConfigOptions::default()
+        };
+        let mut clusters = kubeconfig
+            .clusters
+            .iter()
+            .filter_map(|context_name| context_name.cluster.as_ref());
         let has_proxy = clusters.any(|cluster| cluster.proxy_url.is_some());
         let config = Config::from_custom_kubeconfig(kubeconfig, &options).await;
         let mut config = config.map_err(|error| {
@@ -195,7 +216,12 @@ impl Args {
             Some(config) => (config, "of this Pod".to_owned()),
             None => Box::pin(self.load()).await?,
         };
-        let Self { namespace, service_account, cache_home, .. } = self;
+        let Self {
+            namespace,
+            service_account,
+            cache_home,
+            ..
+        } = self;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         // Fail fast. The default retries would block for minutes without any output.
         config.default_retry = false;
@@ -205,7 +231,9 @@ impl Args {
         let home = || std::env::home_dir().map(|home| home.join(".cache"));
         let cache = cache_home.filter(|path| path.is_absolute()).or_else(home);
         Ok(Cluster {
-            client: Client::try_from(config).map(sanitize::responses).context("load kubeconfig")?,
+            client: Client::try_from(config)
+                .map(sanitize::responses)
+                .context("load kubeconfig")?,
             server,
             namespace,
             account: service_account.unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned()),
@@ -234,12 +262,18 @@ impl Cluster {
     where
         K: Resource<DynamicType = ()>,
     {
-        Api::namespaced_with(self.client.clone(), namespace, &ApiResource::erase::<K>(&()))
+        Api::namespaced_with(
+            self.client.clone(),
+            namespace,
+            &ApiResource::erase::<K>(&()),
+        )
     }
 
     /// Splits a stream name such as `orders` or `shop/orders` into namespace and object name.
     pub(crate) fn split_name<'a>(&'a self, name: &'a StreamName) -> (&'a str, &'a str) {
-        name.as_str().split_once('/').unwrap_or((&self.namespace, name.as_str()))
+        name.as_str()
+            .split_once('/')
+            .unwrap_or((&self.namespace, name.as_str()))
     }
 
     /// Reads the bootstrap ConfigMap. Returns `None` if the namespace uses no streams.
@@ -248,19 +282,30 @@ impl Cluster {
         let map = match maps.get_opt(CONFIG_MAP).await {
             Ok(map) => map,
             Err(error) => {
-                return Err(explain_api_error(self, &error, &ChartRole::USE, &self.namespace).await);
+                return Err(
+                    explain_api_error(self, &error, &ChartRole::USE, &self.namespace).await,
+                );
             }
         };
-        let Some(mut data) = map.and_then(|map| map.data) else { return Ok(None) };
+        let Some(mut data) = map.and_then(|map| map.data) else {
+            return Ok(None);
+        };
         let mut take = |key: &str| {
-            let missing =
-                || format!("ConfigMap {CONFIG_MAP} in {} has no key {key}", self.namespace);
+            let missing = || {
+                format!(
+                    "ConfigMap {CONFIG_MAP} in {} has no key {key}",
+                    self.namespace
+                )
+            };
             data.remove(key).with_context(missing)
         };
         let (bundle_pem, bootstrap) = (take(TRUST_BUNDLE_KEY)?, take(BOOTSTRAP_KEY)?);
         let bootstrap = Bootstrap::from_json(&bootstrap)
             .with_context(|| format!("parse ConfigMap {CONFIG_MAP} in {}", self.namespace))?;
-        Ok(Some(DiscoveryConfig { bundle_pem, bootstrap }))
+        Ok(Some(DiscoveryConfig {
+            bundle_pem,
+            bootstrap,
+        }))
     }
 }
 
@@ -274,7 +319,10 @@ fn bypasses_proxy(server: &Uri) -> bool {
 
 fn is_localhost(server: &Uri) -> bool {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    host == "localhost"
+        || host
+            .parse()
+            .is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 /// A `ClusterRole` from the Helm chart, which users need to be bound to in a namespace.
@@ -298,15 +346,27 @@ struct AccessRule {
 }
 
 const fn access_rule(verb: &'static str, resource: &'static str) -> AccessRule {
-    AccessRule { verb, group: "", resource, subresource: "", name: "" }
+    AccessRule {
+        verb,
+        group: "",
+        resource,
+        subresource: "",
+        name: "",
+    }
 }
 
 const fn stream_access_rule(verb: &'static str) -> AccessRule {
-    AccessRule { group: pyramid_crds::GROUP, ..access_rule(verb, "streams") }
+    AccessRule {
+        group: pyramid_crds::GROUP,
+        ..access_rule(verb, "streams")
+    }
 }
 
 const fn writer_access_rule(verb: &'static str) -> AccessRule {
-    AccessRule { group: pyramid_crds::GROUP, ..access_rule(verb, "writers") }
+    AccessRule {
+        group: pyramid_crds::GROUP,
+        ..access_rule(verb, "writers")
+    }
 }
 
 impl ChartRole {
@@ -315,7 +375,10 @@ impl ChartRole {
         cluster_role: "pyramid-use",
         purpose: "append and read as a service account",
         access_rules: &[
-            AccessRule { name: CONFIG_MAP, ..access_rule("get", "configmaps") },
+            AccessRule {
+                name: CONFIG_MAP,
+                ..access_rule("get", "configmaps")
+            },
             AccessRule {
                 subresource: "token",
                 name: DEFAULT_ACCOUNT,
@@ -330,8 +393,14 @@ impl ChartRole {
         access_rules: &[
             access_rule("list", "pods"),
             // Port forwarding uses a WebSocket, whose handshake is a `get`.
-            AccessRule { subresource: "portforward", ..access_rule("get", "pods") },
-            AccessRule { subresource: "portforward", ..access_rule("create", "pods") },
+            AccessRule {
+                subresource: "portforward",
+                ..access_rule("get", "pods")
+            },
+            AccessRule {
+                subresource: "portforward",
+                ..access_rule("create", "pods")
+            },
         ],
     };
     /// Allows reading the Pyramid objects of the namespace.
@@ -352,8 +421,11 @@ impl ChartRole {
     };
 
     /// Allows reading the Writers of the namespace.
-    pub(crate) const VIEW_WRITERS: Self =
-        Self { purpose: "read Writers", access_rules: &[writer_access_rule("get")], ..Self::VIEW };
+    pub(crate) const VIEW_WRITERS: Self = Self {
+        purpose: "read Writers",
+        access_rules: &[writer_access_rule("get")],
+        ..Self::VIEW
+    };
     /// Allows changing the Writers of the namespace.
     pub(crate) const ADMIN: Self = Self {
         cluster_role: "pyramid-admin",
@@ -395,9 +467,20 @@ impl ChartRole {
         namespace: &str,
     ) -> kube::Result<bool> {
         let reviews = Api::<SelfSubjectAccessReview>::all(cluster.client.clone());
-        for AccessRule { verb, group, resource, subresource, name } in self.access_rules {
+        for AccessRule {
+            verb,
+            group,
+            resource,
+            subresource,
+            name,
+        } in self.access_rules
+        {
             let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-            let name = if *subresource == "token" { &*cluster.account } else { *name };
+            let name = if *subresource == "token" {
+                &*cluster.account
+            } else {
+                *name
+            };
             let attributes = ResourceAttributes {
                 namespace: some(namespace),
                 verb: some(verb),
@@ -411,7 +494,10 @@ impl ChartRole {
                 resource_attributes: Some(attributes),
                 non_resource_attributes: None,
             };
-            let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
+            let review = SelfSubjectAccessReview {
+                spec,
+                ..SelfSubjectAccessReview::default()
+            };
             let reviewed = reviews.create(&PostParams::default(), &review).await?;
             if !reviewed.status.is_some_and(|status| status.allowed) {
                 return Ok(false);
@@ -424,7 +510,9 @@ impl ChartRole {
 /// Returns the caller's user name according to the API server.
 pub(crate) async fn user(cluster: &Cluster) -> Option<String> {
     let reviews = Api::<SelfSubjectReview>::all(cluster.client.clone());
-    let review = reviews.create(&PostParams::default(), &SelfSubjectReview::default()).await;
+    let review = reviews
+        .create(&PostParams::default(), &SelfSubjectReview::default())
+        .await;
     // Errors are ignored, because the name only improves a hint.
     review.ok()?.status?.user_info?.username
 }
@@ -500,8 +588,15 @@ mod tests {
 
     #[test]
     fn localhost_bypasses_the_proxy() {
-        let local = ["https://localhost:6443", "https://127.0.0.1:6443", "https://[::1]:6443"];
-        let remote = ["https://10.0.0.1:6443", "https://localhost.example.com:6443"];
+        let local = [
+            "https://localhost:6443",
+            "https://127.0.0.1:6443",
+            "https://[::1]:6443",
+        ];
+        let remote = [
+            "https://10.0.0.1:6443",
+            "https://localhost.example.com:6443",
+        ];
         for (servers, expected) in [(&local[..], true), (&remote[..], false)] {
             for server in servers {
                 assert_eq!(is_localhost(&server.parse().unwrap()), expected, "{server}");
@@ -515,7 +610,10 @@ mod tests {
         let error = kube::Error::Service(Box::new(refused));
         let expected =
             "cannot reach the API server https://10.0.0.1:6443 (context old): connection refused";
-        assert_eq!(unreachable_message("https://10.0.0.1:6443 (context old)", &error), expected);
+        assert_eq!(
+            unreachable_message("https://10.0.0.1:6443 (context old)", &error),
+            expected
+        );
     }
 
     #[test]
@@ -551,15 +649,30 @@ mod tests {
         let path = "../../helm/pyramid/templates/roles-user.yaml";
         let roles = std::fs::read_to_string(path).unwrap();
         let name = format!("  name: {cluster_role}\n");
-        let found = roles.split("\n---\n").find(|document| document.contains(&name)).unwrap();
+        let found = roles
+            .split("\n---\n")
+            .find(|document| document.contains(&name))
+            .unwrap();
         found.split_once("rules:").unwrap().1.to_owned()
     }
 
     #[test]
     fn chart_roles_allow_the_required_calls() {
-        for role in [ChartRole::USE, ChartRole::CONNECT, ChartRole::VIEW, ChartRole::EDIT] {
+        for role in [
+            ChartRole::USE,
+            ChartRole::CONNECT,
+            ChartRole::VIEW,
+            ChartRole::EDIT,
+        ] {
             let rules = rules(role.cluster_role);
-            for AccessRule { verb, group, resource, subresource, name } in role.access_rules {
+            for AccessRule {
+                verb,
+                group,
+                resource,
+                subresource,
+                name,
+            } in role.access_rules
+            {
                 let slash = if subresource.is_empty() { "" } else { "/" };
                 let words = [
                     format!("[\"{group}\"]"),

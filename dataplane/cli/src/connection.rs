@@ -84,7 +84,13 @@ pub(crate) struct Args {
 
     /// The API server address, which Kubernetes sets in every container. For an init container, it
     /// is the only sign that a pusher may be present.
-    #[arg(long, global = true, env = "KUBERNETES_SERVICE_HOST", hide = true, value_name = "HOST")]
+    #[arg(
+        long,
+        global = true,
+        env = "KUBERNETES_SERVICE_HOST",
+        hide = true,
+        value_name = "HOST"
+    )]
     kubernetes: Option<String>,
 }
 
@@ -151,7 +157,10 @@ impl CredentialDirs {
         if !directory.join("tls.crt").exists() && user.is_dir() {
             return Self { user, operator };
         }
-        Self { user: directory.to_owned(), operator: directory.to_owned() }
+        Self {
+            user: directory.to_owned(),
+            operator: directory.to_owned(),
+        }
     }
 }
 
@@ -163,7 +172,10 @@ impl Args {
     pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|it| it.display().to_string());
         vec![
-            ("writer", self.has_writer_flag().then(|| self.writer.join(","))),
+            (
+                "writer",
+                self.has_writer_flag().then(|| self.writer.join(",")),
+            ),
             ("admin", self.admin.as_ref().map(|it| it.join(","))),
             ("tls", path(&self.tls)),
             ("data-dir", path(&self.data_dir)),
@@ -202,20 +214,37 @@ impl Args {
         if let Some(url) = self.pusher() {
             return WriterTarget::for_pusher(url);
         }
-        let Self { writer, admin, tls, data_dir, pusher: _, kubernetes: _ } = self;
+        let Self {
+            writer,
+            admin,
+            tls,
+            data_dir,
+            pusher: _,
+            kubernetes: _,
+        } = self;
         let tls = tls.as_deref().map(CredentialDirs::find);
         if !writer.is_empty() {
-            let is_default = writer.iter().all(|address| address == DEFAULT_WRITER_ADDRESS);
+            let is_default = writer
+                .iter()
+                .all(|address| address == DEFAULT_WRITER_ADDRESS);
             let admin =
                 admin.or_else(|| is_default.then(|| vec![DEFAULT_ADMIN_ADDRESS.to_owned()]));
-            return Ok(WriterTarget { admin, tls, ..WriterTarget::plain(writer) });
+            return Ok(WriterTarget {
+                admin,
+                tls,
+                ..WriterTarget::plain(writer)
+            });
         }
         let is_named = data_dir.is_some();
         let data_dir = data_dir.unwrap_or_else(|| DATA_DIR.into());
         Ok(match find_running_dev(&data_dir, is_named)? {
             Some(dev) => {
                 let dev = WriterTarget::for_dev(dev);
-                WriterTarget { admin: admin.or(dev.admin), tls: tls.or(dev.tls), ..dev }
+                WriterTarget {
+                    admin: admin.or(dev.admin),
+                    tls: tls.or(dev.tls),
+                    ..dev
+                }
             }
             None => WriterTarget {
                 admin: admin.or_else(|| Some(vec![DEFAULT_ADMIN_ADDRESS.to_owned()])),
@@ -230,7 +259,14 @@ impl WriterTarget {
     /// Returns a target without credentials or an Admin address.
     fn plain(writers: Vec<String>) -> Self {
         let access = AccessMethod::Direct;
-        Self { writers, admin: None, tls: None, dev: None, route: None, access }
+        Self {
+            writers,
+            admin: None,
+            tls: None,
+            dev: None,
+            route: None,
+            access,
+        }
     }
 
     #[cfg_attr(
@@ -238,23 +274,39 @@ impl WriterTarget {
         expect(dead_code, reason = "this build has no Kubernetes support")
     )]
     pub(crate) fn for_cluster(writers: Vec<String>, route: ClusterRoute) -> Self {
-        Self { route: Some(route), access: AccessMethod::ServiceAccount, ..Self::plain(writers) }
+        Self {
+            route: Some(route),
+            access: AccessMethod::ServiceAccount,
+            ..Self::plain(writers)
+        }
     }
 
     pub(crate) fn for_dev(dev: DevInfo) -> Self {
         let ((writers, admins), tls) = (dev.addresses(), CredentialDirs::find(&dev.tls));
-        Self { admin: Some(admins), tls: Some(tls), dev: Some(dev), ..Self::plain(writers) }
+        Self {
+            admin: Some(admins),
+            tls: Some(tls),
+            dev: Some(dev),
+            ..Self::plain(writers)
+        }
     }
 
     /// Returns a target for the pusher of this pod. The URL must point to localhost.
     fn for_pusher(url: &str) -> anyhow::Result<Self> {
-        let address = url.strip_prefix("http://").map(|address| address.trim_end_matches('/'));
-        let address = address.filter(|address| net::is_loopback(address)).with_context(|| {
-            format!(
-                "--pusher {url} must be an HTTP URL on localhost, such as http://127.0.0.1:7410"
-            )
-        })?;
-        Ok(Self { access: AccessMethod::Pusher, ..Self::plain(vec![address.to_owned()]) })
+        let address = url
+            .strip_prefix("http://")
+            .map(|address| address.trim_end_matches('/'));
+        let address = address
+            .filter(|address| net::is_loopback(address))
+            .with_context(|| {
+                format!(
+                    "--pusher {url} must be an HTTP URL on localhost, such as http://127.0.0.1:7410"
+                )
+            })?;
+        Ok(Self {
+            access: AccessMethod::Pusher,
+            ..Self::plain(vec![address.to_owned()])
+        })
     }
 
     pub(crate) fn access(&self) -> AccessMethod {
@@ -268,7 +320,11 @@ impl WriterTarget {
     /// Returns the process id of a running replica of `pyramid dev`.
     pub(crate) fn pid(&self, writer_address: &str) -> Option<u32> {
         let dev = self.dev.as_ref()?;
-        match dev.replicas.iter().find(|replica| replica.writer.to_string() == writer_address) {
+        match dev
+            .replicas
+            .iter()
+            .find(|replica| replica.writer.to_string() == writer_address)
+        {
             Some(replica) => replica.pid(),
             None => dev.replicas.is_empty().then_some(dev.pid),
         }
@@ -304,7 +360,10 @@ impl WriterTarget {
         })?;
         let mut addresses = self.writers.clone();
         addresses.rotate_left(responsive);
-        Ok(Client::new(connection::Options { connect, ..connection::Options::tcp(addresses) })?)
+        Ok(Client::new(connection::Options {
+            connect,
+            ..connection::Options::tcp(addresses)
+        })?)
     }
 
     /// Checks that the Writer service of the replica with this volume, which need not be listed,
@@ -316,7 +375,9 @@ impl WriterTarget {
         };
         probe(&*connect, address, self.tls.is_some()).await?;
         let mut request = tonic::Request::new(pb::CheckLeaderRequest {});
-        request.metadata_mut().insert_bin(DISK_ID_KEY, MetadataValue::from_bytes(disk_id));
+        request
+            .metadata_mut()
+            .insert_bin(DISK_ID_KEY, MetadataValue::from_bytes(disk_id));
         let mut rpc = WriterClient::new(net::channel(connect, address)?);
         let response = timeout(PROBE_TIMEOUT, rpc.check_leader(request)).await;
         let Err(status) = response.ok().context("the server does not respond")? else {
@@ -334,8 +395,14 @@ impl WriterTarget {
         let client = self.client().await?;
         let mut streams: Vec<pb::StreamInfo> = Vec::new();
         loop {
-            let after = streams.last().map_or_else(String::new, |last| last.name.clone());
-            let request = pb::ListStreamsRequest { after, prefix: prefix.to_owned(), limit: 0 };
+            let after = streams
+                .last()
+                .map_or_else(String::new, |last| last.name.clone());
+            let request = pb::ListStreamsRequest {
+                after,
+                prefix: prefix.to_owned(),
+                limit: 0,
+            };
             let page = client.list_streams(request).await?;
             let is_last = !page.more || page.streams.is_empty();
             streams.extend(page.streams);
@@ -362,8 +429,11 @@ impl WriterTarget {
         let (connect, caller) = match &self.tls {
             Some(CredentialDirs { user, operator }) => {
                 let (connect, operator_identity) = tls_connector(operator)?;
-                let user =
-                    if user == operator { operator_identity } else { tls_connector(user)?.1 };
+                let user = if user == operator {
+                    operator_identity
+                } else {
+                    tls_connector(user)?.1
+                };
                 (connect, Some(user))
             }
             None => (plain_connector(admin)?, None),
@@ -378,7 +448,10 @@ impl WriterTarget {
             (Some(user), None) => CallerIdentity::Certificate { user },
             (None, _) => CallerIdentity::Anonymous,
         };
-        Ok((ReplicaClients::new(&connect, admin)?.with_plaintext(self.tls.is_none()), caller))
+        Ok((
+            ReplicaClients::new(&connect, admin)?.with_plaintext(self.tls.is_none()),
+            caller,
+        ))
     }
 
     /// Returns a fetcher for the chunk locations that the Writer sends. Fails if the configured CA
@@ -390,7 +463,10 @@ impl WriterTarget {
         }
         let settings = chunks.settings(dev);
         let is_named = settings.ca_file.is_some() || dev.is_some();
-        let is_unreachable = self.route.as_ref().is_some_and(|route| !route.can_reach_store);
+        let is_unreachable = self
+            .route
+            .as_ref()
+            .is_some_and(|route| !route.can_reach_store);
         if is_unreachable && !is_named && !settings.allows_plain_http {
             // The Writer sends the records instead.
             return Ok(Fetcher::new());
@@ -411,7 +487,10 @@ impl WriterTarget {
         chunks: ChunkArgs,
     ) -> pyramid_pusher::Config {
         let dev = self.dev.as_ref();
-        let HttpSettings { ca_file, allows_plain_http } = chunks.settings(dev);
+        let HttpSettings {
+            ca_file,
+            allows_plain_http,
+        } = chunks.settings(dev);
         pyramid_pusher::Config {
             writers: self.writers.clone(),
             subscriptions: vec![pyramid_pusher::config::Subscription {
@@ -423,7 +502,10 @@ impl WriterTarget {
             ops: None,
             readiness: Readiness::Local,
             store_dir: dev.and_then(|dev| dev.objects.clone()),
-            tls: self.tls.as_ref().map(|credentials| credentials.user.clone()),
+            tls: self
+                .tls
+                .as_ref()
+                .map(|credentials| credentials.user.clone()),
             object_store_ca: ca_file,
             object_store_http: allows_plain_http,
             pushes_max: pyramid_pusher::config::DEFAULT_PUSHES_MAX,
@@ -461,7 +543,9 @@ fn tls_connector(directory: &Path) -> anyhow::Result<(Arc<dyn Connect>, SpiffeId
 /// Returns a plaintext connector. All addresses must be on localhost.
 fn plain_connector(addresses: &[String]) -> anyhow::Result<Arc<dyn Connect>> {
     let has_port = |address: &String| {
-        let port = address.rsplit_once(':').filter(|(host, _)| !host.contains('/'));
+        let port = address
+            .rsplit_once(':')
+            .filter(|(host, _)| !host.contains('/'));
         port.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
     };
     if let Some(address) = addresses.iter().find(|address| !has_port(address)) {
@@ -542,12 +626,16 @@ async fn probe_any(
     if addresses.is_empty() {
         bail!("--writer requires at least one address");
     }
-    let probes = addresses.iter().enumerate().zip(0..).map(|((index, address), turn)| {
-        Box::pin(async move {
-            sleep(PROBE_STAGGER * turn).await;
-            probe(connect, address, is_secure).await.map(|()| index)
-        })
-    });
+    let probes = addresses
+        .iter()
+        .enumerate()
+        .zip(0..)
+        .map(|((index, address), turn)| {
+            Box::pin(async move {
+                sleep(PROBE_STAGGER * turn).await;
+                probe(connect, address, is_secure).await.map(|()| index)
+            })
+        });
     let error = match futures::future::select_ok(probes).await {
         Ok((index, _)) => return Ok(index),
         Err(error) => error,
@@ -570,7 +658,11 @@ async fn probe(connect: &dyn Connect, address: &str, is_secure: bool) -> anyhow:
             Ok(_accepted) if is_secure => return Ok(()),
             Ok(io) => io,
             Err(cause) if is_os_error(&cause) => {
-                return Err(NotListeningError { address: address.to_owned(), cause }.into());
+                return Err(NotListeningError {
+                    address: address.to_owned(),
+                    cause,
+                }
+                .into());
             }
             // The error already includes its source in its text.
             Err(error) => bail!("{address}: {error}"),
@@ -733,24 +825,47 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn plaintext_probe_classifies_the_first_bytes() {
-        assert_eq!(probe_result(b"\0\0\x06\x04\0\0\0\0\0more").await, "accepted");
+        assert_eq!(
+            probe_result(b"\0\0\x06\x04\0\0\0\0\0more").await,
+            "accepted"
+        );
         for response in [&b"\x15\x03\x03\0\x02\x02\x28"[..], b"", b"\0\0\x06"] {
             let error = probe_result(response).await;
             assert!(error.starts_with("h:1 requires TLS; pass --tls"), "{error}");
         }
         let error = probe_result(b"HTTP/1.1 400 Bad Request\r\n").await;
-        assert!(error.starts_with("the server at h:1 is not a Writer"), "{error}");
+        assert!(
+            error.starts_with("the server at h:1 is not a Writer"),
+            "{error}"
+        );
     }
 
     #[test]
     fn plaintext_is_allowed_only_on_localhost() {
-        for address in ["127.0.0.1:7400", "127.9.9.9:1", "[::1]:7400", "localhost:7400"] {
+        for address in [
+            "127.0.0.1:7400",
+            "127.9.9.9:1",
+            "[::1]:7400",
+            "localhost:7400",
+        ] {
             assert!(plain_connector(&[address.to_owned()]).is_ok(), "{address}");
         }
-        for address in ["10.0.0.1:7400", "[::]:7400", "0.0.0.0:1", "writer:7400", "localhost.a:1"] {
+        for address in [
+            "10.0.0.1:7400",
+            "[::]:7400",
+            "0.0.0.0:1",
+            "writer:7400",
+            "localhost.a:1",
+        ] {
             let here = "127.0.0.1:7400".to_owned();
-            let error = plain_connector(&[here, address.to_owned()]).err().unwrap().to_string();
-            assert!(error.starts_with(address) && error.contains("pass --tls"), "{error}");
+            let error = plain_connector(&[here, address.to_owned()])
+                .err()
+                .unwrap()
+                .to_string();
+            assert!(
+                error.starts_with(address) && error.contains("pass --tls"),
+                "{error}"
+            );
         }
     }
 
@@ -782,11 +897,19 @@ mod tests {
             (flags(None, false), None, None, false),
             (flags(Some("a.pem"), false), None, Some("a.pem"), false),
             (flags(None, true), None, None, true),
-            (flags(None, false), dev_with_ca.clone(), Some("dev.pem"), false),
+            (
+                flags(None, false),
+                dev_with_ca.clone(),
+                Some("dev.pem"),
+                false,
+            ),
             (flags(Some("a.pem"), true), dev_with_ca, Some("a.pem"), true),
             (flags(None, false), Some(dev(None, true)), None, true),
         ] {
-            let expected = HttpSettings { ca_file: ca.map(PathBuf::from), allows_plain_http: http };
+            let expected = HttpSettings {
+                ca_file: ca.map(PathBuf::from),
+                allows_plain_http: http,
+            };
             assert_eq!(flags.settings(dev.as_ref()), expected);
         }
     }
@@ -796,7 +919,10 @@ mod tests {
         let target = WriterTarget::plain(Vec::new());
         assert!(target.fetcher(ChunkArgs::default()).is_ok());
         let dir = tempfile::tempdir().unwrap();
-        let missing = ChunkArgs { store_ca: Some(dir.path().join("ca.pem")), store_http: false };
+        let missing = ChunkArgs {
+            store_ca: Some(dir.path().join("ca.pem")),
+            store_http: false,
+        };
         let error = format!("{:#}", target.fetcher(missing).unwrap_err());
         assert!(error.starts_with("--store-ca: "), "{error}");
     }
@@ -804,11 +930,17 @@ mod tests {
     #[test]
     fn dev_tls_directory_has_user_and_operator_certificates() {
         let dev = tempfile::tempdir().unwrap();
-        let one = CredentialDirs { user: dev.path().to_owned(), operator: dev.path().to_owned() };
+        let one = CredentialDirs {
+            user: dev.path().to_owned(),
+            operator: dev.path().to_owned(),
+        };
         assert_eq!(CredentialDirs::find(dev.path()), one);
         let (user, operator) = (dev.path().join("user"), dev.path().join("operator"));
         std::fs::create_dir(&user).unwrap();
-        assert_eq!(CredentialDirs::find(dev.path()), CredentialDirs { user, operator });
+        assert_eq!(
+            CredentialDirs::find(dev.path()),
+            CredentialDirs { user, operator }
+        );
         std::fs::write(dev.path().join("tls.crt"), "").unwrap();
         assert_eq!(CredentialDirs::find(dev.path()), one);
     }
@@ -832,15 +964,25 @@ mod tests {
         ] {
             assert_eq!(args.pusher().is_some(), uses_pusher, "{args:?}");
         }
-        let target = args(&[], None, Some("http://127.0.0.1:7410/")).target().unwrap();
+        let target = args(&[], None, Some("http://127.0.0.1:7410/"))
+            .target()
+            .unwrap();
         assert_eq!(
             (target.writers, target.access),
             (vec!["127.0.0.1:7410".to_owned()], AccessMethod::Pusher)
         );
-        for url in
-            ["127.0.0.1:7410", "https://127.0.0.1:7410", "http://10.0.0.1:7410", "http://", ""]
-        {
-            let error = args(&[], None, Some(url)).target().err().unwrap().to_string();
+        for url in [
+            "127.0.0.1:7410",
+            "https://127.0.0.1:7410",
+            "http://10.0.0.1:7410",
+            "http://",
+            "",
+        ] {
+            let error = args(&[], None, Some(url))
+                .target()
+                .err()
+                .unwrap()
+                .to_string();
             let expected = format!(
                 "--pusher {url} must be an HTTP URL on localhost, such as \
                      http://127.0.0.1:7410"
@@ -868,9 +1010,18 @@ mod tests {
         assert_eq!(target(args(true)), pusher);
         assert_eq!(target(args(false)), writer);
         for named in [
-            Args { admin: Some(vec!["127.0.0.1:1".to_owned()]), ..args(true) },
-            Args { tls: Some(PathBuf::from("tls")), ..args(true) },
-            Args { writer: vec![DEFAULT_WRITER_ADDRESS.to_owned()], ..args(true) },
+            Args {
+                admin: Some(vec!["127.0.0.1:1".to_owned()]),
+                ..args(true)
+            },
+            Args {
+                tls: Some(PathBuf::from("tls")),
+                ..args(true)
+            },
+            Args {
+                writer: vec![DEFAULT_WRITER_ADDRESS.to_owned()],
+                ..args(true)
+            },
         ] {
             assert_eq!(target(named), writer);
         }

@@ -46,13 +46,33 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// The files of the page, with their paths and types.
 const FILES: [(&str, &str, &str); 7] = [
-    ("", "text/html; charset=utf-8", include_str!("console/index.html")),
+    (
+        "",
+        "text/html; charset=utf-8",
+        include_str!("console/index.html"),
+    ),
     ("style.css", "text/css", include_str!("console/style.css")),
-    ("icon.svg", "image/svg+xml", include_str!("console/icon.svg")),
+    (
+        "icon.svg",
+        "image/svg+xml",
+        include_str!("console/icon.svg"),
+    ),
     ("app.js", "text/javascript", include_str!("console/app.js")),
-    ("protobuf.js", "text/javascript", include_str!("console/protobuf.js")),
-    ("stream.js", "text/javascript", include_str!("console/stream.js")),
-    ("view.js", "text/javascript", include_str!("console/view.js")),
+    (
+        "protobuf.js",
+        "text/javascript",
+        include_str!("console/protobuf.js"),
+    ),
+    (
+        "stream.js",
+        "text/javascript",
+        include_str!("console/stream.js"),
+    ),
+    (
+        "view.js",
+        "text/javascript",
+        include_str!("console/view.js"),
+    ),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -75,7 +95,12 @@ pub(crate) struct Args {
     writer_name: Option<String>,
 
     /// Port on 127.0.0.1. Default: a free one.
-    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 0,
+        hide_default_value = true
+    )]
     port: u16,
 
     /// Do not open a browser.
@@ -111,8 +136,19 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 
 /// Does nothing without a desktop, where the printed address is all that the user needs.
 fn open_browser(url: &str) {
-    let mut opener = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
-    drop(opener.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
+    let mut opener = Command::new(if cfg!(target_os = "macos") {
+        "open"
+    } else {
+        "xdg-open"
+    });
+    drop(
+        opener
+            .arg(url)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn(),
+    );
 }
 
 /// A console that has its port and its token.
@@ -129,7 +165,11 @@ impl Console {
         let mut random = [0; 16];
         SystemEntropy.fill(&mut random);
         let token = format!("{:032x}", u128::from_le_bytes(random));
-        Ok(Self { address: listener.local_addr()?, listener, token })
+        Ok(Self {
+            address: listener.local_addr()?,
+            listener,
+            token,
+        })
     }
 
     pub(crate) fn url(&self) -> String {
@@ -142,7 +182,8 @@ impl Console {
         source: Source,
         flags: Vec<String>,
     ) -> anyhow::Result<()> {
-        self.serve(Monitor::new(source, flags, ChunkArgs::default())).await
+        self.serve(Monitor::new(source, flags, ChunkArgs::default()))
+            .await
     }
 
     async fn serve(self, monitor: Monitor) -> anyhow::Result<()> {
@@ -155,7 +196,10 @@ impl Console {
         for (name, content_type, text) in FILES {
             router = router.route(&path(name), get(([(CONTENT_TYPE, content_type)], text)));
         }
-        let unknown = (StatusCode::NOT_FOUND, "Open the whole address that the console printed.");
+        let unknown = (
+            StatusCode::NOT_FOUND,
+            "Open the whole address that the console printed.",
+        );
         let router = router.fallback(unknown).layer(middleware::from_fn(protect));
         let server = axum::serve(self.listener, router.with_state(Arc::clone(&monitor)));
         tokio::select! {
@@ -167,10 +211,18 @@ impl Console {
 
 /// Refuses a host name that an attacker could point at loopback, and restricts the browser.
 async fn protect(request: Request, next: Next) -> Response {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
     // The port may differ behind an SSH tunnel.
     if !matches!(host.rsplit_once(':'), Some(("127.0.0.1" | "localhost", _))) {
-        return (StatusCode::FORBIDDEN, "Use the host 127.0.0.1 or localhost.").into_response();
+        return (
+            StatusCode::FORBIDDEN,
+            "Use the host 127.0.0.1 or localhost.",
+        )
+            .into_response();
     }
     let headers = [
         (CONTENT_SECURITY_POLICY, POLICY),
@@ -195,13 +247,19 @@ async fn status(State(monitor): State<Arc<Monitor>>) -> Json<Value> {
 }
 
 async fn streams(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
-    Json(or_error(async { monitor.streams(&query(&uri)?).await }.await))
+    Json(or_error(
+        async { monitor.streams(&query(&uri)?).await }.await,
+    ))
 }
 
 async fn stream(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
-    Json(or_error(async { records::describe(&monitor, &query(&uri)?).await }.await))
+    Json(or_error(
+        async { records::describe(&monitor, &query(&uri)?).await }.await,
+    ))
 }
 
 async fn read(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
-    Json(or_error(async { records::read(&monitor, &query(&uri)?).await }.await))
+    Json(or_error(
+        async { records::read(&monitor, &query(&uri)?).await }.await,
+    ))
 }

@@ -83,11 +83,17 @@ const LOG_HEADING: &str = "Log options";
 const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
 /// The flags that come with the Writer's settings, but that few users of `pyramid dev` need.
-const HIDDEN_FLAGS: [&str; 4] =
-    ["restore-cluster-file", "read-only", "chunk-url-lifetime", "orphan-age"];
+const HIDDEN_FLAGS: [&str; 4] = [
+    "restore-cluster-file",
+    "read-only",
+    "chunk-url-lifetime",
+    "orphan-age",
+];
 
 fn hide_rare_flag(flag: clap::Arg) -> clap::Arg {
-    let is_rare = flag.get_long().is_some_and(|name| HIDDEN_FLAGS.contains(&name));
+    let is_rare = flag
+        .get_long()
+        .is_some_and(|name| HIDDEN_FLAGS.contains(&name));
     if is_rare { flag.hide(true) } else { flag }
 }
 
@@ -201,11 +207,16 @@ impl Args {
     ) -> anyhow::Result<Config> {
         let limits = match child {
             Some((_, count)) => divide_limits(&self.limits, Volume::of(root).ok(), count)?,
-            None => LimitArgs { other_memory_bytes: PUSHER_MEMORY_BYTES, ..self.limits.clone() },
+            None => LimitArgs {
+                other_memory_bytes: PUSHER_MEMORY_BYTES,
+                ..self.limits.clone()
+            },
         };
         let args = ReplicaArgs {
             instance_id: None,
-            data_dir: child.map_or(root, |(replica, _)| replica.data_dir.as_path()).to_owned(),
+            data_dir: child
+                .map_or(root, |(replica, _)| replica.data_dir.as_path())
+                .to_owned(),
             object_store: object_store.to_owned(),
             objects: self.store.objects.clone(),
             kek_file: dev_dir::kek_file(root),
@@ -244,20 +255,39 @@ fn divide_limits(
 }
 
 fn volume_share(volume: Option<Volume>, count: u8) -> Option<Volume> {
-    let (Volume { total_bytes, free_bytes }, count) = (volume?, u64::from(count));
-    Some(Volume { total_bytes: total_bytes / count, free_bytes: free_bytes / count })
+    let (
+        Volume {
+            total_bytes,
+            free_bytes,
+        },
+        count,
+    ) = (volume?, u64::from(count));
+    Some(Volume {
+        total_bytes: total_bytes / count,
+        free_bytes: free_bytes / count,
+    })
 }
 
 fn wal_bytes_max(limits: &LimitArgs, volume: Option<Volume>) -> u64 {
-    limits.max_wal_bytes.unwrap_or_else(|| wal::default_bytes_max(volume))
+    limits
+        .max_wal_bytes
+        .unwrap_or_else(|| wal::default_bytes_max(volume))
 }
 
 /// Runs until a signal arrives or a component fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     logs::init(&args.log, args.log_format).context("--log")?;
     logs::abort_on_panic();
-    if let Some(ChildSpec { replica, count, object_store }) = &args.as_replica {
-        let root = replica.data_dir.parent().context("--as-replica: invalid data directory")?;
+    if let Some(ChildSpec {
+        replica,
+        count,
+        object_store,
+    }) = &args.as_replica
+    {
+        let root = replica
+            .data_dir
+            .parent()
+            .context("--as-replica: invalid data directory")?;
         let config = args.config(root, object_store, Some((replica, *count)))?;
         return Box::pin(supervisor::run_child(replica, config, output)).await;
     }
@@ -268,8 +298,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;
-    let listen =
-        ListenAddresses { writer: args.listen, admin: args.admin_listen, ops: args.ops_listen };
+    let listen = ListenAddresses {
+        writer: args.listen,
+        admin: args.admin_listen,
+        ops: args.ops_listen,
+    };
     let replicas = layout::plan_replicas(&dir.path, args.replicas, listen)?;
     ensure!(
         !args.claim.read_only || replicas.is_empty(),
@@ -280,11 +313,26 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let certificates = DevCertificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
     let store = SelectedStore::choose(args.store.clone(), &dir)?;
     let count = u8::try_from(replicas.len())?;
-    let config = args.config(&dir.path, &store.url, replicas.first().map(|it| (it, count)))?;
-    config.object_store.warning().iter().for_each(|warning| print_notice(warning));
+    let config = args.config(
+        &dir.path,
+        &store.url,
+        replicas.first().map(|it| (it, count)),
+    )?;
+    config
+        .object_store
+        .warning()
+        .iter()
+        .for_each(|warning| print_notice(warning));
     let label = config.object_store.to_string();
     let identities = DevIdentities::open(&certificates)?;
-    let start = StartupContext { args: &args, dir: &dir, store, label, identities, replicas };
+    let start = StartupContext {
+        args: &args,
+        dir: &dir,
+        store,
+        label,
+        identities,
+        replicas,
+    };
     let (writer, addresses) = tokio::select! {
         biased;
         () = signals.next() => return Ok(()),
@@ -294,7 +342,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     };
     start.store.record(&dir.path)?;
     let mut components = ComponentTasks::default();
-    components.certificates.spawn(certificates.run_renewal(components.stop_certificates.clone()));
+    components
+        .certificates
+        .spawn(certificates.run_renewal(components.stop_certificates.clone()));
     let served = components.start_writer(writer);
     let outcome = tokio::select! {
         biased;
@@ -320,7 +370,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 
 /// Checks the listen addresses against `--expose`, and warns about it.
 fn check_exposure(args: &Args) -> anyhow::Result<()> {
-    let Args { local_listen, admin_listen, .. } = args;
+    let Args {
+        local_listen,
+        admin_listen,
+        ..
+    } = args;
     if !args.plan.expose {
         ensure!(
             local_listen.ip().is_loopback(),
@@ -328,7 +382,10 @@ fn check_exposure(args: &Args) -> anyhow::Result<()> {
         );
         return Ok(());
     }
-    ensure!(admin_listen.ip().is_loopback(), "with --expose, --admin-listen must stay on loopback");
+    ensure!(
+        admin_listen.ip().is_loopback(),
+        "with --expose, --admin-listen must stay on loopback"
+    );
     print_notice(&format!(
         "warning: with --expose, anyone who reaches {local_listen} can append and read all records, \
          and pushes have no TLS; use it only for development, on a private network"
@@ -373,8 +430,10 @@ fn check_free_space(data_dir: &Path, limits: &LimitArgs, count: u8) -> anyhow::R
     let nearest = data_dir.ancestors().find(|directory| directory.exists());
     let volume = volume_share(Volume::of(nearest.unwrap_or(Path::new("."))).ok(), count);
     let wal_bytes_max = wal_bytes_max(limits, volume);
-    let config =
-        wal::Config { segment_bytes: limits.segment_bytes, ..wal::Config::new(wal_bytes_max, 0) };
+    let config = wal::Config {
+        segment_bytes: limits.segment_bytes,
+        ..wal::Config::new(wal_bytes_max, 0)
+    };
     Ok(data_dir::check_free_space(volume, &config).map_err(replica::Error::DataDir)?)
 }
 
@@ -399,21 +458,47 @@ struct StartupContext<'a> {
 impl StartupContext<'_> {
     /// Prepares the Writer and probes its object store. Also returns its first replica's addresses.
     async fn open_writer(&self, config: Config) -> anyhow::Result<(WriterMode, Addresses)> {
-        let Self { args, dir, store, label, identities, replicas } = self;
+        let Self {
+            args,
+            dir,
+            store,
+            label,
+            identities,
+            replicas,
+        } = self;
         let is_first_start = !config.read_only && !dev_dir::has_log(&dir.path);
-        let Some(&ReplicaInfo { writer, admin, raft, ops, .. }) = replicas.first() else {
+        let Some(&ReplicaInfo {
+            writer,
+            admin,
+            raft,
+            ops,
+            ..
+        }) = replicas.first()
+        else {
             let ops = Some(args.ops_listen);
             let opened = Environment::open(&config, args.listen, args.admin_listen, ops).await;
             let (environment, addresses) =
                 opened.map_err(|error| hint_port_in_use(error.into()))?;
-            store.check(&environment.store, None, label, is_first_start).await?;
-            return Ok((WriterMode::InProcess(Box::new((config, environment))), addresses));
+            store
+                .check(&environment.store, None, label, is_first_start)
+                .await?;
+            return Ok((
+                WriterMode::InProcess(Box::new((config, environment))),
+                addresses,
+            ));
         };
         let objects = config.object_store.open().await;
         let objects = objects.with_context(|| format!("--object-store {label}"))?;
         // The replicas probe the store too, but the supervisor would restart them after a refusal.
         let probe = config.object_store.probe(&objects, &config.store_prefix)?;
-        store.check(&objects, probe.filter(|_| is_first_start), label, is_first_start).await?;
+        store
+            .check(
+                &objects,
+                probe.filter(|_| is_first_start),
+                label,
+                is_first_start,
+            )
+            .await?;
         let (_, admins) = dev_dir::addresses(writer, admin, replicas);
         let supervisor = Supervisor {
             data_dir: dir.path.clone(),
@@ -422,7 +507,12 @@ impl StartupContext<'_> {
             object_store: store.url.clone(),
             log_format: args.log_format,
         };
-        let addresses = Addresses { writer, admin, ops: Some(ops), raft: Some(raft) };
+        let addresses = Addresses {
+            writer,
+            admin,
+            ops: Some(ops),
+            raft: Some(raft),
+        };
         Ok((WriterMode::Children(supervisor), addresses))
     }
 
@@ -435,19 +525,39 @@ impl StartupContext<'_> {
         stop: &CancellationToken,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let Self { args, dir, store, label, identities, replicas } = self;
-        let DevIdentities { trust_domain, operator, .. } = identities;
-        let (writer, admin) =
-            (connectable_address(addresses.writer), connectable_address(addresses.admin));
+        let Self {
+            args,
+            dir,
+            store,
+            label,
+            identities,
+            replicas,
+        } = self;
+        let DevIdentities {
+            trust_domain,
+            operator,
+            ..
+        } = identities;
+        let (writer, admin) = (
+            connectable_address(addresses.writer),
+            connectable_address(addresses.admin),
+        );
         let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
-        let caller = CallerIdentity::Dev { user: certificates::user(trust_domain)? };
+        let caller = CallerIdentity::Dev {
+            user: certificates::user(trust_domain)?,
+        };
         let clients = ReplicaClients::new(operator, &admins)?;
         let mut client = AdminConnection::open(clients, caller).await?;
         let pusher_identity = certificates::pusher(trust_domain)?.as_str().to_owned();
         let provisioned = provision(&mut client, dir, &plan, &pusher_identity).await?;
-        let pusher = self.open_pusher(writers.clone()).await.map_err(hint_port_in_use)?;
-        let (local, pusher_ops) =
-            (connectable_address(pusher.local.address), Some(pusher.ops.address));
+        let pusher = self
+            .open_pusher(writers.clone())
+            .await
+            .map_err(hint_port_in_use)?;
+        let (local, pusher_ops) = (
+            connectable_address(pusher.local.address),
+            Some(pusher.ops.address),
+        );
         let reloader = Reloader {
             args: args.plan.clone(),
             manifests,
@@ -492,7 +602,12 @@ impl StartupContext<'_> {
     }
 
     async fn open_pusher(&self, writers: Vec<String>) -> anyhow::Result<DevPusher> {
-        let Self { args, store, identities, .. } = self;
+        let Self {
+            args,
+            store,
+            identities,
+            ..
+        } = self;
         let config = pyramid_pusher::Config {
             writers,
             subscriptions: Vec::new(),
@@ -656,7 +771,9 @@ impl ComponentTasks {
             let serving = move || {
                 serving.send(()).ok();
             };
-            replica::run(config, environment, serving, stop).await.map_err(anyhow::Error::from)
+            replica::run(config, environment, serving, stop)
+                .await
+                .map_err(anyhow::Error::from)
         });
         served
     }
@@ -710,8 +827,10 @@ async fn provision(
         let mut cluster_id = [0; ClusterId::LEN];
         SystemEntropy.fill(&mut cluster_id);
         admin.cluster_id = cluster_id.to_vec().into();
-        let request =
-            pb::BootstrapRequest { cluster_id: admin.cluster_id.clone(), ..Default::default() };
+        let request = pb::BootstrapRequest {
+            cluster_id: admin.cluster_id.clone(),
+            ..Default::default()
+        };
         let bootstrapped = admin.rpc.bootstrap(request).await.map_err(status_error);
         bootstrapped.context("bootstrap the cluster")?;
     }
@@ -726,17 +845,25 @@ async fn provision(
     }
     let leader = admin.leader_info().await?.node_id;
     let created = subscriptions::apply(admin, plan, None, pusher_identity).await?;
-    Ok(ProvisionResult { cluster_id, leader, created })
+    Ok(ProvisionResult {
+        cluster_id,
+        leader,
+        created,
+    })
 }
 
 /// Grants the dev user the creator's permissions on every stream. Existing grants are kept.
 async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()> {
     for object in admin.list_config("stream").await? {
         let name: StreamName = object.name.parse()?;
-        let Some(config) = admin.stream_config(&name).await? else { continue };
+        let Some(config) = admin.stream_config(&name).await? else {
+            continue;
+        };
         let mut permissions = config.permissions.unwrap_or_default();
         grant_to_creator(&mut permissions, admin.caller())?;
-        let (Some(stream), Some(object)) = (config.stream, config.object) else { continue };
+        let (Some(stream), Some(object)) = (config.stream, config.object) else {
+            continue;
+        };
         let put = update_request(&name, stream.settings, object, permissions);
         if let PutOutcome::Refused(refusal) = admin.put_stream(put).await? {
             bail!("{name}: {}", refusal.message);
@@ -759,37 +886,79 @@ fn banner(
     };
     row("Console", console);
     for replica in &running.replicas {
-        let pid = replica.pid().map_or("not running".to_owned(), |pid| format!("pid {pid}"));
-        let role = if u64::from(replica.id) == provisioned.leader { ", leader" } else { "" };
-        row("Writer", &format!("{}  (replica {}, {pid}{role})", replica.writer, replica.id));
+        let pid = replica
+            .pid()
+            .map_or("not running".to_owned(), |pid| format!("pid {pid}"));
+        let role = if u64::from(replica.id) == provisioned.leader {
+            ", leader"
+        } else {
+            ""
+        };
+        row(
+            "Writer",
+            &format!("{}  (replica {}, {pid}{role})", replica.writer, replica.id),
+        );
     }
     if running.replicas.is_empty() {
         row("Writer", &running.writer.to_string());
     }
     row("Admin", &running.addresses().1.join(","));
-    row("Local", &format!("{}  (for applications, with gRPC or HTTP)", running.local));
-    let writer = if running.replicas.is_empty() { "Writer" } else { "same port on each replica" };
+    row(
+        "Local",
+        &format!("{}  (for applications, with gRPC or HTTP)", running.local),
+    );
+    let writer = if running.replicas.is_empty() {
+        "Writer"
+    } else {
+        "same port on each replica"
+    };
     for (component, address) in [(writer, running.ops), ("pusher", running.pusher_ops)] {
         if let Some(address) = address {
-            row("Metrics", &format!("http://{address}/metrics  ({component})"));
+            row(
+                "Metrics",
+                &format!("http://{address}/metrics  ({component})"),
+            );
         }
     }
     let data = dir.path.display();
-    row("Data", &format!("{data}  (log, encryption key in kek, certificates in tls/)"));
+    row(
+        "Data",
+        &format!("{data}  (log, encryption key in kek, certificates in tls/)"),
+    );
     row("Chunks", &running.object_store);
-    for Delivery { subscription, target, .. } in &plan.deliveries {
-        let pb::PutSubscription { name, streams, parking, .. } = subscription;
-        let parked = parking.as_ref().map(|it| format!(", parks in {}", it.stream));
+    for Delivery {
+        subscription,
+        target,
+        ..
+    } in &plan.deliveries
+    {
+        let pb::PutSubscription {
+            name,
+            streams,
+            parking,
+            ..
+        } = subscription;
+        let parked = parking
+            .as_ref()
+            .map(|it| format!(", parks in {}", it.stream));
         let (streams, parked) = (streams.join(", "), parked.unwrap_or_default());
-        row("Push", &format!("{streams} → {target}  (subscription {name}{parked})"));
+        row(
+            "Push",
+            &format!("{streams} → {target}  (subscription {name}{parked})"),
+        );
     }
     if !provisioned.created.is_empty() {
         let created: Vec<_> = provisioned.created.iter().map(StreamName::as_str).collect();
         row("Created", &created.join(", "));
     }
-    let subscribed = plan.deliveries.first().and_then(|it| it.subscription.streams.first());
+    let subscribed = plan
+        .deliveries
+        .first()
+        .and_then(|it| it.subscription.streams.first());
     let declared =
-        subscribed.map(String::as_str).or(plan.streams.keys().next().map(StreamName::as_str));
+        subscribed
+            .map(String::as_str)
+            .or(plan.streams.keys().next().map(StreamName::as_str));
     let stream = shell_quote(declared.unwrap_or("orders"));
     // Other commands default to the same data directory.
     if Path::new(DATA_DIR).canonicalize().ok().as_ref() == Some(&dir.path) {
@@ -797,7 +966,10 @@ fn banner(
     } else {
         text.push_str("\nIn another terminal:\n\n");
         let path = dir.path.display().to_string();
-        text.push_str(&format!("  export PYRAMID_DATA_DIR={}\n", shell_quote(&path)));
+        text.push_str(&format!(
+            "  export PYRAMID_DATA_DIR={}\n",
+            shell_quote(&path)
+        ));
     }
     if declared.is_none() {
         text.push_str(&format!("  pyramid stream create {stream}\n"));
@@ -839,10 +1011,16 @@ mod tests {
 
     #[test]
     fn flags_agree_with_those_of_the_writer_and_the_pusher() {
-        let servers = [flags(&pyramid_writer::config::Args::command()), flags(&pusher_command())];
+        let servers = [
+            flags(&pyramid_writer::config::Args::command()),
+            flags(&pusher_command()),
+        ];
         let mut only_dev = Vec::new();
         for (flag, variable) in flags(&Args::augment_args(Command::new("dev"))) {
-            if !servers.iter().any(|server| server.get(&flag) == Some(&variable)) {
+            if !servers
+                .iter()
+                .any(|server| server.get(&flag) == Some(&variable))
+            {
                 only_dev.push(flag);
             }
         }
@@ -885,7 +1063,10 @@ mod tests {
                 quota: Vec::new(),
                 other_memory_bytes: 0,
             };
-            let volume = Volume { total_bytes: 30_000, free_bytes: 0 };
+            let volume = Volume {
+                total_bytes: 30_000,
+                free_bytes: 0,
+            };
             let limits = divide_limits(&limits, Some(volume), 3).ok()?;
             limits.max_memory_bytes.zip(limits.max_wal_bytes)
         };
@@ -903,7 +1084,10 @@ mod tests {
             ("10.0.0.1:1", "10.0.0.1:1"),
         ];
         for (address, expected) in cases {
-            assert_eq!(connectable_address(address.parse().unwrap()).to_string(), expected);
+            assert_eq!(
+                connectable_address(address.parse().unwrap()).to_string(),
+                expected
+            );
         }
     }
 }

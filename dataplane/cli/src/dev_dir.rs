@@ -87,7 +87,14 @@ impl DevDir {
         create_directory(&objects, 0o700)
             .with_context(|| format!("directory {}", path.display()))?;
         let grants_pending = path.join(GRANTS_PENDING_FILE);
-        Ok(Self { path, kek_file, objects, grants_pending, is_key_new, _lock: lock })
+        Ok(Self {
+            path,
+            kek_file,
+            objects,
+            grants_pending,
+            is_key_new,
+            _lock: lock,
+        })
     }
 
     /// Removes a key that this process has created and not used, because `pyramid recover` would
@@ -185,7 +192,11 @@ fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     names.sort();
-    let more = if names.len() > LISTED_FILES_MAX { ", …" } else { "" };
+    let more = if names.len() > LISTED_FILES_MAX {
+        ", …"
+    } else {
+        ""
+    };
     names.truncate(LISTED_FILES_MAX);
     bail!(
         "directory {} contains unrelated files ({}{more}); choose an empty or new directory",
@@ -208,7 +219,9 @@ fn in_use_message(path: &Path) -> String {
 
 /// Fails if chunks exist without their log. Starting a new cluster would look like data loss.
 fn ensure_log_exists(path: &Path, objects: &Path) -> anyhow::Result<()> {
-    let Ok(mut entries) = fs::read_dir(objects) else { return Ok(()) };
+    let Ok(mut entries) = fs::read_dir(objects) else {
+        return Ok(());
+    };
     let holds_cluster = |entry: io::Result<fs::DirEntry>| {
         entry.is_ok_and(|entry| entry.path().join("cluster.json").exists())
     };
@@ -263,7 +276,11 @@ pub(crate) fn follow_links(path: &Path) -> io::Result<PathBuf> {
 /// Atomically writes a file that only its owner can read. It follows symbolic links.
 pub(crate) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     // Outside the data directory, a file that ends in `.new` may belong to the user.
-    let extension = if path.is_symlink() { "pyramid-new" } else { "new" };
+    let extension = if path.is_symlink() {
+        "pyramid-new"
+    } else {
+        "new"
+    };
     let path = &follow_links(path)?;
     let temporary_path = path.with_extension(extension);
     // A leftover temporary file could have different permissions.
@@ -271,8 +288,11 @@ pub(crate) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let mut file =
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary_path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temporary_path)?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&temporary_path, path)?;
@@ -324,7 +344,10 @@ impl DevInfo {
             read => read.with_context(|| format!("read {}", path.display()))?,
         };
         let running = serde_json::from_slice(&bytes).with_context(|| {
-            format!("{} is not a valid `pyramid dev` state file; remove it", path.display())
+            format!(
+                "{} is not a valid `pyramid dev` state file; remove it",
+                path.display()
+            )
         })?;
         Ok(Some(running))
     }
@@ -356,7 +379,10 @@ pub(crate) fn addresses(
     if replicas.is_empty() {
         return (vec![writer.to_string()], vec![admin.to_string()]);
     }
-    replicas.iter().map(|replica| (replica.writer.to_string(), replica.admin.to_string())).unzip()
+    replicas
+        .iter()
+        .map(|replica| (replica.writer.to_string(), replica.admin.to_string()))
+        .unzip()
 }
 
 #[cfg(test)]
@@ -371,9 +397,18 @@ mod tests {
         let path = temporary.path().join("a/b");
         let dir = DevDir::open(&path).await.unwrap();
         let key = fs::read(&dir.kek_file).unwrap();
-        assert_eq!(fs::metadata(&dir.kek_file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
-        assert_eq!(Keks::load(&dir.kek_file).unwrap().ids().collect::<Vec<_>>(), [KEK_ID]);
+        assert_eq!(
+            fs::metadata(&dir.kek_file).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o700
+        );
+        assert_eq!(
+            Keks::load(&dir.kek_file).unwrap().ids().collect::<Vec<_>>(),
+            [KEK_ID]
+        );
         drop(dir);
         let dir = DevDir::open(&path).await.unwrap();
         assert_eq!(fs::read(&dir.kek_file).unwrap(), key);
@@ -383,7 +418,10 @@ mod tests {
     async fn directory_is_locked_by_one_process_at_a_time() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DevDir::open(temporary.path()).await.unwrap();
-        let error = DevDir::open(temporary.path()).await.unwrap_err().to_string();
+        let error = DevDir::open(temporary.path())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("is in use by another process"), "{error}");
         drop(dir);
         DevDir::open(temporary.path()).await.unwrap();
@@ -400,7 +438,10 @@ mod tests {
     async fn key_of_an_earlier_start_is_not_discarded() {
         let temporary = tempfile::tempdir().unwrap();
         let kek_file = DevDir::open(temporary.path()).await.unwrap().kek_file;
-        DevDir::open(temporary.path()).await.unwrap().discard_unused_key();
+        DevDir::open(temporary.path())
+            .await
+            .unwrap()
+            .discard_unused_key();
         assert!(kek_file.exists());
     }
 
@@ -414,7 +455,10 @@ mod tests {
         fs::write(temporary.path().join("identity"), "").unwrap();
         drop(DevDir::open(temporary.path()).await.unwrap());
         fs::remove_file(&kek_file).unwrap();
-        let error = DevDir::open(temporary.path()).await.unwrap_err().to_string();
+        let error = DevDir::open(temporary.path())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("is missing"), "{error}");
         assert!(!kek_file.exists());
     }
@@ -426,7 +470,10 @@ mod tests {
         fs::create_dir(objects.join("a")).unwrap();
         drop(DevDir::open(temporary.path()).await.unwrap());
         fs::write(objects.join("a/cluster.json"), "").unwrap();
-        let error = DevDir::open(temporary.path()).await.unwrap_err().to_string();
+        let error = DevDir::open(temporary.path())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("contains chunks from that log"), "{error}");
         fs::write(temporary.path().join("identity"), "").unwrap();
         drop(DevDir::open(temporary.path()).await.unwrap());

@@ -41,7 +41,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let (Args { backend, name, .. }, drained) = (&args, !args.undo);
     match (backend.clone().resolve()?, name) {
         (Backend::Cluster(cluster), name) => {
-            cluster.open().await?.set_drained(name.as_deref(), drained).await?;
+            cluster
+                .open()
+                .await?
+                .set_drained(name.as_deref(), drained)
+                .await?;
         }
         (Backend::Writer(_), Some(name)) => bail!(
             "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"

@@ -63,11 +63,27 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args { stream, until, cursors_file, allow_loss, from_chunks, data_dir, bucket } = args;
-    let bucket = bucket.with_recorded_flags(&data_dir)?.open(&data_dir).await?;
+    let Args {
+        stream,
+        until,
+        cursors_file,
+        allow_loss,
+        from_chunks,
+        data_dir,
+        bucket,
+    } = args;
+    let bucket = bucket
+        .with_recorded_flags(&data_dir)?
+        .open(&data_dir)
+        .await?;
     // An export fences nothing, so it needs no `cluster.json`.
-    let options =
-        Options { allow_loss, from_chunks, until_ms: until, take_over: true, ..Options::default() };
+    let options = Options {
+        allow_loss,
+        from_chunks,
+        until_ms: until,
+        take_over: true,
+        ..Options::default()
+    };
     export(&bucket, options, &stream, cursors_file.as_deref(), output).await
 }
 
@@ -85,7 +101,11 @@ async fn export(
     })
     .await?;
     if options.allow_loss {
-        let causes = recovery.report().losses.iter().filter(|it| it.stream().is_none());
+        let causes = recovery
+            .report()
+            .losses
+            .iter()
+            .filter(|it| it.stream().is_none());
         causes.for_each(|loss| print_notice(&loss.to_string()));
     }
     let print = |batch: &Batch| -> anyhow::Result<()> {
@@ -109,8 +129,14 @@ async fn export(
         print_notice(&left_out.to_string());
     }
     if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
-        stream.losses().for_each(|loss| print_notice(&loss.to_string()));
-        let known = recovery.state().stream(stream.stream_id).into_iter().flat_map(|it| &it.losses);
+        stream
+            .losses()
+            .for_each(|loss| print_notice(&loss.to_string()));
+        let known = recovery
+            .state()
+            .stream(stream.stream_id)
+            .into_iter()
+            .flat_map(|it| &it.losses);
         for loss in known.filter(|loss| loss.accepted) {
             let (from, to) = (loss.base_offset, loss.next_offset);
             print_notice(&format!(
@@ -144,12 +170,16 @@ fn export_cursors(
     file: Option<&Path>,
 ) -> anyhow::Result<()> {
     if has_lost_cursors {
-        print_notice(&format!("{name} had lost cursors, which you must set in a copy by hand"));
+        print_notice(&format!(
+            "{name} had lost cursors, which you must set in a copy by hand"
+        ));
     }
     let count = pluralize(u64::try_from(cursors.len()).unwrap_or(u64::MAX), "cursor");
     if let Some(file) = file {
-        let lines: String =
-            cursors.iter().map(|it| cursor::to_json(it).to_string() + "\n").collect();
+        let lines: String = cursors
+            .iter()
+            .map(|it| cursor::to_json(it).to_string() + "\n")
+            .collect();
         fs::write(file, lines).with_context(|| format!("write {}", file.display()))?;
         print_notice(&format!("exported {count} to {}", file.display()));
     } else if !cursors.is_empty() {

@@ -85,34 +85,66 @@ struct CheckFinding {
 
 impl CheckFinding {
     fn ok(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: CheckStatus::Ok, message: message.into(), fix: None }
+        Self {
+            check,
+            state: CheckStatus::Ok,
+            message: message.into(),
+            fix: None,
+        }
     }
 
     fn info(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: CheckStatus::Info, message: message.into(), fix: None }
+        Self {
+            check,
+            state: CheckStatus::Info,
+            message: message.into(),
+            fix: None,
+        }
     }
 
     fn failed(check: &'static str, message: impl Into<String>, fix: String) -> Self {
-        Self { check, state: CheckStatus::Failed, message: message.into(), fix: Some(fix) }
+        Self {
+            check,
+            state: CheckStatus::Failed,
+            message: message.into(),
+            fix: Some(fix),
+        }
     }
 
     fn to_text(&self) -> Vec<String> {
-        let Self { check, state, message, fix } = self;
+        let Self {
+            check,
+            state,
+            message,
+            fix,
+        } = self;
         let state = match state {
             CheckStatus::Ok => "ok",
             CheckStatus::Info => "info",
             CheckStatus::Failed => "FAILED",
         };
         let fix = fix.as_ref().map(|command| format!("{:23}-> {command}", ""));
-        [format!("{state:<8}{check:<15}{message}")].into_iter().chain(fix).collect()
+        [format!("{state:<8}{check:<15}{message}")]
+            .into_iter()
+            .chain(fix)
+            .collect()
     }
 }
 
 /// Runs all checks and prints each result as soon as it is available. Fails if any check fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args { wait, round_trip, injected_namespace, cluster } = args;
+    let Args {
+        wait,
+        round_trip,
+        injected_namespace,
+        cluster,
+    } = args;
     let checker = InstallChecker::new(cluster.open().await?).await?;
-    let InstallChecker { cluster, system_namespace, .. } = &checker;
+    let InstallChecker {
+        cluster,
+        system_namespace,
+        ..
+    } = &checker;
     let failed = Cell::new(0_u64);
     let mut report = |findings: Vec<CheckFinding>| -> anyhow::Result<()> {
         for finding in findings {
@@ -153,7 +185,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     }
     let failed = failed.get();
     if failed > 0 {
-        bail!(ProblemsError(format!("{failed} of the checks failed; see above")));
+        bail!(ProblemsError(format!(
+            "{failed} of the checks failed; see above"
+        )));
     }
     Ok(())
 }
@@ -196,13 +230,21 @@ impl InstallChecker {
             Ok(discovery) => (discovery, None),
             Err(error) => (None, Some(format!("{error:#}"))),
         };
-        let issuer_namespace =
-            discovery.as_ref().and_then(|discovery| discovery.bootstrap.issuer.split('.').nth(1));
+        let issuer_namespace = discovery
+            .as_ref()
+            .and_then(|discovery| discovery.bootstrap.issuer.split('.').nth(1));
         let system = match issuer_namespace {
             Some(namespace) => namespace.to_owned(),
-            None => find_operator(&cluster).await.unwrap_or_else(|| SYSTEM_NAMESPACE.to_owned()),
+            None => find_operator(&cluster)
+                .await
+                .unwrap_or_else(|| SYSTEM_NAMESPACE.to_owned()),
         };
-        Ok(Self { cluster, discovery, discovery_error, system_namespace: system })
+        Ok(Self {
+            cluster,
+            discovery,
+            discovery_error,
+            system_namespace: system,
+        })
     }
 
     /// Checks that the CRDs are installed, which needs no permissions.
@@ -293,15 +335,22 @@ impl InstallChecker {
             }
             Err(error) => return Some(self.skipped_finding(CHECK_NAME, &error)),
         };
-        let status = secret.metadata.annotations?.remove(annotation::ROOT_STATUS)?;
+        let status = secret
+            .metadata
+            .annotations?
+            .remove(annotation::ROOT_STATUS)?;
         let fix = format!("kubectl edit secret {CA_SECRET} --namespace {system}");
-        status.starts_with("Refused: ").then(|| CheckFinding::failed(CHECK_NAME, status, fix))
+        status
+            .starts_with("Refused: ")
+            .then(|| CheckFinding::failed(CHECK_NAME, status, fix))
     }
 
     /// Checks that the webhook injects pushers in the `required` namespace. Without one, it checks
     /// the webhook in the selected namespace, and then the Pods if it injects pushers there.
     async fn check_injection(&self, required: Option<&str>) -> Vec<CheckFinding> {
-        let mut webhook = self.check_webhook(required.unwrap_or(&self.cluster.namespace)).await;
+        let mut webhook = self
+            .check_webhook(required.unwrap_or(&self.cluster.namespace))
+            .await;
         if let Some(namespace) = required {
             if webhook.state == CheckStatus::Info {
                 webhook.state = CheckStatus::Failed;
@@ -324,13 +373,15 @@ impl InstallChecker {
         let namespace = (namespace != self.system_namespace).then_some(namespace);
         let findings = disruptions::check(&self.cluster, namespace).await;
         findings.unwrap_or_else(|error| {
-            vec![if matches!(&error, kube::Error::Api(status) if status.code == 403) {
-                let message =
-                    "only checked for those who may list the applications' Pods and events";
-                CheckFinding::info(disruptions::CHECK_NAME, message)
-            } else {
-                self.skipped_finding(disruptions::CHECK_NAME, &error)
-            }]
+            vec![
+                if matches!(&error, kube::Error::Api(status) if status.code == 403) {
+                    let message =
+                        "only checked for those who may list the applications' Pods and events";
+                    CheckFinding::info(disruptions::CHECK_NAME, message)
+                } else {
+                    self.skipped_finding(disruptions::CHECK_NAME, &error)
+                },
+            ]
         })
     }
 
@@ -338,7 +389,10 @@ impl InstallChecker {
     async fn check_webhook(&self, namespace: &str) -> CheckFinding {
         const CHECK_NAME: &str = "webhook";
         let pods = self.cluster.untyped_api::<Pod>(namespace);
-        let params = PostParams { dry_run: true, ..PostParams::default() };
+        let params = PostParams {
+            dry_run: true,
+            ..PostParams::default()
+        };
         match pods.create(&params, &dry_run_pod()).await {
             Ok(pod) if has_pusher(&pod) => CheckFinding::ok(
                 CHECK_NAME,
@@ -388,7 +442,10 @@ impl InstallChecker {
 
     /// Returns the finding for a check that an API error prevented from running.
     fn skipped_finding(&self, check: &'static str, error: &kube::Error) -> CheckFinding {
-        CheckFinding::info(check, format!("skipped: {}", api_error_text(&self.cluster, error)))
+        CheckFinding::info(
+            check,
+            format!("skipped: {}", api_error_text(&self.cluster, error)),
+        )
     }
 
     /// Returns whether the webhook is known to be unregistered. Returns `false` on an API error.
@@ -402,15 +459,26 @@ impl InstallChecker {
     async fn check_rbac(&self) -> anyhow::Result<Vec<CheckFinding>> {
         const CHECK_NAME: &str = "rbac";
         let own = self.cluster.namespace.as_str();
-        let mut wanted =
-            vec![(ChartRole::VIEW, own), (ChartRole::EDIT, own), (ChartRole::USE, own)];
-        let writers =
-            self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys());
+        let mut wanted = vec![
+            (ChartRole::VIEW, own),
+            (ChartRole::EDIT, own),
+            (ChartRole::USE, own),
+        ];
+        let writers = self
+            .discovery
+            .iter()
+            .flat_map(|discovery| discovery.bootstrap.writers.keys());
         let namespaces = writers.filter_map(|writer| Some(writer.split_once('/')?.0));
         let namespaces: BTreeSet<&str> =
             namespaces.chain([self.system_namespace.as_str()]).collect();
-        wanted.extend(namespaces.into_iter().map(|namespace| (ChartRole::CONNECT, namespace)));
-        let user = user(&self.cluster).await.unwrap_or_else(|| "USER".to_owned());
+        wanted.extend(
+            namespaces
+                .into_iter()
+                .map(|namespace| (ChartRole::CONNECT, namespace)),
+        );
+        let user = user(&self.cluster)
+            .await
+            .unwrap_or_else(|| "USER".to_owned());
         let mut findings = Vec::new();
         for (role, namespace) in wanted {
             let granted = role.is_granted(&self.cluster, namespace).await;
@@ -431,8 +499,10 @@ impl InstallChecker {
             }
         }
         if findings.is_empty() {
-            findings
-                .push(CheckFinding::ok(CHECK_NAME, format!("{user} has all required permissions")));
+            findings.push(CheckFinding::ok(
+                CHECK_NAME,
+                format!("{user} has all required permissions"),
+            ));
         }
         Ok(findings)
     }
@@ -442,7 +512,10 @@ impl InstallChecker {
         const CHECK_NAME: &str = "issuer";
         let namespace = &self.cluster.namespace;
         if let Some(cause) = &self.discovery_error {
-            if matches!(ChartRole::USE.is_granted(&self.cluster, namespace).await, Ok(false)) {
+            if matches!(
+                ChartRole::USE.is_granted(&self.cluster, namespace).await,
+                Ok(false)
+            ) {
                 return CheckFinding::info(CHECK_NAME, "skipped: required permissions are missing");
             }
             let show =
@@ -474,8 +547,10 @@ impl InstallChecker {
     /// Checks the default Writer and the Writers of this namespace's streams.
     async fn check_writers(&self) -> Vec<CheckFinding> {
         let default = format!("{}/{}", self.system_namespace, writer::DEFAULT_NAME);
-        let used =
-            self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys().cloned());
+        let used = self
+            .discovery
+            .iter()
+            .flat_map(|discovery| discovery.bootstrap.writers.keys().cloned());
         let mut findings = Vec::new();
         for name in used.chain([default]).collect::<BTreeSet<String>>() {
             findings.extend(self.check_writer(&name).await);
@@ -494,8 +569,10 @@ impl InstallChecker {
                 return vec![CheckFinding::info(CHECK_NAME, message)];
             }
             Err(error) => {
-                let message =
-                    format!("skipped {full_name}: {}", api_error_text(&self.cluster, &error));
+                let message = format!(
+                    "skipped {full_name}: {}",
+                    api_error_text(&self.cluster, &error)
+                );
                 return vec![CheckFinding::info(CHECK_NAME, message)];
             }
         };
@@ -504,7 +581,9 @@ impl InstallChecker {
         let mut findings = Vec::new();
         let mut reported = Vec::new();
         for (kind, healthy) in WRITER_CONDITIONS {
-            let Some(condition) = find(conditions, kind) else { continue };
+            let Some(condition) = find(conditions, kind) else {
+                continue;
+            };
             // A Writer that is not ready is always degraded too.
             let is_implied = kind == types::DEGRADED && !reported.is_empty();
             if condition.status == healthy || is_implied || reported.contains(&&condition.message) {
@@ -550,15 +629,26 @@ impl InstallChecker {
     async fn writer_namespaces(&self) -> Vec<String> {
         let maps =
             Api::<ConfigMap>::namespaced(self.cluster.client.clone(), &self.system_namespace);
-        let data = maps.get_opt(OPERATOR_DEPLOYMENT).await.ok().flatten().and_then(|map| map.data);
-        let settings = data.and_then(|mut data| data.remove("settings.yaml")).unwrap_or_default();
+        let data = maps
+            .get_opt(OPERATOR_DEPLOYMENT)
+            .await
+            .ok()
+            .flatten()
+            .and_then(|map| map.data);
+        let settings = data
+            .and_then(|mut data| data.remove("settings.yaml"))
+            .unwrap_or_default();
         writer_namespaces(&settings)
     }
 
     /// Connects to a Writer. Returns `false` if this namespace does not use it.
     async fn check_connectivity(&self, writer: &str) -> anyhow::Result<bool> {
-        let Some(discovery) = &self.discovery else { return Ok(false) };
-        let Some(address) = discovery.bootstrap.writers.get(writer) else { return Ok(false) };
+        let Some(discovery) = &self.discovery else {
+            return Ok(false);
+        };
+        let Some(address) = discovery.bootstrap.writers.get(writer) else {
+            return Ok(false);
+        };
         match self.cluster.target(discovery, address).await {
             // The issuer check has already reported this.
             Err(error) if error.is::<AccountNotAllowed>() => Ok(false),
@@ -573,7 +663,10 @@ impl InstallChecker {
         let mut found = match streams::list(&self.cluster, namespace).await {
             Ok(found) => found,
             Err(error) => {
-                return vec![CheckFinding::info(CHECK_NAME, format!("skipped: {error:#}"))];
+                return vec![CheckFinding::info(
+                    CHECK_NAME,
+                    format!("skipped: {error:#}"),
+                )];
             }
         };
         // What an interrupted round trip has left must not prevent the next one.
@@ -607,11 +700,17 @@ impl InstallChecker {
         };
         let mut findings = Vec::new();
         for subscription in &found {
-            let conditions = subscription.status.as_ref().map_or(&[][..], |it| &it.conditions);
+            let conditions = subscription
+                .status
+                .as_ref()
+                .map_or(&[][..], |it| &it.conditions);
             let ready = find(conditions, types::READY).filter(|ready| ready.status == "False");
             let Some(ready) = ready else { continue };
             let name = subscription.metadata.name.as_deref().unwrap_or_default();
-            let message = format!("{namespace}/{name} is not ready: {}", format_condition(ready));
+            let message = format!(
+                "{namespace}/{name} is not ready: {}",
+                format_condition(ready)
+            );
             let fix = format!("kubectl describe psub {name} --namespace {namespace}");
             findings.push(CheckFinding::failed(CHECK_NAME, message, fix));
         }
@@ -626,14 +725,25 @@ impl InstallChecker {
 /// Returns the operator's namespace, if it is the selected one or the caller may list Deployments
 /// cluster-wide.
 async fn find_operator(cluster: &Cluster) -> Option<String> {
-    if cluster.untyped_api::<Deployment>(&cluster.namespace).get(OPERATOR_DEPLOYMENT).await.is_ok()
+    if cluster
+        .untyped_api::<Deployment>(&cluster.namespace)
+        .get(OPERATOR_DEPLOYMENT)
+        .await
+        .is_ok()
     {
         return Some(cluster.namespace.clone());
     }
     let api = Api::<Deployment>::all(cluster.client.clone());
     let params =
         ListParams::default().labels(&format!("app.kubernetes.io/name={OPERATOR_DEPLOYMENT}"));
-    api.list_metadata(&params).await.ok()?.items.into_iter().next()?.metadata.namespace
+    api.list_metadata(&params)
+        .await
+        .ok()?
+        .items
+        .into_iter()
+        .next()?
+        .metadata
+        .namespace
 }
 
 fn dry_run_pod() -> DynamicObject {
@@ -642,11 +752,15 @@ fn dry_run_pod() -> DynamicObject {
 }
 
 fn has_pusher(pod: &DynamicObject) -> bool {
-    let containers = pod.data.pointer("/spec/initContainers").and_then(Value::as_array);
-    containers
-        .into_iter()
-        .flatten()
-        .any(|container| container.get("name").is_some_and(|name| name == PUSHER_CONTAINER))
+    let containers = pod
+        .data
+        .pointer("/spec/initContainers")
+        .and_then(Value::as_array);
+    containers.into_iter().flatten().any(|container| {
+        container
+            .get("name")
+            .is_some_and(|name| name == PUSHER_CONTAINER)
+    })
 }
 
 /// Returns the command that changes a single chart value.
@@ -659,25 +773,38 @@ fn upgrade_command(system: &str, value: &str) -> String {
 
 /// Parses `writerNamespaces` from the operator settings, as rendered by the chart.
 fn writer_namespaces(settings: &str) -> Vec<String> {
-    let list = settings.lines().find_map(|line| line.strip_prefix("writerNamespaces: "));
-    list.and_then(|list| serde_json::from_str(list).ok()).unwrap_or_default()
+    let list = settings
+        .lines()
+        .find_map(|line| line.strip_prefix("writerNamespaces: "));
+    list.and_then(|list| serde_json::from_str(list).ok())
+        .unwrap_or_default()
 }
 
 /// Returns the risks that a healthy Writer reports. They fail no check, because a new installation
 /// has them.
 fn writer_warnings(conditions: &[Condition]) -> impl Iterator<Item = &str> {
     let kinds = [types::KEY_BACKED_UP, types::REPLICAS_SPREAD];
-    let found = kinds.into_iter().filter_map(move |kind| find(conditions, kind));
-    found.filter(|it| it.status == "False").map(|it| it.message.as_str())
+    let found = kinds
+        .into_iter()
+        .filter_map(move |kind| find(conditions, kind));
+    found
+        .filter(|it| it.status == "False")
+        .map(|it| it.message.as_str())
 }
 
 /// Returns the fix for a failing Writer condition. `enabled` lists the namespaces in which Writers
 /// may run.
 fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    let (namespace, name) = (text(&writer.metadata.namespace), text(&writer.metadata.name));
+    let (namespace, name) = (
+        text(&writer.metadata.namespace),
+        text(&writer.metadata.name),
+    );
     let storage = &writer.spec.object_store;
-    let secret = storage.credentials_secret_ref.as_ref().map(|secret| &secret.name);
+    let secret = storage
+        .credentials_secret_ref
+        .as_ref()
+        .map(|secret| &secret.name);
     match (reason, secret) {
         (reasons::CREDENTIALS_MISSING, Some(secret)) => {
             let keys = match storage.provider {
@@ -734,15 +861,20 @@ mod tests {
     fn failed_check_is_printed_with_its_fix() {
         let finding =
             CheckFinding::failed("operator", "has no replicas", "kubectl scale".to_owned());
-        let expected =
-            ["FAILED  operator       has no replicas", "                       -> kubectl scale"];
+        let expected = [
+            "FAILED  operator       has no replicas",
+            "                       -> kubectl scale",
+        ];
         assert_eq!(finding.to_text(), expected);
         assert_eq!(
             CheckFinding::ok("crds", "installed").to_text(),
             ["ok      crds           installed"]
         );
         let json = r#"{"check":"crds","state":"info","message":"a","fix":null}"#;
-        assert_eq!(serde_json::to_string(&CheckFinding::info("crds", "a")).unwrap(), json);
+        assert_eq!(
+            serde_json::to_string(&CheckFinding::info("crds", "a")).unwrap(),
+            json
+        );
     }
 
     #[test]
@@ -755,7 +887,10 @@ mod tests {
             })
         };
         let (bad, good) = (conditions("False"), conditions("True"));
-        assert_eq!(writer_warnings(&bad).collect::<Vec<_>>(), ["KeyBackedUp", "ReplicasSpread"]);
+        assert_eq!(
+            writer_warnings(&bad).collect::<Vec<_>>(),
+            ["KeyBackedUp", "ReplicasSpread"]
+        );
         assert_eq!(writer_warnings(&good).next(), None);
     }
 
@@ -767,8 +902,10 @@ mod tests {
         assert!(!has_pusher(&pod));
         // The round trip would drop any field that a Pod does not have.
         let read: Pod = pod.clone().try_parse().unwrap();
-        let (read, sent) =
-            (serde_json::to_value(read).unwrap(), serde_json::to_value(pod).unwrap());
+        let (read, sent) = (
+            serde_json::to_value(read).unwrap(),
+            serde_json::to_value(pod).unwrap(),
+        );
         assert_eq!(read, sent);
     }
 
@@ -782,9 +919,18 @@ mod tests {
         }))
         .unwrap();
         for (reason, prefix) in [
-            (reasons::CREDENTIALS_MISSING, "kubectl create secret generic keys --namespace sys "),
-            (reasons::NO_LEADER, "kubectl logs --selector pyramid.dev/writer=default --prefix "),
-            (reasons::KEY_LOST, "kubectl describe pwr default --namespace sys"),
+            (
+                reasons::CREDENTIALS_MISSING,
+                "kubectl create secret generic keys --namespace sys ",
+            ),
+            (
+                reasons::NO_LEADER,
+                "kubectl logs --selector pyramid.dev/writer=default --prefix ",
+            ),
+            (
+                reasons::KEY_LOST,
+                "kubectl describe pwr default --namespace sys",
+            ),
         ] {
             let command = writer_fix(&object, reason, "sys", &[]);
             assert!(command.starts_with(prefix), "{reason}: {command}");
@@ -792,15 +938,24 @@ mod tests {
         let mut azure = object.clone();
         azure.spec.object_store.provider = writer::Provider::Azure;
         let command = writer_fix(&azure, reasons::CREDENTIALS_MISSING, "sys", &[]);
-        assert!(command.ends_with(" sys --from-literal=accountKey=KEY"), "{command}");
+        assert!(
+            command.ends_with(" sys --from-literal=accountKey=KEY"),
+            "{command}"
+        );
         let settings = "clusterDomain: x\nwriterNamespaces: [\"ops\",\"bank\"]\npusher:\n";
         let enabled = writer_namespaces(settings);
         let command = writer_fix(&object, reasons::NAMESPACE_NOT_ENABLED, "ops", &enabled);
-        assert!(command.ends_with(" --set 'writerNamespaces={ops,bank,sys}'"), "{command}");
+        assert!(
+            command.ends_with(" --set 'writerNamespaces={ops,bank,sys}'"),
+            "{command}"
+        );
         let bucket = "helm upgrade pyramid helm/pyramid --namespace sys --reset-then-reuse-values \
                       --set defaultWriter.create=true \
                       --set defaultWriter.spec.objectStore.bucket=BUCKET";
-        assert_eq!(stream_fix("shop", "orders", reasons::NO_DEFAULT_WRITER, "sys"), bucket);
+        assert_eq!(
+            stream_fix("shop", "orders", reasons::NO_DEFAULT_WRITER, "sys"),
+            bucket
+        );
         let other = "kubectl describe pstr orders --namespace shop";
         assert_eq!(stream_fix("shop", "orders", reasons::PENDING, "sys"), other);
     }

@@ -144,15 +144,19 @@ struct EndWindowArgs {
 /// The Writer whose keys a command reads.
 enum KeySource {
     Writer(Box<AdminConnection>),
-    Cluster { cluster: Box<Cluster>, name: Option<String> },
+    Cluster {
+        cluster: Box<Cluster>,
+        name: Option<String>,
+    },
 }
 
 impl KeySource {
     async fn open(backend: BackendArgs, object: ObjectArgs) -> anyhow::Result<Self> {
         match (backend.resolve()?, object.name) {
-            (Backend::Cluster(cluster), name) => {
-                Ok(Self::Cluster { cluster: cluster.open().await.map(Box::new)?, name })
-            }
+            (Backend::Cluster(cluster), name) => Ok(Self::Cluster {
+                cluster: cluster.open().await.map(Box::new)?,
+                name,
+            }),
             (Backend::Writer(_), Some(name)) => bail!(
                 "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
             ),
@@ -201,13 +205,21 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 fn install_command(new_file: &Path, kek_file: Option<&Path>) -> String {
     let quote = |path: &Path| shell_quote(&path.to_string_lossy()).into_owned();
     let flag = kek_file.map(|path| format!(" --kek-file {}", quote(path)));
-    format!("pyramid keys install {}{}", quote(new_file), flag.unwrap_or_default())
+    format!(
+        "pyramid keys install {}{}",
+        quote(new_file),
+        flag.unwrap_or_default()
+    )
 }
 
 async fn status(mut source: KeySource, output: &mut Output) -> anyhow::Result<()> {
     let keys = source.keys().await?;
     let row = |key: &pb::KekInfo| {
-        vec![key.id.clone(), key.stream_count.to_string(), key_state(key).to_owned()]
+        vec![
+            key.id.clone(),
+            key.stream_count.to_string(),
+            key_state(key).to_owned(),
+        ]
     };
     let rows: Vec<_> = keys.iter().map(row).collect();
     let lines = format_table(1, &["KEY", "STREAMS", "STATE"], &rows);
@@ -215,9 +227,15 @@ async fn status(mut source: KeySource, output: &mut Output) -> anyhow::Result<()
     let notes = waiting.map(|key| format!("key {} is waiting: {}", key.id, key.waiting));
     let active = keys.iter().find(|key| key.active);
     let progress = active.and_then(|key| {
-        Some(format!("rotation to key {}: {}", key.id, pending_step(&key.id, &keys)?))
+        Some(format!(
+            "rotation to key {}: {}",
+            key.id,
+            pending_step(&key.id, &keys)?
+        ))
     });
-    let notes = notes.chain(progress).chain(keys.iter().filter_map(needed_until));
+    let notes = notes
+        .chain(progress)
+        .chain(keys.iter().filter_map(needed_until));
     output.print_all(lines.into_iter().chain(notes), keys.iter().map(to_json))
 }
 
@@ -226,7 +244,11 @@ async fn install(
     connection: connection::Args,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let InstallArgs { new_file, kek_file, no_wait } = args;
+    let InstallArgs {
+        new_file,
+        kek_file,
+        no_wait,
+    } = args;
     let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
     // Check first that the Writer uses this file, to avoid modifying the wrong one.
     let mut admin = connection.target()?.admin().await?;
@@ -259,7 +281,11 @@ async fn end_window(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let EndWindowArgs { yes, no_rotation, object } = args;
+    let EndWindowArgs {
+        yes,
+        no_rotation,
+        object,
+    } = args;
     let mut source = KeySource::open(backend, object).await?;
     check_rotation(&source.keys().await?, no_rotation)?;
     if !yes {
@@ -273,7 +299,11 @@ async fn end_window(
         needed_until(key).or_else(|| Some(format!("key {} is still needed", key.id)))
     });
     let keys = keys.await?;
-    let unused: Vec<_> = keys.iter().filter(|key| key.unused).map(|key| key.id.as_str()).collect();
+    let unused: Vec<_> = keys
+        .iter()
+        .filter(|key| key.unused)
+        .map(|key| key.id.as_str())
+        .collect();
     let mut parts = vec![ended.to_owned()];
     parts.extend(unused.iter().map(|id| format!("key {id} is unused")));
     // A key that was added while an older one was retiring may have missed this end.
@@ -285,7 +315,10 @@ async fn end_window(
 /// Checks that the rotation has started, because an end of the window does not cover a later one.
 /// The Writer does not list a new key until it has reloaded its key file or Secret.
 fn check_rotation(keys: &[pb::KekInfo], no_rotation: bool) -> anyhow::Result<()> {
-    if let Some(key) = keys.iter().find(|key| keys.len() > 1 && key_state(key) == "waiting") {
+    if let Some(key) = keys
+        .iter()
+        .find(|key| keys.len() > 1 && key_state(key) == "waiting")
+    {
         bail!("key {} is not in use yet: {}", key.id, key.waiting);
     }
     ensure!(
@@ -309,9 +342,13 @@ async fn wait(
             .keys()
             .await
             .with_context(|| format!("{done}; track the rotation with `pyramid keys status`"))?;
-        let Some(step) = pending(&keys) else { return Ok(keys) };
+        let Some(step) = pending(&keys) else {
+            return Ok(keys);
+        };
         if Instant::now() >= notice_at && step != last_notice {
-            print_notice(&format!("{done}; {step}; Ctrl-C does not stop the rotation"));
+            print_notice(&format!(
+                "{done}; {step}; Ctrl-C does not stop the rotation"
+            ));
             (notice_at, last_notice) = (Instant::now() + NOTICE_DELAY, step);
         }
         sleep(POLL_INTERVAL).await;
@@ -323,8 +360,10 @@ async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Res
     let deadline = Instant::now() + NOTICE_DELAY;
     loop {
         let (file, loaded) = (Keks::load(kek_file)?, fetch_keys(admin).await?);
-        let (file, loaded): (Vec<_>, Vec<_>) =
-            (file.ids().collect(), loaded.iter().map(|key| key.id.as_str()).collect());
+        let (file, loaded): (Vec<_>, Vec<_>) = (
+            file.ids().collect(),
+            loaded.iter().map(|key| key.id.as_str()).collect(),
+        );
         if file == loaded {
             return Ok(());
         }
@@ -346,10 +385,19 @@ async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Res
 /// new key generation.
 fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     // Another rotation may have added a newer key since.
-    let Some(older) = keys.iter().position(|key| key.id == id).and_then(|at| keys.get(..at)) else {
-        return Some(format!("waiting for the Writer to load the new key; {NOT_LOADED_ADVICE}"));
+    let Some(older) = keys
+        .iter()
+        .position(|key| key.id == id)
+        .and_then(|at| keys.get(..at))
+    else {
+        return Some(format!(
+            "waiting for the Writer to load the new key; {NOT_LOADED_ADVICE}"
+        ));
     };
-    if let Some(key) = keys.last().filter(|key| key.id == id && !key.waiting.is_empty()) {
+    if let Some(key) = keys
+        .last()
+        .filter(|key| key.id == id && !key.waiting.is_empty())
+    {
         return Some(format!("waiting to use it: {}", key.waiting));
     }
     let count = |keys: &[pb::KekInfo]| keys.iter().map(|key| key.stream_count).sum::<u64>();
@@ -364,7 +412,10 @@ fn needed_until(key: &pb::KekInfo) -> Option<String> {
 
 async fn fetch_keys(admin: &mut AdminConnection) -> anyhow::Result<Vec<pb::KekInfo>> {
     let info = admin.leader_info().await?;
-    ensure!(!info.keks.is_empty(), "this version of the Writer does not report its keys");
+    ensure!(
+        !info.keks.is_empty(),
+        "this version of the Writer does not report its keys"
+    );
     Ok(info.keks)
 }
 
@@ -398,7 +449,10 @@ fn read_key_file(path: &Path) -> anyhow::Result<(Keks, String)> {
         path.display()
     );
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-    Ok((Keks::parse(&text).with_context(|| format!("read {}", path.display()))?, text))
+    Ok((
+        Keks::parse(&text).with_context(|| format!("read {}", path.display()))?,
+        text,
+    ))
 }
 
 /// Creates `new_file` with the keys of `path` and a random one. Returns the id of that key.
@@ -406,8 +460,15 @@ fn create_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
     let (_, text) = read_key_file(path)?;
     let id = new_id();
     let generated = Keks::generate(&id, &SystemEntropy);
-    let line = generated.lines().last().context("the generated key file is empty")?;
-    let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(new_file);
+    let line = generated
+        .lines()
+        .last()
+        .context("the generated key file is empty")?;
+    let created = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(new_file);
     let written = created.and_then(|mut file| {
         writeln!(file, "{}\n{line}", text.trim_end()).and_then(|()| file.sync_all())
     });
@@ -433,7 +494,9 @@ fn install_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
         new_file.display(),
         path.display()
     );
-    let links = fs::metadata(path).with_context(|| format!("read {}", path.display()))?.nlink();
+    let links = fs::metadata(path)
+        .with_context(|| format!("read {}", path.display()))?
+        .nlink();
     ensure!(
         links == 1,
         "{} has {links} hard links, and only this one would get the new key; replace the others \
@@ -465,7 +528,11 @@ fn new_id() -> String {
 /// Writes `new` with the same owner and permissions as `old`.
 fn write_with_ownership(old: &Path, new: &Path, text: &str) -> io::Result<()> {
     let original = fs::metadata(old)?;
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(new)?;
     let has_same_owner =
         file.metadata()?.uid() == original.uid() && file.metadata()?.gid() == original.gid();
     if !has_same_owner {
@@ -517,9 +584,18 @@ mod tests {
     #[test]
     fn window_ends_only_during_a_rotation_or_with_the_flag() {
         let retiring = pb::KekInfo::default();
-        let active = pb::KekInfo { active: true, ..Default::default() };
-        let unused = pb::KekInfo { unused: true, ..Default::default() };
-        let waiting = pb::KekInfo { waiting: "a replica lacks it".into(), ..Default::default() };
+        let active = pb::KekInfo {
+            active: true,
+            ..Default::default()
+        };
+        let unused = pb::KekInfo {
+            unused: true,
+            ..Default::default()
+        };
+        let waiting = pb::KekInfo {
+            waiting: "a replica lacks it".into(),
+            ..Default::default()
+        };
         for (keys, expected) in [
             (vec![active.clone()], [false, true]),
             (vec![unused, active.clone()], [false, true]),
@@ -535,7 +611,10 @@ mod tests {
     fn install_command_repeats_the_key_file() {
         let command = |kek_file| install_command(Path::new("new"), kek_file);
         assert_eq!(command(None), "pyramid keys install new");
-        assert_eq!(command(Some(Path::new("a b"))), "pyramid keys install new --kek-file 'a b'");
+        assert_eq!(
+            command(Some(Path::new("a b"))),
+            "pyramid keys install new --kek-file 'a b'"
+        );
     }
 
     #[test]
@@ -564,8 +643,14 @@ mod tests {
         fs::write(&other, Keks::generate("first", &SystemEntropy)).unwrap();
         let [id, _] = [&first, &second].map(|it| create_file(&path, it).unwrap());
         assert_eq!(Keks::load(&path).unwrap().newest_id(), "first");
-        assert!(create_file(&path, &first).is_err(), "a backed up key is never overwritten");
-        assert!(install_file(&path, &other).is_err(), "the id has other material");
+        assert!(
+            create_file(&path, &first).is_err(),
+            "a backed up key is never overwritten"
+        );
+        assert!(
+            install_file(&path, &other).is_err(),
+            "the id has other material"
+        );
         for _ in 0..2 {
             assert_eq!(install_file(&path, &first).unwrap(), id);
         }

@@ -173,7 +173,9 @@ fn main() -> ExitCode {
 fn report_error(error: &anyhow::Error) -> ExitCode {
     match error.downcast_ref() {
         Some(ErrorList(errors)) => {
-            errors.iter().for_each(|error| print_notice(&format!("error: {error}")));
+            errors
+                .iter()
+                .for_each(|error| print_notice(&format!("error: {error}")));
         }
         None => print_notice(&format!("error: {error:#}")),
     }
@@ -187,10 +189,10 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
         return ExitCode::from(EXIT_INTERRUPTED);
     }
     let writer_error = error.downcast_ref::<pyramid_writer::replica::Error>();
-    ExitCode::from(
-        writer_error
-            .map_or_else(|| bucket::exit_code(error), pyramid_writer::replica::Error::exit_code),
-    )
+    ExitCode::from(writer_error.map_or_else(
+        || bucket::exit_code(error),
+        pyramid_writer::replica::Error::exit_code,
+    ))
 }
 
 #[derive(Debug, clap::Args)]
@@ -210,6 +212,9 @@ fn print_completion(args: &CompletionArgs, output: &mut Output) -> anyhow::Resul
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Args::command(), "pyramid", &mut script);
     let script = String::from_utf8(script)?;
-    script.trim_end().lines().try_for_each(|line| output.line(line))?;
+    script
+        .trim_end()
+        .lines()
+        .try_for_each(|line| output.line(line))?;
     output.flush()
 }

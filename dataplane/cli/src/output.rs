@@ -51,7 +51,11 @@ pub(crate) struct Output {
 impl Output {
     pub(crate) fn new(format: OutputFormat) -> Self {
         let stdout = io::stdout();
-        Self { is_terminal: stdout.is_terminal(), stdout: BufWriter::new(stdout), format }
+        Self {
+            is_terminal: stdout.is_terminal(),
+            stdout: BufWriter::new(stdout),
+            format,
+        }
     }
 
     pub(crate) fn format(&self) -> OutputFormat {
@@ -60,8 +64,14 @@ impl Output {
 
     /// Returns whether standard output is redirected to a regular file.
     pub(crate) fn is_file(&self) -> bool {
-        let file = self.stdout.get_ref().as_fd().try_clone_to_owned().map(File::from);
-        file.and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.is_file())
+        let file = self
+            .stdout
+            .get_ref()
+            .as_fd()
+            .try_clone_to_owned()
+            .map(File::from);
+        file.and_then(|file| file.metadata())
+            .is_ok_and(|metadata| metadata.is_file())
     }
 
     /// Returns whether a value that is printed as text takes several lines.
@@ -106,7 +116,9 @@ impl Output {
     ) -> anyhow::Result<()> {
         match self.format {
             OutputFormat::Text => lines.into_iter().try_for_each(|line| self.line(line))?,
-            OutputFormat::Json => objects.into_iter().try_for_each(|object| self.json(&object))?,
+            OutputFormat::Json => objects
+                .into_iter()
+                .try_for_each(|object| self.json(&object))?,
         }
         self.flush()
     }
@@ -126,12 +138,22 @@ fn write_line(writer: &mut impl Write, line: &[u8], is_terminal: bool) -> io::Re
 }
 
 fn map_write_error(error: io::Error) -> anyhow::Error {
-    if error.kind() == ErrorKind::BrokenPipe { OutputClosed.into() } else { error.into() }
+    if error.kind() == ErrorKind::BrokenPipe {
+        OutputClosed.into()
+    } else {
+        error.into()
+    }
 }
 
 /// Ignores a closed output pipe, for commands that must finish their work and report its exit code.
 pub(crate) fn ignore_closed(printed: anyhow::Result<()>) -> anyhow::Result<()> {
-    printed.or_else(|error| if error.is::<OutputClosed>() { Ok(()) } else { Err(error) })
+    printed.or_else(|error| {
+        if error.is::<OutputClosed>() {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// Prints one line to standard error, where it cannot mix with results. It is escaped on a
@@ -168,7 +190,9 @@ pub(crate) async fn confirm(question: &str) -> anyhow::Result<()> {
     write!(io::stderr(), "{question} [y/N] ").context("ask for confirmation")?;
     let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
     let answer = answer.context("read the answer")?.unwrap_or_default();
-    let is_yes = ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes));
+    let is_yes = ["y", "yes"]
+        .iter()
+        .any(|yes| answer.trim().eq_ignore_ascii_case(yes));
     ensure!(is_yes, "not confirmed; nothing was changed");
     Ok(())
 }
@@ -198,9 +222,14 @@ pub(crate) fn format_table(
     let heading: Vec<String> = heading.iter().map(|&title| title.to_owned()).collect();
     let lines = || std::iter::once(&heading).chain(rows);
     let width = |column: usize| {
-        lines().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
+        lines()
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count())
+            .max()
     };
-    let widths: Vec<usize> = (0..heading.len()).map(|column| width(column).unwrap_or(0)).collect();
+    let widths: Vec<usize> = (0..heading.len())
+        .map(|column| width(column).unwrap_or(0))
+        .collect();
     lines()
         .map(|row| {
             let cells = row.iter().zip(&widths).enumerate();
@@ -228,7 +257,10 @@ pub(crate) fn truncate_with_ellipsis(text: &str, chars_max: usize) -> String {
     if text.chars().count() <= chars_max {
         return text.to_owned();
     }
-    text.chars().take(chars_max.saturating_sub(1)).chain(['…']).collect()
+    text.chars()
+        .take(chars_max.saturating_sub(1))
+        .chain(['…'])
+        .collect()
 }
 
 /// Formats a size in binary units: `1.5 MiB`.
@@ -282,8 +314,12 @@ impl ProgressIndicator {
     /// Starts counting records for a fixed duration.
     pub(crate) fn records_for(time: Duration) -> Self {
         let left = move |state: &ProgressState, text: &mut dyn fmt::Write| {
-            write!(text, "{:#}", HumanDuration(time.saturating_sub(state.elapsed())))
-                .expect(INFALLIBLE_WRITE);
+            write!(
+                text,
+                "{:#}",
+                HumanDuration(time.saturating_sub(state.elapsed()))
+            )
+            .expect(INFALLIBLE_WRITE);
         };
         let style = style(RECORDS_SPINNER).with_key("time_left", left);
         Self::show(ProgressBar::no_length().with_style(style))
@@ -326,9 +362,12 @@ impl ProgressIndicator {
 fn style(template: &str) -> ProgressStyle {
     let style = ProgressStyle::with_template(template);
     let style = style.expect("the templates above are valid");
-    style.with_key("rate", |state: &ProgressState, text: &mut dyn fmt::Write| {
-        write!(text, "{:.0}/s", state.per_sec()).expect(INFALLIBLE_WRITE);
-    })
+    style.with_key(
+        "rate",
+        |state: &ProgressState, text: &mut dyn fmt::Write| {
+            write!(text, "{:.0}/s", state.per_sec()).expect(INFALLIBLE_WRITE);
+        },
+    )
 }
 
 /// The range of current Unix timestamps in seconds. As milliseconds, they would be dates in 1970.
@@ -341,7 +380,9 @@ const UNIX_MICROS_MIN: u64 = 100_000_000_000_000;
 /// Formats milliseconds since the Unix epoch as RFC 3339: `2026-11-24T18:30:00.250Z`.
 pub(crate) fn format_time(time_ms: u64) -> String {
     // Out-of-range values are not real record times and are clamped.
-    let time = i64::try_from(time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let time = i64::try_from(time_ms)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok());
     format!("{:.3}", time.unwrap_or(Timestamp::MAX))
 }
 
@@ -424,7 +465,10 @@ mod tests {
             [0, 1, 2].map(|n| pluralize(n, "record")),
             ["0 records", "1 record", "2 records"]
         );
-        assert_eq!([1, 2].map(|n| pluralize(n, "batch")), ["1 batch", "2 batches"]);
+        assert_eq!(
+            [1, 2].map(|n| pluralize(n, "batch")),
+            ["1 batch", "2 batches"]
+        );
     }
 
     #[test]
@@ -435,8 +479,10 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_longest_cell() {
-        let rows =
-            [vec!["a".to_owned(), "1000".to_owned()], vec!["long".to_owned(), "2".to_owned()]];
+        let rows = [
+            vec!["a".to_owned(), "1000".to_owned()],
+            vec!["long".to_owned(), "2".to_owned()],
+        ];
         assert_eq!(
             format_table(1, &["NAME", "N"], &rows),
             ["NAME     N", "a     1000", "long     2"]
@@ -486,7 +532,15 @@ mod tests {
             assert_eq!(parse_relative_time(text, NOW_MS), Some(expected), "{text}");
         }
         // Months and years have no fixed length.
-        for text in ["15", "m", "18:30:00", "1mo", "1y", "+-15m", "99999999999999999999d"] {
+        for text in [
+            "15",
+            "m",
+            "18:30:00",
+            "1mo",
+            "1y",
+            "+-15m",
+            "99999999999999999999d",
+        ] {
             assert_eq!(parse_relative_time(text, NOW_MS), None, "{text}");
         }
     }
@@ -494,8 +548,15 @@ mod tests {
     #[test]
     fn missing_time_zone_is_reported() {
         let error = parse_time("2026-11-24T12:00:00").unwrap_err();
-        assert!(error.starts_with("missing time zone; use 2026-11-24T12:00:00Z"), "{error}");
-        assert!(parse_time("2026-11-24").unwrap_err().starts_with("expected a time such as"));
+        assert!(
+            error.starts_with("missing time zone; use 2026-11-24T12:00:00Z"),
+            "{error}"
+        );
+        assert!(
+            parse_time("2026-11-24")
+                .unwrap_err()
+                .starts_with("expected a time such as")
+        );
     }
 
     #[test]

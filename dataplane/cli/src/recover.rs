@@ -100,7 +100,10 @@ pub(crate) struct Args {
 /// Runs or plans the recovery and returns the exit code. After an error, nothing has been
 /// recovered.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
-    let args = Args { bucket: args.bucket.clone().with_recorded_flags(&args.data_dir)?, ..args };
+    let args = Args {
+        bucket: args.bucket.clone().with_recorded_flags(&args.data_dir)?,
+        ..args
+    };
     let mut bucket = args.bucket.open(&args.data_dir).await?;
     let options = Options {
         take_over: args.take_over,
@@ -121,24 +124,39 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     }
     bucket.store = bucket.settings.open().await.context(StoreUnwritableError)?;
     if let Some(probe) = bucket.settings.probe(&bucket.store, &bucket.prefix)? {
-        with_progress(|_| async { probe.run(Occasion::Write).await.map_err(explain_probe_error) })
-            .await?;
+        with_progress(|_| async {
+            probe
+                .run(Occasion::Write)
+                .await
+                .map_err(explain_probe_error)
+        })
+        .await?;
     }
     let key_path = args.data_dir.join("kek");
     let lacked_key = !key_path.exists();
     let built = build(&bucket, options, &args).await;
     if lacked_key && key_path.exists() {
-        print_remark(&format!("copied the key file to {}", key_path.display()), output)?;
+        print_remark(
+            &format!("copied the key file to {}", key_path.display()),
+            output,
+        )?;
     }
     let report = match built {
         Ok(report) => report,
         Err(error) => {
-            let Some(Error::Loss(report)) = error.downcast_ref() else { return Err(error) };
+            let Some(Error::Loss(report)) = error.downcast_ref() else {
+                return Err(error);
+            };
             ignore_closed(print_report(report, &bucket.names, None, output))?;
             return Err(refusal(report));
         }
     };
-    ignore_closed(print_report(&report, &bucket.names, Some(&next_command(&args)), output))?;
+    ignore_closed(print_report(
+        &report,
+        &bucket.names,
+        Some(&next_command(&args)),
+        output,
+    ))?;
     Ok(0)
 }
 
@@ -164,13 +182,22 @@ async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result
         if let Some(kek_file) = &args.bucket.kek_file {
             install_key(kek_file, &path.join("kek"), &bucket.keks)?;
         }
-        store::record(path, args.bucket.object_store.as_deref(), &args.bucket.objects)?;
+        store::record(
+            path,
+            args.bucket.object_store.as_deref(),
+            &args.bucket.objects,
+        )?;
         // The user of a new directory has another identity than the one in the permissions.
         dev_dir::write(&path.join(dev_dir::GRANTS_PENDING_FILE), b"")?;
         let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
-        let wal =
-            wal::Config { segment_bytes: args.segment_bytes, ..wal::Config::new(bytes_max, 0) };
-        recovery.run(&mut directory, &wal).await.map_err(explain_error)
+        let wal = wal::Config {
+            segment_bytes: args.segment_bytes,
+            ..wal::Config::new(bytes_max, 0)
+        };
+        recovery
+            .run(&mut directory, &wal)
+            .await
+            .map_err(explain_error)
     })
     .await
 }
@@ -237,23 +264,50 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
 
 /// Returns the command that starts the recovered Writer.
 fn next_command(args: &Args) -> String {
-    let Args { data_dir, bucket: BucketArgs { object_store, objects, .. }, segment_bytes, .. } =
-        args;
-    let ObjectArgs { store_prefix, store_endpoint, store_region, store_ca, store_credentials } =
-        objects;
+    let Args {
+        data_dir,
+        bucket: BucketArgs {
+            object_store,
+            objects,
+            ..
+        },
+        segment_bytes,
+        ..
+    } = args;
+    let ObjectArgs {
+        store_prefix,
+        store_endpoint,
+        store_region,
+        store_ca,
+        store_credentials,
+    } = objects;
     let path = |path: &Path| path.display().to_string();
     let flags = [
-        ("--data-dir", Some(path(data_dir)).filter(|_| data_dir != Path::new(DATA_DIR))),
+        (
+            "--data-dir",
+            Some(path(data_dir)).filter(|_| data_dir != Path::new(DATA_DIR)),
+        ),
         ("--object-store", object_store.clone()),
-        ("--store-prefix", Some(store_prefix.clone()).filter(|prefix| !prefix.is_empty())),
+        (
+            "--store-prefix",
+            Some(store_prefix.clone()).filter(|prefix| !prefix.is_empty()),
+        ),
         ("--store-endpoint", store_endpoint.clone()),
         ("--store-region", store_region.clone()),
         ("--store-ca", store_ca.as_deref().map(path)),
-        ("--store-credentials", store_credentials.as_deref().map(path)),
-        ("--segment-bytes", (*segment_bytes != SEGMENT_BYTES).then(|| segment_bytes.to_string())),
+        (
+            "--store-credentials",
+            store_credentials.as_deref().map(path),
+        ),
+        (
+            "--segment-bytes",
+            (*segment_bytes != SEGMENT_BYTES).then(|| segment_bytes.to_string()),
+        ),
     ];
     let arguments = flags.iter().filter_map(|(flag, value)| {
-        value.as_ref().map(|value| format!(" {flag} {}", shell_quote(value)))
+        value
+            .as_ref()
+            .map(|value| format!(" {flag} {}", shell_quote(value)))
     });
     format!("pyramid dev{}", arguments.collect::<String>())
 }
@@ -265,7 +319,10 @@ fn print_report(
     next: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    output.print_all(to_text(report, names, next), [to_json(report, names, next.is_some())])
+    output.print_all(
+        to_text(report, names, next),
+        [to_json(report, names, next.is_some())],
+    )
 }
 
 /// Returns a table of the streams, and an empty line.
@@ -290,14 +347,24 @@ pub(crate) fn stream_table(report: &RecoveryReport) -> Vec<String> {
 
 fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
     let mut lines = stream_table(report);
-    let losses = report.losses.iter().chain(&report.tail).filter(|it| !report.is_in_notes(it));
+    let losses = report
+        .losses
+        .iter()
+        .chain(&report.tail)
+        .filter(|it| !report.is_in_notes(it));
     lines.extend(losses.map(ToString::to_string));
     lines.extend(note_lines(report));
-    let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
+    let streams = pluralize(
+        u64::try_from(report.streams.len()).unwrap_or(u64::MAX),
+        "stream",
+    );
     let cluster_id = names.cluster_id();
     lines.push(match next {
         Some(_) => {
-            format!("recovered {streams} of cluster {cluster_id}, epoch {}", report.epoch)
+            format!(
+                "recovered {streams} of cluster {cluster_id}, epoch {}",
+                report.epoch
+            )
         }
         None => format!("would recover {streams} of cluster {cluster_id}"),
     });
@@ -332,7 +399,11 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
 /// Describes where the recovery ends, and how much of the bucket is newer.
 pub(crate) fn end_line(report: &RecoveryReport) -> String {
     let (time, index) = (format_time(report.time_ms), report.index.unwrap_or(0));
-    let later = match report.newest_ms.saturating_sub(report.time_ms).div_ceil(1_000) {
+    let later = match report
+        .newest_ms
+        .saturating_sub(report.time_ms)
+        .div_ceil(1_000)
+    {
         0 => String::new(),
         seconds => format!(" The newest change in the store is {seconds} s later."),
     };
@@ -357,23 +428,44 @@ fn format_age(seconds: u64) -> String {
 fn note_lines(report: &RecoveryReport) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for stream in &report.streams {
-        lines.extend(stream.notes().map(|note| format!("{}: {note}", stream.name)));
+        lines.extend(
+            stream
+                .notes()
+                .map(|note| format!("{}: {note}", stream.name)),
+        );
     }
     for key in &report.rebuilt_objects {
-        lines.push(format!("{key} is missing or damaged, and is rebuilt from other objects"));
+        lines.push(format!(
+            "{key} is missing or damaged, and is rebuilt from other objects"
+        ));
     }
     for SkippedObject { key, reason } in &report.ignored_objects {
         lines.push(format!("ignored {key}: {reason}"));
     }
     let unused = [
-        (report.later_chunks, "chunk", "from after the end of the archive"),
-        (report.late_objects, "object", "from a fenced Writer or an interrupted recovery"),
+        (
+            report.later_chunks,
+            "chunk",
+            "from after the end of the archive",
+        ),
+        (
+            report.late_objects,
+            "object",
+            "from a fenced Writer or an interrupted recovery",
+        ),
     ];
     for (count, kind, origin) in unused.into_iter().filter(|(count, ..)| *count > 0) {
         let count = pluralize(count as u64, kind);
-        lines.push(format!("not used, and kept for at least the orphan age: {count} {origin}"));
+        lines.push(format!(
+            "not used, and kept for at least the orphan age: {count} {origin}"
+        ));
     }
-    lines.extend(report.warnings.iter().map(|it| format!("warning: {}", it.message)));
+    lines.extend(
+        report
+            .warnings
+            .iter()
+            .map(|it| format!("warning: {}", it.message)),
+    );
     lines
 }
 
@@ -438,7 +530,10 @@ mod tests {
         let ages = [119, 120, 7_199, 7_200, 172_799, 172_800].map(format_age);
         assert_eq!(ages, ["119 s", "2 min", "119 min", "2 h", "47 h", "2 d"]);
         let time_ms = SystemClock.wall_ms() - 80 * 3_600_000;
-        let line = end_line(&RecoveryReport { time_ms, ..RecoveryReport::default() });
+        let line = end_line(&RecoveryReport {
+            time_ms,
+            ..RecoveryReport::default()
+        });
         assert!(line.contains("Z (3 d ago), with log entry"), "{line}");
     }
 
@@ -456,10 +551,20 @@ mod tests {
             accepted: Vec::new(),
             known_offset: Offset::new(85),
         };
-        let left_out = |name: &str| Loss::LeftOut { stream: name.into(), from: Offset::new(55) };
-        let gap = Loss::ArchiveGap { entries: 7..9, next: "next".parse().unwrap() };
+        let left_out = |name: &str| Loss::LeftOut {
+            stream: name.into(),
+            from: Offset::new(55),
+        };
+        let gap = Loss::ArchiveGap {
+            entries: 7..9,
+            next: "next".parse().unwrap(),
+        };
         let (streams, tail) = (vec![stream], vec![gap, left_out("a"), left_out("b")]);
-        let report = RecoveryReport { streams, tail, ..RecoveryReport::default() };
+        let report = RecoveryReport {
+            streams,
+            tail,
+            ..RecoveryReport::default()
+        };
         let names = ObjectNames::new("", ClusterId::new([7; 16])).unwrap();
         assert_eq!(
             to_text(&report, &names, Some("pyramid dev"))[3..6],
@@ -476,8 +581,13 @@ mod tests {
     fn unchecked_history_is_mentioned() {
         let names = ObjectNames::new("", ClusterId::new([7; 16])).unwrap();
         let line = |unchecked_chunks| {
-            let report = RecoveryReport { unchecked_chunks, ..RecoveryReport::default() };
-            to_text(&report, &names, None).into_iter().find(|it| it.starts_with("Older history"))
+            let report = RecoveryReport {
+                unchecked_chunks,
+                ..RecoveryReport::default()
+            };
+            to_text(&report, &names, None)
+                .into_iter()
+                .find(|it| it.starts_with("Older history"))
         };
         let expected = "Older history was not checked: 1 chunk. `pyramid verify --all` reads it.";
         assert_eq!([line(0), line(1)], [None, Some(expected.to_owned())]);

@@ -99,10 +99,18 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { backend, command } = args;
     let target = match (backend.resolve()?, &command) {
         (Backend::Cluster(cluster), Command::List(args)) => {
-            return cluster.open().await?.list_replicas(args.object.name.as_deref(), output).await;
+            return cluster
+                .open()
+                .await?
+                .list_replicas(args.object.name.as_deref(), output)
+                .await;
         }
         (Backend::Cluster(cluster), Command::Transfer(TransferArgs { to, object })) => {
-            return cluster.open().await?.transfer(object.name.as_deref(), *to, output).await;
+            return cluster
+                .open()
+                .await?
+                .transfer(object.name.as_deref(), *to, output)
+                .await;
         }
         (Backend::Cluster(_), _) => bail!(
             "not supported on a Kubernetes cluster: the operator manages the replicas; run `kubectl \
@@ -141,10 +149,15 @@ async fn transfer(
     let (mut rpc, before) = clients.leader().await?;
     ensure!(!before.peers.is_empty(), "this Writer has a single replica");
     let (from, start) = (before.node_id, Instant::now());
-    let request =
-        pb::TransferLeadershipRequest { cluster_id: before.cluster_id, to: args.to.unwrap_or(0) };
+    let request = pb::TransferLeadershipRequest {
+        cluster_id: before.cluster_id,
+        to: args.to.unwrap_or(0),
+    };
     let response = rpc.transfer_leadership(request).await.map_err(status_error);
-    let leader = response.context("transfer leadership")?.into_inner().leader_id;
+    let leader = response
+        .context("transfer leadership")?
+        .into_inner()
+        .leader_id;
     print_transfer(from, leader, start, output)
 }
 
@@ -160,7 +173,10 @@ fn print_transfer(
     } else {
         format!("transferred leadership from replica {from} to replica {leader} in {elapsed_ms} ms")
     };
-    output.print(&text, &json!({ "from": from, "leader": leader, "elapsed_ms": elapsed_ms }))
+    output.print(
+        &text,
+        &json!({ "from": from, "leader": leader, "elapsed_ms": elapsed_ms }),
+    )
 }
 
 async fn feature_level(
@@ -170,7 +186,10 @@ async fn feature_level(
 ) -> anyhow::Result<()> {
     let (mut rpc, leader) = members::find_leader(&target.replica_clients().await?.0).await?;
     if let Some(level) = args.level {
-        let request = pb::SetFeatureLevelRequest { cluster_id: leader.cluster_id.clone(), level };
+        let request = pb::SetFeatureLevelRequest {
+            cluster_id: leader.cluster_id.clone(),
+            level,
+        };
         rpc.set_feature_level(request)
             .await
             .map_err(status_error)

@@ -59,7 +59,10 @@ impl ShutdownSignal {
             signals.next().await;
             std::process::exit(EXIT_INTERRUPTED.into());
         });
-        Ok(Self { requested, _listener: listener })
+        Ok(Self {
+            requested,
+            _listener: listener,
+        })
     }
 
     /// Waits for the first signal, or returns immediately if it has already arrived.

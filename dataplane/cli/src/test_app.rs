@@ -50,7 +50,11 @@ pub(crate) struct Args {
     target: Target,
 
     /// Value of a record that the application accepts. Can be repeated.
-    #[arg(long = "record", value_name = "VALUE", required_unless_present = "file")]
+    #[arg(
+        long = "record",
+        value_name = "VALUE",
+        required_unless_present = "file"
+    )]
     records: Vec<String>,
 
     /// File with the value of one such record per line.
@@ -158,7 +162,11 @@ async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, F
     let (counted_before, accepted_before) = (count(args).await?, probe.accepted_records);
     let verdict = (rule.check)(probe, args).await?;
     let accepted = probe.accepted_records - accepted_before;
-    match count(args).await?.zip(counted_before).map(|(after, before)| after - before) {
+    match count(args)
+        .await?
+        .zip(counted_before)
+        .map(|(after, before)| after - before)
+    {
         Some(applied) if applied != i128::from(accepted) => Err(Failure::Broken(format!(
             "the application accepted {}, but --count-command changed by {applied}",
             pluralize(accepted, "record")
@@ -168,9 +176,19 @@ async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, F
 }
 
 async fn count(args: &Args) -> anyhow::Result<Option<i128>> {
-    let Some(command) = &args.count_command else { return Ok(None) };
-    let ran = shell(command).stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
-    ensure!(ran.status.success(), "--count-command failed with {}", ran.status);
+    let Some(command) = &args.count_command else {
+        return Ok(None);
+    };
+    let ran = shell(command)
+        .stdout(Stdio::piped())
+        .spawn()?
+        .wait_with_output()
+        .await?;
+    ensure!(
+        ran.status.success(),
+        "--count-command failed with {}",
+        ran.status
+    );
     let text = String::from_utf8_lossy(&ran.stdout);
     let count = text.trim().parse::<u64>().ok();
     Ok(Some(
@@ -187,7 +205,11 @@ fn shell(command: &str) -> Command {
 }
 
 async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
-    let format = if args.import { LineFormat::Records } else { LineFormat::Text };
+    let format = if args.import {
+        LineFormat::Records
+    } else {
+        LineFormat::Text
+    };
     let rules = LineRules::new(format, pyramid_protocol::limits::RECORD_BYTES_MAX);
     let source = args.file.clone().map(InputSource::File);
     let source = source.unwrap_or_else(|| InputSource::Lines(args.records.clone()));
@@ -195,12 +217,21 @@ async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
     while samples.len() < SAMPLES_MAX
         && let Some(lines) = input.next().await
     {
-        let lines = lines?.into_iter().filter(|line| args.file.is_none() || !line.value.is_empty());
-        samples.extend(lines.map(|InputLine { key, value, headers, .. }| pb::Record {
-            key,
-            value,
-            headers,
-        }));
+        let lines = lines?
+            .into_iter()
+            .filter(|line| args.file.is_none() || !line.value.is_empty());
+        samples.extend(lines.map(
+            |InputLine {
+                 key,
+                 value,
+                 headers,
+                 ..
+             }| pb::Record {
+                key,
+                value,
+                headers,
+            },
+        ));
     }
     ensure!(!samples.is_empty(), "there is no sample record");
     Ok(samples)

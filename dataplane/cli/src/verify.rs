@@ -59,21 +59,40 @@ pub(crate) struct Args {
 
 /// Verifies the objects, prints the report and returns the exit code.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
-    let end_ms_min = args.max_staleness.map(|it| SystemClock.wall_ms().saturating_sub(millis(it)));
-    let bucket = args.bucket.with_recorded_flags(&args.data_dir)?.open(&args.data_dir).await?;
-    let options = VerifyOptions { reads_all: args.all, end_ms_min };
+    let end_ms_min = args
+        .max_staleness
+        .map(|it| SystemClock.wall_ms().saturating_sub(millis(it)));
+    let bucket = args
+        .bucket
+        .with_recorded_flags(&args.data_dir)?
+        .open(&args.data_dir)
+        .await?;
+    let options = VerifyOptions {
+        reads_all: args.all,
+        end_ms_min,
+    };
     let (bucket, cluster_id) = (&bucket, bucket.names.cluster_id());
     let (report, verified) = bucket::with_progress(|progress| async move {
         // A missing `cluster.json` is then a finding, and does not end the check.
-        let planning = Options { take_over: true, ..Options::default() };
+        let planning = Options {
+            take_over: true,
+            ..Options::default()
+        };
         let recovery = bucket.plan(planning, progress).await?;
-        let verified = recovery.verify(options).await.map_err(bucket::explain_error)?;
+        let verified = recovery
+            .verify(options)
+            .await
+            .map_err(bucket::explain_error)?;
         Ok((recovery.report().clone(), verified))
     })
     .await?;
     let json = to_json(&report, &verified, cluster_id);
     ignore_closed(output.print_all(to_text(&report, &verified, cluster_id), [json]))?;
-    Ok(if verified.findings.is_empty() { 0 } else { EXIT_PROBLEMS })
+    Ok(if verified.findings.is_empty() {
+        0
+    } else {
+        EXIT_PROBLEMS
+    })
 }
 
 fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: ClusterId) -> Vec<String> {
@@ -88,13 +107,27 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
     }
     lines.push(end_line(report));
     let earliest = format_time(verified.earliest_ms);
-    lines.push(format!("--until reaches back to {earliest}. Earlier times were not checked."));
-    let (chunks, bytes) = (pluralize(verified.chunks_read, "chunk"), verified.bytes_read);
-    lines.push(format!("read {chunks}, {}, of cluster {cluster_id}", format_bytes(bytes)));
+    lines.push(format!(
+        "--until reaches back to {earliest}. Earlier times were not checked."
+    ));
+    let (chunks, bytes) = (
+        pluralize(verified.chunks_read, "chunk"),
+        verified.bytes_read,
+    );
+    lines.push(format!(
+        "read {chunks}, {}, of cluster {cluster_id}",
+        format_bytes(bytes)
+    ));
     let accepted = report.streams.iter().flat_map(|stream| &stream.accepted);
-    let except = match accepted.map(|it| it.end.get() - it.start.get()).sum::<u64>() {
+    let except = match accepted
+        .map(|it| it.end.get() - it.start.get())
+        .sum::<u64>()
+    {
         0 => String::new(),
-        count => format!(", except for an accepted loss of {}", pluralize(count, "record")),
+        count => format!(
+            ", except for an accepted loss of {}",
+            pluralize(count, "record")
+        ),
     };
     lines.push(match (verified.findings.len(), verified.chunks_skipped) {
         (0, 0) => format!("clean: all chunks were read{except}"),
@@ -110,7 +143,9 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
 fn to_json(report: &RecoveryReport, verified: &Verification, cluster_id: ClusterId) -> Value {
     let list = |list: &[Finding]| -> Vec<Value> {
         let object = |it: &Finding| it.object.as_ref().map(ToString::to_string);
-        list.iter().map(|it| json!({"object": object(it), "message": it.message})).collect()
+        list.iter()
+            .map(|it| json!({"object": object(it), "message": it.message}))
+            .collect()
     };
     json!({
         "clean": verified.findings.is_empty(),
@@ -132,8 +167,15 @@ mod tests {
 
     #[test]
     fn last_line_mentions_the_sample() {
-        let verified = Verification { chunks_skipped: 3, ..Verification::default() };
-        let lines = to_text(&RecoveryReport::default(), &verified, ClusterId::new([7; 16]));
+        let verified = Verification {
+            chunks_skipped: 3,
+            ..Verification::default()
+        };
+        let lines = to_text(
+            &RecoveryReport::default(),
+            &verified,
+            ClusterId::new([7; 16]),
+        );
         let expected = "clean in the recovery window and in a sample of older chunks; --all also \
                         reads the other 3";
         assert_eq!(lines.last().unwrap(), expected);

@@ -78,8 +78,14 @@ impl Default for Options {
 impl Options {
     /// Rejects limits with which no append would ever be sent, and caps those that would overflow.
     fn validated(self) -> Self {
-        assert!(self.in_flight_bytes_max > 0, "in_flight_bytes_max must be at least 1");
-        assert!(self.call_age >= Duration::from_millis(1), "call_age must be at least 1 ms");
+        assert!(
+            self.in_flight_bytes_max > 0,
+            "in_flight_bytes_max must be at least 1"
+        );
+        assert!(
+            self.call_age >= Duration::from_millis(1),
+            "call_age must be at least 1 ms"
+        );
         Self {
             in_flight_max: self.in_flight_max.clamp(1, Semaphore::MAX_PERMITS),
             timeout: self.timeout.min(TIMEOUT_MAX),
@@ -148,7 +154,11 @@ impl AppendSession {
         observer: Box<dyn AppendObserver>,
     ) -> PendingAppend {
         let reservation = self.reserve(request.payload_len()).await;
-        AppendReservation { observer: Some(observer), ..reservation }.append(request)
+        AppendReservation {
+            observer: Some(observer),
+            ..reservation
+        }
+        .append(request)
     }
 
     /// Reserves capacity for an append of `payload_len` bytes. This method is cancel safe.
@@ -161,7 +171,11 @@ impl AppendSession {
             slot.expect("the session's semaphores are never closed"),
             bytes.expect("the session's semaphores are never closed"),
         ];
-        AppendReservation { session: self, permits, observer: None }
+        AppendReservation {
+            session: self,
+            permits,
+            observer: None,
+        }
     }
 }
 
@@ -184,7 +198,10 @@ impl AppendReservation<'_> {
         // The channel has one slot per permit, so sending only fails if the driver has exited. The
         // entry is then dropped, and its `PendingAppend` reports the error.
         drop(self.session.queue.try_send(entry));
-        PendingAppend { result: pending, has_producer }
+        PendingAppend {
+            result: pending,
+            has_producer,
+        }
     }
 }
 
@@ -236,8 +253,16 @@ struct ReceivedResponses {
 
 impl SessionDriver {
     fn new(client: Client, incoming: mpsc::Receiver<UnackedAppend>, options: &Options) -> Self {
-        let Options { timeout, call_age, .. } = *options;
-        Self { client, incoming, queue: AppendQueue::default(), timeout, call_age }
+        let Options {
+            timeout, call_age, ..
+        } = *options;
+        Self {
+            client,
+            incoming,
+            queue: AppendQueue::default(),
+            timeout,
+            call_age,
+        }
     }
 
     async fn run(mut self) {
@@ -277,7 +302,8 @@ impl SessionDriver {
             };
             let delay = retry.record_failure(&writer, &refusal);
             let cause = retry.final_error(refusal);
-            self.queue.handle_disconnect(unacknowledged, Instant::now(), &cause);
+            self.queue
+                .handle_disconnect(unacknowledged, Instant::now(), &cause);
             if let Some(delay) = delay.filter(|_| !self.queue.is_empty()) {
                 self.back_off(delay, &cause).await;
             }
@@ -391,7 +417,10 @@ struct OutgoingRequests {
 
 impl RequestStream {
     fn new(queued: mpsc::Receiver<pb::AppendRequest>) -> Self {
-        Self(Arc::new(Mutex::new(OutgoingRequests { queued: Some(queued), taken: 0 })))
+        Self(Arc::new(Mutex::new(OutgoingRequests {
+            queued: Some(queued),
+            taken: 0,
+        })))
     }
 
     /// Discards the buffered requests and returns the number that the connection has taken.
@@ -407,7 +436,9 @@ impl Stream for RequestStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut outgoing = self.0.lock();
-        let Some(queued) = &mut outgoing.queued else { return Poll::Ready(None) };
+        let Some(queued) = &mut outgoing.queued else {
+            return Poll::Ready(None);
+        };
         let request = ready!(queued.poll_recv(cx));
         outgoing.taken += usize::from(request.is_some());
         Poll::Ready(request)

@@ -103,7 +103,10 @@ pub(crate) struct ChunkPermit {
 impl BytePool {
     fn new(bytes: u32) -> Self {
         let free = Semaphore::new(usize::try_from(bytes).unwrap_or(Semaphore::MAX_PERMITS));
-        Self { free: Arc::new(free), max: bytes }
+        Self {
+            free: Arc::new(free),
+            max: bytes,
+        }
     }
 
     async fn take(&self, bytes: usize) -> OwnedSemaphorePermit {
@@ -133,7 +136,11 @@ impl ByteBudget {
     /// most `chunks_max` open large chunks. Both values are raised to at least 1.
     #[must_use]
     pub fn partition(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
-        Self::with_pools(self.pool.clone(), BytePool::new(reserve_bytes.max(1)), chunks_max)
+        Self::with_pools(
+            self.pool.clone(),
+            BytePool::new(reserve_bytes.max(1)),
+            chunks_max,
+        )
     }
 
     fn with_pools(pool: BytePool, reserve: BytePool, chunks_max: usize) -> Self {
@@ -151,7 +158,10 @@ impl ByteBudget {
     /// Creates an empty account for one reader.
     #[must_use]
     pub fn share(&self) -> BudgetShare {
-        BudgetShare { budget: self.clone(), usage: Arc::default() }
+        BudgetShare {
+            budget: self.clone(),
+            usage: Arc::default(),
+        }
     }
 
     /// Returns whether at least half of the pool is free.
@@ -194,7 +204,9 @@ impl ByteBudget {
         }
         let permits = chunk_permits(plain_bytes).into();
         Some(ChunkPermit {
-            _permit: Arc::clone(&self.chunks).try_acquire_many_owned(permits).ok()?,
+            _permit: Arc::clone(&self.chunks)
+                .try_acquire_many_owned(permits)
+                .ok()?,
         })
     }
 }
@@ -211,7 +223,12 @@ impl BudgetShare {
     ///
     /// Does not panic, because a budget is never closed.
     pub async fn acquire(&self, bytes: usize) -> BytePermit {
-        let ByteBudget { pool, reserve, memory_waiters, .. } = &self.budget;
+        let ByteBudget {
+            pool,
+            reserve,
+            memory_waiters,
+            ..
+        } = &self.budget;
         let permit = tokio::select! {
             biased;
             permit = pool.take(bytes) => permit,
@@ -225,12 +242,20 @@ impl BudgetShare {
             } => permit,
         };
         self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
-        BytePermit { permit, bytes, usage: Arc::clone(&self.usage) }
+        BytePermit {
+            permit,
+            bytes,
+            usage: Arc::clone(&self.usage),
+        }
     }
 
     /// Waits for a permit to open a chunk that decodes to `plain_bytes`.
     pub(crate) async fn open_chunk(&self, plain_bytes: u64) -> ChunkPermit {
-        let ByteBudget { chunks, chunk_waiters, .. } = &self.budget;
+        let ByteBudget {
+            chunks,
+            chunk_waiters,
+            ..
+        } = &self.budget;
         let permit = tokio::select! {
             biased;
             permit = Arc::clone(chunks).acquire_many_owned(chunk_permits(plain_bytes).into()) => permit,
@@ -240,7 +265,9 @@ impl BudgetShare {
                 std::future::pending().await
             } => permit,
         };
-        ChunkPermit { _permit: permit.expect("a budget's semaphores are never closed") }
+        ChunkPermit {
+            _permit: permit.expect("a budget's semaphores are never closed"),
+        }
     }
 
     pub(crate) fn budget(&self) -> &ByteBudget {
@@ -268,10 +295,17 @@ impl BytePermit {
     #[must_use]
     pub fn split(&mut self, bytes: usize) -> Self {
         let permits = bytes.min(self.permit.num_permits());
-        let permit = self.permit.split(permits).expect("the amount is capped above");
+        let permit = self
+            .permit
+            .split(permits)
+            .expect("the amount is capped above");
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        Self { permit, bytes, usage: Arc::clone(&self.usage) }
+        Self {
+            permit,
+            bytes,
+            usage: Arc::clone(&self.usage),
+        }
     }
 
     /// Keeps the bytes reserved, but no longer counts them as held by their reader. This is for a
@@ -338,8 +372,14 @@ mod tests {
         assert!(try_acquire(&greedy, 1).is_none());
         let held = try_acquire(&modest, 3);
         assert!(held.is_some());
-        assert!(try_acquire(&modest, 1).is_none(), "the reader already holds bytes");
-        assert!(try_acquire(&part.share(), 3).is_none(), "the reserve is limited too");
+        assert!(
+            try_acquire(&modest, 1).is_none(),
+            "the reader already holds bytes"
+        );
+        assert!(
+            try_acquire(&part.share(), 3).is_none(),
+            "the reserve is limited too"
+        );
         assert!(
             try_acquire(&budget.partition(5, 1).share(), 3).is_some(),
             "each partition has a reserve"
@@ -383,7 +423,10 @@ mod tests {
         let _reserve = part.share().acquire(4).await;
         let wanted = || {
             let memory = part.wait_for_memory_contention().now_or_never();
-            (memory.is_some(), part.wait_for_chunk_contention().now_or_never().is_some())
+            (
+                memory.is_some(),
+                part.wait_for_chunk_contention().now_or_never().is_some(),
+            )
         };
         let held = modest.acquire(1).await;
         let mut for_memory = Box::pin(modest.acquire(4));
@@ -416,7 +459,12 @@ mod tests {
         let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk(8 << 20)).collect();
         assert_eq!(open.len(), 2);
         assert!(part.share().open_chunk(8 << 20).now_or_never().is_some());
-        assert!(ByteBudget::new(10).partition(5, 1).try_prefetch_chunk(8 << 20).is_some());
+        assert!(
+            ByteBudget::new(10)
+                .partition(5, 1)
+                .try_prefetch_chunk(8 << 20)
+                .is_some()
+        );
     }
 
     #[test]

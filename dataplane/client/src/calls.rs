@@ -21,7 +21,10 @@ impl Client {
     ///
     /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn get_stream(&self, request: pb::GetStreamRequest) -> Result<pb::StreamInfo, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.get_stream(request).await }).await
+        self.call(request, |mut grpc, request| async move {
+            grpc.get_stream(request).await
+        })
+        .await
     }
 
     /// Lists streams, ordered by name.
@@ -33,8 +36,10 @@ impl Client {
         &self,
         request: pb::ListStreamsRequest,
     ) -> Result<pb::ListStreamsResponse, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.list_streams(request).await })
-            .await
+        self.call(request, |mut grpc, request| async move {
+            grpc.list_streams(request).await
+        })
+        .await
     }
 
     /// Creates or takes over a producer. A retry after a lost response takes over the producer that
@@ -47,8 +52,10 @@ impl Client {
         &self,
         request: pb::InitProducerRequest,
     ) -> Result<pb::InitProducerResponse, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.init_producer(request).await })
-            .await
+        self.call(request, |mut grpc, request| async move {
+            grpc.init_producer(request).await
+        })
+        .await
     }
 
     /// Advances the first offset of a stream. Requires the `manage` permission.
@@ -57,7 +64,10 @@ impl Client {
     ///
     /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn trim(&self, request: pb::TrimRequest) -> Result<pb::TrimResponse, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.trim(request).await }).await
+        self.call(request, |mut grpc, request| async move {
+            grpc.trim(request).await
+        })
+        .await
     }
 
     /// Removes producers of a stream. Requires the `manage` permission.
@@ -69,8 +79,10 @@ impl Client {
         &self,
         request: pb::RemoveProducersRequest,
     ) -> Result<pb::RemoveProducersResponse, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.remove_producers(request).await })
-            .await
+        self.call(request, |mut grpc, request| async move {
+            grpc.remove_producers(request).await
+        })
+        .await
     }
 
     /// Lists all cursors of a stream, ordered by name. A long list takes several
@@ -80,16 +92,26 @@ impl Client {
     ///
     /// Fails if the Writer refuses a call or does not respond in time.
     pub async fn list_cursors(&self, stream: &str) -> Result<Vec<pb::Cursor>, Error> {
-        let mut request =
-            pb::ListCursorsRequest { stream: stream.to_owned(), after: String::new() };
+        let mut request = pb::ListCursorsRequest {
+            stream: stream.to_owned(),
+            after: String::new(),
+        };
         let mut cursors = Vec::new();
         loop {
             let page = self
-                .call(request.clone(), |mut grpc, it| async move { grpc.list_cursors(it).await })
+                .call(request.clone(), |mut grpc, it| async move {
+                    grpc.list_cursors(it).await
+                })
                 .await?;
-            let last = page.cursors.last().filter(|_| page.more).map(|it| it.name.clone());
+            let last = page
+                .cursors
+                .last()
+                .filter(|_| page.more)
+                .map(|it| it.name.clone());
             cursors.extend(page.cursors);
-            let Some(after) = last else { return Ok(cursors) };
+            let Some(after) = last else {
+                return Ok(cursors);
+            };
             request.after = after;
         }
     }
@@ -107,8 +129,10 @@ impl Client {
         // Find the leader first, because a failed connection leaves the effect of a call unknown.
         let stream = request.stream.clone();
         self.get_stream(pb::GetStreamRequest { stream }).await?;
-        self.call_with(false, request, |mut grpc, it| async move { grpc.change_cursors(it).await })
-            .await
+        self.call_with(false, request, |mut grpc, it| async move {
+            grpc.change_cursors(it).await
+        })
+        .await
     }
 
     /// Accepts the known losses of a stream. Requires the `manage` permission.
@@ -120,7 +144,10 @@ impl Client {
         &self,
         request: pb::AcceptLossRequest,
     ) -> Result<pb::AcceptLossResponse, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.accept_loss(request).await }).await
+        self.call(request, |mut grpc, request| async move {
+            grpc.accept_loss(request).await
+        })
+        .await
     }
 
     /// Seals the unsealed records into a chunk immediately. Requires the `manage` permission.
@@ -129,7 +156,10 @@ impl Client {
     ///
     /// Fails if the Writer refuses the call or does not respond in time.
     pub async fn seal(&self, request: pb::SealRequest) -> Result<pb::SealResponse, Error> {
-        self.call(request, |mut grpc, request| async move { grpc.seal(request).await }).await
+        self.call(request, |mut grpc, request| async move {
+            grpc.seal(request).await
+        })
+        .await
     }
 
     /// Retries a call until it succeeds, fails permanently or times out.

@@ -49,7 +49,9 @@ impl Options {
 
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options").field("addresses", &self.addresses).finish_non_exhaustive()
+        f.debug_struct("Options")
+            .field("addresses", &self.addresses)
+            .finish_non_exhaustive()
     }
 }
 
@@ -116,7 +118,9 @@ struct ClientInner {
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (replica, _) = self.shared.replicas.current();
-        f.debug_struct("Client").field("address", &replica.address).finish_non_exhaustive()
+        f.debug_struct("Client")
+            .field("address", &replica.address)
+            .finish_non_exhaustive()
     }
 }
 
@@ -141,7 +145,13 @@ impl Client {
         let mut monitor = JoinSet::new();
         monitor.spawn(Arc::clone(&replicas).monitor());
         monitor.spawn(Arc::clone(&replicas).track_members());
-        Ok(Self { shared: Arc::new(ClientInner { options, replicas, _monitor: monitor }) })
+        Ok(Self {
+            shared: Arc::new(ClientInner {
+                options,
+                replicas,
+                _monitor: monitor,
+            }),
+        })
     }
 
     /// Replaces the configured addresses. If one of them is a member's, the client keeps the other
@@ -170,7 +180,12 @@ impl Client {
     #[must_use]
     pub fn writer(&self) -> ReplicaHandle {
         let (replica, generation) = self.shared.replicas.current();
-        ReplicaHandle { client: self.clone(), replica, generation, created_at: Instant::now() }
+        ReplicaHandle {
+            client: self.clone(),
+            replica,
+            generation,
+            created_at: Instant::now(),
+        }
     }
 
     /// Returns the random source for retry jitter.

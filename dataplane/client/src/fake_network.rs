@@ -26,7 +26,11 @@ pub fn listen(mut address: SocketAddr) -> (SocketAddr, PipeAccept) {
     let (connect, accept) = pipes();
     let mut ports = PORTS.lock();
     if address.port() == 0 {
-        address.set_port(ports.last_key_value().map_or(FIRST_PORT, |(last, _)| last + 1));
+        address.set_port(
+            ports
+                .last_key_value()
+                .map_or(FIRST_PORT, |(last, _)| last + 1),
+        );
     }
     ports.insert(address.port(), connect);
     (address, accept)
@@ -39,7 +43,9 @@ pub struct FakeConnect;
 #[tonic::async_trait]
 impl Connect for FakeConnect {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        let port = address
+            .rsplit_once(':')
+            .and_then(|(_, port)| port.parse::<u16>().ok());
         let Some(pipe) = port.and_then(|port| PORTS.lock().get(&port).cloned()) else {
             return Err(io::ErrorKind::ConnectionRefused.into());
         };

@@ -203,7 +203,9 @@ pub struct FakeProducer {
 
 impl FakeStream {
     pub fn next(&self) -> u64 {
-        self.batches.last().map_or(0, |batch| batch.next_offset().get())
+        self.batches
+            .last()
+            .map_or(0, |batch| batch.next_offset().get())
     }
 
     pub fn shipped_offset(&self) -> u64 {
@@ -212,7 +214,8 @@ impl FakeStream {
 
     pub fn append(&mut self, records: &Records) -> u64 {
         let base = self.next();
-        self.batches.push(Batch::new(Offset::new(base), TIME_MS, records));
+        self.batches
+            .push(Batch::new(Offset::new(base), TIME_MS, records));
         base
     }
 
@@ -267,7 +270,10 @@ impl FakeWriter {
         let service = WriterServer::new(FakeWriterService(Arc::clone(&shared)))
             .max_decoding_message_size(4 << 20)
             .max_encoding_message_size(4 << 20);
-        let accept = KillableAccept { inner: accept, network: network.clone() };
+        let accept = KillableAccept {
+            inner: accept,
+            network: network.clone(),
+        };
         let mut writer = Self {
             address,
             network,
@@ -303,7 +309,9 @@ impl FakeWriter {
 
     pub fn fetcher(&self) -> Fetcher {
         let store = Arc::clone(&self.store) as Arc<dyn ObjectStore>;
-        Fetcher::new().with_memory(store).with_threads(Threads::Inline)
+        Fetcher::new()
+            .with_memory(store)
+            .with_threads(Threads::Inline)
     }
 
     pub fn change<T>(&self, change: impl FnOnce(&mut FakeWriterState) -> T) -> T {
@@ -381,11 +389,16 @@ impl FakeWriter {
             let (id, chunk) = (identity.stream_id, sealed.chunk_ref().clone());
             let location = async move {
                 let lifetime = Duration::from_secs(300);
-                chunk::location(&*store, &names, id, &chunk, &key, lifetime).await.unwrap()
+                chunk::location(&*store, &names, id, &chunk, &key, lifetime)
+                    .await
+                    .unwrap()
             };
             (sealed, location)
         };
-        self.store.put(sealed.key(), sealed.bytes().clone(), Condition::Absent).await.unwrap();
+        self.store
+            .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+            .await
+            .unwrap();
         let location = location.await;
         self.change(|state| {
             let stream = state.streams.get_mut(name).unwrap();
@@ -402,7 +415,9 @@ impl FakeWriter {
     pub fn simulate_data_loss(&self, name: &str, safe: u64) {
         self.change(|state| {
             let stream = state.streams.get_mut(name).unwrap();
-            stream.batches.retain(|batch| batch.next_offset().get() <= safe);
+            stream
+                .batches
+                .retain(|batch| batch.next_offset().get() <= safe);
             assert_eq!(stream.next(), safe, "`safe` must be a batch boundary");
             stream.epoch += 1;
             stream.safe_offsets.push((stream.epoch, safe));
@@ -425,7 +440,9 @@ impl FakeWriter {
                 ..pb::AssignedStream::default()
             })
         });
-        self.change_assignment(subscription, |assignment| assignment.streams = shards.collect());
+        self.change_assignment(subscription, |assignment| {
+            assignment.streams = shards.collect()
+        });
     }
 
     /// Makes a subscription Exclusive, and leases only these cursors to its pusher. The leases are
@@ -442,7 +459,10 @@ impl FakeWriter {
 
     pub fn change_assignment(&self, subscription: &str, change: impl FnOnce(&mut pb::Assignment)) {
         self.change(|state| {
-            let assignment = state.assignments.entry(subscription.to_owned()).or_default();
+            let assignment = state
+                .assignments
+                .entry(subscription.to_owned())
+                .or_default();
             assignment.set_start_from(pb::StartFrom::Earliest);
             assignment.set_mode(pb::DeliveryMode::Broadcast);
             change(assignment);

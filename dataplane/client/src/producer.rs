@@ -61,14 +61,31 @@ impl Producer {
             allow_restart: resume == ResumeState::AllowRestart,
         };
         let ready = client.init_producer(request).await?;
-        let pb::InitProducerResponse { id, epoch, next_sequence, .. } = ready;
+        let pb::InitProducerResponse {
+            id,
+            epoch,
+            next_sequence,
+            ..
+        } = ready;
         let in_flight_max = usize::try_from(ready.max_in_flight)
             .unwrap_or(usize::MAX)
             .clamp(1, options.in_flight_max.max(1));
-        let session =
-            AppendSession::new(client.clone(), append::Options { in_flight_max, ..options });
+        let session = AppendSession::new(
+            client.clone(),
+            append::Options {
+                in_flight_max,
+                ..options
+            },
+        );
         let written_crc32c = ready.written_crc32c;
-        Ok(Self { session, stream, id, epoch, next_sequence, written_crc32c })
+        Ok(Self {
+            session,
+            stream,
+            id,
+            epoch,
+            next_sequence,
+            written_crc32c,
+        })
     }
 
     /// Returns the id to keep for [`ResumeState::Id`].
@@ -104,7 +121,11 @@ impl Producer {
             stream_id: None,
             records: records.bytes().clone(),
             expected_next: None,
-            producer: Some(pb::Producer { id: self.id, epoch: self.epoch, sequence }),
+            producer: Some(pb::Producer {
+                id: self.id,
+                epoch: self.epoch,
+                sequence,
+            }),
             records_crc32c: Some(records.crc32c()),
             unchanged_since: None,
             cursor: None,

@@ -112,7 +112,9 @@ pub struct Reader {
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reader").field("ended", &self.session.is_none()).finish_non_exhaustive()
+        f.debug_struct("Reader")
+            .field("ended", &self.session.is_none())
+            .finish_non_exhaustive()
     }
 }
 
@@ -121,7 +123,10 @@ impl Reader {
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
         let (sender, items) = mpsc::channel(1);
-        Self { items, session: Some(Box::pin(ReadDriver::new(client, options, sender).run())) }
+        Self {
+            items,
+            session: Some(Box::pin(ReadDriver::new(client, options, sender).run())),
+        }
     }
 }
 
@@ -261,7 +266,11 @@ impl ReadDriver {
                         writer.report_failure(&Refusal::new(Reason::Unavailable, ""));
                     }
                     // The reader may have been dropped.
-                    drop(self.items.send(Err(Error::Refused(Box::new(refusal)))).await);
+                    drop(
+                        self.items
+                            .send(Err(Error::Refused(Box::new(refusal))))
+                            .await,
+                    );
                     return;
                 }
             };
@@ -276,7 +285,11 @@ impl ReadDriver {
                 return;
             }
             let Some(delay) = delay else { continue };
-            if self.deliver(ReadEvent::Interrupted(refusal.message)).await.is_err() {
+            if self
+                .deliver(ReadEvent::Interrupted(refusal.message))
+                .await
+                .is_err()
+            {
                 return;
             }
             sleep(delay).await;
@@ -313,8 +326,12 @@ impl ReadDriver {
         let (first, messages) =
             opened.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
         self.prefer_leader(writer, first.as_ref()).await?;
-        let mut messages =
-            PeekableResponses { messages, window, chunks: VecDeque::new(), peeked: None };
+        let mut messages = PeekableResponses {
+            messages,
+            window,
+            chunks: VecDeque::new(),
+            peeked: None,
+        };
         self.handle_item(first, &mut messages).await?;
         loop {
             if let Some((location, chunk)) = messages.chunks.pop_front() {
@@ -356,7 +373,9 @@ impl ReadDriver {
             let address = writer.address();
             let message = format!("the replica at {address} may be stale; retry at {leader}");
             let refusal = Refusal::new(Reason::NotLeader, message);
-            return Err(classify_refusal(refusal.with_detail(Detail::LeaderAddress(leader))));
+            return Err(classify_refusal(
+                refusal.with_detail(Detail::LeaderAddress(leader)),
+            ));
         }
         self.continues_stale_read = is_stale;
         Ok(())
@@ -369,8 +388,16 @@ impl ReadDriver {
     ) -> CallResult<()> {
         match item {
             Some(PbItem::Start(start)) => {
-                let pb::ReadStart { first_offset, next_offset, stale, .. } = start;
-                let position = self.progress.handle_start(start).map_err(protocol_violation)?;
+                let pb::ReadStart {
+                    first_offset,
+                    next_offset,
+                    stale,
+                    ..
+                } = start;
+                let position = self
+                    .progress
+                    .handle_start(start)
+                    .map_err(protocol_violation)?;
                 self.deliver(ReadEvent::Started {
                     position,
                     first_offset: Offset::new(first_offset),
@@ -382,9 +409,17 @@ impl ReadDriver {
             Some(PbItem::Batches(pb::ReadBatches { batches })) => {
                 let (stored, bytes) = decode_batches(batches).map_err(protocol_violation)?;
                 let permit = messages.window.take(&self.share, bytes).await;
-                let batches = stored.into_iter().map(|it| it.to_plain()).collect::<Result<_, _>>();
+                let batches = stored
+                    .into_iter()
+                    .map(|it| it.to_plain())
+                    .collect::<Result<_, _>>();
                 let batches = batches.map_err(|error| protocol_violation(error.into()))?;
-                self.deliver_batches(Batches { batches, permit, origin: BatchOrigin::Writer }).await
+                self.deliver_batches(Batches {
+                    batches,
+                    permit,
+                    origin: BatchOrigin::Writer,
+                })
+                .await
             }
             Some(PbItem::Chunk(location)) => {
                 messages.window.release();
@@ -394,14 +429,25 @@ impl ReadDriver {
             }
             Some(PbItem::CaughtUp(pb::CaughtUp { next_offset })) => {
                 let next_offset = Offset::new(next_offset);
-                self.progress.check_offset(next_offset).map_err(protocol_violation)?;
+                self.progress
+                    .check_offset(next_offset)
+                    .map_err(protocol_violation)?;
                 self.record_progress();
                 messages.window.is_caught_up = true;
                 self.deliver(ReadEvent::CaughtUp(next_offset)).await?;
-                if self.progress.options().follow { Ok(()) } else { Err(ReadCallOutcome::Finished) }
+                if self.progress.options().follow {
+                    Ok(())
+                } else {
+                    Err(ReadCallOutcome::Finished)
+                }
             }
-            Some(PbItem::ContinueAt(pb::ContinueAt { offset, next_batch_bytes })) => {
-                self.progress.check_offset(Offset::new(offset)).map_err(protocol_violation)?;
+            Some(PbItem::ContinueAt(pb::ContinueAt {
+                offset,
+                next_batch_bytes,
+            })) => {
+                self.progress
+                    .check_offset(Offset::new(offset))
+                    .map_err(protocol_violation)?;
                 if let Some(next) = messages.window.after_refusal(next_batch_bytes) {
                     return Err(ReadCallOutcome::NextWindow(next));
                 }
@@ -420,7 +466,11 @@ impl ReadDriver {
 
     /// Validates and delivers the next batches.
     async fn deliver_batches(&mut self, batches: Batches) -> CallResult<()> {
-        let Batches { batches, permit, origin } = batches;
+        let Batches {
+            batches,
+            permit,
+            origin,
+        } = batches;
         let mut admitted = Vec::with_capacity(batches.len());
         let mut over = false;
         for batch in batches {
@@ -433,7 +483,11 @@ impl ReadDriver {
                 // The preceding batches are valid and are still delivered.
                 Err(error) => {
                     if !admitted.is_empty() {
-                        let batches = Batches { batches: admitted, permit, origin };
+                        let batches = Batches {
+                            batches: admitted,
+                            permit,
+                            origin,
+                        };
                         self.deliver(ReadEvent::Batches(batches)).await?;
                     }
                     return Err(protocol_violation(error));
@@ -442,9 +496,18 @@ impl ReadDriver {
         }
         if !admitted.is_empty() {
             self.record_progress();
-            self.deliver(ReadEvent::Batches(Batches { batches: admitted, permit, origin })).await?;
+            self.deliver(ReadEvent::Batches(Batches {
+                batches: admitted,
+                permit,
+                origin,
+            }))
+            .await?;
         }
-        if over || self.progress.is_done() { Err(ReadCallOutcome::Finished) } else { Ok(()) }
+        if over || self.progress.is_done() {
+            Err(ReadCallOutcome::Finished)
+        } else {
+            Ok(())
+        }
     }
 
     /// Opens a chunk at the current offset, or at its start if that is later.
@@ -454,13 +517,20 @@ impl ReadDriver {
             .position()
             .ok_or(protocol_violation(ReadProtocolViolation::NotStarted))?;
         let Some(fetcher) = &self.fetcher else {
-            return Err(connection_lost("the Writer sent a chunk location that was not requested"));
+            return Err(connection_lost(
+                "the Writer sent a chunk location that was not requested",
+            ));
         };
         // Another reader may have failed while this one was waiting for its permit.
         if fetcher.is_suspended() {
             return Err(ReadCallOutcome::FallbackToWriter);
         }
-        Ok(ChunkBatches::open(fetcher, location.clone(), reached.offset, open))
+        Ok(ChunkBatches::open(
+            fetcher,
+            location.clone(),
+            reached.offset,
+            open,
+        ))
     }
 
     /// Reads a chunk to its end while prefetching the next ones.
@@ -515,12 +585,17 @@ impl ReadDriver {
                 Some(item) => item,
                 None => next(&mut ahead.messages).await,
             };
-            let end = ahead.chunks.back().map_or(end.get(), |(last, _)| last.next_offset);
+            let end = ahead
+                .chunks
+                .back()
+                .map_or(end.get(), |(last, _)| last.next_offset);
             if let Ok(Some(PbItem::Chunk(location))) = &item
                 && location.base_offset == end
                 && let Some(open) = budget.try_prefetch_chunk(location.plain_bytes)
             {
-                ahead.chunks.push_back((location.clone(), self.open(location, open)?));
+                ahead
+                    .chunks
+                    .push_back((location.clone(), self.open(location, open)?));
             } else {
                 ahead.peeked = Some(item);
                 return pending().await;
@@ -536,7 +611,10 @@ impl ReadDriver {
     }
 
     async fn deliver(&self, item: ReadEvent) -> CallResult<()> {
-        self.items.send(Ok(item)).await.map_err(|_gone| ReadCallOutcome::Finished)
+        self.items
+            .send(Ok(item))
+            .await
+            .map_err(|_gone| ReadCallOutcome::Finished)
     }
 }
 
@@ -607,12 +685,18 @@ enum ChunkError {
 
 impl ChunkError {
     fn is_expired(&self) -> bool {
-        matches!(self, Self::Read(ReadError::Store(object_store::Error::Expired { .. })))
+        matches!(
+            self,
+            Self::Read(ReadError::Store(object_store::Error::Expired { .. }))
+        )
     }
 
     /// Returns whether this reader is permanently unable to open the location.
     fn is_refused(&self) -> bool {
-        matches!(self, Self::Read(ReadError::Store(object_store::Error::Refused { .. })))
+        matches!(
+            self,
+            Self::Read(ReadError::Store(object_store::Error::Refused { .. }))
+        )
     }
 }
 
@@ -635,18 +719,30 @@ impl ChunkBatches {
         open: ChunkPermit,
     ) -> Self {
         let chunk = ChunkReader::located(fetcher, location, chunk::StartPosition::Offset(from));
-        Self { chunk, from, _open: open }
+        Self {
+            chunk,
+            from,
+            _open: open,
+        }
     }
 
     /// Returns the next batches, or `None` at the end. The first batch starts at `from`.
     async fn next(&mut self, share: &BudgetShare) -> Result<Option<Batches>, ChunkError> {
-        let Some(mut batches) = self.chunk.next().await? else { return Ok(None) };
+        let Some(mut batches) = self.chunk.next().await? else {
+            return Ok(None);
+        };
         if let Some(first) = batches.first_mut()
             && first.base_offset < self.from
         {
             *first = first.skip_to(self.from)?;
         }
-        let permit = share.acquire(batches.iter().map(Batch::encoded_len).sum()).await;
-        Ok(Some(Batches { batches, permit, origin: BatchOrigin::Chunk }))
+        let permit = share
+            .acquire(batches.iter().map(Batch::encoded_len).sum())
+            .await;
+        Ok(Some(Batches {
+            batches,
+            permit,
+            origin: BatchOrigin::Chunk,
+        }))
     }
 }

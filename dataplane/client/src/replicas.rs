@@ -98,7 +98,10 @@ impl Replica {
     async fn fetch_members(&self, time_limit: Duration) -> Option<pb::GetMembersResponse> {
         let mut calls = self.grpc_client.clone();
         let response = timeout(time_limit, calls.get_members(pb::GetMembersRequest {})).await;
-        let mut members = response.ok().and_then(Result::ok).map(tonic::Response::into_inner);
+        let mut members = response
+            .ok()
+            .and_then(Result::ok)
+            .map(tonic::Response::into_inner);
         let mut probe = self.probe.lock();
         probe.is_usable = members.as_ref().is_some_and(|members| !members.fenced);
         if let Some(members) = &mut members {
@@ -117,7 +120,12 @@ impl Replica {
     /// Queries the replica for the leader's address. Returns an empty address if it knows no
     /// leader, and `None` if the call fails for another reason.
     async fn query_leader(&self) -> Option<String> {
-        match self.grpc_client.clone().check_leader(pb::CheckLeaderRequest {}).await {
+        match self
+            .grpc_client
+            .clone()
+            .check_leader(pb::CheckLeaderRequest {})
+            .await
+        {
             Ok(_) => Some(self.address.clone()),
             Err(status) => leader_address(&Refusal::from_status(&status)).map(str::to_owned),
         }
@@ -163,7 +171,10 @@ impl RoutingTable {
     }
 
     fn find(&self, address: &str) -> Option<Arc<Replica>> {
-        self.replicas.iter().find(|known| known.address == address).cloned()
+        self.replicas
+            .iter()
+            .find(|known| known.address == address)
+            .cloned()
     }
 
     /// Returns the replica at `address`, and remembers it if it is new.
@@ -208,13 +219,19 @@ impl RoutingTable {
     fn candidates(&self) -> Vec<&Arc<Replica>> {
         let is_usable = |it: &&Arc<Replica>| !self.needs_probe(it) || it.probe.lock().is_usable;
         let usable: Vec<_> = self.replicas.iter().filter(is_usable).collect();
-        if usable.is_empty() { self.replicas.iter().collect() } else { usable }
+        if usable.is_empty() {
+            self.replicas.iter().collect()
+        } else {
+            usable
+        }
     }
 
     /// Returns the candidate that follows the current replica.
     fn next(&self) -> Arc<Replica> {
         let candidates = self.candidates();
-        let from_current = candidates.iter().skip_while(|it| !Arc::ptr_eq(it, &self.current));
+        let from_current = candidates
+            .iter()
+            .skip_while(|it| !Arc::ptr_eq(it, &self.current));
         let next = from_current.skip(1).chain(&candidates).next();
         Arc::clone(next.copied().unwrap_or(&self.current))
     }
@@ -255,18 +272,29 @@ impl ReplicaSet {
     pub(crate) fn set_addresses(&self, addresses: &[String]) -> Result<(), AddressError> {
         let mut routing = self.routing.lock();
         let mut known = resolve_replicas(addresses, |address| {
-            routing.find(address).or_else(|| Replica::new(&self.connect, address))
+            routing
+                .find(address)
+                .or_else(|| Replica::new(&self.connect, address))
         })?;
         let first = known.first().cloned().ok_or(AddressError::Empty)?;
         let configured = routing.replicas.iter().take(routing.configured_len);
-        if configured.map(|it| &it.address).eq(known.iter().map(|it| &it.address)) {
+        if configured
+            .map(|it| &it.address)
+            .eq(known.iter().map(|it| &it.address))
+        {
             return Ok(());
         }
-        if !addresses.iter().any(|address| routing.members.contains(address)) {
+        if !addresses
+            .iter()
+            .any(|address| routing.members.contains(address))
+        {
             routing.members.clear();
         }
         routing.configured_len = known.len();
-        let unlisted = routing.members.iter().filter(|address| !addresses.contains(address));
+        let unlisted = routing
+            .members
+            .iter()
+            .filter(|address| !addresses.contains(address));
         known.extend(unlisted.filter_map(|address| routing.find(address)));
         routing.replicas = known;
         if routing.find(&routing.current.address).is_none() {
@@ -379,7 +407,11 @@ impl ReplicaSet {
             // The addresses were replaced during the call, possibly with another Writer's.
             return false;
         }
-        if response.addresses.iter().any(|address| routing.find(address).is_none()) {
+        if response
+            .addresses
+            .iter()
+            .any(|address| routing.find(address).is_none())
+        {
             self.wake.notify_one();
             self.members_outdated.notify_one();
         }
@@ -398,12 +430,20 @@ impl ReplicaSet {
     pub(crate) async fn monitor(self: Arc<Self>) {
         loop {
             let known = self.routing.lock().replicas.clone();
-            let in_use: Vec<_> = known.iter().filter(|it| !it.cancel_calls.is_closed()).collect();
+            let in_use: Vec<_> = known
+                .iter()
+                .filter(|it| !it.cancel_calls.is_closed())
+                .collect();
             if known.len() == 1 || in_use.is_empty() {
                 self.wake.notified().await;
                 continue;
             }
-            join_all(in_use.into_iter().map(|replica| self.check(replica, &known))).await;
+            join_all(
+                in_use
+                    .into_iter()
+                    .map(|replica| self.check(replica, &known)),
+            )
+            .await;
             sleep(HEALTH_CHECK_INTERVAL).await;
         }
     }

@@ -54,7 +54,13 @@ impl Retry {
     /// Creates the state of a call that has not failed yet.
     #[must_use]
     pub fn new(backoff: Backoff) -> Self {
-        Self { backoff, round: None, leader: None, report: None, tried: BTreeMap::new() }
+        Self {
+            backoff,
+            round: None,
+            leader: None,
+            report: None,
+            tried: BTreeMap::new(),
+        }
     }
 
     /// Starts over after a success.
@@ -100,7 +106,11 @@ impl Retry {
             return None;
         }
         let delay = self.backoff.next_jittered(writer.client().entropy());
-        Some(if is_search { delay.saturating_sub(started.elapsed()) } else { delay.max(advised) })
+        Some(if is_search {
+            delay.saturating_sub(started.elapsed())
+        } else {
+            delay.max(advised)
+        })
     }
 
     fn update_report(&mut self, address: &str, refusal: &Refusal) {
@@ -140,7 +150,9 @@ impl Retry {
     }
 
     fn recent_report(&self) -> Option<&FailureReport> {
-        self.report.as_ref().filter(|report| report.received_at.elapsed() < REPORT_TTL)
+        self.report
+            .as_ref()
+            .filter(|report| report.received_at.elapsed() < REPORT_TTL)
     }
 }
 

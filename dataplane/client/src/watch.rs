@@ -37,7 +37,12 @@ pub fn watch(
 ) -> impl Stream<Item = Result<Vec<pb::WatchedStream>, Error>> + Send + use<> {
     let streams = streams.iter().map(StreamName::to_string).collect();
     let request = pb::WatchRequest { streams };
-    let watch = Watch { client, request, open: None, retry: Retry::default() };
+    let watch = Watch {
+        client,
+        request,
+        open: None,
+        retry: Retry::default(),
+    };
     let started = async move {
         let (sender, updates) = mpsc::channel(1);
         let mut task = JoinSet::new();
@@ -55,8 +60,9 @@ impl Watch {
     /// stream. Unread responses would occupy the window that all calls of the connection share.
     async fn run(self, updates: mpsc::Sender<WatchResult>) {
         // Unlike `next`, the stream is cancel safe.
-        let mut responses =
-            pin!(unfold(self, |mut watch| async move { Some((watch.next().await, watch)) }));
+        let mut responses = pin!(unfold(self, |mut watch| async move {
+            Some((watch.next().await, watch))
+        }));
         let mut latest = BTreeMap::<String, pb::WatchedStream>::new();
         let error = loop {
             tokio::select! {
@@ -93,7 +99,12 @@ impl Watch {
                 }
                 Err(lost) if !lost.retry => return Err(Error::Refused(Box::new(lost))),
                 Err(lost) => {
-                    sleep(self.retry.record_failure(&writer, &lost).unwrap_or_default()).await;
+                    sleep(
+                        self.retry
+                            .record_failure(&writer, &lost)
+                            .unwrap_or_default(),
+                    )
+                    .await;
                 }
             }
         }
@@ -113,9 +124,17 @@ async fn receive(
             let mut calls = writer.grpc_client();
             let opened = timeout(OPEN_TIMEOUT, calls.watch(request.clone())).await;
             let opened = opened.map_err(|_elapsed| lost("request timed out"))?;
-            opened.map_err(|status| Refusal::from_status(&status))?.into_inner()
+            opened
+                .map_err(|status| Refusal::from_status(&status))?
+                .into_inner()
         }
     };
-    let message = messages.message().await.map_err(|status| Refusal::from_status(&status))?;
-    Ok((message.ok_or_else(|| lost("the Writer closed the watch"))?, messages))
+    let message = messages
+        .message()
+        .await
+        .map_err(|status| Refusal::from_status(&status))?;
+    Ok((
+        message.ok_or_else(|| lost("the Writer closed the watch"))?,
+        messages,
+    ))
 }

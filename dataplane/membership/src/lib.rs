@@ -70,21 +70,34 @@ pub async fn bootstrap(
     replicas: &[NewReplica],
     progress: impl FnMut(&str),
 ) -> Result<pb::GetInfoResponse, Status> {
-    let infos = join_all(replicas.iter().map(|replica| fetch_info(replica.admin.clone()))).await;
+    let infos = join_all(
+        replicas
+            .iter()
+            .map(|replica| fetch_info(replica.admin.clone())),
+    )
+    .await;
     let infos = infos.into_iter().collect::<Result<Vec<_>, _>>()?;
     let Some(first) = replicas.first() else {
         return Err(Refusal::new(Reason::Invalid, "no replica is listed").into());
     };
-    let has_data = infos.iter().any(|info| info.data_state() != DataState::Empty);
+    let has_data = infos
+        .iter()
+        .any(|info| info.data_state() != DataState::Empty);
     if infos.iter().any(|info| info.starting) {
         return Err(Refusal::new(Reason::Unavailable, "a replica is starting; retry").into());
     }
     let members: Vec<_> = infos.iter().flat_map(plan::members).collect();
     for (replica, info) in replicas.iter().zip(&infos) {
-        let NewReplica { raft_address, writer_address, .. } = replica;
+        let NewReplica {
+            raft_address,
+            writer_address,
+            ..
+        } = replica;
         let is_lost = info.data_state() == DataState::Empty
             && ((has_data && first.raft_address == *raft_address)
-                || members.iter().any(|member| member.raft_address == *raft_address));
+                || members
+                    .iter()
+                    .any(|member| member.raft_address == *raft_address));
         let stored = (&info.writer_address, &info.raft_address);
         let problem = if is_lost {
             format!(
@@ -106,8 +119,18 @@ pub async fn bootstrap(
     };
     first.admin.clone().bootstrap(request).await?;
     // A single replica gets its addresses when it grows, so it needs no Raft port until then.
-    let add = if replicas.len() == 1 { Vec::new() } else { replicas.to_vec() };
-    MemberChange { members: vec![first.admin.clone()], add, remove: Vec::new() }.run(progress).await
+    let add = if replicas.len() == 1 {
+        Vec::new()
+    } else {
+        replicas.to_vec()
+    };
+    MemberChange {
+        members: vec![first.admin.clone()],
+        add,
+        remove: Vec::new(),
+    }
+    .run(progress)
+    .await
 }
 
 impl MemberChange {
@@ -159,7 +182,10 @@ impl MemberChange {
         let wanted = self.wanted_voters(&leader).await?;
         let step = plan::next_step(&leader, &wanted, |id| !self.remove.contains(&id));
         if let Step::Adopt { index, .. } = step {
-            rpc = self.add.get(index).map_or(rpc, |replica| replica.admin.clone());
+            rpc = self
+                .add
+                .get(index)
+                .map_or(rpc, |replica| replica.admin.clone());
         }
         match step {
             Step::Done => Ok(Outcome::Done(Box::new(leader))),
@@ -182,16 +208,26 @@ impl MemberChange {
     }
 
     async fn find_leader(&self) -> Result<(AdminClient<Channel>, pb::GetInfoResponse), Status> {
-        let all = self.members.iter().chain(self.add.iter().map(|replica| &replica.admin));
+        let all = self
+            .members
+            .iter()
+            .chain(self.add.iter().map(|replica| &replica.admin));
         let ask = |rpc: &AdminClient<Channel>| {
             let rpc = rpc.clone();
             Box::pin(async move {
-                let info = fetch_info(rpc.clone()).await.ok().filter(|info| info.leader);
+                let info = fetch_info(rpc.clone())
+                    .await
+                    .ok()
+                    .filter(|info| info.leader);
                 info.map(|info| (rpc, info)).ok_or(())
             })
         };
         let asking: Vec<_> = all.map(ask).collect();
-        let found = if asking.is_empty() { Err(()) } else { select_ok(asking).await };
+        let found = if asking.is_empty() {
+            Err(())
+        } else {
+            select_ok(asking).await
+        };
         found
             .map(|(leader, _)| leader)
             .map_err(|()| unavailable("none of the listed replicas is the leader"))
@@ -203,7 +239,12 @@ impl MemberChange {
         leader: &pb::GetInfoResponse,
     ) -> Result<Vec<WantedVoter>, Status> {
         let mut wanted = Vec::new();
-        for NewReplica { admin, raft_address, writer_address } in self.add.iter().cloned() {
+        for NewReplica {
+            admin,
+            raft_address,
+            writer_address,
+        } in self.add.iter().cloned()
+        {
             let info = fetch_info(admin).await.map_err(|status| {
                 let refusal = Refusal::from_status(&status);
                 let message = format!("query the replica at {writer_address}: {}", refusal.message);
@@ -215,15 +256,29 @@ impl MemberChange {
                 );
                 return Err(Refusal::new(Reason::WrongCluster, message).into());
             }
-            wanted.push(WantedVoter { raft_address, writer_address, volume: Volume::of(&info) });
+            wanted.push(WantedVoter {
+                raft_address,
+                writer_address,
+                volume: Volume::of(&info),
+            });
         }
-        for pb::Replica { node_id, disk_id, raft_address, writer_address } in plan::members(leader)
+        for pb::Replica {
+            node_id,
+            disk_id,
+            raft_address,
+            writer_address,
+        } in plan::members(leader)
         {
             let volume = Volume::Used { node_id, disk_id };
-            let is_listed =
-                wanted.iter().any(|it| it.volume == volume || it.raft_address == raft_address);
+            let is_listed = wanted
+                .iter()
+                .any(|it| it.volume == volume || it.raft_address == raft_address);
             if leader.voters.contains(&node_id) && !is_listed && !self.remove.contains(&node_id) {
-                wanted.push(WantedVoter { raft_address, writer_address, volume });
+                wanted.push(WantedVoter {
+                    raft_address,
+                    writer_address,
+                    volume,
+                });
             }
         }
         if wanted.is_empty() {
@@ -258,27 +313,48 @@ where
     Ok(match step {
         Step::Done | Step::Wait(_) | Step::Blocked(_) | Step::Wipe(_) => String::new(),
         Step::SetAddress(replica) => {
-            let text =
-                format!("replica {} has the address {}", replica.node_id, replica.writer_address);
-            rpc.set_address(pb::SetAddressRequest { cluster_id, replica: Some(replica) }).await?;
+            let text = format!(
+                "replica {} has the address {}",
+                replica.node_id, replica.writer_address
+            );
+            rpc.set_address(pb::SetAddressRequest {
+                cluster_id,
+                replica: Some(replica),
+            })
+            .await?;
             text
         }
         Step::RemoveLearner(node_id) => {
-            rpc.remove_learner(pb::RemoveLearnerRequest { cluster_id, node_id }).await?;
+            rpc.remove_learner(pb::RemoveLearnerRequest {
+                cluster_id,
+                node_id,
+            })
+            .await?;
             format!("removed the learner {node_id}")
         }
         Step::Adopt { node_id, .. } => {
-            rpc.adopt(pb::AdoptRequest { cluster_id, node_id }).await?;
+            rpc.adopt(pb::AdoptRequest {
+                cluster_id,
+                node_id,
+            })
+            .await?;
             format!("created the log of replica {node_id}")
         }
         Step::AddLearner(replica) => {
-            let text =
-                format!("replica {} at {} is a learner", replica.node_id, replica.writer_address);
-            rpc.add_learner(pb::AddLearnerRequest { cluster_id, replica: Some(replica) }).await?;
+            let text = format!(
+                "replica {} at {} is a learner",
+                replica.node_id, replica.writer_address
+            );
+            rpc.add_learner(pb::AddLearnerRequest {
+                cluster_id,
+                replica: Some(replica),
+            })
+            .await?;
             text
         }
         Step::Transfer(to) => {
-            rpc.transfer_leadership(pb::TransferLeadershipRequest { cluster_id, to }).await?;
+            rpc.transfer_leadership(pb::TransferLeadershipRequest { cluster_id, to })
+                .await?;
             format!("replica {to} is the leader")
         }
         Step::ChangeVoters(voters) => {
@@ -297,7 +373,9 @@ where
 
 async fn fetch_info(mut rpc: AdminClient<Channel>) -> Result<pb::GetInfoResponse, Status> {
     let response = timeout(INFO_TIMEOUT, rpc.get_info(pb::GetInfoRequest {})).await;
-    Ok(response.map_err(|_| unavailable("the replica does not respond"))??.into_inner())
+    Ok(response
+        .map_err(|_| unavailable("the replica does not respond"))??
+        .into_inner())
 }
 
 fn unavailable(message: &str) -> Status {

@@ -41,9 +41,10 @@ impl Volume {
     pub fn of(info: &pb::GetInfoResponse) -> Self {
         match info.data_state() {
             DataState::Empty => Self::Empty,
-            DataState::Member | DataState::Removed => {
-                Self::Used { node_id: info.node_id, disk_id: info.disk_id.clone() }
-            }
+            DataState::Member | DataState::Removed => Self::Used {
+                node_id: info.node_id,
+                disk_id: info.disk_id.clone(),
+            },
             DataState::Unspecified => Self::Unknown,
         }
     }
@@ -89,11 +90,20 @@ pub fn members(info: &pb::GetInfoResponse) -> Vec<pb::Replica> {
         raft_address: raft.clone(),
         writer_address: writer.clone(),
     };
-    let own = replica(info.node_id, &info.disk_id, &info.raft_address, &info.writer_address);
-    let peers = info
-        .peers
-        .iter()
-        .map(|it| replica(it.node_id, &it.disk_id, &it.raft_address, &it.writer_address));
+    let own = replica(
+        info.node_id,
+        &info.disk_id,
+        &info.raft_address,
+        &info.writer_address,
+    );
+    let peers = info.peers.iter().map(|it| {
+        replica(
+            it.node_id,
+            &it.disk_id,
+            &it.raft_address,
+            &it.writer_address,
+        )
+    });
     let mut members: Vec<_> = peers.chain([own]).collect();
     members.sort_by_key(|member| member.node_id);
     members
@@ -113,9 +123,20 @@ impl WantedVoter {
     }
 
     fn to_replica(&self) -> Option<pb::Replica> {
-        let Self { raft_address, writer_address, volume } = self.clone();
-        let Volume::Used { node_id, disk_id } = volume else { return None };
-        Some(pb::Replica { node_id, disk_id, raft_address, writer_address })
+        let Self {
+            raft_address,
+            writer_address,
+            volume,
+        } = self.clone();
+        let Volume::Used { node_id, disk_id } = volume else {
+            return None;
+        };
+        Some(pb::Replica {
+            node_id,
+            disk_id,
+            raft_address,
+            writer_address,
+        })
     }
 }
 
@@ -138,16 +159,22 @@ pub fn next_step(
         return Step::Wait("the leader is completing a change of the members".to_owned());
     }
     let members = members(leader);
-    let ids: BTreeSet<u64> =
-        wanted.iter().filter_map(|it| Some(it.find(&members)?.node_id)).collect();
+    let ids: BTreeSet<u64> = wanted
+        .iter()
+        .filter_map(|it| Some(it.find(&members)?.node_id))
+        .collect();
     let (joined, new): (Vec<_>, Vec<_>) = wanted.iter().partition(|it| it.find(&members).is_some());
-    if let Some(moved) =
-        joined.iter().filter_map(|it| it.to_replica()).find(|it| !members.contains(it))
+    if let Some(moved) = joined
+        .iter()
+        .filter_map(|it| it.to_replica())
+        .find(|it| !members.contains(it))
     {
         return Step::SetAddress(moved);
     }
     let is_unwanted = |member: &&pb::Replica| {
-        let is_replaced = wanted.iter().any(|it| it.raft_address == member.raft_address);
+        let is_replaced = wanted
+            .iter()
+            .any(|it| it.raft_address == member.raft_address);
         !leader.voters.contains(&member.node_id)
             && !ids.contains(&member.node_id)
             && (is_replaced || !keeps_learner(member.node_id))
@@ -157,7 +184,9 @@ pub fn next_step(
     }
     let is_spent = |it: &WantedVoter| {
         it.find(&members).is_none()
-            && it.to_replica().is_some_and(|it| it.node_id < leader.next_node_id)
+            && it
+                .to_replica()
+                .is_some_and(|it| it.node_id < leader.next_node_id)
     };
     if let Some(index) = wanted.iter().position(is_spent) {
         return Step::Wipe(index);
@@ -167,7 +196,10 @@ pub fn next_step(
         return Step::AddLearner(adopted);
     }
     if let Some(index) = wanted.iter().position(|it| it.volume == Volume::Empty) {
-        return Step::Adopt { index, node_id: leader.next_node_id };
+        return Step::Adopt {
+            index,
+            node_id: leader.next_node_id,
+        };
     }
     if let Some(WantedVoter { writer_address, .. }) = new.first() {
         return Step::Blocked(format!("the replica at {writer_address} does not respond"));
@@ -180,13 +212,19 @@ fn change_voters(leader: &pb::GetInfoResponse, ids: &BTreeSet<u64>) -> Step {
     if ids.iter().eq(&leader.voters) {
         return Step::Done;
     }
-    let peers = leader.peers.iter().filter(|peer| ids.contains(&peer.node_id));
+    let peers = leader
+        .peers
+        .iter()
+        .filter(|peer| ids.contains(&peer.node_id));
     let (voters, learners): (Vec<_>, Vec<_>) =
         peers.partition(|it| leader.voters.contains(&it.node_id));
     if let Some(step) = all_differ(leader, &learners) {
         return step;
     }
-    if let Some(step) = learners.iter().find_map(|learner| catching_up(leader, learner)) {
+    if let Some(step) = learners
+        .iter()
+        .find_map(|learner| catching_up(leader, learner))
+    {
         return step;
     }
     if ids.contains(&leader.node_id) {
@@ -210,10 +248,16 @@ fn all_differ(leader: &pb::GetInfoResponse, learners: &[&pb::PeerInfo]) -> Optio
     }
     let differences = [
         (FaultKind::Keys, "other keys", "--kek-file"),
-        (FaultKind::OtherStore, "another object store", "--object-store and --store-prefix"),
+        (
+            FaultKind::OtherStore,
+            "another object store",
+            "--object-store and --store-prefix",
+        ),
     ];
     let (_, what, flags) = differences.into_iter().find(|(kind, ..)| {
-        learners.iter().all(|learner| learner.faults.iter().any(|fault| fault.kind() == *kind))
+        learners
+            .iter()
+            .all(|learner| learner.faults.iter().any(|fault| fault.kind() == *kind))
     })?;
     let id = leader.node_id;
     Some(Step::Blocked(format!(
@@ -228,7 +272,9 @@ fn catching_up(leader: &pb::GetInfoResponse, learner: &pb::PeerInfo) -> Option<S
     let id = learner.node_id;
     let fault = learner.faults.first().map(|fault| &fault.message);
     if let Some(problem) = fault.or(Some(&learner.error).filter(|error| !error.is_empty())) {
-        return Some(Step::Blocked(format!("replica {id} cannot join: {problem}")));
+        return Some(Step::Blocked(format!(
+            "replica {id} cannot join: {problem}"
+        )));
     }
     let progress = match learner.matched_index {
         _ if learner.too_far_behind => "is installing a snapshot".to_owned(),
@@ -259,12 +305,32 @@ mod tests {
     /// Returns the status of a leader, which is the first of `members`.
     fn leader(members: &[(u64, &str)], voters: &[u64]) -> pb::GetInfoResponse {
         let peer = |(id, host): &(u64, &str)| {
-            let pb::Replica { node_id, disk_id, raft_address, writer_address } = replica(*id, host);
-            let healthy =
-                pb::PeerInfo { can_acknowledge: true, caught_up: true, ..Default::default() };
-            pb::PeerInfo { node_id, raft_address, writer_address, disk_id, ..healthy }
+            let pb::Replica {
+                node_id,
+                disk_id,
+                raft_address,
+                writer_address,
+            } = replica(*id, host);
+            let healthy = pb::PeerInfo {
+                can_acknowledge: true,
+                caught_up: true,
+                ..Default::default()
+            };
+            pb::PeerInfo {
+                node_id,
+                raft_address,
+                writer_address,
+                disk_id,
+                ..healthy
+            }
         };
-        let pb::PeerInfo { node_id, raft_address, writer_address, disk_id, .. } = peer(&members[0]);
+        let pb::PeerInfo {
+            node_id,
+            raft_address,
+            writer_address,
+            disk_id,
+            ..
+        } = peer(&members[0]);
         let (peers, voters) = (members[1..].iter().map(peer).collect(), voters.to_vec());
         pb::GetInfoResponse {
             node_id,
@@ -279,12 +345,26 @@ mod tests {
     }
 
     fn used(node_id: u64, host: &str) -> WantedVoter {
-        at(host, Volume::Used { node_id, disk_id: replica(node_id, host).disk_id })
+        at(
+            host,
+            Volume::Used {
+                node_id,
+                disk_id: replica(node_id, host).disk_id,
+            },
+        )
     }
 
     fn at(host: &str, volume: Volume) -> WantedVoter {
-        let pb::Replica { raft_address, writer_address, .. } = replica(0, host);
-        WantedVoter { raft_address, writer_address, volume }
+        let pb::Replica {
+            raft_address,
+            writer_address,
+            ..
+        } = replica(0, host);
+        WantedVoter {
+            raft_address,
+            writer_address,
+            volume,
+        }
     }
 
     fn step(leader: &pb::GetInfoResponse, wanted: &[WantedVoter]) -> Step {
@@ -300,14 +380,26 @@ mod tests {
         assert_eq!(step(&before, &wanted(at("c", Volume::Unknown))), Step::Done);
         assert_eq!(
             step(&before, &wanted(at("c", Volume::Empty))),
-            Step::Adopt { index: 2, node_id: 9 }
+            Step::Adopt {
+                index: 2,
+                node_id: 9
+            }
         );
         assert_eq!(step(&before, &wanted(used(8, "c"))), Step::Wipe(2));
-        assert_eq!(step(&before, &wanted(used(9, "c"))), Step::AddLearner(replica(9, "c")));
+        assert_eq!(
+            step(&before, &wanted(used(9, "c"))),
+            Step::AddLearner(replica(9, "c"))
+        );
         let mut with_learner = leader(&[&THREE[..], &[(9, "c")]].concat(), &[1, 2, 3]);
-        assert_eq!(step(&with_learner, &wanted(used(9, "c"))), Step::ChangeVoters(vec![1, 2, 9]));
+        assert_eq!(
+            step(&with_learner, &wanted(used(9, "c"))),
+            Step::ChangeVoters(vec![1, 2, 9])
+        );
         let wiped_again = wanted(at("c", Volume::Empty));
-        assert_eq!(next_step(&with_learner, &wiped_again, |_| true), Step::RemoveLearner(9));
+        assert_eq!(
+            next_step(&with_learner, &wiped_again, |_| true),
+            Step::RemoveLearner(9)
+        );
         with_learner.peers[2].caught_up = false;
         assert_eq!(
             step(&with_learner, &wanted(used(9, "c"))),
@@ -327,7 +419,10 @@ mod tests {
         three.peers[1].can_acknowledge = false;
         assert!(matches!(step(&three, &[used(3, "c")]), Step::Blocked(_)));
         let single = leader(&THREE[..2], &[1]);
-        assert_eq!(step(&single, &[used(2, "b")]), Step::ChangeVoters(vec![1, 2]));
+        assert_eq!(
+            step(&single, &[used(2, "b")]),
+            Step::ChangeVoters(vec![1, 2])
+        );
     }
 
     #[test]
@@ -340,7 +435,10 @@ mod tests {
         );
         assert_eq!(step(&growing, &wanted[..1]), Step::RemoveLearner(2));
         assert_eq!(next_step(&growing, &wanted[..1], |_| true), Step::Done);
-        assert_eq!(step(&growing, &[used(1, "moved")]), Step::SetAddress(replica(1, "moved")));
+        assert_eq!(
+            step(&growing, &[used(1, "moved")]),
+            Step::SetAddress(replica(1, "moved"))
+        );
     }
 
     #[test]
@@ -349,10 +447,16 @@ mod tests {
         for kind in [FaultKind::Keys, FaultKind::OtherStore] {
             let mut first = leader(&THREE, &[1]);
             for (peer, expected) in [(0, "replica 2 cannot join"), (1, "than replica 1; if")] {
-                let fault = pb::ReplicaFault { kind: kind.into(), ..Default::default() };
+                let fault = pb::ReplicaFault {
+                    kind: kind.into(),
+                    ..Default::default()
+                };
                 first.peers[peer].faults.push(fault);
                 let step = step(&first, &wanted);
-                assert!(matches!(&step, Step::Blocked(it) if it.contains(expected)), "{step:?}");
+                assert!(
+                    matches!(&step, Step::Blocked(it) if it.contains(expected)),
+                    "{step:?}"
+                );
             }
         }
     }

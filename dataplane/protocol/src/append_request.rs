@@ -22,9 +22,21 @@ const REQUEST: KnownFields = KnownFields {
     count: 9,
     nested: &[(4, &POSITION), (5, &PRODUCER), (7, &POSITION), (8, &CURSOR)],
 };
-const POSITION: KnownFields = KnownFields { message: "Position", count: 3, nested: &[] };
-const PRODUCER: KnownFields = KnownFields { message: "Producer", count: 3, nested: &[] };
-const CURSOR: KnownFields = KnownFields { message: "CursorUpdate", count: 4, nested: &[] };
+const POSITION: KnownFields = KnownFields {
+    message: "Position",
+    count: 3,
+    nested: &[],
+};
+const PRODUCER: KnownFields = KnownFields {
+    message: "Producer",
+    count: 3,
+    nested: &[],
+};
+const CURSOR: KnownFields = KnownFields {
+    message: "CursorUpdate",
+    count: 4,
+    nested: &[],
+};
 
 /// Checks what decoding would hide, or would need too much memory for.
 ///
@@ -75,7 +87,11 @@ mod tests {
 
     /// The literals name every field, so a new one must be added here, and then to [`REQUEST`].
     fn full_request() -> Vec<u8> {
-        let position = Some(pb::Position { stream_id: 1, epoch: 1, offset: 1 });
+        let position = Some(pb::Position {
+            stream_id: 1,
+            epoch: 1,
+            offset: 1,
+        });
         let text = || "a".to_owned();
         let others = [(text(), text())].into();
         let request = pb::AppendRequest {
@@ -83,10 +99,19 @@ mod tests {
             stream_id: Some(1),
             records: "x".into(),
             expected_next: position,
-            producer: Some(pb::Producer { id: 1, epoch: 1, sequence: 1 }),
+            producer: Some(pb::Producer {
+                id: 1,
+                epoch: 1,
+                sequence: 1,
+            }),
             records_crc32c: Some(1),
             unchanged_since: position,
-            cursor: Some(pb::CursorUpdate { name: text(), base: text(), next: text(), others }),
+            cursor: Some(pb::CursorUpdate {
+                name: text(),
+                base: text(),
+                next: text(),
+                others,
+            }),
             compressed_records: "x".into(),
         };
         request.encode_to_vec()
@@ -109,7 +134,10 @@ mod tests {
         ];
         for (field, expected) in cases {
             let request = [full_request().as_slice(), field].concat();
-            assert!(pb::AppendRequest::decode(request.as_slice()).is_ok(), "{expected}");
+            assert!(
+                pb::AppendRequest::decode(request.as_slice()).is_ok(),
+                "{expected}"
+            );
             let refusal = validate_encoded(&request).unwrap_err();
             assert_eq!(refusal.reason(), Reason::Invalid);
             assert!(refusal.message.contains(expected), "{}", refusal.message);

@@ -110,7 +110,9 @@ impl Batch {
         if crc32c(&self.records) == self.records_crc32c {
             Ok(())
         } else {
-            Err(Error::Damaged { base_offset: self.base_offset.get() })
+            Err(Error::Damaged {
+                base_offset: self.base_offset.get(),
+            })
         }
     }
 
@@ -153,7 +155,11 @@ impl Batch {
     /// Returns the offset after the last record.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
-        Offset::new(self.base_offset.get().saturating_add(u64::from(self.record_count)))
+        Offset::new(
+            self.base_offset
+                .get()
+                .saturating_add(u64::from(self.record_count)),
+        )
     }
 
     /// Returns the batch without the records before `offset`.
@@ -165,8 +171,10 @@ impl Batch {
     /// Returns [`Error::OutOfRange`] unless `base_offset <= offset < next_offset`, and
     /// [`Error::Damaged`] on a checksum mismatch.
     pub fn skip_to(&self, offset: Offset) -> Result<Self, Error> {
-        let out_of_range =
-            Error::OutOfRange { offset: offset.get(), base_offset: self.base_offset.get() };
+        let out_of_range = Error::OutOfRange {
+            offset: offset.get(),
+            base_offset: self.base_offset.get(),
+        };
         if offset < self.base_offset || offset >= self.next_offset() {
             return Err(out_of_range);
         }
@@ -199,9 +207,14 @@ impl Batch {
         let rest = self.skip_to(offset)?;
         if rest.record_count == self.record_count {
             let base_offset = self.base_offset.get();
-            return Err(Error::OutOfRange { offset: offset.get(), base_offset });
+            return Err(Error::OutOfRange {
+                offset: offset.get(),
+                base_offset,
+            });
         }
-        let records = self.records.slice(..self.records.len() - rest.records.len());
+        let records = self
+            .records
+            .slice(..self.records.len() - rest.records.len());
         Ok(Self {
             base_offset: self.base_offset,
             append_time_ms: self.append_time_ms,
@@ -261,9 +274,14 @@ impl StoredBatch {
         let Some(frame) = records::take_field(&mut rest, COMPRESSED_RECORDS_TAG) else {
             return Ok(batch.into());
         };
-        let frame = Frame::parse(batch.records.slice_ref(frame)).ok().filter(|_| rest.is_empty());
+        let frame = Frame::parse(batch.records.slice_ref(frame))
+            .ok()
+            .filter(|_| rest.is_empty());
         let records = StoredRecords::Compressed(frame.ok_or(Error::Malformed)?);
-        Ok(Self { records, ..batch.into() })
+        Ok(Self {
+            records,
+            ..batch.into()
+        })
     }
 
     /// Encodes the batch for a read with `accept_compressed`, copying the records.
@@ -296,7 +314,9 @@ impl StoredBatch {
             StoredRecords::Plain(records) => Ok(records.clone()),
             StoredRecords::Compressed(frame) => frame.decompress(),
         };
-        let damaged = |_| Error::Damaged { base_offset: self.base_offset.get() };
+        let damaged = |_| Error::Damaged {
+            base_offset: self.base_offset.get(),
+        };
         Ok(self.with_records(records.map_err(damaged)?))
     }
 
@@ -315,20 +335,48 @@ impl StoredBatch {
     /// Returns the offset after the last record.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
-        Offset::new(self.base_offset.get().saturating_add(u64::from(self.record_count)))
+        Offset::new(
+            self.base_offset
+                .get()
+                .saturating_add(u64::from(self.record_count)),
+        )
     }
 
     fn with_records(&self, records: Bytes) -> Batch {
-        let Self { base_offset, append_time_ms, record_count, records_crc32c, .. } = *self;
-        Batch { base_offset, append_time_ms, record_count, records_crc32c, records }
+        let Self {
+            base_offset,
+            append_time_ms,
+            record_count,
+            records_crc32c,
+            ..
+        } = *self;
+        Batch {
+            base_offset,
+            append_time_ms,
+            record_count,
+            records_crc32c,
+            records,
+        }
     }
 }
 
 impl From<Batch> for StoredBatch {
     fn from(batch: Batch) -> Self {
-        let Batch { base_offset, append_time_ms, record_count, records_crc32c, records } = batch;
+        let Batch {
+            base_offset,
+            append_time_ms,
+            record_count,
+            records_crc32c,
+            records,
+        } = batch;
         let records = StoredRecords::Plain(records);
-        Self { base_offset, append_time_ms, record_count, records_crc32c, records }
+        Self {
+            base_offset,
+            append_time_ms,
+            record_count,
+            records_crc32c,
+            records,
+        }
     }
 }
 
@@ -371,7 +419,12 @@ mod tests {
         batch
             .iter()
             .map(Result::unwrap)
-            .map(|(offset, record)| (offset.get(), String::from_utf8(record.value.into()).unwrap()))
+            .map(|(offset, record)| {
+                (
+                    offset.get(),
+                    String::from_utf8(record.value.into()).unwrap(),
+                )
+            })
             .collect()
     }
 
@@ -391,7 +444,10 @@ mod tests {
         let expected =
             expected.map(|(offset, key)| Ok::<_, Error>((Offset::new(offset), key.as_bytes())));
         assert_eq!(batch.keys().collect::<Vec<_>>(), expected);
-        let truncated = Batch { records: batch.records.slice(..11), ..batch.clone() };
+        let truncated = Batch {
+            records: batch.records.slice(..11),
+            ..batch.clone()
+        };
         assert_eq!(truncated.keys().nth(2), Some(Err(Error::Malformed)));
     }
 
@@ -438,7 +494,9 @@ mod tests {
         };
         let theirs = unmodified::AppendRequest {
             stream: "orders".into(),
-            records: Some(unmodified::Records { records: vec![record("a"), record("bb")] }),
+            records: Some(unmodified::Records {
+                records: vec![record("a"), record("bb")],
+            }),
             ..Default::default()
         };
         let ours = pb::AppendRequest::decode(&*theirs.encode_to_vec()).unwrap();
@@ -449,13 +507,22 @@ mod tests {
     #[test]
     fn skip_to_drops_leading_records() {
         let shortened = batch().skip_to(Offset::new(8)).unwrap();
-        assert_eq!(shortened, Batch::new(Offset::new(8), 1_234, &records(&["bb", "ccc"])));
-        assert_eq!(values(&shortened), [(8, "bb".to_owned()), (9, "ccc".to_owned())]);
+        assert_eq!(
+            shortened,
+            Batch::new(Offset::new(8), 1_234, &records(&["bb", "ccc"]))
+        );
+        assert_eq!(
+            values(&shortened),
+            [(8, "bb".to_owned()), (9, "ccc".to_owned())]
+        );
         assert_eq!(batch().skip_to(Offset::new(7)), Ok(batch()));
         for outside in [6, 10, u64::MAX] {
             assert_eq!(
                 batch().skip_to(Offset::new(outside)),
-                Err(Error::OutOfRange { offset: outside, base_offset: 7 })
+                Err(Error::OutOfRange {
+                    offset: outside,
+                    base_offset: 7
+                })
             );
         }
     }
@@ -463,11 +530,17 @@ mod tests {
     #[test]
     fn keep_before_drops_trailing_records() {
         let shortened = batch().keep_before(Offset::new(9)).unwrap();
-        assert_eq!(shortened, Batch::new(Offset::new(7), 1_234, &records(&["a", "bb"])));
+        assert_eq!(
+            shortened,
+            Batch::new(Offset::new(7), 1_234, &records(&["a", "bb"]))
+        );
         for outside in [6, 7, 10, u64::MAX] {
             assert_eq!(
                 batch().keep_before(Offset::new(outside)),
-                Err(Error::OutOfRange { offset: outside, base_offset: 7 })
+                Err(Error::OutOfRange {
+                    offset: outside,
+                    base_offset: 7
+                })
             );
         }
     }
@@ -476,17 +549,32 @@ mod tests {
     fn corrupt_batch_cannot_be_split() {
         let mut damaged = batch();
         damaged.records_crc32c ^= 1;
-        assert_eq!(damaged.skip_to(Offset::new(8)), Err(Error::Damaged { base_offset: 7 }));
-        assert_eq!(damaged.keep_before(Offset::new(8)), Err(Error::Damaged { base_offset: 7 }));
+        assert_eq!(
+            damaged.skip_to(Offset::new(8)),
+            Err(Error::Damaged { base_offset: 7 })
+        );
+        assert_eq!(
+            damaged.keep_before(Offset::new(8)),
+            Err(Error::Damaged { base_offset: 7 })
+        );
     }
 
     #[test]
     fn empty_or_overflowing_batch_is_malformed() {
-        let empty = Batch { record_count: 0, ..batch() };
+        let empty = Batch {
+            record_count: 0,
+            ..batch()
+        };
         assert_eq!(Batch::decode(empty.encode()), Err(Error::Malformed));
-        let last = Batch { base_offset: Offset::new(u64::MAX - 3), ..batch() };
+        let last = Batch {
+            base_offset: Offset::new(u64::MAX - 3),
+            ..batch()
+        };
         assert_eq!(Batch::decode(last.encode()), Ok(last.clone()));
-        let past = Batch { base_offset: Offset::new(u64::MAX - 2), ..batch() };
+        let past = Batch {
+            base_offset: Offset::new(u64::MAX - 2),
+            ..batch()
+        };
         assert_eq!(Batch::decode(past.encode()), Err(Error::Malformed));
     }
 

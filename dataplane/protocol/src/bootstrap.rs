@@ -142,7 +142,10 @@ mod tests {
             writer: "pyramid-system/default".into(),
             port: 50051,
             http_path: Some("/push".into()),
-            limits: PushLimits { push_records_max: Some(1), push_bytes_max: None },
+            limits: PushLimits {
+                push_records_max: Some(1),
+                push_bytes_max: None,
+            },
         };
         let bootstrap = Bootstrap {
             trust_domain: "cluster.local".into(),
@@ -152,14 +155,26 @@ mod tests {
             streams: [("shop/orders".into(), "pyramid-system/default".into())].into(),
             omitted: 0,
         };
-        assert_eq!(Bootstrap::from_json(&bootstrap.to_json()).unwrap(), bootstrap);
+        assert_eq!(
+            Bootstrap::from_json(&bootstrap.to_json()).unwrap(),
+            bootstrap
+        );
     }
 
     #[test]
     fn stream_lookup_falls_back_to_the_wildcard() {
-        let streams = [("shop/*", "a/w"), ("shop/returns", "a/v"), ("bank/bills", "a/v")];
-        let streams = streams.map(|(stream, writer)| (stream.to_owned(), writer.to_owned())).into();
-        let bootstrap = Bootstrap { streams, ..Bootstrap::default() };
+        let streams = [
+            ("shop/*", "a/w"),
+            ("shop/returns", "a/v"),
+            ("bank/bills", "a/v"),
+        ];
+        let streams = streams
+            .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
+            .into();
+        let bootstrap = Bootstrap {
+            streams,
+            ..Bootstrap::default()
+        };
         for (stream, writer) in [
             ("shop/orders", Some("a/w")),
             ("shop/returns", Some("a/v")),
@@ -174,8 +189,11 @@ mod tests {
     #[test]
     fn unknown_fields_are_ignored() {
         let text = r#"{"trustDomain": "a", "issuer": "b:1", "later": {}}"#;
-        let expected =
-            Bootstrap { trust_domain: "a".into(), issuer: "b:1".into(), ..Bootstrap::default() };
+        let expected = Bootstrap {
+            trust_domain: "a".into(),
+            issuer: "b:1".into(),
+            ..Bootstrap::default()
+        };
         assert_eq!(Bootstrap::from_json(text).unwrap(), expected);
     }
 }

@@ -62,8 +62,9 @@ mod tests {
     #[test]
     fn checksums_match_another_implementation() {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
-        let bytes: Vec<u8> =
-            (0..70_000_u32).map(|at| at.wrapping_mul(41).to_le_bytes()[1]).collect();
+        let bytes: Vec<u8> = (0..70_000_u32)
+            .map(|at| at.wrapping_mul(41).to_le_bytes()[1])
+            .collect();
         // The library chooses its code by length and alignment.
         for len in (0..1100).chain([4096, 65_535, 69_000]) {
             let bytes = &bytes[len % 67..][..len];
@@ -80,12 +81,16 @@ mod tests {
 
     #[test]
     fn combined_checksum_matches_concatenated_bytes() {
-        let bytes: Vec<u8> =
-            (0..70_000_u32).map(|at| at.wrapping_mul(41).to_le_bytes()[1]).collect();
+        let bytes: Vec<u8> = (0..70_000_u32)
+            .map(|at| at.wrapping_mul(41).to_le_bytes()[1])
+            .collect();
         for len in [0, 1, 2, 3, 255, 256, 4097, 65_535, 65_536, 70_000] {
             let (first, second) = bytes.split_at(bytes.len() - len);
-            let combined =
-                combine(crc32c::crc32c(first), crc32c::crc32c(second), len.try_into().unwrap());
+            let combined = combine(
+                crc32c::crc32c(first),
+                crc32c::crc32c(second),
+                len.try_into().unwrap(),
+            );
             assert_eq!(combined, crc32c::crc32c(&bytes), "{len}");
         }
         for len in [1 << 20, u32::MAX] {

@@ -84,12 +84,18 @@ impl Frame {
             return None;
         }
         let mut context = CCtx::create();
-        context.set_parameter(CParameter::CompressionLevel(LEVEL)).ok()?;
+        context
+            .set_parameter(CParameter::CompressionLevel(LEVEL))
+            .ok()?;
         // zstd writes a single segment if the window covers the content.
-        context.set_parameter(CParameter::WindowLog(APPEND_BYTES_MAX.ilog2())).ok()?;
+        context
+            .set_parameter(CParameter::WindowLog(APPEND_BYTES_MAX.ilog2()))
+            .ok()?;
         let mut bytes = Vec::with_capacity(records.len());
         context.compress2(&mut bytes, records).ok()?;
-        Self::parse(Bytes::copy_from_slice(&bytes)).ok().filter(Self::is_worth_keeping)
+        Self::parse(Bytes::copy_from_slice(&bytes))
+            .ok()
+            .filter(Self::is_worth_keeping)
     }
 
     /// Checks the header and the sequence of blocks, without decompressing them.
@@ -100,7 +106,9 @@ impl Frame {
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
         let mut rest: &[u8] = &bytes;
         let (len_bytes, has_checksum) = take_header(&mut rest).ok_or(Error::Header)?;
-        let content_len = usize::try_from(len_bytes).ok().filter(|len| *len <= APPEND_BYTES_MAX);
+        let content_len = usize::try_from(len_bytes)
+            .ok()
+            .filter(|len| *len <= APPEND_BYTES_MAX);
         let content_len = content_len.ok_or(Error::TooLong { len_bytes })?;
         if bytes.len() >= content_len {
             return Err(Error::NotSmaller);
@@ -112,7 +120,10 @@ impl Frame {
                 break;
             }
         }
-        match rest.len().checked_sub(if has_checksum { CHECKSUM_LEN } else { 0 }) {
+        match rest
+            .len()
+            .checked_sub(if has_checksum { CHECKSUM_LEN } else { 0 })
+        {
             Some(0) => Ok(Self { bytes, content_len }),
             Some(_) => Err(Error::TrailingBytes),
             None => Err(Error::Damaged),
@@ -128,9 +139,15 @@ impl Frame {
     pub fn decompress_untrusted(&self) -> Result<Bytes, Error> {
         let (content, mut rest) = (self.decompress()?, &*self.bytes);
         take_header(&mut rest);
-        while let Some(Block { is_last, huffman_table }) = take_block(&mut rest) {
+        while let Some(Block {
+            is_last,
+            huffman_table,
+        }) = take_block(&mut rest)
+        {
             if let Some(table) = huffman_table {
-                HuffmanTable::new().build_decoder(table).map_err(|_| Error::Damaged)?;
+                HuffmanTable::new()
+                    .build_decoder(table)
+                    .map_err(|_| Error::Damaged)?;
             }
             if is_last {
                 break;
@@ -153,10 +170,16 @@ impl Frame {
         let (mut output, mut missing) = (OutBuffer::around(&mut content), 1);
         for part in self.bytes.chunks(self.bytes.len() - 1) {
             let input = &mut InBuffer::around(part);
-            missing = context.decompress_stream(&mut output, input).map_err(|_| Error::Damaged)?;
+            missing = context
+                .decompress_stream(&mut output, input)
+                .map_err(|_| Error::Damaged)?;
         }
         let is_complete = missing == 0 && content.len() == self.content_len;
-        if is_complete { Ok(content.into()) } else { Err(Error::Damaged) }
+        if is_complete {
+            Ok(content.into())
+        } else {
+            Err(Error::Damaged)
+        }
     }
 
     /// Returns whether the frame should be stored in place of its content: that has at least
@@ -184,7 +207,9 @@ impl Frame {
 /// Returns the content size that unchecked bytes declare, if they start like a valid frame.
 pub(crate) fn declared_len(mut bytes: &[u8]) -> Option<usize> {
     let (len_bytes, _) = take_header(&mut bytes)?;
-    usize::try_from(len_bytes).ok().filter(|len| *len <= APPEND_BYTES_MAX)
+    usize::try_from(len_bytes)
+        .ok()
+        .filter(|len| *len <= APPEND_BYTES_MAX)
 }
 
 /// Consumes the frame header. Returns the content size, and whether the frame has a checksum.
@@ -195,7 +220,10 @@ fn take_header(rest: &mut &[u8]) -> Option<(u64, bool)> {
     }
     let field_len = 1 << (descriptor >> 6);
     let bias = if field_len == 2 { 256 } else { 0 };
-    Some((rest.try_get_uint_le(field_len).ok()? + bias, descriptor & HAS_CHECKSUM != 0))
+    Some((
+        rest.try_get_uint_le(field_len).ok()? + bias,
+        descriptor & HAS_CHECKSUM != 0,
+    ))
 }
 
 struct Block<'a> {
@@ -217,7 +245,10 @@ fn take_block<'a>(rest: &mut &'a [u8]) -> Option<Block<'a>> {
             return None;
         }
     }
-    Some(Block { is_last: header & 1 == 1, huffman_table })
+    Some(Block {
+        is_last: header & 1 == 1,
+        huffman_table,
+    })
 }
 
 /// Returns the literals of a compressed block if they start with a Huffman table, and its sequences.

@@ -35,13 +35,21 @@ impl CursorUpdate {
             }
             return Ok(());
         }
-        validate_text("the cursor's next value", &self.next, CURSOR_VALUE_BYTES_MAX)?;
+        validate_text(
+            "the cursor's next value",
+            &self.next,
+            CURSOR_VALUE_BYTES_MAX,
+        )?;
         validate_other_count(self.others.len())?;
         if has_records && !self.others.is_empty() {
-            return Err(invalid("an append that stores other cursors must have no records"));
+            return Err(invalid(
+                "an append that stores other cursors must have no records",
+            ));
         }
         if self.others.contains_key(&self.name) {
-            return Err(invalid("the other cursors must not include the cursor itself"));
+            return Err(invalid(
+                "the other cursors must not include the cursor itself",
+            ));
         }
         for (name, value) in &self.others {
             validate_name(name)?;
@@ -55,9 +63,13 @@ impl CursorUpdate {
 #[must_use]
 pub fn without_shard(name: &str) -> &str {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
-    let is_shard =
-        |text: &str| text.split_once('/').is_some_and(|(i, n)| is_number(i) && is_number(n));
-    name.rsplit_once('#').filter(|(_, shard)| is_shard(shard)).map_or(name, |(root, _)| root)
+    let is_shard = |text: &str| {
+        text.split_once('/')
+            .is_some_and(|(i, n)| is_number(i) && is_number(n))
+    };
+    name.rsplit_once('#')
+        .filter(|(_, shard)| is_shard(shard))
+        .map_or(name, |(root, _)| root)
 }
 
 impl AppendRequest {
@@ -126,10 +138,14 @@ pub fn validate_value(value: &str) -> Result<(), Refusal> {
 fn validate_text(what: &str, text: &str, bytes_max: usize) -> Result<(), Refusal> {
     let len = text.len();
     if !(1..=bytes_max).contains(&len) {
-        return Err(invalid(format!("{what} has {len} bytes, but must have 1 to {bytes_max}")));
+        return Err(invalid(format!(
+            "{what} has {len} bytes, but must have 1 to {bytes_max}"
+        )));
     }
     if text.contains(char::is_control) {
-        return Err(invalid(format!("{what} must not contain control characters")));
+        return Err(invalid(format!(
+            "{what} must not contain control characters"
+        )));
     }
     Ok(())
 }
@@ -144,15 +160,29 @@ mod tests {
 
     fn update(name: &str, base: &str, next: &str) -> CursorUpdate {
         let (name, base, next) = (name.to_owned(), base.to_owned(), next.to_owned());
-        CursorUpdate { name, base, next, ..CursorUpdate::default() }
+        CursorUpdate {
+            name,
+            base,
+            next,
+            ..CursorUpdate::default()
+        }
     }
 
     #[test]
     fn others_are_counted_before_decoding() {
         let encoded = |count: usize| {
-            let others = (0..count).map(|index| (index.to_string(), "1".to_owned())).collect();
-            let cursor = Some(CursorUpdate { others, ..update("c", "1", "2") });
-            AppendRequest { cursor, ..AppendRequest::default() }.encode_to_vec()
+            let others = (0..count)
+                .map(|index| (index.to_string(), "1".to_owned()))
+                .collect();
+            let cursor = Some(CursorUpdate {
+                others,
+                ..update("c", "1", "2")
+            });
+            AppendRequest {
+                cursor,
+                ..AppendRequest::default()
+            }
+            .encode_to_vec()
         };
         assert_eq!(validate_encoded_others(&encoded(CURSOR_OTHERS_MAX)), Ok(()));
         let mut too_many = encoded(CURSOR_OTHERS_MAX + 1);
@@ -162,7 +192,10 @@ mod tests {
     }
 
     fn with_other(name: &str, value: &str) -> CursorUpdate {
-        CursorUpdate { others: [(name.into(), value.into())].into(), ..update("c", "1", "2") }
+        CursorUpdate {
+            others: [(name.into(), value.into())].into(),
+            ..update("c", "1", "2")
+        }
     }
 
     #[test]
@@ -178,7 +211,10 @@ mod tests {
                 update("c", &value, &value),
                 with_other(&name, "1"),
                 with_other("d", &value),
-                CursorUpdate { others: others.collect(), ..update("c", "1", "2") },
+                CursorUpdate {
+                    others: others.collect(),
+                    ..update("c", "1", "2")
+                },
             ] {
                 assert_eq!(update.validate(false).is_ok(), excess == 0, "{update:?}");
             }
@@ -193,7 +229,13 @@ mod tests {
             (update("c", "", ""), [true, false]),
             (update("c", "1", "1"), [true, false]),
             (with_other("d", "1"), [true, false]),
-            (CursorUpdate { next: "1".into(), ..with_other("d", "1") }, [false, false]),
+            (
+                CursorUpdate {
+                    next: "1".into(),
+                    ..with_other("d", "1")
+                },
+                [false, false],
+            ),
             (with_other("c", "1"), [false, false]),
             (with_other("d", ""), [false, false]),
             (update("c", "1", ""), [false, false]),

@@ -77,8 +77,16 @@ pub struct JsonPush {
     omitted: Option<JsonOmitted>,
 }
 
-const RECORD_MEMBERS: [&str; 8] =
-    ["offset", "time_ms", "next", "key", "key_base64", "value", "value_base64", "headers"];
+const RECORD_MEMBERS: [&str; 8] = [
+    "offset",
+    "time_ms",
+    "next",
+    "key",
+    "key_base64",
+    "value",
+    "value_base64",
+    "headers",
+];
 const HEADER_MEMBERS: [&str; 3] = ["name", "value", "value_base64"];
 
 /// Parses the records of a push without their unknown members.
@@ -86,7 +94,11 @@ fn pushed_records<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<JsonRecord>
     let parse = |mut record: Map<String, Value>| {
         record.retain(|name, _| RECORD_MEMBERS.contains(&name.as_str()));
         let headers = record.get_mut("headers").and_then(Value::as_array_mut);
-        for header in headers.into_iter().flatten().filter_map(Value::as_object_mut) {
+        for header in headers
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_object_mut)
+        {
             header.retain(|name, _| HEADER_MEMBERS.contains(&name.as_str()));
         }
         serde_json::from_value::<JsonRecord>(Value::Object(record))
@@ -116,17 +128,27 @@ impl TryFrom<pb::Omitted> for JsonOmitted {
     fn try_from(omitted: pb::Omitted) -> Result<Self, Error> {
         let position = omitted.position.and_then(|at| Position::try_from(at).ok());
         let position = PositionToken(position.ok_or(Error::Push)?);
-        let known = OMISSION_CAUSES.into_iter().find(|(cause, _)| *cause == omitted.cause());
+        let known = OMISSION_CAUSES
+            .into_iter()
+            .find(|(cause, _)| *cause == omitted.cause());
         let (_, name) = known.ok_or(Error::Push)?;
-        Ok(Self { cause: name.to_owned(), position })
+        Ok(Self {
+            cause: name.to_owned(),
+            position,
+        })
     }
 }
 
 impl From<JsonOmitted> for pb::Omitted {
     fn from(omitted: JsonOmitted) -> Self {
-        let known = OMISSION_CAUSES.into_iter().find(|(_, name)| *name == omitted.cause);
+        let known = OMISSION_CAUSES
+            .into_iter()
+            .find(|(_, name)| *name == omitted.cause);
         let cause = known.map_or(pb::OmissionCause::Unspecified, |(cause, _)| cause);
-        Self { cause: cause.into(), position: Some(omitted.position.0.into()) }
+        Self {
+            cause: cause.into(),
+            position: Some(omitted.position.0.into()),
+        }
     }
 }
 
@@ -169,17 +191,38 @@ impl JsonRecord {
         record: &pb::Record,
     ) -> Self {
         let after = Offset::new(offset.get().saturating_add(1));
-        let next = stream.map(|stream| PositionToken(Position { offset: after, ..stream }));
+        let next = stream.map(|stream| {
+            PositionToken(Position {
+                offset: after,
+                ..stream
+            })
+        });
         let header = |pb::Header { name, value }: &pb::Header| {
             let (value, value_base64) = encode_value(value);
-            JsonHeader { name: name.clone(), value, value_base64 }
+            JsonHeader {
+                name: name.clone(),
+                value,
+                value_base64,
+            }
         };
         let headers = record.headers.iter().map(header).collect();
-        let (key, key_base64) =
-            if record.key.is_empty() { (None, None) } else { encode_value(&record.key) };
+        let (key, key_base64) = if record.key.is_empty() {
+            (None, None)
+        } else {
+            encode_value(&record.key)
+        };
         let (value, value_base64) = encode_value(&record.value);
         let (offset, time_ms) = (Some(offset.get()), Some(time_ms));
-        Self { offset, time_ms, next, key, key_base64, value, value_base64, headers }
+        Self {
+            offset,
+            time_ms,
+            next,
+            key,
+            key_base64,
+            value,
+            value_base64,
+            headers,
+        }
     }
 
     /// Returns the position after the record, if it is known.
@@ -203,8 +246,15 @@ impl JsonRecord {
     ///
     /// Returns [`Error::Key`], [`Error::Value`] or [`Error::Base64`].
     pub fn into_record(self) -> Result<pb::Record, Error> {
-        let header = |JsonHeader { name, value, value_base64 }| {
-            Ok(pb::Header { name, value: decode_value(value, value_base64)? })
+        let header = |JsonHeader {
+                          name,
+                          value,
+                          value_base64,
+                      }| {
+            Ok(pb::Header {
+                name,
+                value: decode_value(value, value_base64)?,
+            })
         };
         let key = match (self.key, self.key_base64) {
             (None, None) => Bytes::new(),
@@ -214,7 +264,11 @@ impl JsonRecord {
         Ok(pb::Record {
             key,
             value: decode_value(self.value, self.value_base64)?,
-            headers: self.headers.into_iter().map(header).collect::<Result<_, Error>>()?,
+            headers: self
+                .headers
+                .into_iter()
+                .map(header)
+                .collect::<Result<_, Error>>()?,
         })
     }
 }
@@ -223,7 +277,11 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
     type Error = Error;
 
     fn try_from(push: &pb::PushRequest) -> Result<Self, Error> {
-        let token = |at| Position::try_from(at).map(PositionToken).map_err(|_| Error::Push);
+        let token = |at| {
+            Position::try_from(at)
+                .map(PositionToken)
+                .map_err(|_| Error::Push)
+        };
         let next = token(push.next.ok_or(Error::Push)?)?;
         let mut positions = BTreeMap::new();
         for (cursor, at) in &push.positions {
@@ -236,7 +294,12 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
             batch.verify()?;
             for record in batch.iter() {
                 let (offset, record) = record.map_err(|_| Error::Push)?;
-                records.push(JsonRecord::new(Some(next.0), offset, batch.append_time_ms, &record));
+                records.push(JsonRecord::new(
+                    Some(next.0),
+                    offset,
+                    batch.append_time_ms,
+                    &record,
+                ));
             }
         }
         Ok(Self {
@@ -278,12 +341,18 @@ impl TryFrom<JsonPush> for pb::PushRequest {
             subscription,
             stream,
             base: base.map(|base| base.0.into()),
-            batches: records.into_iter().map(batch).collect::<Result<_, Error>>()?,
+            batches: records
+                .into_iter()
+                .map(batch)
+                .collect::<Result<_, Error>>()?,
             next: Some(next.0.into()),
             stream_next_offset,
             omitted: omitted.map(pb::Omitted::from),
             cursor,
-            positions: positions.into_iter().map(|(cursor, at)| (cursor, at.0.into())).collect(),
+            positions: positions
+                .into_iter()
+                .map(|(cursor, at)| (cursor, at.0.into()))
+                .collect(),
         })
     }
 }
@@ -306,7 +375,10 @@ fn encode_value(bytes: &[u8]) -> (Option<String>, Option<String>) {
 pub fn decode_value(text: Option<String>, base64: Option<String>) -> Result<Bytes, Error> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
-        (None, Some(base64)) => BASE64.decode(base64).map(Bytes::from).map_err(|_| Error::Base64),
+        (None, Some(base64)) => BASE64
+            .decode(base64)
+            .map(Bytes::from)
+            .map_err(|_| Error::Base64),
         (None, None) | (Some(_), Some(_)) => Err(Error::Value),
     }
 }
@@ -317,7 +389,10 @@ pub fn decode_value(text: Option<String>, base64: Option<String>) -> Result<Byte
 ///
 /// Fails if `value` has no JSON form.
 pub fn write_line(line: &mut Vec<u8>, value: &impl Serialize) -> serde_json::Result<()> {
-    value.serialize(&mut serde_json::Serializer::with_formatter(line, LineFormatter))
+    value.serialize(&mut serde_json::Serializer::with_formatter(
+        line,
+        LineFormatter,
+    ))
 }
 
 /// The line breaks of Unicode that JSON allows in a string. Python, for one, splits lines at them.
@@ -354,13 +429,26 @@ mod tests {
     use super::*;
 
     fn record(value: &[u8], header: &[u8]) -> pb::Record {
-        let header = pb::Header { name: "h".to_owned(), value: header.to_vec().into() };
-        pb::Record { value: value.to_vec().into(), headers: vec![header], ..pb::Record::default() }
+        let header = pb::Header {
+            name: "h".to_owned(),
+            value: header.to_vec().into(),
+        };
+        pb::Record {
+            value: value.to_vec().into(),
+            headers: vec![header],
+            ..pb::Record::default()
+        }
     }
 
     #[test]
     fn push_has_readable_text_and_base64_for_the_rest() {
-        let at = |offset| Some(pb::Position { stream_id: 7, epoch: 1, offset });
+        let at = |offset| {
+            Some(pb::Position {
+                stream_id: 7,
+                epoch: 1,
+                offset,
+            })
+        };
         let records = [record("tea ☕\r\n".as_bytes(), b"\xff"), record(b"\0", b"")];
         let batch = |(offset, record): (u64, &pb::Record)| {
             let records = Records::encode(std::slice::from_ref(record)).unwrap();
@@ -406,8 +494,18 @@ mod tests {
             });
             let parsed: JsonPush = serde_json::from_value(push.clone()).unwrap();
             let request = pb::PushRequest::try_from(parsed).unwrap();
-            let position = Some(pb::Position { stream_id: 7, epoch: 2, offset: 3 });
-            assert_eq!(request.omitted, Some(pb::Omitted { cause: cause.into(), position }));
+            let position = Some(pb::Position {
+                stream_id: 7,
+                epoch: 2,
+                offset: 3,
+            });
+            assert_eq!(
+                request.omitted,
+                Some(pb::Omitted {
+                    cause: cause.into(),
+                    position
+                })
+            );
             assert_eq!(json!(JsonPush::try_from(&request).unwrap()), push);
         }
     }
@@ -432,7 +530,10 @@ mod tests {
             let batch = Batch::decode(batch).unwrap();
             batch.iter().next().unwrap().unwrap().1
         });
-        let expected = pb::Record { key: "k".into(), ..record(b"v", b"w") };
+        let expected = pb::Record {
+            key: "k".into(),
+            ..record(b"v", b"w")
+        };
         assert_eq!(records.collect::<Vec<_>>(), [expected.clone(), expected]);
         let omitted = push(json!([]), "new").omitted.unwrap();
         assert_eq!(omitted.cause(), pb::OmissionCause::Unspecified);
@@ -440,10 +541,15 @@ mod tests {
 
     #[test]
     fn key_is_text_or_base64_or_absent() {
-        for (key, field) in
-            [("", ""), ("Zürich", r#""key":"Zürich","#), ("\0", r#""key_base64":"AA==","#)]
-        {
-            let record = pb::Record { key: key.into(), ..pb::Record::default() };
+        for (key, field) in [
+            ("", ""),
+            ("Zürich", r#""key":"Zürich","#),
+            ("\0", r#""key_base64":"AA==","#),
+        ] {
+            let record = pb::Record {
+                key: key.into(),
+                ..pb::Record::default()
+            };
             let line = format!(r#"{{"offset":0,"time_ms":1,{field}"value":"","headers":[]}}"#);
             let json = JsonRecord::new(None, Offset::START, 1, &record);
             assert_eq!(serde_json::to_string(&json).unwrap(), line);
@@ -453,7 +559,10 @@ mod tests {
 
     #[test]
     fn ambiguous_records_are_refused() {
-        assert_eq!(JsonRecord::parse(br#"{"value":""}"#).unwrap(), pb::Record::default());
+        assert_eq!(
+            JsonRecord::parse(br#"{"value":""}"#).unwrap(),
+            pb::Record::default()
+        );
         for text in [
             "{}",
             r#"{"value":1}"#,
@@ -472,7 +581,10 @@ mod tests {
     fn line_has_no_line_break_of_unicode() {
         let mut line = Vec::new();
         write_line(&mut line, &json!(["\u{85}é\u{2028}\u{2029}☕\n", "a"])).unwrap();
-        assert_eq!(String::from_utf8(line).unwrap(), r#"["\u0085é\u2028\u2029☕\n","a"]"#);
+        assert_eq!(
+            String::from_utf8(line).unwrap(),
+            r#"["\u0085é\u2028\u2029☕\n","a"]"#
+        );
     }
 
     proptest! {

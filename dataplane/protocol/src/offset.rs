@@ -94,22 +94,42 @@ impl TryFrom<pb::Position> for Position {
     type Error = InvalidStreamId;
 
     fn try_from(message: pb::Position) -> Result<Self, InvalidStreamId> {
-        let pb::Position { stream_id, epoch, offset } = message;
+        let pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        } = message;
         let stream_id = StreamId::new(stream_id).ok_or(InvalidStreamId { stream_id })?;
-        Ok(Self { stream_id, epoch, offset: Offset::new(offset) })
+        Ok(Self {
+            stream_id,
+            epoch,
+            offset: Offset::new(offset),
+        })
     }
 }
 
 impl From<Position> for pb::Position {
     fn from(position: Position) -> Self {
-        let Position { stream_id, epoch, offset } = position;
-        Self { stream_id: stream_id.get(), epoch, offset: offset.get() }
+        let Position {
+            stream_id,
+            epoch,
+            offset,
+        } = position;
+        Self {
+            stream_id: stream_id.get(),
+            epoch,
+            offset: offset.get(),
+        }
     }
 }
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (stream {}, epoch {})", self.offset, self.stream_id, self.epoch)
+        write!(
+            f,
+            "{} (stream {}, epoch {})",
+            self.offset, self.stream_id, self.epoch
+        )
     }
 }
 
@@ -125,7 +145,11 @@ pub struct InvalidPositionToken;
 
 impl fmt::Display for PositionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Position { stream_id, epoch, offset } = self.0;
+        let Position {
+            stream_id,
+            epoch,
+            offset,
+        } = self.0;
         write!(f, "{stream_id}:{epoch}:{offset}")
     }
 }
@@ -139,9 +163,15 @@ impl std::str::FromStr for PositionToken {
             let stream_id = StreamId::new(numbers.next()?.parse().ok()?)?;
             let epoch = numbers.next()?.parse().ok()?;
             let offset = Offset::new(numbers.next()?.parse().ok()?);
-            Some(Self(Position { stream_id, epoch, offset }))
+            Some(Self(Position {
+                stream_id,
+                epoch,
+                offset,
+            }))
         };
-        parse().filter(|token| token.to_string() == text).ok_or(InvalidPositionToken)
+        parse()
+            .filter(|token| token.to_string() == text)
+            .ok_or(InvalidPositionToken)
     }
 }
 
@@ -153,7 +183,9 @@ impl serde::Serialize for PositionToken {
 
 impl<'de> serde::Deserialize<'de> for PositionToken {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -163,11 +195,20 @@ mod tests {
 
     #[test]
     fn position_token_has_one_form() {
-        let position =
-            Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(0) };
+        let position = Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 2,
+            offset: Offset::new(0),
+        };
         assert_eq!("7:2:0".parse(), Ok(PositionToken(position)));
-        for text in ["", "7:2", "7:2:0:", "07:2:0", "+7:2:0", "0:2:0", "7:2:-1", "7:2:0 "] {
-            assert_eq!(text.parse::<PositionToken>(), Err(InvalidPositionToken), "{text}");
+        for text in [
+            "", "7:2", "7:2:0:", "07:2:0", "+7:2:0", "0:2:0", "7:2:-1", "7:2:0 ",
+        ] {
+            assert_eq!(
+                text.parse::<PositionToken>(),
+                Err(InvalidPositionToken),
+                "{text}"
+            );
         }
     }
 
@@ -175,21 +216,33 @@ mod tests {
     fn stream_ids_fit_53_bits_and_are_not_zero() {
         assert_eq!(StreamId::new(0), None);
         assert_eq!(StreamId::new(1).map(StreamId::get), Some(1));
-        assert_eq!(StreamId::new((1 << 53) - 1).map(StreamId::get), Some((1 << 53) - 1));
+        assert_eq!(
+            StreamId::new((1 << 53) - 1).map(StreamId::get),
+            Some((1 << 53) - 1)
+        );
         assert_eq!(StreamId::new(1 << 53), None);
     }
 
     #[test]
     fn offsets_do_not_wrap() {
-        assert_eq!(Offset::new(u64::MAX - 1).advance(1), Some(Offset::new(u64::MAX)));
+        assert_eq!(
+            Offset::new(u64::MAX - 1).advance(1),
+            Some(Offset::new(u64::MAX))
+        );
         assert_eq!(Offset::new(u64::MAX).advance(1), None);
     }
 
     #[test]
     fn position_round_trips() {
-        let position =
-            Position { stream_id: StreamId::new(7).unwrap(), epoch: 2, offset: Offset::new(9) };
-        assert_eq!(Position::try_from(pb::Position::from(position)), Ok(position));
+        let position = Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 2,
+            offset: Offset::new(9),
+        };
+        assert_eq!(
+            Position::try_from(pb::Position::from(position)),
+            Ok(position)
+        );
         assert_eq!(
             Position::try_from(pb::Position::default()),
             Err(InvalidStreamId { stream_id: 0 })

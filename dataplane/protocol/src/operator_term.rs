@@ -50,9 +50,13 @@ impl OperatorTerm {
     ///
     /// Fails if the value is not a decimal `u64`.
     pub fn find(metadata: &MetadataMap) -> Result<Option<Self>, ParseOperatorTermError> {
-        let Some(value) = metadata.get(KEY) else { return Ok(None) };
+        let Some(value) = metadata.get(KEY) else {
+            return Ok(None);
+        };
         let number = value.to_str().ok().and_then(|text| text.parse().ok());
-        number.map(|number| Some(Self(number))).ok_or(ParseOperatorTermError)
+        number
+            .map(|number| Some(Self(number)))
+            .ok_or(ParseOperatorTermError)
     }
 }
 
@@ -68,7 +72,14 @@ mod tests {
 
     #[test]
     fn newer_lease_outranks_any_transition_count() {
-        let all = [(0, 0), (0, 1), (1, 0), (1, u32::MAX), (2, 0), (u32::MAX, u32::MAX)];
+        let all = [
+            (0, 0),
+            (0, 1),
+            (1, 0),
+            (1, u32::MAX),
+            (2, 0),
+            (u32::MAX, u32::MAX),
+        ];
         let terms =
             all.map(|(created, transitions)| OperatorTerm::from_lease(created, transitions));
         assert!(terms.is_sorted_by(|a, b| a < b), "{terms:?}");
@@ -80,11 +91,18 @@ mod tests {
         assert_eq!(OperatorTerm::find(&metadata), Ok(None));
         for number in [0, u64::MAX] {
             OperatorTerm::new(number).put(&mut metadata);
-            assert_eq!(OperatorTerm::find(&metadata), Ok(Some(OperatorTerm(number))));
+            assert_eq!(
+                OperatorTerm::find(&metadata),
+                Ok(Some(OperatorTerm(number)))
+            );
         }
         for invalid in ["", "-1", "x", "18446744073709551616"] {
             metadata.insert(KEY, invalid.parse().unwrap());
-            assert_eq!(OperatorTerm::find(&metadata), Err(ParseOperatorTermError), "{invalid:?}");
+            assert_eq!(
+                OperatorTerm::find(&metadata),
+                Err(ParseOperatorTermError),
+                "{invalid:?}"
+            );
         }
     }
 }

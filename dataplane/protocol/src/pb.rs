@@ -83,7 +83,10 @@ impl stored::v1::Skip {
     /// Returns the stream id, epoch and offset of `at`, and the key, which order stored skips.
     #[must_use]
     pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
-        (self.at.map(|at| (at.stream_id, at.epoch, at.offset)), self.key.clone())
+        (
+            self.at.map(|at| (at.stream_id, at.epoch, at.offset)),
+            self.key.clone(),
+        )
     }
 }
 
@@ -99,13 +102,17 @@ impl v1::Skip {
     /// Returns the stream id, epoch and offset of `at`, and the key, which identify the skip.
     #[must_use]
     pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
-        (self.at.map(|at| (at.stream_id, at.epoch, at.offset)), self.key.clone())
+        (
+            self.at.map(|at| (at.stream_id, at.epoch, at.offset)),
+            self.key.clone(),
+        )
     }
 
     /// Returns the offset after the last record that is left out.
     #[must_use]
     pub fn end_offset(&self) -> u64 {
-        self.to_offset.max(self.at.map_or(0, |at| at.offset.saturating_add(1)))
+        self.to_offset
+            .max(self.at.map_or(0, |at| at.offset.saturating_add(1)))
     }
 }
 
@@ -145,10 +152,16 @@ mod tests {
             base_offset: 7,
             ..Default::default()
         };
-        let key =
-            StreamKey { key: vec![233; 32].into(), name: "orders".into(), ..Default::default() };
+        let key = StreamKey {
+            key: vec![233; 32].into(),
+            name: "orders".into(),
+            ..Default::default()
+        };
         let printed = format!("{location:?} {key:?}");
-        assert!(printed.contains("base_offset: 7") && printed.contains("orders"), "{printed}");
+        assert!(
+            printed.contains("base_offset: 7") && printed.contains("orders"),
+            "{printed}"
+        );
         for secret in ["secret-url", "231", "232", "233", "\\xe7", "\\xe8", "\\xe9"] {
             assert!(!printed.contains(secret), "{secret} in {printed}");
         }

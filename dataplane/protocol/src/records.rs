@@ -114,7 +114,9 @@ impl Records {
     /// Returns the first violation found.
     pub fn check(bytes: Bytes) -> Result<Self, Error> {
         if bytes.len() > APPEND_BYTES_MAX {
-            return Err(Error::TooLong { len_bytes: bytes.len() });
+            return Err(Error::TooLong {
+                len_bytes: bytes.len(),
+            });
         }
         let mut rest: &[u8] = &bytes;
         let mut count = 0;
@@ -131,7 +133,12 @@ impl Records {
             return Err(Error::Empty);
         }
         let crc32c = crc32c(&bytes);
-        Ok(Self { bytes, count, crc32c, frame: None })
+        Ok(Self {
+            bytes,
+            count,
+            crc32c,
+            frame: None,
+        })
     }
 
     /// Decompresses a zstd frame, and validates its content like [`Records::check`].
@@ -142,7 +149,10 @@ impl Records {
     pub fn check_compressed(bytes: Bytes) -> Result<Self, Error> {
         let frame = Frame::parse(bytes).map_err(Error::Frame)?;
         let records = Self::check(frame.decompress_untrusted().map_err(Error::Frame)?)?;
-        Ok(Self { frame: Some(frame).filter(Frame::is_worth_keeping), ..records })
+        Ok(Self {
+            frame: Some(frame).filter(Frame::is_worth_keeping),
+            ..records
+        })
     }
 
     /// Encodes and validates records.
@@ -170,9 +180,16 @@ impl Records {
     ///
     /// Fails like [`Records::check`].
     pub fn from_values(values: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, Error> {
-        let values = values.into_iter().map(|value| Bytes::copy_from_slice(value.as_ref()));
+        let values = values
+            .into_iter()
+            .map(|value| Bytes::copy_from_slice(value.as_ref()));
         Self::encode(
-            &values.map(|value| pb::Record { value, ..pb::Record::default() }).collect::<Vec<_>>(),
+            &values
+                .map(|value| pb::Record {
+                    value,
+                    ..pb::Record::default()
+                })
+                .collect::<Vec<_>>(),
         )
     }
 
@@ -180,7 +197,11 @@ impl Records {
     #[must_use]
     pub fn request(&self, stream: &str) -> pb::AppendRequest {
         let (stream, records) = (stream.to_owned(), self.bytes.clone());
-        pb::AppendRequest { stream, records, ..pb::AppendRequest::default() }
+        pb::AppendRequest {
+            stream,
+            records,
+            ..pb::AppendRequest::default()
+        }
     }
 
     /// Returns the encoded `records` field of a `RecordBatch`, including tags.
@@ -193,7 +214,9 @@ impl Records {
     #[must_use]
     pub fn to_stored(&self) -> StoredRecords {
         let plain = || StoredRecords::Plain(self.bytes.clone());
-        self.frame.clone().map_or_else(plain, StoredRecords::Compressed)
+        self.frame
+            .clone()
+            .map_or_else(plain, StoredRecords::Compressed)
     }
 
     /// Returns the number of records, from 1 to [`APPEND_RECORDS_MAX`].
@@ -227,7 +250,10 @@ impl pb::AppendRequest {
     #[must_use]
     pub fn records_len(&self) -> usize {
         let frame = &self.compressed_records;
-        self.records.len() + compression::declared_len(frame).unwrap_or(0).max(frame.len())
+        self.records.len()
+            + compression::declared_len(frame)
+                .unwrap_or(0)
+                .max(frame.len())
     }
 
     /// Replaces the records with a frame, if that is worth it. The request then carries their
@@ -260,7 +286,10 @@ impl pb::AppendRequest {
 fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     let malformed = Error::Malformed { record };
     if rest.len() > RECORD_BYTES_MAX {
-        return Err(Error::RecordTooLong { record, len_bytes: rest.len() });
+        return Err(Error::RecordTooLong {
+            record,
+            len_bytes: rest.len(),
+        });
     }
     let mut headers = 0;
     let mut header_bytes = 0;
@@ -273,7 +302,10 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
             KEY_TAG if !has_key => {
                 has_key = true;
                 if content.len() > KEY_BYTES_MAX {
-                    return Err(Error::KeyTooLong { record, len_bytes: content.len() });
+                    return Err(Error::KeyTooLong {
+                        record,
+                        len_bytes: content.len(),
+                    });
                 }
             }
             FIELD_2_TAG => {
@@ -417,10 +449,16 @@ mod tests {
 
     #[test]
     fn records_are_counted_and_decoded_again() {
-        let sent = [record(b"a", &[]), record(b"", &[("k", b"v")]), record(b"ccc", &[])];
+        let sent = [
+            record(b"a", &[]),
+            record(b"", &[("k", b"v")]),
+            record(b"ccc", &[]),
+        ];
         let records = Records::encode(&sent).unwrap();
         assert_eq!(records.count(), 3);
-        let decoded: Vec<_> = Iter::new(records.bytes().clone()).map(Result::unwrap).collect();
+        let decoded: Vec<_> = Iter::new(records.bytes().clone())
+            .map(Result::unwrap)
+            .collect();
         assert_eq!(decoded, sent);
         assert_eq!(Records::check(records.bytes().clone()), Ok(records));
     }
@@ -429,7 +467,10 @@ mod tests {
     fn an_append_holds_4096_records_and_no_more() {
         let most = vec![record(b"x", &[]); 4096];
         assert_eq!(Records::encode(&most).unwrap().count(), 4096);
-        assert_eq!(Records::encode(&vec![record(b"x", &[]); 4097]), Err(Error::TooMany));
+        assert_eq!(
+            Records::encode(&vec![record(b"x", &[]); 4097]),
+            Err(Error::TooMany)
+        );
         assert_eq!(Records::encode(&[]), Err(Error::Empty));
     }
 
@@ -438,7 +479,10 @@ mod tests {
         assert!(Records::encode(&[record_of_len(RECORD_BYTES_MAX)]).is_ok());
         assert_eq!(
             Records::encode(&[record(b"x", &[]), record_of_len(RECORD_BYTES_MAX + 1)]),
-            Err(Error::RecordTooLong { record: 1, len_bytes: RECORD_BYTES_MAX + 1 })
+            Err(Error::RecordTooLong {
+                record: 1,
+                len_bytes: RECORD_BYTES_MAX + 1
+            })
         );
     }
 
@@ -450,26 +494,40 @@ mod tests {
         let more = record_of_len(APPEND_BYTES_MAX / 2 - 3);
         assert_eq!(
             Records::encode(&[half, more]),
-            Err(Error::TooLong { len_bytes: APPEND_BYTES_MAX + 1 })
+            Err(Error::TooLong {
+                len_bytes: APPEND_BYTES_MAX + 1
+            })
         );
     }
 
     #[test]
     fn a_key_holds_256_bytes_and_no_more() {
-        let keyed = |len: usize| pb::Record { key: vec![0xff; len].into(), ..record(b"x", &[]) };
+        let keyed = |len: usize| pb::Record {
+            key: vec![0xff; len].into(),
+            ..record(b"x", &[])
+        };
         assert_eq!(
             Records::encode(&[keyed(256), keyed(257)]),
-            Err(Error::KeyTooLong { record: 1, len_bytes: 257 })
+            Err(Error::KeyTooLong {
+                record: 1,
+                len_bytes: 257
+            })
         );
     }
 
     #[test]
     fn key_counts_towards_the_size_of_a_record() {
-        let keyed = |len| pb::Record { key: "k".into(), ..record_of_len(len) };
+        let keyed = |len| pb::Record {
+            key: "k".into(),
+            ..record_of_len(len)
+        };
         assert!(Records::encode(&[keyed(RECORD_BYTES_MAX - 3)]).is_ok());
         assert_eq!(
             Records::encode(&[keyed(RECORD_BYTES_MAX - 2)]),
-            Err(Error::RecordTooLong { record: 0, len_bytes: RECORD_BYTES_MAX + 1 })
+            Err(Error::RecordTooLong {
+                record: 0,
+                len_bytes: RECORD_BYTES_MAX + 1
+            })
         );
     }
 
@@ -499,11 +557,17 @@ mod tests {
             );
         }
         for name in ["pyramid", "Pyramid.x", "é"] {
-            assert!(Records::encode(&[record(b"", &[(name, b"v")])]).is_ok(), "{name:?}");
+            assert!(
+                Records::encode(&[record(b"", &[(name, b"v")])]).is_ok(),
+                "{name:?}"
+            );
         }
         // The bytes encode `records { headers { name: "\xff" } }`.
         let not_utf8 = Bytes::from_static(&[0x2a, 5, 0x12, 3, 0x0a, 1, 0xff]);
-        assert_eq!(Records::check(not_utf8), Err(Error::HeaderName { record: 0 }));
+        assert_eq!(
+            Records::check(not_utf8),
+            Err(Error::HeaderName { record: 0 })
+        );
     }
 
     #[test]
@@ -515,7 +579,9 @@ mod tests {
             &[0x2a, 2, 0x18, 0],          // a key that is a number
             &[0x2a, 4, 0x1a, 0, 0x1a, 0], // two keys
             &[0x2a, 4, 0x0a, 0, 0x0a, 0], // two values
-            &[0x2a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1],
+            &[
+                0x2a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1,
+            ],
         ] {
             assert_eq!(
                 Records::check(Bytes::copy_from_slice(bytes)),
@@ -528,9 +594,10 @@ mod tests {
     /// The Python and C++ decoders reject longer varints.
     #[test]
     fn length_varint_is_limited_to_five_bytes() {
-        for (len, is_read) in
-            [(&[0x81, 0x80, 0x80, 0x80, 0][..], true), (&[0x81, 0x80, 0x80, 0x80, 0x80, 0], false)]
-        {
+        for (len, is_read) in [
+            (&[0x81, 0x80, 0x80, 0x80, 0][..], true),
+            (&[0x81, 0x80, 0x80, 0x80, 0x80, 0], false),
+        ] {
             let value = [&[0x0a][..], len, b"x"].concat();
             let record = [&[0x2a, u8::try_from(value.len()).unwrap()][..], &value].concat();
             assert_eq!(Records::check(record.into()).is_ok(), is_read, "{len:?}");

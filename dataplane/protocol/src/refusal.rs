@@ -31,7 +31,10 @@ impl Refusal {
     /// Creates a refusal for a request that may have been written, or may still be.
     #[must_use]
     pub fn unknown(reason: Reason, message: impl Into<String>) -> Self {
-        Self { effect: Effect::Unknown.into(), ..Self::new(reason, message) }
+        Self {
+            effect: Effect::Unknown.into(),
+            ..Self::new(reason, message)
+        }
     }
 
     /// Adapts the refusal to an append. An append without a producer is not retried if it may have
@@ -39,19 +42,29 @@ impl Refusal {
     #[must_use]
     pub fn for_append(self, has_producer: bool) -> Self {
         let is_safe = has_producer || self.effect() == Effect::NoEffect;
-        Self { retry: self.retry && is_safe, ..self }
+        Self {
+            retry: self.retry && is_safe,
+            ..self
+        }
     }
 
     /// Adds a detail that the caller can act on.
     #[must_use]
     pub fn with_detail(self, detail: Detail) -> Self {
-        Self { detail: Some(detail), ..self }
+        Self {
+            detail: Some(detail),
+            ..self
+        }
     }
 
     /// Marks the request as retryable after the given delay.
     #[must_use]
     pub fn with_retry_after_ms(self, retry_after_ms: u32) -> Self {
-        Self { retry: true, retry_after_ms, ..self }
+        Self {
+            retry: true,
+            retry_after_ms,
+            ..self
+        }
     }
 
     /// Converts the refusal into the status of a unary call.
@@ -68,7 +81,9 @@ impl Refusal {
 
     fn to_status(&self, code: Code) -> Status {
         let mut status = Status::new(code, self.message.clone());
-        status.metadata_mut().insert_bin(TRAILER, MetadataValue::from_bytes(&self.encode_to_vec()));
+        status
+            .metadata_mut()
+            .insert_bin(TRAILER, MetadataValue::from_bytes(&self.encode_to_vec()));
         status
     }
 
@@ -202,8 +217,9 @@ mod tests {
     #[test]
     fn only_transient_reasons_are_retried() {
         let reasons = (0..).map_while(|number| Reason::try_from(number).ok());
-        let retried: Vec<_> =
-            reasons.filter(|reason| Refusal::new(*reason, "test").retry).collect();
+        let retried: Vec<_> = reasons
+            .filter(|reason| Refusal::new(*reason, "test").retry)
+            .collect();
         let expected = [
             Reason::SessionBroken,
             Reason::ResourceExhausted,
@@ -249,9 +265,16 @@ mod tests {
     #[test]
     fn unknown_service_hints_at_a_wrong_port() {
         let refusal = Refusal::from_status(&Status::unimplemented(""));
-        assert!(refusal.message.contains("is it the Writer's port?"), "{}", refusal.message);
+        assert!(
+            refusal.message.contains("is it the Writer's port?"),
+            "{}",
+            refusal.message
+        );
         let with_message = Refusal::from_status(&Status::unimplemented("not built"));
-        assert_eq!(with_message, Refusal::new(Reason::Unimplemented, "not built"));
+        assert_eq!(
+            with_message,
+            Refusal::new(Reason::Unimplemented, "not built")
+        );
     }
 
     #[test]

@@ -78,13 +78,19 @@ impl ShardCount {
     #[must_use]
     pub fn shard_of(self, hash: KeyHash) -> Shard {
         let [lowest, ..] = hash.0.to_le_bytes();
-        Shard { count: self, index: u32::from(lowest) % self.0 }
+        Shard {
+            count: self,
+            index: u32::from(lowest) % self.0,
+        }
     }
 
     /// Returns the value that replaces `position` when it is split for this number of shards.
     #[must_use]
     pub fn seal(self, position: Position) -> Position {
-        Position { offset: Offset::new(SEAL_OFFSET + u64::from(self.0)), ..position }
+        Position {
+            offset: Offset::new(SEAL_OFFSET + u64::from(self.0)),
+            ..position
+        }
     }
 
     /// Returns the number of shards for which `position` was sealed, or `None` if it is not a seal.
@@ -110,7 +116,10 @@ pub struct Shard {
 
 impl Shard {
     /// The only shard of a stream that is not divided.
-    pub const WHOLE: Self = Self { count: ShardCount::ONE, index: 0 };
+    pub const WHOLE: Self = Self {
+        count: ShardCount::ONE,
+        index: 0,
+    };
 
     /// Returns shard `index` of `count`.
     ///
@@ -120,7 +129,10 @@ impl Shard {
     pub fn new(index: u32, count: u32) -> Result<Self, Error> {
         let count = ShardCount::new(count)?;
         if index >= count.0 {
-            return Err(Error::Index { index, count: count.0 });
+            return Err(Error::Index {
+                index,
+                count: count.0,
+            });
         }
         Ok(Self { count, index })
     }
@@ -137,7 +149,10 @@ impl Shard {
     /// Returns the field of a message, which is unset for [`Shard::WHOLE`].
     #[must_use]
     pub fn to_field(self) -> Option<pb::Shard> {
-        (self != Self::WHOLE).then_some(pb::Shard { index: self.index, count: self.count.0 })
+        (self != Self::WHOLE).then_some(pb::Shard {
+            index: self.index,
+            count: self.count.0,
+        })
     }
 
     /// Returns the index, which is below the number of shards.
@@ -170,7 +185,10 @@ impl Shard {
     #[must_use]
     pub fn ancestor(self, count: ShardCount) -> Self {
         let count = count.min(self.count);
-        Self { count, index: self.index % count.0 }
+        Self {
+            count,
+            index: self.index % count.0,
+        }
     }
 }
 
@@ -191,7 +209,10 @@ pub struct Cursor {
 
 impl From<StreamName> for Cursor {
     fn from(stream: StreamName) -> Self {
-        Self { stream, shard: Shard::WHOLE }
+        Self {
+            stream,
+            shard: Shard::WHOLE,
+        }
     }
 }
 
@@ -245,7 +266,11 @@ mod tests {
     #[test]
     fn only_seals_are_read_as_seals() {
         let stream_id = StreamId::new(7).unwrap();
-        let at = |offset| Position { stream_id, epoch: 1, offset: Offset::new(offset) };
+        let at = |offset| Position {
+            stream_id,
+            epoch: 1,
+            offset: Offset::new(offset),
+        };
         assert_eq!(count(32).seal(at(5)), at(9_007_199_254_740_032));
         assert_eq!(ShardCount::of_seal(count(64).seal(at(5))), Some(count(64)));
         for offset in [0, 32, SEAL_OFFSET, SEAL_OFFSET + 1, PROBE_OFFSET, u64::MAX] {
@@ -257,7 +282,10 @@ mod tests {
     fn whole_stream_is_named_like_the_stream() {
         let whole = Cursor::from("shop/orders".parse::<StreamName>().unwrap());
         assert_eq!(whole.to_string(), "shop/orders");
-        let shard = Cursor { shard: Shard::new(5, 32).unwrap(), ..whole };
+        let shard = Cursor {
+            shard: Shard::new(5, 32).unwrap(),
+            ..whole
+        };
         assert_eq!(shard.to_string(), "shop/orders#5/32");
     }
 

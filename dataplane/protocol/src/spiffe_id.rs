@@ -49,7 +49,10 @@ impl SpiffeId {
         name: &str,
     ) -> Result<Self, ParseSpiffeIdError> {
         let parts = [trust_domain, namespace, name];
-        Self::from_parts(parts, &format!("{SCHEME}{trust_domain}/ns/{namespace}/writer/{name}"))
+        Self::from_parts(
+            parts,
+            &format!("{SCHEME}{trust_domain}/ns/{namespace}/writer/{name}"),
+        )
     }
 
     /// Returns the identity of a service account.
@@ -63,7 +66,10 @@ impl SpiffeId {
         name: &str,
     ) -> Result<Self, ParseSpiffeIdError> {
         let parts = [trust_domain, namespace, name];
-        Self::from_parts(parts, &format!("{SCHEME}{trust_domain}/ns/{namespace}/sa/{name}"))
+        Self::from_parts(
+            parts,
+            &format!("{SCHEME}{trust_domain}/ns/{namespace}/sa/{name}"),
+        )
     }
 
     /// Parses `text` after checking that none of the `parts` it was built from contains a slash.
@@ -72,7 +78,11 @@ impl SpiffeId {
         text: &str,
     ) -> Result<Self, ParseSpiffeIdError> {
         let has_no_slash = parts.iter().all(|part| !part.contains('/'));
-        if has_no_slash { text.parse() } else { Err(ParseSpiffeIdError) }
+        if has_no_slash {
+            text.parse()
+        } else {
+            Err(ParseSpiffeIdError)
+        }
     }
 
     /// Returns the full URI.
@@ -105,7 +115,9 @@ impl SpiffeId {
     #[must_use]
     pub fn service_accounts_prefix(&self) -> Option<&str> {
         let path: Vec<&str> = self.parts().1.split('/').collect();
-        let ["", "ns", _, "sa", name] = *path else { return None };
+        let ["", "ns", _, "sa", name] = *path else {
+            return None;
+        };
         self.0.strip_suffix(name)
     }
 
@@ -113,7 +125,9 @@ impl SpiffeId {
     #[must_use]
     pub fn service_account_namespace(&self) -> Option<&str> {
         let path: Vec<&str> = self.parts().1.split('/').collect();
-        let ["", "ns", namespace, "sa", _] = *path else { return None };
+        let ["", "ns", namespace, "sa", _] = *path else {
+            return None;
+        };
         Some(namespace)
     }
 
@@ -141,7 +155,11 @@ impl FromStr for SpiffeId {
             && (1..=TRUST_DOMAIN_BYTES_MAX).contains(&domain.len())
             && domain.bytes().all(in_domain)
             && path.split('/').skip(1).all(is_segment);
-        if is_valid { Ok(Self(text.into())) } else { Err(ParseSpiffeIdError) }
+        if is_valid {
+            Ok(Self(text.into()))
+        } else {
+            Err(ParseSpiffeIdError)
+        }
     }
 }
 
@@ -185,7 +203,9 @@ impl Grantee {
     /// Returns the wildcard entry for the identity's namespace, if it is a service account.
     #[must_use]
     pub fn service_accounts_of(identity: &SpiffeId) -> Option<String> {
-        identity.service_accounts_prefix().map(|prefix| format!("{prefix}{WILDCARD}"))
+        identity
+            .service_accounts_prefix()
+            .map(|prefix| format!("{prefix}{WILDCARD}"))
     }
 
     /// Returns whether an entry of a permission list matches `identity`. An invalid entry matches
@@ -204,12 +224,19 @@ impl FromStr for Grantee {
 
     fn from_str(text: &str) -> Result<Self, ParseGranteeError> {
         let Some(prefix) = text.strip_suffix(WILDCARD) else {
-            return text.parse().map(Self::Identity).map_err(|_| ParseGranteeError);
+            return text
+                .parse()
+                .map(Self::Identity)
+                .map_err(|_| ParseGranteeError);
         };
         // Replacing the wildcard with any name must yield a service account with the same prefix.
-        let one: SpiffeId = format!("{prefix}x").parse().map_err(|_| ParseGranteeError)?;
+        let one: SpiffeId = format!("{prefix}x")
+            .parse()
+            .map_err(|_| ParseGranteeError)?;
         if one.service_accounts_prefix() == Some(prefix) {
-            Ok(Self::ServiceAccounts { prefix: prefix.to_owned() })
+            Ok(Self::ServiceAccounts {
+                prefix: prefix.to_owned(),
+            })
         } else {
             Err(ParseGranteeError)
         }
@@ -223,12 +250,24 @@ mod tests {
     #[test]
     fn an_identity_has_a_trust_domain_and_a_path() {
         let id: SpiffeId = "spiffe://dev-1.local/ns/shop/sa/Web_1".parse().unwrap();
-        assert_eq!((id.trust_domain(), id.is_operator()), ("dev-1.local", false));
-        assert_eq!(SpiffeId::service_account("dev-1.local", "shop", "Web_1"), Ok(id));
+        assert_eq!(
+            (id.trust_domain(), id.is_operator()),
+            ("dev-1.local", false)
+        );
+        assert_eq!(
+            SpiffeId::service_account("dev-1.local", "shop", "Web_1"),
+            Ok(id)
+        );
         let operator = SpiffeId::operator("td").unwrap();
-        assert_eq!((operator.as_str(), operator.is_operator()), ("spiffe://td/operator", true));
+        assert_eq!(
+            (operator.as_str(), operator.is_operator()),
+            ("spiffe://td/operator", true)
+        );
         let writer = SpiffeId::writer("td", "a", "b").unwrap();
-        assert_eq!((writer.as_str(), writer.is_operator()), ("spiffe://td/ns/a/writer/b", false));
+        assert_eq!(
+            (writer.as_str(), writer.is_operator()),
+            ("spiffe://td/ns/a/writer/b", false)
+        );
     }
 
     #[test]
@@ -253,11 +292,21 @@ mod tests {
         let prefix = |text: &str| {
             let id: SpiffeId = text.parse().unwrap();
             let namespace = id.service_account_namespace();
-            assert_eq!(namespace.is_some(), id.service_accounts_prefix().is_some(), "{text}");
+            assert_eq!(
+                namespace.is_some(),
+                id.service_accounts_prefix().is_some(),
+                "{text}"
+            );
             id.service_accounts_prefix().map(str::to_owned)
         };
-        assert_eq!(prefix("spiffe://td/ns/a/sa/b"), Some("spiffe://td/ns/a/sa/".into()));
-        assert_eq!(prefix("spiffe://td/ns/sa/sa/sa"), Some("spiffe://td/ns/sa/sa/".into()));
+        assert_eq!(
+            prefix("spiffe://td/ns/a/sa/b"),
+            Some("spiffe://td/ns/a/sa/".into())
+        );
+        assert_eq!(
+            prefix("spiffe://td/ns/sa/sa/sa"),
+            Some("spiffe://td/ns/sa/sa/".into())
+        );
         for other in [
             "spiffe://td/ns/a/sa",
             "spiffe://td/ns/a/sa/b/c",
@@ -294,7 +343,11 @@ mod tests {
             "spiffe://td/a\0",
             "spiffe://td/a b",
         ] {
-            assert_eq!(text.parse::<SpiffeId>(), Err(ParseSpiffeIdError), "{text:?}");
+            assert_eq!(
+                text.parse::<SpiffeId>(),
+                Err(ParseSpiffeIdError),
+                "{text:?}"
+            );
         }
         assert!(SpiffeId::service_account("td", "a/../b", "c").is_err());
     }
@@ -320,7 +373,11 @@ mod tests {
         assert!(path(IDENTITY_BYTES_MAX + 1).parse::<SpiffeId>().is_err());
         let domain = |len: usize| format!("spiffe://{}/a", "a".repeat(len));
         assert!(domain(TRUST_DOMAIN_BYTES_MAX).parse::<SpiffeId>().is_ok());
-        assert!(domain(TRUST_DOMAIN_BYTES_MAX + 1).parse::<SpiffeId>().is_err());
+        assert!(
+            domain(TRUST_DOMAIN_BYTES_MAX + 1)
+                .parse::<SpiffeId>()
+                .is_err()
+        );
     }
 
     const ALL_SERVICE_ACCOUNTS: &str = "spiffe://td/ns/a/sa/*";
@@ -331,7 +388,9 @@ mod tests {
 
     #[test]
     fn wildcard_must_be_the_whole_service_account_name() {
-        let every = Grantee::ServiceAccounts { prefix: "spiffe://td/ns/a/sa/".into() };
+        let every = Grantee::ServiceAccounts {
+            prefix: "spiffe://td/ns/a/sa/".into(),
+        };
         assert_eq!(ALL_SERVICE_ACCOUNTS.parse(), Ok(every));
         let one = "spiffe://td/ns/a/sa/x";
         assert_eq!(one.parse(), Ok(Grantee::Identity(id(one))));
@@ -361,7 +420,11 @@ mod tests {
             "spiffe://TD/ns/a/sa/*",
             "ns/a/sa/*",
         ] {
-            assert_eq!(invalid.parse::<Grantee>(), Err(ParseGranteeError), "{invalid:?}");
+            assert_eq!(
+                invalid.parse::<Grantee>(),
+                Err(ParseGranteeError),
+                "{invalid:?}"
+            );
         }
     }
 
@@ -372,13 +435,19 @@ mod tests {
             format!("spiffe://td/ns/{namespace}/sa/*")
         };
         assert!(path(IDENTITY_BYTES_MAX).parse::<Grantee>().is_ok());
-        assert_eq!(path(IDENTITY_BYTES_MAX + 1).parse::<Grantee>(), Err(ParseGranteeError));
+        assert_eq!(
+            path(IDENTITY_BYTES_MAX + 1).parse::<Grantee>(),
+            Err(ParseGranteeError)
+        );
     }
 
     #[test]
     fn wildcard_covers_only_its_namespace() {
         for inside in ["spiffe://td/ns/a/sa/x", "spiffe://td/ns/a/sa/sa"] {
-            assert!(Grantee::covers(ALL_SERVICE_ACCOUNTS, &id(inside)), "{inside}");
+            assert!(
+                Grantee::covers(ALL_SERVICE_ACCOUNTS, &id(inside)),
+                "{inside}"
+            );
             assert!(Grantee::covers(inside, &id(inside)), "{inside}");
             assert_eq!(
                 Grantee::service_accounts_of(&id(inside)).as_deref(),
@@ -393,14 +462,22 @@ mod tests {
             "spiffe://td/ns/a/writer/x",
             "spiffe://td/operator",
         ] {
-            assert!(!Grantee::covers(ALL_SERVICE_ACCOUNTS, &id(outside)), "{outside}");
+            assert!(
+                !Grantee::covers(ALL_SERVICE_ACCOUNTS, &id(outside)),
+                "{outside}"
+            );
             assert_ne!(
                 Grantee::service_accounts_of(&id(outside)).as_deref(),
                 Some(ALL_SERVICE_ACCOUNTS)
             );
         }
         let x = id("spiffe://td/ns/a/sa/x");
-        for other in ["*", "spiffe://td/*", "spiffe://td/ns/a/sa/x*", "spiffe://td/ns/a/sa/"] {
+        for other in [
+            "*",
+            "spiffe://td/*",
+            "spiffe://td/ns/a/sa/x*",
+            "spiffe://td/ns/a/sa/",
+        ] {
             assert!(!Grantee::covers(other, &x), "{other}");
         }
     }

@@ -64,7 +64,9 @@ impl StoredMessage for stored::Command {
         let Some(stored::command::Command::PutSubscription(put)) = &self.command else {
             return false;
         };
-        put.subscription.as_ref().is_some_and(has_unknown_start_or_mode)
+        put.subscription
+            .as_ref()
+            .is_some_and(has_unknown_start_or_mode)
     }
 }
 
@@ -76,7 +78,9 @@ impl StoredMessage for stored::State {
 
 impl StoredMessage for stored::Checkpoint {
     fn has_unknown_enum_value(&self) -> bool {
-        self.state.as_ref().is_some_and(StoredMessage::has_unknown_enum_value)
+        self.state
+            .as_ref()
+            .is_some_and(StoredMessage::has_unknown_enum_value)
     }
 }
 
@@ -98,31 +102,62 @@ mod tests {
 
     #[test]
     fn order_of_fields_does_not_matter() {
-        let fence = stored::Fence { reason: "a".into(), store_incarnation: "b".into() };
+        let fence = stored::Fence {
+            reason: "a".into(),
+            store_incarnation: "b".into(),
+        };
         assert_eq!(decode(b"\x12\x01b\x0a\x01a"), Ok(fence));
-        assert!(matches!(decode::<stored::Fence>(b"\x12\x01"), Err(DecodeError::Malformed(_))));
+        assert!(matches!(
+            decode::<stored::Fence>(b"\x12\x01"),
+            Err(DecodeError::Malformed(_))
+        ));
     }
 
     #[test]
     fn unknown_enum_value_is_refused() {
-        let enums = PROTO.lines().filter_map(|line| line.trim().strip_prefix("enum "));
+        let enums = PROTO
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("enum "));
         let enums: Vec<_> = enums.collect();
         let checked = ["StartFrom {", "DeliveryMode {", "ArchivedOutcome {"];
         assert_eq!(enums, checked, "extend `has_unknown_enum_value`");
         for (outcome, expected) in [(2, None), (3, Some(DecodeError::Unknown))] {
-            let entry = stored::ArchivedEntry { outcomes: vec![1, outcome], ..Default::default() };
-            let index = stored::ArchiveIndex { entries: vec![entry], ..Default::default() };
-            assert_eq!(decode::<stored::ArchiveIndex>(&index.encode_to_vec()).err(), expected);
+            let entry = stored::ArchivedEntry {
+                outcomes: vec![1, outcome],
+                ..Default::default()
+            };
+            let index = stored::ArchiveIndex {
+                entries: vec![entry],
+                ..Default::default()
+            };
+            assert_eq!(
+                decode::<stored::ArchiveIndex>(&index.encode_to_vec()).err(),
+                expected
+            );
         }
         let unknown = Some(DecodeError::Unknown);
         for (start_from, mode, expected) in [(2, 2, None), (3, 2, unknown.clone()), (2, 3, unknown)]
         {
-            let subscription = stored::Subscription { start_from, mode, ..Default::default() };
+            let subscription = stored::Subscription {
+                start_from,
+                mode,
+                ..Default::default()
+            };
             let subscriptions = vec![subscription.clone()];
-            let state = Some(stored::State { subscriptions, ..Default::default() });
-            let checkpoint = stored::Checkpoint { state, ..Default::default() }.encode_to_vec();
+            let state = Some(stored::State {
+                subscriptions,
+                ..Default::default()
+            });
+            let checkpoint = stored::Checkpoint {
+                state,
+                ..Default::default()
+            }
+            .encode_to_vec();
             assert_eq!(decode::<stored::Checkpoint>(&checkpoint).err(), expected);
-            let put = stored::PutSubscription { subscription: Some(subscription), expected: None };
+            let put = stored::PutSubscription {
+                subscription: Some(subscription),
+                expected: None,
+            };
             let command = Some(stored::command::Command::PutSubscription(put));
             let command = stored::Command { command }.encode_to_vec();
             assert_eq!(decode::<stored::Command>(&command).err(), expected);

@@ -54,7 +54,9 @@ impl FromStr for StreamName {
             return Err(Error::Empty);
         }
         if text.len() > STREAM_NAME_BYTES_MAX {
-            return Err(Error::TooLong { len_bytes: text.len() });
+            return Err(Error::TooLong {
+                len_bytes: text.len(),
+            });
         }
         if text.chars().any(char::is_control) {
             return Err(Error::ControlCharacter);
@@ -104,7 +106,11 @@ mod tests {
     fn empty_names_and_control_characters_are_refused() {
         assert_eq!("".parse::<StreamName>(), Err(Error::Empty));
         for name in ["a\nb", "\0", "a\u{7f}", "\u{85}"] {
-            assert_eq!(name.parse::<StreamName>(), Err(Error::ControlCharacter), "{name:?}");
+            assert_eq!(
+                name.parse::<StreamName>(),
+                Err(Error::ControlCharacter),
+                "{name:?}"
+            );
         }
         assert!("orders/eu €".parse::<StreamName>().is_ok());
     }

@@ -24,7 +24,11 @@ impl Backoff {
     /// Creates a backoff whose delays double from `first` up to `max`.
     #[must_use]
     pub const fn new(first: Duration, max: Duration) -> Self {
-        Self { first, max, failures: 0 }
+        Self {
+            first,
+            max,
+            failures: 0,
+        }
     }
 
     /// Counts a failure and returns the delay before the next attempt, without jitter.
@@ -46,7 +50,9 @@ impl Backoff {
     #[must_use]
     pub fn peek(&self) -> Duration {
         // `max` is reached long before 2^20 times the first delay.
-        self.first.saturating_mul(1 << self.failures.min(20)).min(self.max)
+        self.first
+            .saturating_mul(1 << self.failures.min(20))
+            .min(self.max)
     }
 
     /// Returns the number of failures since the last reset.

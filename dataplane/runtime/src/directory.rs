@@ -62,7 +62,11 @@ fn path_levels(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
 
 /// Maps the empty path, which is the parent of a single-component relative path, to `.`.
 fn or_current_dir(path: &Path) -> &Path {
-    if path.as_os_str().is_empty() { Path::new(".") } else { path }
+    if path.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        path
+    }
 }
 
 #[cfg(test)]
@@ -87,7 +91,11 @@ mod tests {
             synced
         };
         assert_eq!(create(), [(root.to_owned(), 1), (parent.clone(), 1)]);
-        assert_eq!(create(), [(parent, 1)], "the first call may have crashed before its sync");
+        assert_eq!(
+            create(),
+            [(parent, 1)],
+            "the first call may have crashed before its sync"
+        );
     }
 
     #[test]
@@ -95,7 +103,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let denied = |_: &Path| Err(io::ErrorKind::PermissionDenied.into());
         let create = || create_missing_dirs(&root.path().join("data"), 0o700, denied);
-        assert_eq!(create().unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(
+            create().unwrap_err().kind(),
+            io::ErrorKind::PermissionDenied
+        );
         create().unwrap();
     }
 
@@ -105,7 +116,10 @@ mod tests {
             let levels = path_levels(Path::new(path), |level| {
                 existing.iter().any(|it| level == Path::new(it))
             });
-            levels.iter().map(|level| level.display().to_string()).collect::<Vec<_>>()
+            levels
+                .iter()
+                .map(|level| level.display().to_string())
+                .collect::<Vec<_>>()
         };
         assert_eq!(of("/a/b/c", &["/", "/a"]), ["/a", "/a/b", "/a/b/c"]);
         assert_eq!(of("/a/b", &["/", "/a", "/a/b"]), ["/a/b"]);

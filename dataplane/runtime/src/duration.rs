@@ -25,7 +25,9 @@ pub fn parse(text: &str) -> Option<Duration> {
     let (mut rest, mut units, mut total_ms) = (text, UNITS.iter(), 0_u64);
     loop {
         let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let unit_len = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
+        let unit_len = tail
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_len);
         let (_, unit_ms) = units.find(|(name, _)| *name == unit)?;
         total_ms = total_ms.checked_add(number.parse::<u64>().ok()?.checked_mul(*unit_ms)?)?;
@@ -40,8 +42,13 @@ pub fn parse(text: &str) -> Option<Duration> {
 #[must_use]
 pub fn format(duration: Duration) -> String {
     let total_ms = millis(duration);
-    let unit = UNITS.iter().find(|(_, ms)| total_ms >= *ms && total_ms.is_multiple_of(*ms));
-    unit.map_or_else(|| "0s".to_owned(), |(name, ms)| format!("{}{name}", total_ms / ms))
+    let unit = UNITS
+        .iter()
+        .find(|(_, ms)| total_ms >= *ms && total_ms.is_multiple_of(*ms));
+    unit.map_or_else(
+        || "0s".to_owned(),
+        |(name, ms)| format!("{}{name}", total_ms / ms),
+    )
 }
 
 /// Returns the value parser of a flag that accepts the durations in `range`.
@@ -81,15 +88,24 @@ mod tests {
     #[test]
     fn units_are_combined_longest_first() {
         assert_eq!(parse("1h30m"), Some(Duration::from_secs(5_400)));
-        assert_eq!(parse("1w1d1h1m1s1ms"), Some(Duration::from_millis(694_861_001)));
+        assert_eq!(
+            parse("1w1d1h1m1s1ms"),
+            Some(Duration::from_millis(694_861_001))
+        );
         assert_eq!(["30m1h", "1m1m"].map(parse), [None, None]);
     }
 
     #[test]
     fn malformed_durations_are_refused() {
         let without_unit = ["", "0", "500", "1h30"];
-        let other = ["d", "-1d", "+1d", "1.5h", "1 h", "1H", "7days", "1mo", "1\u{b5}s"];
-        let too_long = ["18446744073709551616ms", "18446744073709552s", "1s18446744073709551615ms"];
+        let other = [
+            "d", "-1d", "+1d", "1.5h", "1 h", "1H", "7days", "1mo", "1\u{b5}s",
+        ];
+        let too_long = [
+            "18446744073709551616ms",
+            "18446744073709552s",
+            "1s18446744073709551615ms",
+        ];
         for text in without_unit.into_iter().chain(other).chain(too_long) {
             assert_eq!(parse(text), None, "{text}");
         }

@@ -16,7 +16,10 @@ pub trait Clock: Send + Sync + 'static {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "all wall clock reads go through here")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "all wall clock reads go through here"
+    )]
     fn wall_ms(&self) -> u64 {
         let since_1970 = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)

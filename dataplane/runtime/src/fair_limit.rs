@@ -44,7 +44,10 @@ impl FairLimit {
     /// Creates a limit of `units_max` units across all permits.
     #[must_use]
     pub fn new(units_max: usize) -> Self {
-        Self { units_max, state: Arc::default() }
+        Self {
+            units_max,
+            state: Arc::default(),
+        }
     }
 
     /// Grants a permit immediately. While the limit is exceeded, the address with the most units
@@ -73,7 +76,9 @@ impl FairLimit {
         let mut state = self.state.lock();
         if state.units >= self.units_max {
             let own = state.sources.get(&source).map_or(0, |own| own.units);
-            let (largest, _) = state.largest_holder().filter(|(_, units)| *units > own + 1)?;
+            let (largest, _) = state
+                .largest_holder()
+                .filter(|(_, units)| *units > own + 1)?;
             state.revoke_oldest(largest);
         }
         Some(self.add(&mut state, source, 1))
@@ -88,7 +93,13 @@ impl FairLimit {
         source.units += units;
         source.permits.insert(permit_id, (units, sender));
         let turn = Arc::clone(&source.turn);
-        Permit { limit: self.clone(), address, permit_id, revocation, turn }
+        Permit {
+            limit: self.clone(),
+            address,
+            permit_id,
+            revocation,
+            turn,
+        }
     }
 }
 
@@ -96,7 +107,10 @@ impl FairLimitState {
     /// Returns the address with the most units, and that number. The oldest permit breaks ties.
     fn largest_holder(&self) -> Option<(IpAddr, usize)> {
         let age = |source: &SourcePermits| Reverse(source.permits.keys().next().copied());
-        let largest = self.sources.iter().max_by_key(|(_, source)| (source.units, age(source)));
+        let largest = self
+            .sources
+            .iter()
+            .max_by_key(|(_, source)| (source.units, age(source)));
         largest.map(|(address, source)| (*address, source.units))
     }
 
@@ -109,8 +123,12 @@ impl FairLimitState {
 
     /// Removes a permit, unless it was already revoked.
     fn remove(&mut self, address: IpAddr, permit_id: u64) {
-        let Entry::Occupied(mut source) = self.sources.entry(address) else { return };
-        let Some((units, _sender)) = source.get_mut().permits.remove(&permit_id) else { return };
+        let Entry::Occupied(mut source) = self.sources.entry(address) else {
+            return;
+        };
+        let Some((units, _sender)) = source.get_mut().permits.remove(&permit_id) else {
+            return;
+        };
         self.units -= units;
         source.get_mut().units -= units;
         if source.get().permits.is_empty() {
@@ -168,7 +186,9 @@ mod tests {
     }
 
     fn poll_once(permit: &mut Permit) -> bool {
-        permit.poll_revoked(&mut Context::from_waker(std::task::Waker::noop())).is_ready()
+        permit
+            .poll_revoked(&mut Context::from_waker(std::task::Waker::noop()))
+            .is_ready()
     }
 
     fn revoked(permits: &mut [Permit]) -> Vec<bool> {
@@ -191,7 +211,13 @@ mod tests {
         let limit = FairLimit::new(10);
         let mut small: Vec<_> = (0..10).map(|_| limit.grant(address(2), 1)).collect();
         let mut large = limit.grant(address(1), 3);
-        assert_eq!(revoked(&mut small).iter().filter(|poll_once| **poll_once).count(), 3);
+        assert_eq!(
+            revoked(&mut small)
+                .iter()
+                .filter(|poll_once| **poll_once)
+                .count(),
+            3
+        );
         assert!(!poll_once(&mut large));
         // This request exceeds the whole limit.
         assert!(poll_once(&mut limit.grant(address(3), 11)));
@@ -202,9 +228,15 @@ mod tests {
         let limit = FairLimit::new(4);
         let mut first: Vec<_> = (0..4).filter_map(|_| limit.try_grant(address(1))).collect();
         assert_eq!(first.len(), 4);
-        assert!(limit.try_grant(address(1)).is_none(), "the address already holds every permit");
+        assert!(
+            limit.try_grant(address(1)).is_none(),
+            "the address already holds every permit"
+        );
         let second: Vec<_> = (0..4).filter_map(|_| limit.try_grant(address(2))).collect();
-        assert_eq!((revoked(&mut first), second.len()), (vec![true, true, false, false], 2));
+        assert_eq!(
+            (revoked(&mut first), second.len()),
+            (vec![true, true, false, false], 2)
+        );
         drop(second);
         assert!(limit.try_grant(address(3)).is_some());
     }

@@ -100,12 +100,18 @@ pub struct ConnectionAge {
 
 impl ConnectionAge {
     /// Keeps connections open for as long as the client wants.
-    pub const UNLIMITED: Self = Self { max: Duration::MAX, grace: Duration::ZERO };
+    pub const UNLIMITED: Self = Self {
+        max: Duration::MAX,
+        grace: Duration::ZERO,
+    };
 }
 
 impl Default for ConnectionAge {
     fn default() -> Self {
-        Self { max: Duration::from_secs(3600), grace: Duration::from_secs(300) }
+        Self {
+            max: Duration::from_secs(3600),
+            grace: Duration::from_secs(300),
+        }
     }
 }
 
@@ -184,14 +190,22 @@ impl<T> Connection<T> {
     /// Attaches `attachment` to a connection.
     #[must_use]
     pub fn new(io: BoxIo, attachment: T) -> Self {
-        Self { io, attachment, limits: None, close_trigger: CloseTrigger::Never }
+        Self {
+            io,
+            attachment,
+            limits: None,
+            close_trigger: CloseTrigger::Never,
+        }
     }
 
     /// Aborts the connection when `ready` completes. The future is dropped with the connection at
     /// the latest.
     #[must_use]
     pub fn close_when(self, ready: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { close_trigger: CloseTrigger::OnSignal(Box::pin(ready)), ..self }
+        Self {
+            close_trigger: CloseTrigger::OnSignal(Box::pin(ready)),
+            ..self
+        }
     }
 
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -214,7 +228,9 @@ pub type AcceptedConnection = Connection<Peer>;
 
 impl<T: fmt::Debug> fmt::Debug for Connection<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connection").field("attachment", &self.attachment).finish_non_exhaustive()
+        f.debug_struct("Connection")
+            .field("attachment", &self.attachment)
+            .finish_non_exhaustive()
     }
 }
 
@@ -241,7 +257,9 @@ impl Peer {
     /// Returns the [`Peer::source`] of the request with these extensions.
     #[must_use]
     pub fn source_of(request: &Extensions) -> IpAddr {
-        request.get().map_or(Ipv4Addr::UNSPECIFIED.into(), Self::source)
+        request
+            .get()
+            .map_or(Ipv4Addr::UNSPECIFIED.into(), Self::source)
     }
 }
 
@@ -275,11 +293,19 @@ impl<T: Unpin> AsyncRead for Connection<T> {
     ) -> Poll<io::Result<()>> {
         self.check_open(cx)?;
         // Report EOF, so that the layer above shuts down cleanly.
-        if self.limits.as_mut().is_some_and(|limits| limits.age.as_mut().poll(cx).is_ready()) {
+        if self
+            .limits
+            .as_mut()
+            .is_some_and(|limits| limits.age.as_mut().poll(cx).is_ready())
+        {
             return Poll::Ready(Ok(()));
         }
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
-        if let Some(ConnectionLimits { first_bytes_deadline, .. }) = &mut self.limits {
+        if let Some(ConnectionLimits {
+            first_bytes_deadline,
+            ..
+        }) = &mut self.limits
+        {
             if read.is_ready() {
                 *first_bytes_deadline = None;
             } else if first_bytes_deadline
@@ -381,20 +407,30 @@ impl TcpAccept {
             }
             bound => bound,
         };
-        Ok(Self { listener: bound?, clients: ClientKind::Any, has_small_buffers: false })
+        Ok(Self {
+            listener: bound?,
+            clients: ClientKind::Any,
+            has_small_buffers: false,
+        })
     }
 
     /// Reserves extra capacity for this listener, so that it works when clients are refused.
     #[must_use]
     pub fn for_probes(self) -> Self {
-        Self { clients: ClientKind::Probes, ..self }
+        Self {
+            clients: ClientKind::Probes,
+            ..self
+        }
     }
 
     /// Keeps the kernel's buffers from growing to megabytes per connection, because they count
     /// towards the memory limit of a container. This suits only loopback, which has no latency.
     #[must_use]
     pub fn with_small_buffers(self) -> Self {
-        Self { has_small_buffers: true, ..self }
+        Self {
+            has_small_buffers: true,
+            ..self
+        }
     }
 
     fn configure(&self, stream: &TcpStream) -> io::Result<()> {
@@ -438,7 +474,10 @@ impl Accept for TcpAccept {
         self.configure(&stream)?;
         // A dual-stack listener reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let peer = Peer { address: address.to_string(), ..Peer::default() };
+        let peer = Peer {
+            address: address.to_string(),
+            ..Peer::default()
+        };
         Ok(AcceptedConnection::new(Box::new(stream), peer))
     }
 }
@@ -448,7 +487,13 @@ impl Accept for TcpAccept {
 #[must_use]
 pub fn pipes() -> (PipeConnect, PipeAccept) {
     let (port, backlog) = mpsc::channel(16);
-    (PipeConnect { port, identity: None }, PipeAccept(backlog.into()))
+    (
+        PipeConnect {
+            port,
+            identity: None,
+        },
+        PipeAccept(backlog.into()),
+    )
 }
 
 /// Opens in-memory connections to a [`PipeAccept`], regardless of the address.
@@ -467,9 +512,16 @@ impl PipeConnect {
     /// Fails if the [`PipeAccept`] was dropped.
     pub async fn open(&self, bytes: usize) -> io::Result<DuplexStream> {
         let (client, server) = tokio::io::duplex(bytes);
-        let peer = Peer { identity: self.identity.clone(), ..Peer::default() };
-        let sent = self.port.send(AcceptedConnection::new(Box::new(server), peer)).await;
-        sent.map(|()| client).map_err(|_| io::ErrorKind::ConnectionRefused.into())
+        let peer = Peer {
+            identity: self.identity.clone(),
+            ..Peer::default()
+        };
+        let sent = self
+            .port
+            .send(AcceptedConnection::new(Box::new(server), peer))
+            .await;
+        sent.map(|()| client)
+            .map_err(|_| io::ErrorKind::ConnectionRefused.into())
     }
 }
 
@@ -486,7 +538,12 @@ pub struct PipeAccept(tokio::sync::Mutex<mpsc::Receiver<AcceptedConnection>>);
 #[tonic::async_trait]
 impl Accept for PipeAccept {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
-        self.0.lock().await.recv().await.ok_or_else(|| io::ErrorKind::NotConnected.into())
+        self.0
+            .lock()
+            .await
+            .recv()
+            .await
+            .ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }
 
@@ -494,8 +551,13 @@ impl Accept for PipeAccept {
 /// `localhost` are not trusted, regardless of what they currently resolve to.
 #[must_use]
 pub fn is_loopback(address: &str) -> bool {
-    let Some((host, _port)) = address.rsplit_once(':') else { return false };
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let Some((host, _port)) = address.rsplit_once(':') else {
+        return false;
+    };
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     host == "localhost" || bare.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
@@ -617,7 +679,12 @@ pub fn incoming_with_age(
     accept: impl Accept,
     age: ConnectionAge,
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> {
-    AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, EvictionPolicy::FairShare)
+    AcceptStream::new(
+        accept,
+        FairLimit::new(CONNECTIONS_MAX),
+        age,
+        EvictionPolicy::FairShare,
+    )
 }
 
 /// Works like [`incoming_with_age`], but with a custom connection limit, for clients that send
@@ -628,7 +695,12 @@ pub fn incoming_limited(
     age: ConnectionAge,
     connections_max: usize,
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> {
-    AcceptStream::new(accept, FairLimit::new(connections_max), age, EvictionPolicy::AlwaysAdmit)
+    AcceptStream::new(
+        accept,
+        FairLimit::new(connections_max),
+        age,
+        EvictionPolicy::AlwaysAdmit,
+    )
 }
 
 /// Selects the connection to drop when a port is at its limit.
@@ -649,12 +721,20 @@ async fn next(
     admission: EvictionPolicy,
 ) -> io::Result<AcceptedConnection> {
     match accept.accept().await {
-        Ok(Connection { io, attachment: peer, close_trigger, .. }) => {
+        Ok(Connection {
+            io,
+            attachment: peer,
+            close_trigger,
+            ..
+        }) => {
             let (permit, first_bytes_deadline) = match admission {
                 EvictionPolicy::FairShare => (limit.try_grant(peer.source()), None),
                 EvictionPolicy::AlwaysAdmit => {
                     let first_bytes_deadline = Box::pin(sleep(FIRST_BYTES_TIMEOUT));
-                    (Some(limit.grant(peer.source(), 1)), Some(first_bytes_deadline))
+                    (
+                        Some(limit.grant(peer.source(), 1)),
+                        Some(first_bytes_deadline),
+                    )
                 }
             };
             let Some(permit) = permit else {
@@ -662,8 +742,17 @@ async fn next(
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, text));
             };
             let age = Box::pin(sleep(age.max + age.grace));
-            let limits = Some(ConnectionLimits { age, first_bytes_deadline, permit });
-            Ok(Connection { io, attachment: peer, limits, close_trigger })
+            let limits = Some(ConnectionLimits {
+                age,
+                first_bytes_deadline,
+                permit,
+            });
+            Ok(Connection {
+                io,
+                attachment: peer,
+                limits,
+                close_trigger,
+            })
         }
         Err(error) => {
             sleep(ACCEPT_BACKOFF).await;
@@ -684,7 +773,13 @@ impl<A: Accept> AcceptStream<A> {
     fn new(accept: A, limit: FairLimit, age: ConnectionAge, admission: EvictionPolicy) -> Self {
         let accept = Arc::new(accept);
         let next = Box::pin(next(Arc::clone(&accept), limit.clone(), age, admission));
-        Self { accept, limit, age, admission, next }
+        Self {
+            accept,
+            limit,
+            age,
+            admission,
+            next,
+        }
     }
 }
 
@@ -714,7 +809,13 @@ mod tests {
         async fn accept(&self) -> io::Result<AcceptedConnection> {
             let address = (*self.0.lock()).to_owned();
             let (local, _remote) = tokio::io::duplex(1);
-            Ok(AcceptedConnection::new(Box::new(local), Peer { address, ..Peer::default() }))
+            Ok(AcceptedConnection::new(
+                Box::new(local),
+                Peer {
+                    address,
+                    ..Peer::default()
+                },
+            ))
         }
     }
 
@@ -722,7 +823,9 @@ mod tests {
     async fn dual_stack_listener_reports_ipv4_peers() {
         let listener = TcpAccept::bind("[::]:0".parse().unwrap()).await.unwrap();
         let port = listener.local_address().unwrap().port();
-        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+            .await
+            .unwrap();
         let accepted = listener.accept().await.unwrap();
         let expected = client.local_addr().unwrap().to_string();
         assert_eq!(accepted.peer().address, expected);
@@ -731,15 +834,22 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn accepted_socket_is_probed_and_has_small_buffers() {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let accept = accept.with_small_buffers();
-        let _client = TcpStream::connect(accept.local_address().unwrap()).await.unwrap();
+        let _client = TcpStream::connect(accept.local_address().unwrap())
+            .await
+            .unwrap();
         let stream = accept.listener.accept().await.unwrap().0;
         accept.configure(&stream).unwrap();
         let socket = SockRef::from(&stream);
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
-        assert_eq!(socket.recv_buffer_size().unwrap(), LOCAL_SOCKET_BUFFER_BYTES);
+        assert_eq!(
+            socket.recv_buffer_size().unwrap(),
+            LOCAL_SOCKET_BUFFER_BYTES
+        );
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), LOCAL_UNSENT_BYTES_MAX);
     }
 
@@ -748,8 +858,14 @@ mod tests {
         for address in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "localhost:7400"] {
             assert!(is_loopback(address), "{address}");
         }
-        for address in ["10.0.0.1:1", "[::2]:1", "localhost", "localhost.a:1", "127.0.0.1.a:1", ""]
-        {
+        for address in [
+            "10.0.0.1:1",
+            "[::2]:1",
+            "localhost",
+            "localhost.a:1",
+            "127.0.0.1.a:1",
+            "",
+        ] {
             assert!(!is_loopback(address), "{address}");
         }
     }
@@ -762,7 +878,10 @@ mod tests {
         for _ in 0..CONNECTIONS_MAX {
             flood.push(incoming.next().await.unwrap().unwrap());
         }
-        assert!(incoming.next().await.unwrap().is_err(), "the limit is reached");
+        assert!(
+            incoming.next().await.unwrap().is_err(),
+            "the limit is reached"
+        );
         *address.lock() = "10.0.0.2:1";
         let mut other = incoming.next().await.unwrap().unwrap();
         assert_eq!(other.peer().address, "10.0.0.2:1");
@@ -822,7 +941,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reads_return_eof_after_max_age_and_grace() {
-        let age = ConnectionAge { max: Duration::from_secs(60), grace: Duration::from_secs(5) };
+        let age = ConnectionAge {
+            max: Duration::from_secs(60),
+            grace: Duration::from_secs(5),
+        };
         let (connect, pipes) = pipes();
         let mut remote = connect.open(64).await.unwrap();
         let mut incoming = std::pin::pin!(incoming_with_age(pipes, age));

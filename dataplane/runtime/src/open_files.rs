@@ -41,8 +41,16 @@ pub(crate) enum ClientKind {
 /// the soft limit often defaults to 1,024 for the sake of legacy programs.
 pub fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
-        let limit = if cfg!(target_os = "macos") { hard.min(MACOS_OPEN_MAX) } else { hard };
-        if soft < limit { setrlimit(Resource::RLIMIT_NOFILE, limit, hard) } else { Ok(()) }
+        let limit = if cfg!(target_os = "macos") {
+            hard.min(MACOS_OPEN_MAX)
+        } else {
+            hard
+        };
+        if soft < limit {
+            setrlimit(Resource::RLIMIT_NOFILE, limit, hard)
+        } else {
+            Ok(())
+        }
     });
     if let Err(error) = raised {
         tracing::warn!(%error, "failed to raise the open file limit");
@@ -57,7 +65,11 @@ pub fn raise_limit() {
 pub(crate) fn check(connection: RawFd, clients: ClientKind) -> io::Result<()> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open = u64::try_from(connection).unwrap_or_default();
-    if open < usable_descriptors(limit, clients) { Ok(()) } else { Err(Errno::EMFILE.into()) }
+    if open < usable_descriptors(limit, clients) {
+        Ok(())
+    } else {
+        Err(Errno::EMFILE.into())
+    }
 }
 
 /// Returns how many descriptors the connections of ordinary clients can use at most.
@@ -77,7 +89,9 @@ pub(crate) fn log_refused(error: &io::Error) {
     let mut logged = LAST_LOGGED_AT.lock();
     if logged.is_none_or(|at| now.saturating_duration_since(at) >= LOG_INTERVAL) {
         *logged = Some(now);
-        let limit = getrlimit(Resource::RLIMIT_NOFILE).map(|(soft, _)| soft).unwrap_or_default();
+        let limit = getrlimit(Resource::RLIMIT_NOFILE)
+            .map(|(soft, _)| soft)
+            .unwrap_or_default();
         tracing::error!(
             %error,
             limit,
@@ -102,9 +116,12 @@ mod tests {
 
     #[test]
     fn a_quarter_of_the_files_up_to_1024_is_reserved() {
-        for (limit, any, probes) in
-            [(64, 48, 56), (1024, 768, 896), (4096, 3072, 3584), (1 << 20, 1_047_552, 1_048_064)]
-        {
+        for (limit, any, probes) in [
+            (64, 48, 56),
+            (1024, 768, 896),
+            (4096, 3072, 3584),
+            (1 << 20, 1_047_552, 1_048_064),
+        ] {
             let usable = [ClientKind::Any, ClientKind::Probes]
                 .map(|clients| usable_descriptors(limit, clients));
             assert_eq!(usable, [any, probes], "{limit}");

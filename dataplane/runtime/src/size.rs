@@ -25,9 +25,15 @@ const EXPECTED: &str = "expected a whole number of bytes, or one with a unit (Ki
 /// Parses a whole number with an optional unit. Returns `None` if it is malformed or overflows.
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
-    let with_unit = UNITS.iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, *bytes)));
+    let with_unit = UNITS
+        .iter()
+        .find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, *bytes)));
     let (number, unit_bytes) = with_unit.unwrap_or((text, 1));
-    number.trim_end().parse::<u64>().ok()?.checked_mul(unit_bytes)
+    number
+        .trim_end()
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(unit_bytes)
 }
 
 /// Returns the value parser of a flag that accepts the sizes in `range`.
@@ -50,7 +56,10 @@ mod tests {
         assert_eq!(binary, [7, 1 << 10, 3 << 20, 2 << 30, 1 << 40].map(Some));
         assert_eq!(["7", "1Ki", "3Mi", "2Gi", "1Ti"].map(parse), binary);
         let decimal = ["5kB", "5MB", "5GB", "5TB"].map(parse);
-        assert_eq!(decimal, [1, 2, 3, 4].map(|power| Some(5 * 1_000_u64.pow(power))));
+        assert_eq!(
+            decimal,
+            [1, 2, 3, 4].map(|power| Some(5 * 1_000_u64.pow(power)))
+        );
         assert_eq!(parse("5KB"), Some(5_000));
         for text in ["", "MiB", "-1", "1.5GiB", "512M", "512mib", "99999999TiB"] {
             assert_eq!(parse(text), None, "{text}");
@@ -61,7 +70,10 @@ mod tests {
     fn both_ends_of_the_range_are_accepted() {
         let results = ["1023", "1KiB", "2KiB", "2049"].map(within(1024..=2048));
         let error = |text: &str| Err(text.to_owned());
-        let (low, high) = (error("must be at least 1024"), error("must be at most 2048"));
+        let (low, high) = (
+            error("must be at least 1024"),
+            error("must be at most 2048"),
+        );
         assert_eq!(results, [low, Ok(1024), Ok(2048), high]);
     }
 }

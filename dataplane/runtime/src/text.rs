@@ -8,9 +8,15 @@ use std::error::Error;
 #[must_use]
 pub fn error_chain(error: &(dyn Error + 'static)) -> String {
     let sources = std::iter::successors(error.source(), |error| (*error).source());
-    sources.map(ToString::to_string).fold(error.to_string(), |line, source| {
-        if line.ends_with(&source) { line } else { format!("{line}: {source}") }
-    })
+    sources
+        .map(ToString::to_string)
+        .fold(error.to_string(), |line, source| {
+            if line.ends_with(&source) {
+                line
+            } else {
+                format!("{line}: {source}")
+            }
+        })
 }
 
 /// Returns the longest prefix of `text` that has at most `bytes_max` bytes and ends between two
@@ -33,7 +39,10 @@ mod tests {
     #[test]
     fn error_chain_prints_each_source_once() {
         for text in ["upload", "upload: reset"] {
-            assert_eq!(error_chain(&OuterError(text, io::Error::other("reset"))), "upload: reset");
+            assert_eq!(
+                error_chain(&OuterError(text, io::Error::other("reset"))),
+                "upload: reset"
+            );
         }
     }
 

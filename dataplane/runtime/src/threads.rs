@@ -73,7 +73,10 @@ impl Threads {
     /// Runs blocking work in the background. Requires a tokio runtime.
     ///
     /// The work runs to completion even if the handle is dropped.
-    #[expect(clippy::disallowed_methods, reason = "the caller awaits the handle if needed")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the caller awaits the handle if needed"
+    )]
     pub fn spawn_blocking<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -170,7 +173,10 @@ mod tests {
             })
         });
         let jobs: Vec<_> = jobs.collect();
-        let ids: HashSet<_> = jobs.into_iter().map(|job| runtime.block_on(job).unwrap()).collect();
+        let ids: HashSet<_> = jobs
+            .into_iter()
+            .map(|job| runtime.block_on(job).unwrap())
+            .collect();
         assert_eq!(ids.len(), BLOCKING_THREADS_MAX);
     }
 
@@ -179,9 +185,15 @@ mod tests {
     async fn background_work_runs_at_the_requested_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         let usual = niceness();
-        let low = Threads::Dedicated.spawn_background(Priority::Low, niceness).await.unwrap();
+        let low = Threads::Dedicated
+            .spawn_background(Priority::Low, niceness)
+            .await
+            .unwrap();
         assert_eq!(low, (usual + NICENESS).min(19));
-        let normal = Threads::Dedicated.spawn_background(Priority::Normal, niceness).await.unwrap();
+        let normal = Threads::Dedicated
+            .spawn_background(Priority::Normal, niceness)
+            .await
+            .unwrap();
         assert_eq!([normal, niceness()], [usual; 2]);
         let on_the_runtime = Threads::Inline.spawn_background(Priority::Low, niceness);
         assert_eq!(on_the_runtime.await.unwrap(), usual);

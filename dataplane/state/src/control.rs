@@ -66,7 +66,10 @@ impl State {
             Command::PutSubscription(command) => self.put_subscription(command, change),
             Command::DeleteSubscription(command) => self.delete_subscription(command, change),
             Command::RememberPositions(command) => {
-                command.subscriptions.iter().for_each(|it| self.remember_positions(it));
+                command
+                    .subscriptions
+                    .iter()
+                    .for_each(|it| self.remember_positions(it));
                 Ok(ControlOutcome::PositionsRemembered)
             }
             Command::SetFeatureLevel(command) => self.set_feature_level(command, change),
@@ -91,7 +94,9 @@ impl State {
                 Ok(ControlOutcome::WalBudgetsSet)
             }
             // The clocks were already advanced when the entry was accepted.
-            Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms }),
+            Command::SetTime(_) => Ok(ControlOutcome::TimeSet {
+                time_ms: self.time_ms,
+            }),
         }
     }
 
@@ -120,7 +125,10 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let object = object(command.object.as_ref())?;
-        let name: StreamName = command.name.parse().map_err(|_| invalid("invalid stream name"))?;
+        let name: StreamName = command
+            .name
+            .parse()
+            .map_err(|_| invalid("invalid stream name"))?;
         // A new rule depends on the level in the log, or replicas of two versions would diverge.
         // The canary is a deliberate bug for `make canaries`.
         #[cfg(feature = "testing")]
@@ -131,7 +139,10 @@ impl State {
             return Err(invalid("the stream name is reserved"));
         }
         let id = StreamId::new(command.stream_id).ok_or(invalid("invalid stream id"))?;
-        let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
+        let wrapped_key = command
+            .wrapped_key
+            .clone()
+            .ok_or(invalid("no wrapped key"))?;
         if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
             return Err(invalid("the wrapped key has an invalid length"));
         }
@@ -170,7 +181,10 @@ impl State {
             safe_offsets: Vec::new(),
             losses: Vec::new(),
         });
-        *change = Some(StateChange::StreamCreated { stream_id: id, name });
+        *change = Some(StateChange::StreamCreated {
+            stream_id: id,
+            name,
+        });
         Ok(ControlOutcome::Created)
     }
 
@@ -181,7 +195,11 @@ impl State {
     ) -> Result {
         let object = object(command.object.as_ref())?;
         let stream = self.existing_stream(command.stream_id)?;
-        if command.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
+        if command
+            .expected
+            .as_ref()
+            .is_some_and(|expected| *expected != stream.object)
+        {
             return Err(ControlRefusal::DeclarationChanged);
         }
         check_generation(&stream.object, object)?;
@@ -192,7 +210,10 @@ impl State {
         // not reopen it.
         let opens = command.opens_for_another && stream.closed && stream.object.uid != object.uid;
         let revision = match opens {
-            true => stream.revision.checked_add(1).ok_or(ControlRefusal::Overflow)?,
+            true => stream
+                .revision
+                .checked_add(1)
+                .ok_or(ControlRefusal::Overflow)?,
             false => stream.revision,
         };
         if stream.object != *object
@@ -221,13 +242,18 @@ impl State {
     ) -> Result {
         let id = StreamId::new(command.stream_id).ok_or(ControlRefusal::NotFound)?;
         let running_ms = self.running_ms;
-        let stream =
-            self.streams.delete(id, at.index, running_ms).ok_or(ControlRefusal::NotFound)?;
+        let stream = self
+            .streams
+            .delete(id, at.index, running_ms)
+            .ok_or(ControlRefusal::NotFound)?;
         if !stream.uses_only_kek(&self.kek_id) {
             // Its remaining objects need an older KEK, and no entry will rotate its key.
             self.continue_rotation(at.index);
         }
-        *change = Some(StateChange::StreamDeleted { stream_id: id, name: stream.name.clone() });
+        *change = Some(StateChange::StreamDeleted {
+            stream_id: id,
+            name: stream.name.clone(),
+        });
         Ok(ControlOutcome::Deleted)
     }
 
@@ -238,10 +264,14 @@ impl State {
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
         let (id, is_change) = (stream.id, stream.closed != command.closed);
-        let revision =
-            stream.revision.checked_add(u32::from(is_change)).ok_or(ControlRefusal::Overflow)?;
+        let revision = stream
+            .revision
+            .checked_add(u32::from(is_change))
+            .ok_or(ControlRefusal::Overflow)?;
         if command.closed && command.for_good {
-            self.resize(id, |stream| Arc::make_mut(&mut stream.producers).remove_all())?;
+            self.resize(id, |stream| {
+                Arc::make_mut(&mut stream.producers).remove_all()
+            })?;
         }
         if is_change {
             let stream = self.existing_stream_mut(id)?;
@@ -260,12 +290,17 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        let (base, next) = (Offset::new(command.base_offset), Offset::new(command.next_offset));
+        let (base, next) = (
+            Offset::new(command.base_offset),
+            Offset::new(command.next_offset),
+        );
         if base >= next {
             return Err(invalid("an empty range"));
         }
         if base != stream.sealed() {
-            return Err(ControlRefusal::NotContiguous { sealed: stream.sealed() });
+            return Err(ControlRefusal::NotContiguous {
+                sealed: stream.sealed(),
+            });
         }
         if next > stream.next {
             return Err(ControlRefusal::BeyondNext { next: stream.next });
@@ -278,7 +313,11 @@ impl State {
             sealed_running_ms,
         };
         self.resize(id, |stream| stream.open_seals.push(seal))?;
-        *change = Some(StateChange::Sealed { stream_id: id, intent, next });
+        *change = Some(StateChange::Sealed {
+            stream_id: id,
+            intent,
+            next,
+        });
         Ok(ControlOutcome::Sealed { intent })
     }
 
@@ -293,7 +332,9 @@ impl State {
         let digest_before = digest(&command.digest_before)?;
         let digest_after = digest(&command.digest_after)?;
         if chunk.head_sha256.len() != SHA256_LEN || chunk.wrapped_key.len() != WRAPPED_KEY_LEN {
-            return Err(invalid("the chunk's hash or wrapped key has an invalid length"));
+            return Err(invalid(
+                "the chunk's hash or wrapped key has an invalid length",
+            ));
         }
         if chunk.version == 0 {
             return Err(invalid("the chunk has no version"));
@@ -302,7 +343,9 @@ impl State {
         if stream.key_object_r.is_none() {
             return Err(ControlRefusal::KeyNotStored);
         }
-        let seal = stream.open_seal(command.intent).ok_or(ControlRefusal::IntentClosed)?;
+        let seal = stream
+            .open_seal(command.intent)
+            .ok_or(ControlRefusal::IntentClosed)?;
         let sealed_range = (seal.base_offset, seal.next_offset, seal.intent);
         if (chunk.base_offset, chunk.next_offset, chunk.intent) != sealed_range {
             return Err(ControlRefusal::RangeMismatch);
@@ -311,20 +354,28 @@ impl State {
         // The canary is a deliberate bug for `make canaries`: it commits chunks out of order. It is
         // never active in a normal build.
         if !is_next && !Canary::CommitsOutOfOrder.is_planted() {
-            return Err(ControlRefusal::PreviousChunkMissing { shipped: stream.shipped });
+            return Err(ControlRefusal::PreviousChunkMissing {
+                shipped: stream.shipped,
+            });
         }
         if digest_before != stream.last_digest {
             return Err(ControlRefusal::DigestMismatch);
         }
         let (id, next) = (stream.id, Offset::new(chunk.next_offset));
-        let chunk = stored::ChunkRef { sealed_running_ms: seal.sealed_running_ms, ..chunk.clone() };
+        let chunk = stored::ChunkRef {
+            sealed_running_ms: seal.sealed_running_ms,
+            ..chunk.clone()
+        };
         let running_ms = self.running_ms;
         self.resize(id, |stream| {
             stream.commit(chunk, digest_after);
             // The chunk may have been trimmed while it was being uploaded.
             stream.mark_trimmed(at.index, running_ms);
         })?;
-        *change = Some(StateChange::Shipped { stream_id: id, next });
+        *change = Some(StateChange::Shipped {
+            stream_id: id,
+            next,
+        });
         Ok(ControlOutcome::Committed)
     }
 
@@ -347,7 +398,11 @@ impl State {
         if self.streams.stream(id).is_some() {
             return Err(ControlRefusal::StreamExists);
         }
-        if self.streams.is_deleted(id) { Ok(id) } else { Err(ControlRefusal::NotFound) }
+        if self.streams.is_deleted(id) {
+            Ok(id)
+        } else {
+            Err(ControlRefusal::NotFound)
+        }
     }
 
     /// The first key object of a generation wins. All of them hold the same keys.
@@ -391,8 +446,10 @@ impl State {
             new_id: command.new_id,
             writer_epoch: self.epoch,
         };
-        self.resize(id, |stream| Arc::make_mut(&mut stream.producers).init(&request, running_ms))?
-            .map(ControlOutcome::ProducerReady)
+        self.resize(id, |stream| {
+            Arc::make_mut(&mut stream.producers).init(&request, running_ms)
+        })?
+        .map(ControlOutcome::ProducerReady)
     }
 
     fn put_subscription(
@@ -400,7 +457,10 @@ impl State {
         command: &stored::PutSubscription,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let subscription = command.subscription.as_ref().ok_or(invalid("no subscription"))?;
+        let subscription = command
+            .subscription
+            .as_ref()
+            .ok_or(invalid("no subscription"))?;
         check_subscription(subscription)?;
         let name = &subscription.name;
         let expected = command.expected.as_ref();
@@ -415,7 +475,9 @@ impl State {
             if existing_object.uid == new_object.uid
                 && subscription.shard_count() < existing.shard_count()
             {
-                return Err(invalid("the number of shards cannot be lowered; run fewer Pods"));
+                return Err(invalid(
+                    "the number of shards cannot be lowered; run fewer Pods",
+                ));
             }
             if **existing == *subscription {
                 return Ok(ControlOutcome::SubscriptionPut);
@@ -437,7 +499,9 @@ impl State {
             return Err(ControlRefusal::NotFound);
         }
         Arc::make_mut(&mut self.subscriptions).remove(&command.name);
-        *change = Some(StateChange::Subscription { name: command.name.clone() });
+        *change = Some(StateChange::Subscription {
+            name: command.name.clone(),
+        });
         Ok(ControlOutcome::SubscriptionDeleted)
     }
 
@@ -448,7 +512,9 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         if command.level < self.feature_level {
-            return Err(ControlRefusal::FeatureLevelDowngrade { level: self.feature_level });
+            return Err(ControlRefusal::FeatureLevelDowngrade {
+                level: self.feature_level,
+            });
         }
         if command.level > self.feature_level {
             self.feature_level = command.level;
@@ -463,7 +529,11 @@ impl State {
         command: &stored::StartEpoch,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stored::StartEpoch { epoch, incarnation, streams: uncertain } = command;
+        let stored::StartEpoch {
+            epoch,
+            incarnation,
+            streams: uncertain,
+        } = command;
         let incarnation = Incarnation::from_bytes(incarnation, &[])
             .ok_or(invalid("the incarnation id is malformed"))?;
         if *epoch <= self.epoch {
@@ -481,11 +551,18 @@ impl State {
         });
         let ids: Vec<StreamId> = self.streams.iter().map(|stream| stream.id).collect();
         for id in ids {
-            let found = uncertain.binary_search_by_key(&id.get(), |it| it.stream_id).ok();
-            let known = found.and_then(|at| uncertain.get(at)).map(|it| it.safe_offset);
+            let found = uncertain
+                .binary_search_by_key(&id.get(), |it| it.stream_id)
+                .ok();
+            let known = found
+                .and_then(|at| uncertain.get(at))
+                .map(|it| it.safe_offset);
             self.resize(id, |stream| {
                 let offset = known.unwrap_or(u64::MAX).min(stream.next.get());
-                stream.safe_offsets.push(stored::SafeOffset { epoch: *epoch, offset });
+                stream.safe_offsets.push(stored::SafeOffset {
+                    epoch: *epoch,
+                    offset,
+                });
             })?;
         }
         *change = Some(StateChange::Cluster);
@@ -493,7 +570,9 @@ impl State {
     }
 
     pub(super) fn existing_stream(&self, id: u64) -> Result<&Arc<Stream>> {
-        StreamId::new(id).and_then(|id| self.streams.stream(id)).ok_or(ControlRefusal::NotFound)
+        StreamId::new(id)
+            .and_then(|id| self.streams.stream(id))
+            .ok_or(ControlRefusal::NotFound)
     }
 
     pub(super) fn existing_stream_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
@@ -505,7 +584,9 @@ impl State {
         id: StreamId,
         change: impl FnOnce(&mut Stream) -> T,
     ) -> Result<T> {
-        self.streams.resize(id, change).ok_or(ControlRefusal::NotFound)
+        self.streams
+            .resize(id, change)
+            .ok_or(ControlRefusal::NotFound)
     }
 }
 
@@ -516,14 +597,20 @@ pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<
         return Err(invalid("the subscription name is empty or too long"));
     }
     if !(1..=SUBSCRIPTION_STREAMS_MAX).contains(&subscription.streams.len()) {
-        return Err(invalid("the subscription lists no streams or too many streams"));
+        return Err(invalid(
+            "the subscription lists no streams or too many streams",
+        ));
     }
     if !is_ascending(&subscription.streams) || !is_ascending(&subscription.service_accounts) {
         return Err(invalid(
             "the subscription's streams and service accounts must be sorted and unique",
         ));
     }
-    if subscription.streams.iter().any(|name| name.parse::<StreamName>().is_err()) {
+    if subscription
+        .streams
+        .iter()
+        .any(|name| name.parse::<StreamName>().is_err())
+    {
         return Err(invalid("the subscription lists an invalid stream name"));
     }
     check_shards(subscription).map_err(|_| invalid("invalid number of shards"))?;
@@ -562,7 +649,9 @@ pub(super) fn object(object: Option<&stored::ObjectRef>) -> Result<&stored::Obje
 /// name, whose generations start over.
 fn check_generation(existing: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
     if existing.uid == put.uid && put.generation < existing.generation {
-        return Err(ControlRefusal::StaleGeneration { generation: existing.generation });
+        return Err(ControlRefusal::StaleGeneration {
+            generation: existing.generation,
+        });
     }
     Ok(())
 }
@@ -613,7 +702,9 @@ impl State {
     /// Returns whether all stream keys and key objects use the active KEK. This visits every stream.
     #[must_use]
     pub fn is_rotated(&self) -> bool {
-        self.streams.iter().all(|stream| stream.uses_only_kek(&self.kek_id))
+        self.streams
+            .iter()
+            .all(|stream| stream.uses_only_kek(&self.kek_id))
     }
 
     /// Returns whether a stream or the objects of a deleted one may need an older KEK. Snapshots do
@@ -628,7 +719,11 @@ impl State {
     /// An older KEK may have been removed from the key file since the command was proposed.
     fn check_kek(&self, wrapped_key: &stored::WrappedKey) -> Result<()> {
         let is_active = self.kek_id.is_empty() || wrapped_key.kek_id == self.kek_id;
-        if is_active { Ok(()) } else { Err(ControlRefusal::KekMismatch) }
+        if is_active {
+            Ok(())
+        } else {
+            Err(ControlRefusal::KekMismatch)
+        }
     }
 
     pub(super) fn rotate_stream_key(
@@ -637,7 +732,10 @@ impl State {
         command: &stored::RotateStreamKey,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
+        let wrapped_key = command
+            .wrapped_key
+            .clone()
+            .ok_or(invalid("no wrapped key"))?;
         let generation =
             key_generation(&wrapped_key).ok_or(invalid("the wrapped key has an invalid length"))?;
         stream.check_key_generation(generation - 1)?;
@@ -680,7 +778,11 @@ impl Stream {
     /// Returns [`ControlRefusal::KeyGenerationMismatch`].
     pub fn check_key_generation(&self, generation: u32) -> Result<()> {
         let is_newest = generation == self.key_generation();
-        if is_newest { Ok(()) } else { Err(ControlRefusal::KeyGenerationMismatch) }
+        if is_newest {
+            Ok(())
+        } else {
+            Err(ControlRefusal::KeyGenerationMismatch)
+        }
     }
 
     /// Returns whether the stream has a key object of any generation.
@@ -705,7 +807,11 @@ impl Stream {
 
 /// Returns the number of generations in a wrapped stream key, or `None` if its length is invalid.
 pub(super) fn key_generation(key: &stored::WrappedKey) -> Option<u32> {
-    let later = key.wrapped.len().checked_sub(WRAPPED_KEY_LEN).filter(|len| len % KEY_LEN == 0)?;
+    let later = key
+        .wrapped
+        .len()
+        .checked_sub(WRAPPED_KEY_LEN)
+        .filter(|len| len % KEY_LEN == 0)?;
     u32::try_from(1 + later / KEY_LEN).ok()
 }
 
@@ -745,7 +851,10 @@ impl State {
         // A key object is stored before any chunk.
         self.snapshot.is_some()
             || self.streams.iter().any(|stream| stream.has_key_object())
-            || self.streams.all_deleting().any(|(_, deleting)| deleting.object_count > 0)
+            || self
+                .streams
+                .all_deleting()
+                .any(|(_, deleting)| deleting.object_count > 0)
     }
 }
 
@@ -770,7 +879,9 @@ impl State {
         if let Some(newest) = self.snapshot.as_deref()
             && (snapshot.epoch, snapshot.index) <= (newest.epoch, newest.index)
         {
-            return Err(ControlRefusal::StaleSnapshot { newest: newest.index });
+            return Err(ControlRefusal::StaleSnapshot {
+                newest: newest.index,
+            });
         }
         self.snapshot = Some(Arc::new(snapshot.clone()));
         self.retain_snapshot(snapshot, &command.released_indexes);

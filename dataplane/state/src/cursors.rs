@@ -61,9 +61,23 @@ impl Cursor {
 /// Converts a client's update to the form that the log stores.
 #[must_use]
 pub fn cursor_move(identity: &str, update: CursorUpdate) -> CursorMove {
-    let CursorUpdate { name, base, next, others } = update;
-    let others = others.into_iter().map(|(name, value)| CursorValue { name, value }).collect();
-    CursorMove { identity: identity.to_owned(), name, base, next, others }
+    let CursorUpdate {
+        name,
+        base,
+        next,
+        others,
+    } = update;
+    let others = others
+        .into_iter()
+        .map(|(name, value)| CursorValue { name, value })
+        .collect();
+    CursorMove {
+        identity: identity.to_owned(),
+        name,
+        base,
+        next,
+        others,
+    }
 }
 
 impl Cursors {
@@ -84,7 +98,9 @@ impl Cursors {
         &'a self,
         after: &str,
     ) -> impl Iterator<Item = (&'a str, &'a Cursor)> + use<'a> {
-        let range = self.by_name.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let range = self
+            .by_name
+            .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         range.map(|(name, cursor)| (&**name, &**cursor))
     }
 
@@ -142,11 +158,17 @@ impl Cursors {
     /// tenant of the move's identity.
     #[must_use]
     pub fn growth_bytes(&self, update: &CursorMove) -> usize {
-        if update.next == update.base { 0 } else { self.new_names(update).map(cursor_bytes).sum() }
+        if update.next == update.base {
+            0
+        } else {
+            self.new_names(update).map(cursor_bytes).sum()
+        }
     }
 
     fn new_names<'a>(&'a self, update: &'a CursorMove) -> impl Iterator<Item = &'a str> {
-        values(update).map(|(name, _)| name).filter(|name| self.get(name).is_none())
+        values(update)
+            .map(|(name, _)| name)
+            .filter(|name| self.get(name).is_none())
     }
 
     /// Returns the estimated memory by owner, in bytes.
@@ -163,7 +185,9 @@ impl Cursors {
 
     /// Removes a cursor and those of its shards, and returns their number.
     fn remove(&mut self, parent: &str) -> u64 {
-        let Self { by_name, owners, .. } = self;
+        let Self {
+            by_name, owners, ..
+        } = self;
         let mut count = 0;
         by_name.retain(|name, cursor| {
             let is_removed = **name == *parent || without_shard(name) == parent;
@@ -178,8 +202,19 @@ impl Cursors {
 
     pub(super) fn to_image(&self) -> Vec<CursorState> {
         let image = |(name, cursor): (&str, &Cursor)| {
-            let Cursor { value, owner, time_ms, epoch } = cursor.clone();
-            CursorState { name: name.to_owned(), value, owner, time_ms, epoch }
+            let Cursor {
+                value,
+                owner,
+                time_ms,
+                epoch,
+            } = cursor.clone();
+            CursorState {
+                name: name.to_owned(),
+                value,
+                owner,
+                time_ms,
+                epoch,
+            }
         };
         self.after("").map(image).collect()
     }
@@ -194,10 +229,28 @@ impl Cursors {
         if !images.is_sorted_by(|a, b| a.name < b.name) {
             return Err("cursors are not sorted");
         }
-        let mut cursors = Self { has_lost, ..Self::default() };
-        for CursorState { name, value, owner, time_ms, epoch } in images {
+        let mut cursors = Self {
+            has_lost,
+            ..Self::default()
+        };
+        for CursorState {
+            name,
+            value,
+            owner,
+            time_ms,
+            epoch,
+        } in images
+        {
             check_fields(&name, &value, &owner)?;
-            cursors.insert(&name, Cursor { value, owner, time_ms, epoch });
+            cursors.insert(
+                &name,
+                Cursor {
+                    value,
+                    owner,
+                    time_ms,
+                    epoch,
+                },
+            );
         }
         Ok(cursors)
     }
@@ -221,12 +274,26 @@ impl State {
             let cursors = Arc::make_mut(&mut stream.cursors);
             for (name, value) in values(update) {
                 let (value, owner) = (value.to_owned(), update.identity.clone());
-                cursors.insert(name, Cursor { value, owner, time_ms, epoch });
+                cursors.insert(
+                    name,
+                    Cursor {
+                        value,
+                        owner,
+                        time_ms,
+                        epoch,
+                    },
+                );
             }
         };
-        let Some(stream) = self.streams.stream_mut(stream_id) else { return };
-        let is_own =
-            |name: &str| stream.cursors.get(name).is_some_and(|it| it.owner == update.identity);
+        let Some(stream) = self.streams.stream_mut(stream_id) else {
+            return;
+        };
+        let is_own = |name: &str| {
+            stream
+                .cursors
+                .get(name)
+                .is_some_and(|it| it.owner == update.identity)
+        };
         // The usual move changes no memory estimate, and updating that would visit all producers.
         if values(update).all(|(name, _)| is_own(name)) {
             store(stream);
@@ -241,10 +308,16 @@ impl State {
     ) -> Result<ControlOutcome, ControlRefusal> {
         let stream = self.existing_stream(command.stream_id)?;
         let id = stream.id;
-        let count = match command.change.as_ref().ok_or(invalid("no change of cursors"))? {
+        let count = match command
+            .change
+            .as_ref()
+            .ok_or(invalid("no change of cursors"))?
+        {
             Change::Put(put) => {
                 let cursor = self.cursor_after(&stream.cursors, put)?;
-                self.resize(id, |it| Arc::make_mut(&mut it.cursors).insert(&put.name, cursor))?;
+                self.resize(id, |it| {
+                    Arc::make_mut(&mut it.cursors).insert(&put.name, cursor)
+                })?;
                 1
             }
             Change::Remove(name) if name.is_empty() => return Err(invalid(INVALID_NAME)),
@@ -264,14 +337,26 @@ impl State {
         let before = cursors.get(&put.name);
         let value = put.value.as_ref().or(before.map(|it| &it.value));
         let value = value.ok_or(ControlRefusal::NoCursor)?.clone();
-        let owner = put.owner.as_ref().or(before.map(|it| &it.owner)).cloned().unwrap_or_default();
+        let owner = put
+            .owner
+            .as_ref()
+            .or(before.map(|it| &it.owner))
+            .cloned()
+            .unwrap_or_default();
         check_fields(&put.name, &value, &owner).map_err(invalid)?;
         if before.is_none() && cursors.len() >= CURSORS_PER_STREAM_MAX {
             return Err(ControlRefusal::TooManyCursors);
         }
         // A new value alone must not tie the cursor to the trust domain from before a recovery.
-        let epoch = before.filter(|_| put.owner.is_none()).map_or(self.epoch, |it| it.epoch);
-        Ok(Cursor { value, owner, time_ms: self.time_ms, epoch })
+        let epoch = before
+            .filter(|_| put.owner.is_none())
+            .map_or(self.epoch, |it| it.epoch);
+        Ok(Cursor {
+            value,
+            owner,
+            time_ms: self.time_ms,
+            epoch,
+        })
     }
 }
 
@@ -279,7 +364,13 @@ const INVALID_NAME: &str = "the cursor name is empty, too long or has control ch
 
 /// Returns whether a move may be applied. Admission refuses all others, and answers mere checks.
 pub(super) fn is_valid_move(update: &CursorMove) -> bool {
-    let CursorMove { identity, name, base, next, others } = update;
+    let CursorMove {
+        identity,
+        name,
+        base,
+        next,
+        others,
+    } = update;
     !identity.is_empty()
         && next != base
         && others.len() <= CURSOR_OTHERS_MAX
@@ -290,7 +381,10 @@ pub(super) fn is_valid_move(update: &CursorMove) -> bool {
 
 /// Returns the names and values that a move stores.
 fn values(update: &CursorMove) -> impl Iterator<Item = (&str, &str)> {
-    let others = update.others.iter().map(|other| (other.name.as_str(), other.value.as_str()));
+    let others = update
+        .others
+        .iter()
+        .map(|other| (other.name.as_str(), other.value.as_str()));
     iter::once((update.name.as_str(), update.next.as_str())).chain(others)
 }
 

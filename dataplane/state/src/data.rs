@@ -158,13 +158,19 @@ impl State {
     /// Returns the number of the last entry accepted in `term`. The appender continues after it.
     #[must_use]
     pub fn last_number(&self, term: u64) -> u64 {
-        if self.entry_term == term { self.entry_number } else { 0 }
+        if self.entry_term == term {
+            self.entry_number
+        } else {
+            0
+        }
     }
 
     /// Returns the latest membership and the id of the entry that set it.
     #[must_use]
     pub fn membership(&self) -> Option<(LogId, &Arc<stored::Membership>)> {
-        self.membership.as_ref().map(|(at, membership)| (*at, membership))
+        self.membership
+            .as_ref()
+            .map(|(at, membership)| (*at, membership))
     }
 
     /// Returns the ids of former members. They are never reused.
@@ -176,16 +182,24 @@ impl State {
     /// Returns whether the latest membership includes this node.
     #[must_use]
     pub fn is_member(&self, node_id: u64) -> bool {
-        self.membership.iter().flat_map(|(_, it)| &it.nodes).any(|node| node.id == node_id)
+        self.membership
+            .iter()
+            .flat_map(|(_, it)| &it.nodes)
+            .any(|node| node.id == node_id)
     }
 
     /// Returns a node id that no member has had. The ids of each epoch start at its own multiple of
     /// 1,000, because a lost log may have assigned ids that this State does not know.
     #[must_use]
     pub fn next_node_id(&self) -> u64 {
-        let members = self.membership.iter().flat_map(|(_, it)| &it.nodes).map(|node| node.id);
+        let members = self
+            .membership
+            .iter()
+            .flat_map(|(_, it)| &it.nodes)
+            .map(|node| node.id);
         let used = members.chain(self.removed_node_ids.last().copied());
-        used.fold(u64::from(self.epoch) * NODE_IDS_PER_EPOCH, u64::max).saturating_add(1)
+        used.fold(u64::from(self.epoch) * NODE_IDS_PER_EPOCH, u64::max)
+            .saturating_add(1)
     }
 
     /// Returns the fingerprint of the active KEK, which is empty if there is none yet.
@@ -316,7 +330,9 @@ pub struct Incarnation {
 #[must_use]
 pub fn history_id(incarnation: [u8; INCARNATION_LEN]) -> u64 {
     let (halves, _) = incarnation.as_chunks();
-    halves.iter().fold(0, |id, half| id ^ u64::from_le_bytes(*half))
+    halves
+        .iter()
+        .fold(0, |id, half| id ^ u64::from_le_bytes(*half))
 }
 
 /// Returns the generation of an incarnation. It rises with every new value of `cluster.json`, so a
@@ -342,7 +358,10 @@ impl Incarnation {
     /// Returns this incarnation as it is after `current` has been read back.
     #[must_use]
     pub fn confirmed(self) -> Self {
-        Self { before: None, ..self }
+        Self {
+            before: None,
+            ..self
+        }
     }
 
     /// Parses the two fields of a command or an image. Returns `None` if a length is wrong or both
@@ -350,7 +369,11 @@ impl Incarnation {
     #[must_use]
     pub fn from_bytes(current: &[u8], before: &[u8]) -> Option<Self> {
         let current = current.try_into().ok()?;
-        let before = if before.is_empty() { None } else { Some(before.try_into().ok()?) };
+        let before = if before.is_empty() {
+            None
+        } else {
+            Some(before.try_into().ok()?)
+        };
         (before != Some(current)).then_some(Self { current, before })
     }
 
@@ -358,6 +381,9 @@ impl Incarnation {
     #[must_use]
     pub fn to_bytes(self) -> (Bytes, Bytes) {
         let bytes = |id: [u8; INCARNATION_LEN]| Bytes::copy_from_slice(&id);
-        (bytes(self.current), self.before.map_or_else(Bytes::new, bytes))
+        (
+            bytes(self.current),
+            self.before.map_or_else(Bytes::new, bytes),
+        )
     }
 }

@@ -103,7 +103,10 @@ pub struct Stamp {
 
 /// A decoded log entry.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "entries are decoded and applied one at a time")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "entries are decoded and applied one at a time"
+)]
 pub enum Entry {
     /// An ordered list of appends.
     Batch {
@@ -204,7 +207,11 @@ impl Producer {
     /// Returns `None` unless the id is between 1 and 2^53 - 1. Other ids are refused on admission.
     #[must_use]
     pub fn new(id: u64, epoch: u32, first_sequence: u64) -> Option<Self> {
-        (1..=ID_MAX).contains(&id).then_some(Self { id, epoch, first_sequence })
+        (1..=ID_MAX).contains(&id).then_some(Self {
+            id,
+            epoch,
+            first_sequence,
+        })
     }
 
     /// Returns the id that `InitProducer` assigned.
@@ -311,12 +318,17 @@ impl Op {
 
     /// A frame is always verified here, because later steps may pass it on without decompressing it.
     fn parse_records(&self, bytes: Bytes) -> Result<StoredRecords, Error> {
-        let Some(info) = self.frame else { return Ok(StoredRecords::Plain(bytes)) };
+        let Some(info) = self.frame else {
+            return Ok(StoredRecords::Plain(bytes));
+        };
         let is_intact = crc32c_append(self.records_crc32c, &bytes) == info.crc32c;
         let records_len = to_usize(self.records_len)?;
-        let frame =
-            Frame::parse(bytes).ok().filter(|it| is_intact && it.content_len() == records_len);
-        frame.map(StoredRecords::Compressed).ok_or(malformed("the frame does not match its op"))
+        let frame = Frame::parse(bytes)
+            .ok()
+            .filter(|it| is_intact && it.content_len() == records_len);
+        frame
+            .map(StoredRecords::Compressed)
+            .ok_or(malformed("the frame does not match its op"))
     }
 
     /// Takes the op's cursor from the start of `rest`, if it has one.
@@ -348,9 +360,14 @@ impl Op {
         let expectation = match (expected_offset, expected_epoch) {
             (NO_OFFSET, 0) => None,
             (NO_OFFSET, _) => {
-                return Err(malformed("an append has an expected epoch but no expected offset"));
+                return Err(malformed(
+                    "an append has an expected epoch but no expected offset",
+                ));
             }
-            (offset, epoch) => Some(Expectation { epoch, offset: Offset::new(offset) }),
+            (offset, epoch) => Some(Expectation {
+                epoch,
+                offset: Offset::new(offset),
+            }),
         };
         let id = u64_le(row)?;
         let epoch = u32_le(row)?;
@@ -374,14 +391,20 @@ impl Op {
             records_crc32c: u32_le(row)?,
             data_pos: u32_le(row)?,
             records_len: u32_le(row)?,
-            frame: Some(FrameInfo { len: u32_le(row)?, crc32c: u32_le(row)? })
-                .filter(|frame| *frame != NO_FRAME),
+            frame: Some(FrameInfo {
+                len: u32_le(row)?,
+                crc32c: u32_le(row)?,
+            })
+            .filter(|frame| *frame != NO_FRAME),
         };
         let is_empty = op.records_len == 0 && op.records_crc32c == 0;
         if op.record_count == 0 && (cursor_len == 0 || !is_empty) {
             return Err(malformed("an append has no records"));
         }
-        if op.frame.is_some_and(|frame| !(1..op.records_len).contains(&frame.len)) {
+        if op
+            .frame
+            .is_some_and(|frame| !(1..op.records_len).contains(&frame.len))
+        {
             return Err(malformed("the length of a frame"));
         }
         Ok(op)
@@ -391,12 +414,21 @@ impl Op {
     pub fn encode(&self, bytes: &mut impl BufMut) {
         bytes.put_u64_le(self.stream_id.get());
         bytes.put_u32_le(self.stream_revision);
-        let Expectation { epoch, offset } =
-            self.expectation.unwrap_or(Expectation { epoch: 0, offset: Offset::new(NO_OFFSET) });
+        let Expectation { epoch, offset } = self.expectation.unwrap_or(Expectation {
+            epoch: 0,
+            offset: Offset::new(NO_OFFSET),
+        });
         bytes.put_u32_le(epoch);
         bytes.put_u64_le(offset.get());
-        let Producer { id, epoch, first_sequence } =
-            self.producer.unwrap_or(Producer { id: 0, epoch: 0, first_sequence: 0 });
+        let Producer {
+            id,
+            epoch,
+            first_sequence,
+        } = self.producer.unwrap_or(Producer {
+            id: 0,
+            epoch: 0,
+            first_sequence: 0,
+        });
         bytes.put_u64_le(id);
         bytes.put_u32_le(epoch);
         bytes.put_u32_le(self.cursor_len);
@@ -439,8 +471,9 @@ impl Entry {
                     if op.data_pos != data_pos {
                         return Err(malformed("the records of two appends are not contiguous"));
                     }
-                    data_pos =
-                        data_pos.checked_add(op.stored_len()).ok_or(malformed("data length"))?;
+                    data_pos = data_pos
+                        .checked_add(op.stored_len())
+                        .ok_or(malformed("data length"))?;
                     ops.push(op);
                 }
                 let data = slice(&rest, 0, data_pos)?;
@@ -454,23 +487,36 @@ impl Entry {
                         "the appends do not cover all of the entry's record data",
                     ));
                 }
-                Ok(Self::Batch { stamp: batch.stamp, ops, cursors, data })
+                Ok(Self::Batch {
+                    stamp: batch.stamp,
+                    ops,
+                    cursors,
+                    data,
+                })
             }
             KIND_CONTROL => {
                 let stamp = stamp(&mut rest)?;
                 let command: stored::Command = decode_part("stored.v1.Command", &rest)?;
-                let command =
-                    command.command.ok_or(Error::UnknownPart { what: "stored.v1.Command" })?;
+                let command = command.command.ok_or(Error::UnknownPart {
+                    what: "stored.v1.Command",
+                })?;
                 if let stored::command::Command::SetFeatureLevel(set) = &command
                     && set.level > known
                 {
-                    return Err(Error::Unknown { what: "feature level", found: set.level, known });
+                    return Err(Error::Unknown {
+                        what: "feature level",
+                        found: set.level,
+                        known,
+                    });
                 }
                 Ok(Self::Control { stamp, command })
             }
             KIND_BLANK if rest.is_empty() => Ok(Self::Blank),
             KIND_BLANK => Err(malformed("a blank entry has a payload")),
-            KIND_MEMBERSHIP => Ok(Self::Membership(decode_part("stored.v1.Membership", &rest)?)),
+            KIND_MEMBERSHIP => Ok(Self::Membership(decode_part(
+                "stored.v1.Membership",
+                &rest,
+            )?)),
             found => Err(Error::Unknown {
                 what: "kind",
                 found: found.into(),
@@ -484,7 +530,12 @@ impl Entry {
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::new();
         match self {
-            Self::Batch { stamp, ops, cursors, data } => {
+            Self::Batch {
+                stamp,
+                ops,
+                cursors,
+                data,
+            } => {
                 let cursors: Vec<u8> = cursors.iter().flat_map(Message::encode_to_vec).collect();
                 let data_len = data.len() + cursors.len();
                 bytes.reserve_exact(batch_len(ops.len(), data_len));
@@ -495,7 +546,9 @@ impl Entry {
             Self::Control { stamp, command } => {
                 put_kind(&mut bytes, KIND_CONTROL);
                 put_stamp(&mut bytes, *stamp);
-                let command = stored::Command { command: Some(command.clone()) };
+                let command = stored::Command {
+                    command: Some(command.clone()),
+                };
                 bytes.put_slice(&command.encode_to_vec());
             }
             Self::Blank => put_kind(&mut bytes, KIND_BLANK),
@@ -514,7 +567,16 @@ pub fn with_cursors<'a>(
     cursors: &'a [stored::CursorMove],
 ) -> impl Iterator<Item = (&'a Op, Option<&'a stored::CursorMove>)> {
     let mut cursors = cursors.iter();
-    ops.iter().map(move |op| (op, if op.cursor_len > 0 { cursors.next() } else { None }))
+    ops.iter().map(move |op| {
+        (
+            op,
+            if op.cursor_len > 0 {
+                cursors.next()
+            } else {
+                None
+            },
+        )
+    })
 }
 
 /// Extracts one append from a batch payload, without decoding the others or copying.
@@ -529,9 +591,15 @@ pub fn stored_append(payload: &Bytes, op: u32) -> Result<StoredAppend, Error> {
     }
     let batch = BatchHeader::decode(&mut rest, payload.len())?;
     let rows = rest.split_to(batch.ops_len);
-    let row = rows.chunks_exact(OP_LEN).nth(to_usize(op)?).ok_or(malformed("no such append"))?;
+    let row = rows
+        .chunks_exact(OP_LEN)
+        .nth(to_usize(op)?)
+        .ok_or(malformed("no such append"))?;
     let op = Op::decode(row)?;
-    Ok(StoredAppend { op, records: op.records(&rest)? })
+    Ok(StoredAppend {
+        op,
+        records: op.records(&rest)?,
+    })
 }
 
 /// Reads consecutive appends from a batch payload that is not in memory and may be damaged.
@@ -558,11 +626,23 @@ pub fn read_appends(
     };
     let rows_start = BATCH_HEADER_LEN + ops.start as usize * OP_LEN;
     let rows = read_before(data_start, rows_start, ops.len() * OP_LEN)?;
-    let ops = rows.chunks_exact(OP_LEN).map(Op::decode).collect::<Result<Vec<_>, _>>().ok()?;
+    let ops = rows
+        .chunks_exact(OP_LEN)
+        .map(Op::decode)
+        .collect::<Result<Vec<_>, _>>()
+        .ok()?;
     let data_len: usize = ops.iter().map(|op| op.stored_len() as usize).sum();
-    let mut data = read_before(payload_len, data_start + ops.first()?.data_pos as usize, data_len)?;
-    let verify =
-        |op: Op| Some(StoredAppend { op, records: op.take_verified_records(&mut data).ok()? });
+    let mut data = read_before(
+        payload_len,
+        data_start + ops.first()?.data_pos as usize,
+        data_len,
+    )?;
+    let verify = |op: Op| {
+        Some(StoredAppend {
+            op,
+            records: op.take_verified_records(&mut data).ok()?,
+        })
+    };
     ops.into_iter().map(verify).collect()
 }
 
@@ -619,7 +699,11 @@ fn kind(rest: &mut Bytes) -> Result<u16, Error> {
     let version = rest.get_u16_le();
     if version != VERSION {
         let (found, known) = (version.into(), VERSION.into());
-        return Err(Error::Unknown { what: "version", found, known });
+        return Err(Error::Unknown {
+            what: "version",
+            found,
+            known,
+        });
     }
     if rest.get_u32_le() != 0 {
         return Err(Error::UnknownPart { what: "header" });
@@ -696,7 +780,10 @@ impl Append {
     /// append takes less in an entry.
     #[must_use]
     pub fn plain_len(&self) -> usize {
-        self.records.as_ref().map_or(0, |records| records.bytes().len()) + self.cursor_len()
+        self.records
+            .as_ref()
+            .map_or(0, |records| records.bytes().len())
+            + self.cursor_len()
     }
 
     fn cursor_len(&self) -> usize {
@@ -726,14 +813,24 @@ pub fn fits_one_entry(op_count: usize, data_len: usize) -> bool {
 #[must_use]
 pub fn encode_appends(stamp: Stamp, appends: Vec<Append>) -> Bytes {
     let to_u32 = |len: usize| u32::try_from(len).expect("an entry has less than 4 GiB");
-    let (mut ops, mut data) =
-        (Vec::with_capacity(appends.len()), Vec::with_capacity(appends.len()));
+    let (mut ops, mut data) = (
+        Vec::with_capacity(appends.len()),
+        Vec::with_capacity(appends.len()),
+    );
     let mut data_pos = 0;
     for append in &appends {
-        let &Append { stream_id, stream_revision, expectation, producer, ref records, .. } = append;
+        let &Append {
+            stream_id,
+            stream_revision,
+            expectation,
+            producer,
+            ref records,
+            ..
+        } = append;
         let records_crc32c = records.as_ref().map_or(0, Records::crc32c);
-        let stored =
-            records.as_ref().map_or(StoredRecords::Plain(Bytes::new()), Records::to_stored);
+        let stored = records
+            .as_ref()
+            .map_or(StoredRecords::Plain(Bytes::new()), Records::to_stored);
         let len = to_u32(stored.bytes().len());
         ops.push(Op {
             stream_id,
@@ -745,8 +842,10 @@ pub fn encode_appends(stamp: Stamp, appends: Vec<Append>) -> Bytes {
             records_crc32c,
             data_pos: to_u32(data_pos),
             records_len: to_u32(stored.plain_len()),
-            frame: matches!(stored, StoredRecords::Compressed(_))
-                .then(|| FrameInfo { len, crc32c: crc32c_append(records_crc32c, stored.bytes()) }),
+            frame: matches!(stored, StoredRecords::Compressed(_)).then(|| FrameInfo {
+                len,
+                crc32c: crc32c_append(records_crc32c, stored.bytes()),
+            }),
         });
         data_pos += stored.bytes().len();
         data.push(stored);

@@ -101,15 +101,23 @@ impl<T: Extent> Extents<T> {
 
     /// Returns the extents after those for which `is_before` holds, which must be a prefix.
     pub fn after(&self, is_before: impl Fn(&T) -> bool) -> impl Iterator<Item = &T> {
-        let skipped = self.blocks.partition_point(|block| block.last().is_some_and(&is_before));
-        let rest = self.blocks.iter().skip(skipped).flat_map(|block| block.iter());
+        let skipped = self
+            .blocks
+            .partition_point(|block| block.last().is_some_and(&is_before));
+        let rest = self
+            .blocks
+            .iter()
+            .skip(skipped)
+            .flat_map(|block| block.iter());
         rest.skip_while(move |item| is_before(item))
     }
 
     /// Returns the extent that holds the record at `offset`.
     #[must_use]
     pub fn at(&self, offset: Offset) -> Option<&T> {
-        self.from(offset).next().filter(|item| item.offsets().start <= offset.get())
+        self.from(offset)
+            .next()
+            .filter(|item| item.offsets().start <= offset.get())
     }
 
     /// Returns the oldest extent.
@@ -138,19 +146,25 @@ impl<T: Extent> Extents<T> {
     /// range that those have covered.
     pub(super) fn replace(&mut self, offsets: Range<u64>, items: &[T]) -> Option<Range<u64>> {
         let ends_by = |offset| move |item: &T| item.offsets().end <= offset;
-        let is_affected =
-            self.after(ends_by(offsets.start)).next().is_some_and(ends_by(offsets.end));
+        let is_affected = self
+            .after(ends_by(offsets.start))
+            .next()
+            .is_some_and(ends_by(offsets.end));
         if !is_affected && items.is_empty() {
             return None;
         }
         let block_at = |offset| {
-            let after = self.blocks.partition_point(|it| it.last().is_some_and(ends_by(offset)));
+            let after = self
+                .blocks
+                .partition_point(|it| it.last().is_some_and(ends_by(offset)));
             after.min(self.blocks.len().saturating_sub(1))
         };
         let affected = block_at(offsets.start)..self.blocks.len().min(block_at(offsets.end) + 1);
         let blocks = Arc::make_mut(&mut self.blocks);
-        let mut all: Vec<T> =
-            blocks.drain(affected.clone()).flat_map(Arc::unwrap_or_clone).collect();
+        let mut all: Vec<T> = blocks
+            .drain(affected.clone())
+            .flat_map(Arc::unwrap_or_clone)
+            .collect();
         let replaced =
             all.partition_point(ends_by(offsets.start))..all.partition_point(ends_by(offsets.end));
         let removed: Vec<T> = all.splice(replaced, items.iter().cloned()).collect();
@@ -175,9 +189,12 @@ impl<T: Extent> Extents<T> {
 /// Returns the offsets that `items` cover, unless they are empty, overlap or have a gap.
 pub(super) fn contiguous_offsets<T: Extent>(items: &[T]) -> Option<Range<u64>> {
     let start = items.first()?.offsets().start;
-    let end = items.iter().map(T::offsets).try_fold(start, |end, offsets| {
-        (offsets.start == end && !offsets.is_empty()).then_some(offsets.end)
-    })?;
+    let end = items
+        .iter()
+        .map(T::offsets)
+        .try_fold(start, |end, offsets| {
+            (offsets.start == end && !offsets.is_empty()).then_some(offsets.end)
+        })?;
     Some(start..end)
 }
 
@@ -188,8 +205,16 @@ mod tests {
     const COUNTS: [u64; 6] = [0, 1, 255, 256, 257, 600];
 
     fn chunk(offsets: Range<u64>) -> ChunkRef {
-        let Range { start: base_offset, end: next_offset } = offsets;
-        ChunkRef { base_offset, next_offset, total_len: 7, ..ChunkRef::default() }
+        let Range {
+            start: base_offset,
+            end: next_offset,
+        } = offsets;
+        ChunkRef {
+            base_offset,
+            next_offset,
+            total_len: 7,
+            ..ChunkRef::default()
+        }
     }
 
     fn chunks(count: u64) -> Extents<ChunkRef> {
@@ -203,7 +228,10 @@ mod tests {
         for chunks in COUNTS.map(chunks) {
             for offset in [0, 1, 9, 10, 2559, 2560, 2561, 5999, 6000] {
                 let expected = chunks.iter().filter(|chunk| chunk.next_offset > offset);
-                assert!(chunks.from(Offset::new(offset)).eq(expected), "from {offset}");
+                assert!(
+                    chunks.from(Offset::new(offset)).eq(expected),
+                    "from {offset}"
+                );
             }
         }
     }
@@ -211,9 +239,14 @@ mod tests {
     #[test]
     fn replace_removes_only_whole_chunks_and_spares_clones() {
         let offsets = [0, 9, 10, 11, 2550, 2560, 2570, 5990, 6000, 9000];
-        let ranges = offsets.into_iter().flat_map(|start| offsets.map(|end| start..end));
+        let ranges = offsets
+            .into_iter()
+            .flat_map(|start| offsets.map(|end| start..end));
         for range in ranges.filter(|range| !range.is_empty()) {
-            for (count, added) in COUNTS.into_iter().flat_map(|count| [(count, 0), (count, 1)]) {
+            for (count, added) in COUNTS
+                .into_iter()
+                .flat_map(|count| [(count, 0), (count, 1)])
+            {
                 let (before, items) = (chunks(count), vec![chunk(range.clone()); added]);
                 let mut after = before.clone();
                 let removed = after.replace(range.clone(), &items);
@@ -221,7 +254,11 @@ mod tests {
                 let head = before.iter().filter(|it| it.next_offset <= range.start);
                 let tail = before.iter().filter(|it| it.next_offset > range.end);
                 let expected: Vec<_> = head.chain(&items).chain(tail).collect();
-                assert_eq!(after.iter().collect::<Vec<_>>(), expected, "{range:?} of {count}");
+                assert_eq!(
+                    after.iter().collect::<Vec<_>>(),
+                    expected,
+                    "{range:?} of {count}"
+                );
                 let len = expected.len() as u64;
                 assert_eq!(
                     (after.len() as u64, after.chunk_count(), after.total_len()),

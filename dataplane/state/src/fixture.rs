@@ -41,7 +41,13 @@ pub struct TestLog {
 impl TestLog {
     pub fn empty() -> Self {
         let (state, live) = (State::default(), LiveIndex::default());
-        Self { state, live, term: 1, time_ms: START_MS, running_ms: 0 }
+        Self {
+            state,
+            live,
+            term: 1,
+            time_ms: START_MS,
+            running_ms: 0,
+        }
     }
 
     pub fn bootstrapped() -> Self {
@@ -53,7 +59,10 @@ impl TestLog {
     /// Returns a bootstrapped log with the stream `orders`, which holds `records` records.
     pub fn with_orders(records: u32) -> Self {
         let mut log = Self::bootstrapped();
-        assert_eq!(log.command(create("orders", ORDERS)), ControlOutcome::Created);
+        assert_eq!(
+            log.command(create("orders", ORDERS)),
+            ControlOutcome::Created
+        );
         if records > 0 {
             log.appended(op(ORDERS, records));
         }
@@ -63,13 +72,21 @@ impl TestLog {
     /// Returns the id of the next entry.
     pub fn next_id(&self) -> LogId {
         let index = self.state.applied().map_or(1, |last| last.index + 1);
-        LogId { term: self.term, index }
+        LogId {
+            term: self.term,
+            index,
+        }
     }
 
     /// Returns the stamp that the appender would give the next entry.
     pub fn next_stamp(&self) -> Stamp {
         let number = self.state.last_number(self.term) + 1;
-        Stamp { term: self.term, number, time_ms: self.time_ms, running_ms: self.running_ms }
+        Stamp {
+            term: self.term,
+            number,
+            time_ms: self.time_ms,
+            running_ms: self.running_ms,
+        }
     }
 
     pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
@@ -80,12 +97,25 @@ impl TestLog {
 
     pub fn batch(&mut self, ops: &[Op]) -> ApplyResult {
         let (stamp, ops) = (self.next_stamp(), ops.to_vec());
-        self.apply(&Entry::Batch { stamp, ops, cursors: Vec::new(), data: Bytes::new() })
+        self.apply(&Entry::Batch {
+            stamp,
+            ops,
+            cursors: Vec::new(),
+            data: Bytes::new(),
+        })
     }
 
     pub fn batch_with_cursors(&mut self, appends: Vec<(Op, stored::CursorMove)>) -> ApplyResult {
-        let (ops, cursors) = appends.into_iter().map(|(op, it)| (with_cursor(op, &it), it)).unzip();
-        self.apply(&Entry::Batch { stamp: self.next_stamp(), ops, cursors, data: Bytes::new() })
+        let (ops, cursors) = appends
+            .into_iter()
+            .map(|(op, it)| (with_cursor(op, &it), it))
+            .unzip();
+        self.apply(&Entry::Batch {
+            stamp: self.next_stamp(),
+            ops,
+            cursors,
+            data: Bytes::new(),
+        })
     }
 
     pub fn append(&mut self, op: Op) -> AppendOutcome {
@@ -104,7 +134,10 @@ impl TestLog {
     }
 
     pub fn control(&mut self, command: Command) -> ApplyResult {
-        let entry = Entry::Control { stamp: self.next_stamp(), command };
+        let entry = Entry::Control {
+            stamp: self.next_stamp(),
+            command,
+        };
         self.apply(&entry)
     }
 
@@ -140,7 +173,10 @@ impl TestLog {
         let noop = self.after_noop();
         let applied = self.batch(&[op]);
         assert_eq!(*self, noop, "the unwritten append changed something");
-        assert_eq!((applied.written, applied.grown, applied.change), (vec![], vec![], None));
+        assert_eq!(
+            (applied.written, applied.grown, applied.change),
+            (vec![], vec![], None)
+        );
         applied.outcomes[0]
     }
 
@@ -149,10 +185,18 @@ impl TestLog {
         let mut log = self.clone();
         if log.state.cluster_id().is_some() {
             let time = log.command(Command::SetTime(stored::SetTime::default()));
-            assert_eq!(time, ControlOutcome::TimeSet { time_ms: log.state.time_ms() });
+            assert_eq!(
+                time,
+                ControlOutcome::TimeSet {
+                    time_ms: log.state.time_ms()
+                }
+            );
         } else {
             let refused = log.command(Command::SetTime(stored::SetTime::default()));
-            assert_eq!(refused, ControlOutcome::Refused(ControlRefusal::NotBootstrapped));
+            assert_eq!(
+                refused,
+                ControlOutcome::Refused(ControlRefusal::NotBootstrapped)
+            );
         }
         log
     }
@@ -161,7 +205,10 @@ impl TestLog {
     pub fn recovered(&self, change: impl FnOnce(&mut stored::State)) -> Self {
         let mut image = self.state.to_image();
         change(&mut image);
-        Self { state: State::from_image(image).unwrap(), ..self.clone() }
+        Self {
+            state: State::from_image(image).unwrap(),
+            ..self.clone()
+        }
     }
 
     pub fn orders(&self) -> &Arc<Stream> {
@@ -195,27 +242,45 @@ pub fn op(stream: u64, record_count: u32) -> Op {
 }
 
 pub fn with_expectation(op: Op, epoch: u32, offset: u64) -> Op {
-    Op { expectation: Expectation::new(epoch, Offset::new(offset)), ..op }
+    Op {
+        expectation: Expectation::new(epoch, Offset::new(offset)),
+        ..op
+    }
 }
 
 pub fn with_cursor(op: Op, cursor: &stored::CursorMove) -> Op {
-    Op { cursor_len: cursor.encoded_len().try_into().unwrap(), ..op }
+    Op {
+        cursor_len: cursor.encoded_len().try_into().unwrap(),
+        ..op
+    }
 }
 
 pub fn from_producer(op: Op, id: u64, epoch: u32, first_sequence: u64) -> Op {
-    Op { producer: Some(Producer::new(id, epoch, first_sequence).unwrap()), ..op }
+    Op {
+        producer: Some(Producer::new(id, epoch, first_sequence).unwrap()),
+        ..op
+    }
 }
 
 pub fn object(generation: u64) -> Option<stored::ObjectRef> {
-    Some(stored::ObjectRef { uid: "uid".into(), generation, ..Default::default() })
+    Some(stored::ObjectRef {
+        uid: "uid".into(),
+        generation,
+        ..Default::default()
+    })
 }
 
 pub fn bootstrap(byte: u8) -> Command {
-    Command::Bootstrap(stored::Bootstrap { cluster_id: vec![byte; 16].into() })
+    Command::Bootstrap(stored::Bootstrap {
+        cluster_id: vec![byte; 16].into(),
+    })
 }
 
 pub fn wrapped_key(len: usize) -> Option<stored::WrappedKey> {
-    Some(stored::WrappedKey { kek_id: "kek".into(), wrapped: vec![9; len].into() })
+    Some(stored::WrappedKey {
+        kek_id: "kek".into(),
+        wrapped: vec![9; len].into(),
+    })
 }
 
 pub fn create(name: &str, stream_id: u64) -> Command {
@@ -234,19 +299,34 @@ pub fn delete(stream_id: u64) -> Command {
 }
 
 pub fn set_closed(stream_id: u64, closed: bool) -> Command {
-    Command::SetClosed(stored::SetClosed { stream_id, closed, for_good: false })
+    Command::SetClosed(stored::SetClosed {
+        stream_id,
+        closed,
+        for_good: false,
+    })
 }
 
 pub fn trim(stream_id: u64, first_offset: u64) -> Command {
-    Command::Trim(stored::Trim { stream_id, first_offset })
+    Command::Trim(stored::Trim {
+        stream_id,
+        first_offset,
+    })
 }
 
 pub fn seal(stream_id: u64, base_offset: u64, next_offset: u64) -> Command {
-    Command::Seal(stored::Seal { stream_id, base_offset, next_offset })
+    Command::Seal(stored::Seal {
+        stream_id,
+        base_offset,
+        next_offset,
+    })
 }
 
 pub fn key_stored(stream_id: u64, r: u64) -> Command {
-    Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, key_generation: 1 })
+    Command::StreamKeyStored(stored::StreamKeyStored {
+        stream_id,
+        r,
+        key_generation: 1,
+    })
 }
 
 pub fn init_producer(stream_id: u64, name: &str, new_id: u64, resume_id: Option<u64>) -> Command {
@@ -265,7 +345,11 @@ pub fn init_producer(stream_id: u64, name: &str, new_id: u64, resume_id: Option<
 pub fn set_incarnation(current: u8, before: Option<u8>) -> Command {
     let bytes = |byte: u8| Bytes::from(vec![byte; 16]);
     let (incarnation, before) = (bytes(current), before.map(bytes).unwrap_or_default());
-    Command::SetIncarnation(stored::SetIncarnation { incarnation, before, force: false })
+    Command::SetIncarnation(stored::SetIncarnation {
+        incarnation,
+        before,
+        force: false,
+    })
 }
 
 /// Builds the commit of one chunk of `orders`. Each digest is one repeated byte.

@@ -30,13 +30,21 @@ const BATCHES_MAX: usize = 1_000;
 fn entry(bytes: &[u8]) {
     let payload = Bytes::copy_from_slice(bytes);
     if let Ok(append) = entry::stored_append(&payload, 0) {
-        assert_eq!(u32::try_from(append.records.plain_len()), Ok(append.op.records_len));
+        assert_eq!(
+            u32::try_from(append.records.plain_len()),
+            Ok(append.op.records_len)
+        );
     }
     let kind = EntryKind::of(&payload);
-    let Ok(entry) = Entry::decode(&payload) else { return };
+    let Ok(entry) = Entry::decode(&payload) else {
+        return;
+    };
     // The fields of a protobuf part may have any order.
     let encoded = entry.encode();
-    assert!(kind.is_ok() && encoded.len() == payload.len(), "a part of the entry was dropped");
+    assert!(
+        kind.is_ok() && encoded.len() == payload.len(),
+        "a part of the entry was dropped"
+    );
     assert_eq!(Entry::decode(&encoded).as_ref(), Ok(&entry));
     assert_eq!(
         entry::stamp_of(&payload).is_some(),
@@ -44,12 +52,21 @@ fn entry(bytes: &[u8]) {
     );
     // Fix the stamp, because the entry would otherwise be voided.
     let entry = match entry {
-        Entry::Batch { stamp, ops, cursors, data } => {
-            Entry::Batch { stamp: next_stamp(&INITIAL_STATE, stamp), ops, cursors, data }
-        }
-        Entry::Control { stamp, command } => {
-            Entry::Control { stamp: next_stamp(&INITIAL_STATE, stamp), command }
-        }
+        Entry::Batch {
+            stamp,
+            ops,
+            cursors,
+            data,
+        } => Entry::Batch {
+            stamp: next_stamp(&INITIAL_STATE, stamp),
+            ops,
+            cursors,
+            data,
+        },
+        Entry::Control { stamp, command } => Entry::Control {
+            stamp: next_stamp(&INITIAL_STATE, stamp),
+            command,
+        },
         other @ (Entry::Blank | Entry::Membership(_)) => other,
     };
     let mut state = INITIAL_STATE.clone();
@@ -65,17 +82,31 @@ fn entry(bytes: &[u8]) {
 static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::default();
     let cluster_id = Bytes::from_static(&CLUSTER);
-    command(&mut state, Command::Bootstrap(stored::Bootstrap { cluster_id }));
-    let wrapped = stored::WrappedKey { kek_id: "k1".into(), wrapped: vec![9; 40].into() };
+    command(
+        &mut state,
+        Command::Bootstrap(stored::Bootstrap { cluster_id }),
+    );
+    let wrapped = stored::WrappedKey {
+        kek_id: "k1".into(),
+        wrapped: vec![9; 40].into(),
+    };
     let create = stored::CreateStream {
-        object: Some(stored::ObjectRef { uid: "uid".into(), generation: 1, ..Default::default() }),
+        object: Some(stored::ObjectRef {
+            uid: "uid".into(),
+            generation: 1,
+            ..Default::default()
+        }),
         name: "orders".into(),
         stream_id: ORDERS,
         wrapped_key: Some(wrapped),
         ..stored::CreateStream::default()
     };
     command(&mut state, Command::CreateStream(create));
-    let stored = stored::StreamKeyStored { stream_id: ORDERS, r: 1, key_generation: 1 };
+    let stored = stored::StreamKeyStored {
+        stream_id: ORDERS,
+        r: 1,
+        key_generation: 1,
+    };
     command(&mut state, Command::StreamKeyStored(stored));
     let init = stored::InitProducer {
         stream_id: ORDERS,
@@ -86,13 +117,23 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
         allow_restart: false,
     };
     command(&mut state, Command::InitProducer(init));
-    let stamp = next_stamp(&state, Stamp { time_ms: 1_000, ..Stamp::default() });
+    let stamp = next_stamp(
+        &state,
+        Stamp {
+            time_ms: 1_000,
+            ..Stamp::default()
+        },
+    );
     let ops = vec![append(30)];
     state.apply(next_id(&state), &batch(stamp, ops));
     let intent = next_id(&state).index;
     for base_offset in [0, 10] {
         let next_offset = base_offset + 10;
-        let seal = stored::Seal { stream_id: ORDERS, base_offset, next_offset };
+        let seal = stored::Seal {
+            stream_id: ORDERS,
+            base_offset,
+            next_offset,
+        };
         command(&mut state, Command::Seal(seal));
     }
     let chunk = stored::ChunkRef {
@@ -125,16 +166,28 @@ fn command(state: &mut State, command: Command) {
 fn next_id(state: &State) -> LogId {
     state
         .applied()
-        .map_or(LogId { term: 1, index: 1 }, |last| LogId { index: last.index + 1, ..last })
+        .map_or(LogId { term: 1, index: 1 }, |last| LogId {
+            index: last.index + 1,
+            ..last
+        })
 }
 
 fn next_stamp(state: &State, stamp: Stamp) -> Stamp {
     let term = next_id(state).term;
-    Stamp { term, number: state.last_number(term) + 1, ..stamp }
+    Stamp {
+        term,
+        number: state.last_number(term) + 1,
+        ..stamp
+    }
 }
 
 fn batch(stamp: Stamp, ops: Vec<Op>) -> Entry {
-    Entry::Batch { stamp, ops, cursors: Vec::new(), data: Bytes::new() }
+    Entry::Batch {
+        stamp,
+        ops,
+        cursors: Vec::new(),
+        data: Bytes::new(),
+    }
 }
 
 fn append(record_count: u32) -> Op {
@@ -157,14 +210,22 @@ fn append(record_count: u32) -> Op {
 /// # Panics
 ///
 /// Panics if the image is inconsistent, or becomes so after an append.
-pub fn check_image(StateImage { mut state, mut live, .. }: StateImage) {
+pub fn check_image(
+    StateImage {
+        mut state,
+        mut live,
+        ..
+    }: StateImage,
+) {
     let ids: Vec<StreamId> = state.streams().map(|stream| stream.id).collect();
     for id in &ids {
         assert_contiguous(&state, &live, *id);
     }
     // Skip log indexes and entry numbers near overflow, which are never reached in practice.
     let term = state.applied().map_or(1, |last| last.term);
-    if state.applied().is_some_and(|last| last.index > u64::MAX - 9)
+    if state
+        .applied()
+        .is_some_and(|last| last.index > u64::MAX - 9)
         || state.last_number(term) == u64::MAX
     {
         return;
@@ -172,7 +233,11 @@ pub fn check_image(StateImage { mut state, mut live, .. }: StateImage) {
     let ops = ids.iter().take(entry::OPS_MAX);
     let ops = ops.filter_map(|id| {
         let stream_revision = state.stream(*id)?.revision;
-        Some(Op { stream_id: *id, stream_revision, ..append(1) })
+        Some(Op {
+            stream_id: *id,
+            stream_revision,
+            ..append(1)
+        })
     });
     let (ops, stamp) = (ops.collect(), next_stamp(&state, Stamp::default()));
     let applied = state.apply(next_id(&state), &batch(stamp, ops));
@@ -206,11 +271,17 @@ fn assert_contiguous(state: &State, live: &LiveIndex, id: StreamId) {
     );
     if let Some(unsealed) = live.unsealed(id) {
         assert!(unsealed.base >= stream.sealed() && unsealed.next == stream.next);
-        let range = live.seal_range(id, 1_000).expect("there is something to seal");
+        let range = live
+            .seal_range(id, 1_000)
+            .expect("there is something to seal");
         assert!(
             range.base == unsealed.base && range.base < range.next && range.next <= stream.next
         );
-        assert_eq!(live.is_boundary(id, range.next), Some(true), "a seal cuts a batch");
+        assert_eq!(
+            live.is_boundary(id, range.next),
+            Some(true),
+            "a seal cuts a batch"
+        );
     }
 }
 

@@ -37,7 +37,10 @@ impl State {
     #[must_use]
     pub fn tenants(&self) -> Ledger {
         let mut tenants = self.streams.tenants().clone();
-        self.subscriptions.tenants().iter().for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
+        self.subscriptions
+            .tenants()
+            .iter()
+            .for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
         tenants
     }
 
@@ -48,7 +51,9 @@ impl State {
         if let Command::CreateStream(create) = command {
             Some(Tenant::of_object(&create.name))
         } else if let Command::PutStream(put) = command {
-            Some(Tenant::of_object(self.existing_stream(put.stream_id).ok()?.name.as_str()))
+            Some(Tenant::of_object(
+                self.existing_stream(put.stream_id).ok()?.name.as_str(),
+            ))
         } else if let Command::PutSubscription(put) = command {
             Some(Tenant::of_object(&put.subscription.as_ref()?.name))
         } else if let Command::InitProducer(init) = command {
@@ -64,7 +69,11 @@ impl State {
     #[must_use]
     pub fn revokes(&self, command: &Command) -> bool {
         let drops = |old: &[String], new: &[String]| old.iter().any(|it| !new.contains(it));
-        if let Command::PutStream(PutStream { stream_id, permissions: Some(new), .. }) = command
+        if let Command::PutStream(PutStream {
+            stream_id,
+            permissions: Some(new),
+            ..
+        }) = command
             && let Ok(stream) = self.existing_stream(*stream_id)
         {
             let old = &stream.permissions;
@@ -110,10 +119,14 @@ impl State {
         } else if let Command::PutSubscription(put) = command
             && let Some(new) = &put.subscription
         {
-            let before = self.subscription(&new.name).map_or(0, |old| subscription_bytes(old));
+            let before = self
+                .subscription(&new.name)
+                .map_or(0, |old| subscription_bytes(old));
             subscription_bytes(new).saturating_sub(before)
         } else if let Command::InitProducer(init) = command
-            && self.existing_stream(init.stream_id).is_ok_and(|stream| adds_producer(stream, init))
+            && self
+                .existing_stream(init.stream_id)
+                .is_ok_and(|stream| adds_producer(stream, init))
         {
             PRODUCER_BYTES
         } else if let Some((_, put)) = self.new_cursor(command) {
@@ -125,8 +138,10 @@ impl State {
 
     /// Returns the cursor that a command would create, and its stream.
     fn new_cursor<'a>(&'a self, command: &'a Command) -> Option<(&'a Stream, &'a PutCursor)> {
-        let Command::ChangeCursors(ChangeCursors { stream_id, change: Some(Change::Put(put)) }) =
-            command
+        let Command::ChangeCursors(ChangeCursors {
+            stream_id,
+            change: Some(Change::Put(put)),
+        }) = command
         else {
             return None;
         };
@@ -168,8 +183,12 @@ mod tests {
             readers: to_strings(readers),
             ..StreamPermissions::default()
         });
-        let put =
-            PutStream { object: object(1), stream_id: ORDERS, permissions, ..Default::default() };
+        let put = PutStream {
+            object: object(1),
+            stream_id: ORDERS,
+            permissions,
+            ..Default::default()
+        };
         Command::PutStream(put)
     }
 
@@ -184,13 +203,22 @@ mod tests {
             ..Subscription::default()
         };
         let subscription = Some(subscription);
-        Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
+        Command::PutSubscription(stored::PutSubscription {
+            subscription,
+            expected: None,
+        })
     }
 
     fn with_skip_and_parking(mut command: Command) -> Command {
-        let Command::PutSubscription(put) = &mut command else { panic!("not a subscription") };
+        let Command::PutSubscription(put) = &mut command else {
+            panic!("not a subscription")
+        };
         let subscription = put.subscription.as_mut().unwrap();
-        let at = Some(Position { stream_id: ORDERS, epoch: 0, offset: 0 });
+        let at = Some(Position {
+            stream_id: ORDERS,
+            epoch: 0,
+            offset: 0,
+        });
         subscription.skips = vec![Skip {
             stream: "b".into(),
             at,
@@ -199,12 +227,17 @@ mod tests {
             ..Skip::default()
         }];
         subscription.retry_token = "t".into();
-        subscription.parking = Some(Parking { stream: "p".into(), in_a_row_max: 1 });
+        subscription.parking = Some(Parking {
+            stream: "p".into(),
+            in_a_row_max: 1,
+        });
         command
     }
 
     fn with_four_shards(mut command: Command) -> Command {
-        let Command::PutSubscription(put) = &mut command else { panic!("not a subscription") };
+        let Command::PutSubscription(put) = &mut command else {
+            panic!("not a subscription")
+        };
         put.subscription.as_mut().unwrap().shards = 4;
         command
     }
@@ -224,8 +257,14 @@ mod tests {
             ),
             (put_subscription(&["a", "b"]), string + POSITION_BYTES),
             (put_subscription(&["b"]), 0),
-            (with_skip_and_parking(put_subscription(&["b"])), SKIP_BYTES + 5),
-            (with_four_shards(with_skip_and_parking(put_subscription(&["b"]))), 3 * POSITION_BYTES),
+            (
+                with_skip_and_parking(put_subscription(&["b"])),
+                SKIP_BYTES + 5,
+            ),
+            (
+                with_four_shards(with_skip_and_parking(put_subscription(&["b"]))),
+                3 * POSITION_BYTES,
+            ),
             (init_producer(ORDERS, "p", 70, Some(0)), 0),
             (init_producer(ORDERS, "p", 70, None), PRODUCER_BYTES),
             (init_producer(ORDERS, "p", 71, None), 0),
@@ -233,7 +272,10 @@ mod tests {
             (delete(12), 0),
         ] {
             let (before, predicted) = (log.state.memory_bytes(), log.state.growth_bytes(&command));
-            let tenant = log.state.growth_tenant(&command).unwrap_or(Tenant::named("none"));
+            let tenant = log
+                .state
+                .growth_tenant(&command)
+                .unwrap_or(Tenant::named("none"));
             let owned = log.state.tenant_bytes(&tenant);
             log.command(command.clone());
             let charged = log.state.tenant_bytes(&tenant).saturating_sub(owned);

@@ -23,7 +23,10 @@ impl IdRanges {
     }
 
     pub(super) fn to_image(&self) -> Vec<IdRange> {
-        self.0.iter().map(|(&first, &last)| IdRange { first, last }).collect()
+        self.0
+            .iter()
+            .map(|(&first, &last)| IdRange { first, last })
+            .collect()
     }
 
     pub(super) fn range_count(&self) -> usize {
@@ -57,7 +60,10 @@ mod tests {
     use crate::fixture::id;
 
     fn image(ranges: &[(u64, u64)]) -> Vec<IdRange> {
-        ranges.iter().map(|&(first, last)| IdRange { first, last }).collect()
+        ranges
+            .iter()
+            .map(|&(first, last)| IdRange { first, last })
+            .collect()
     }
 
     #[test]

@@ -62,7 +62,9 @@ impl From<DecodeError> for ImageError {
     fn from(error: DecodeError) -> Self {
         match error {
             DecodeError::Malformed(cause) => invalid(cause.to_string()),
-            DecodeError::Unknown => Self::Unsupported { what: error.to_string() },
+            DecodeError::Unknown => Self::Unsupported {
+                what: error.to_string(),
+            },
         }
     }
 }
@@ -91,8 +93,14 @@ impl State {
         std::iter::once(self.fields_before_streams().encode_to_vec())
             .chain(streams.into_iter().flat_map(|stream| stream.encode_parts()))
             .chain(subscriptions.map(|item| field(SUBSCRIPTIONS_FIELD, &**item)))
-            .chain(std::iter::once_with(|| self.fields_after_subscriptions().encode_to_vec()))
-            .chain(self.positions.values().map(|item| field(POSITIONS_FIELD, &**item)))
+            .chain(std::iter::once_with(|| {
+                self.fields_after_subscriptions().encode_to_vec()
+            }))
+            .chain(
+                self.positions
+                    .values()
+                    .map(|item| field(POSITIONS_FIELD, &**item)),
+            )
     }
 
     /// Decodes an image.
@@ -102,9 +110,10 @@ impl State {
     /// Fails if the bytes are not a valid image, or are from a newer version.
     pub fn decode(image: &[u8]) -> Result<Self> {
         let (state, positions) = Self::decode_with_positions(image, |_| true)?;
-        check(state.positions.values().map(Arc::as_ref).eq(&positions), || {
-            "positions are not sorted, or do not belong to a subscription".into()
-        })?;
+        check(
+            state.positions.values().map(Arc::as_ref).eq(&positions),
+            || "positions are not sorted, or do not belong to a subscription".into(),
+        )?;
         Ok(state)
     }
 
@@ -158,7 +167,10 @@ impl State {
     /// Returns the SHA-256 of the image, which is equal on all replicas at the same index.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        self.encode_parts().fold(Sha256::new(), Digest::chain_update).finalize().into()
+        self.encode_parts()
+            .fold(Sha256::new(), Digest::chain_update)
+            .finalize()
+            .into()
     }
 
     /// Converts the state to its protobuf message, which takes about as much memory as the state.
@@ -176,7 +188,9 @@ impl State {
         let membership_id = self.membership.as_ref().map(|(at, _)| *at);
         let (membership_term, membership_index) = encode_log_id(membership_id);
         stored::State {
-            cluster_id: self.cluster_id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id)),
+            cluster_id: self
+                .cluster_id
+                .map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id)),
             epoch: self.epoch,
             feature_level: self.feature_level,
             time_ms: self.time_ms,
@@ -184,7 +198,10 @@ impl State {
             entry_number: self.entry_number,
             applied_term,
             applied_index,
-            membership: self.membership.as_ref().map(|(_, membership)| (**membership).clone()),
+            membership: self
+                .membership
+                .as_ref()
+                .map(|(_, membership)| (**membership).clone()),
             membership_term,
             membership_index,
             ..stored::State::default()
@@ -192,11 +209,16 @@ impl State {
     }
 
     fn fields_after_subscriptions(&self) -> stored::State {
-        let mut deleting_streams: Vec<_> =
-            self.streams.all_deleting().map(|(id, item)| item.to_image(id)).collect();
+        let mut deleting_streams: Vec<_> = self
+            .streams
+            .all_deleting()
+            .map(|(id, item)| item.to_image(id))
+            .collect();
         deleting_streams.sort_unstable_by_key(|item| item.stream_id);
-        let (incarnation, incarnation_before) =
-            self.incarnation.map(Incarnation::to_bytes).unwrap_or_default();
+        let (incarnation, incarnation_before) = self
+            .incarnation
+            .map(Incarnation::to_bytes)
+            .unwrap_or_default();
         stored::State {
             running_ms: self.running_ms,
             deleted_stream_ids: self.streams.deleted().to_image(),
@@ -224,7 +246,10 @@ impl State {
     ///
     /// Fails if the image violates an invariant of State.
     pub fn from_image(mut image: stored::State) -> Result<Self> {
-        Self::from_parts(std::mem::take(&mut image.streams).into_iter().map(Ok), image)
+        Self::from_parts(
+            std::mem::take(&mut image.streams).into_iter().map(Ok),
+            image,
+        )
     }
 
     fn from_parts(
@@ -233,7 +258,10 @@ impl State {
     ) -> Result<Self> {
         let cluster_id = match image.cluster_id.as_ref() {
             [] => None,
-            id => Some(id.try_into().map_err(|_| invalid("the cluster id has an invalid length"))?),
+            id => Some(
+                id.try_into()
+                    .map_err(|_| invalid("the cluster id has an invalid length"))?,
+            ),
         };
         check_feature_level(image.feature_level)?;
         let membership_id = decode_log_id(image.membership_term, image.membership_index);
@@ -242,7 +270,10 @@ impl State {
             (None, None) => None,
             (Some(_), None) | (None, Some(_)) => return Err(invalid("incomplete membership")),
         };
-        let incarnation = match (image.incarnation.as_ref(), image.incarnation_before.as_ref()) {
+        let incarnation = match (
+            image.incarnation.as_ref(),
+            image.incarnation_before.as_ref(),
+        ) {
             ([], []) => None,
             (current, before) => Some(
                 Incarnation::from_bytes(current, before)
@@ -252,9 +283,10 @@ impl State {
         let mut streams = streams(stream_images, &image.deleted_stream_ids, image.epoch)?;
         restore_deleting_streams(&mut streams, image.deleting_streams)?;
         let mut subscriptions = Subscriptions::default();
-        check(image.subscriptions.is_sorted_by(|a, b| a.name < b.name), || {
-            "subscriptions are not sorted".into()
-        })?;
+        check(
+            image.subscriptions.is_sorted_by(|a, b| a.name < b.name),
+            || "subscriptions are not sorted".into(),
+        )?;
         for subscription in image.subscriptions {
             check_subscription(&subscription)
                 .map_err(|refused| invalid(format!("subscription: {refused:?}")))?;
@@ -293,7 +325,10 @@ impl State {
             swept_after: image.swept_after,
             wal_budgets: image.wal_budgets,
         };
-        image.positions.iter().for_each(|it| state.remember_positions(it));
+        image
+            .positions
+            .iter()
+            .for_each(|it| state.remember_positions(it));
         Ok(state)
     }
 }
@@ -316,17 +351,24 @@ fn check_nothing_is_dropped(image: &stored::State) -> Result<()> {
             && is_kept(image.membership_term, image.membership_index),
         || "an absent log id has a term".into(),
     )?;
-    check(image.recovery_window.as_ref().is_none_or(|it| it.encoded_len() > 0), || {
-        "the recovery window is set but empty".into()
-    })?;
-    check(image.retired_kek_ids.is_sorted_by(|a, b| a < b), || "retired KEKs are not sorted".into())
+    check(
+        image
+            .recovery_window
+            .as_ref()
+            .is_none_or(|it| it.encoded_len() > 0),
+        || "the recovery window is set but empty".into(),
+    )?;
+    check(image.retired_kek_ids.is_sorted_by(|a, b| a < b), || {
+        "retired KEKs are not sorted".into()
+    })
 }
 
 fn decode_stream(bytes: &[u8]) -> Result<stored::Stream> {
     let stream: stored::Stream = decode(bytes)?;
-    check(stream.settings.is_some() && stream.permissions.is_some(), || {
-        format!("stream {} has no settings or no permissions", stream.id)
-    })?;
+    check(
+        stream.settings.is_some() && stream.permissions.is_some(),
+        || format!("stream {} has no settings or no permissions", stream.id),
+    )?;
     Ok(stream)
 }
 
@@ -340,7 +382,9 @@ fn streams(
     for image in images {
         let image = image?;
         let id = image.id;
-        check(previous.replace(id) < Some(id), || "streams are not sorted".into())?;
+        check(previous.replace(id) < Some(id), || {
+            "streams are not sorted".into()
+        })?;
         let stream = Stream::from_image(image, epoch).map_err(|mut error| {
             let (ImageError::Invalid { what } | ImageError::Unsupported { what }) = &mut error;
             what.insert_str(0, &format!("stream {id}: "));
@@ -361,9 +405,10 @@ fn restore_deleting_streams(
     streams: &mut StreamShards,
     images: Vec<stored::DeletingStream>,
 ) -> Result<()> {
-    check(images.is_sorted_by(|a, b| a.stream_id < b.stream_id), || {
-        "streams that are being deleted are not sorted".into()
-    })?;
+    check(
+        images.is_sorted_by(|a, b| a.stream_id < b.stream_id),
+        || "streams that are being deleted are not sorted".into(),
+    )?;
     for image in images {
         let stored::DeletingStream {
             stream_id,
@@ -381,7 +426,13 @@ fn restore_deleting_streams(
         })?;
         streams.insert_deleting(
             id,
-            DeletingStream { index, deleted_ms, object_count, had_uploads, had_records },
+            DeletingStream {
+                index,
+                deleted_ms,
+                object_count,
+                had_uploads,
+                had_records,
+            },
         );
     }
     Ok(())
@@ -389,7 +440,13 @@ fn restore_deleting_streams(
 
 impl DeletingStream {
     fn to_image(self, id: StreamId) -> stored::DeletingStream {
-        let Self { index, deleted_ms, object_count, had_uploads, had_records } = self;
+        let Self {
+            index,
+            deleted_ms,
+            object_count,
+            had_uploads,
+            had_records,
+        } = self;
         let stream_id = id.get();
         stored::DeletingStream {
             stream_id,
@@ -416,17 +473,26 @@ impl Stream {
             has_lost_cursors: self.cursors.has_lost(),
             ..Default::default()
         };
-        let pages = self.pages.iter().map(|page| message::encoded_len(PAGES_FIELD, page));
+        let pages = self
+            .pages
+            .iter()
+            .map(|page| message::encoded_len(PAGES_FIELD, page));
         let len = before.len() + pages.sum::<usize>() + after.encoded_len();
         let pages = self.pages.iter().map(|page| field(PAGES_FIELD, page));
         let start = [field_header(STREAMS_FIELD, len), before];
-        start.into_iter().chain(pages).chain([after.encode_to_vec()])
+        start
+            .into_iter()
+            .chain(pages)
+            .chain([after.encode_to_vec()])
     }
 
     fn fields_before_pages(&self) -> stored::Stream {
         // The canary is a deliberate bug for `make canaries`: it omits the producers. It is never
         // active in a normal build.
-        let producers = self.producers.iter().filter(|_| !Canary::ForgetsProducers.is_planted());
+        let producers = self
+            .producers
+            .iter()
+            .filter(|_| !Canary::ForgetsProducers.is_planted());
         stored::Stream {
             id: self.id.get(),
             name: self.name.to_string(),
@@ -481,7 +547,10 @@ impl Stream {
             Cursors::from_image(image.cursors, image.has_lost_cursors).map_err(invalid)?;
         let mut stream = Self {
             id: StreamId::new(image.id).ok_or(invalid("the stream id is out of range"))?,
-            name: image.name.parse::<StreamName>().map_err(|error| invalid(error.to_string()))?,
+            name: image
+                .name
+                .parse::<StreamName>()
+                .map_err(|error| invalid(error.to_string()))?,
             object,
             created_epoch: image.created_epoch,
             created_index: image.created_index,
@@ -511,18 +580,34 @@ impl Stream {
             safe_offsets: image.safe_offsets,
             losses: image.losses,
         };
-        check(are_ordered(&stream.losses), || "losses are not sorted".into())?;
-        check(stream.garbage.is_sorted_by_key(|it| it.index), || "garbage is not sorted".into())?;
-        let unpaged_from = image.chunks.first().map_or(image.shipped_offset, |it| it.base_offset);
-        let ends = [contiguous_offsets(&image.pages), contiguous_offsets(&image.chunks)];
+        check(are_ordered(&stream.losses), || {
+            "losses are not sorted".into()
+        })?;
+        check(stream.garbage.is_sorted_by_key(|it| it.index), || {
+            "garbage is not sorted".into()
+        })?;
+        let unpaged_from = image
+            .chunks
+            .first()
+            .map_or(image.shipped_offset, |it| it.base_offset);
+        let ends = [
+            contiguous_offsets(&image.pages),
+            contiguous_offsets(&image.chunks),
+        ];
         let [pages_end, chunks_end] = ends.map(|offsets| offsets.map(|it| it.end));
         check(
             (image.pages.is_empty() || pages_end == Some(unpaged_from))
                 && (image.chunks.is_empty() || chunks_end == Some(image.shipped_offset)),
             || "pages and chunks are not contiguous up to the shipped offset".into(),
         )?;
-        image.pages.into_iter().for_each(|page| stream.pages.push(page));
-        image.chunks.into_iter().for_each(|chunk| stream.chunks.push(chunk));
+        image
+            .pages
+            .into_iter()
+            .for_each(|page| stream.pages.push(page));
+        image
+            .chunks
+            .into_iter()
+            .for_each(|chunk| stream.chunks.push(chunk));
         check_open_seals(&stream)?;
         Ok(stream)
     }
@@ -541,7 +626,9 @@ fn check_safe_offsets(safe: &[stored::SafeOffset], epoch: u32) -> Result<()> {
 fn check_open_seals(stream: &Stream) -> Result<()> {
     let mut sealed = stream.shipped.get();
     for seal in &stream.open_seals {
-        check(seal.base_offset == sealed, || "sealed ranges are not contiguous".into())?;
+        check(seal.base_offset == sealed, || {
+            "sealed ranges are not contiguous".into()
+        })?;
         check(seal.base_offset < seal.next_offset, || "empty seal".into())?;
         sealed = seal.next_offset;
     }
@@ -555,19 +642,31 @@ fn producers(
     tombstones: Vec<u64>,
     has_forgotten: bool,
 ) -> Result<Producers> {
-    check(images.len() <= PRODUCERS_PER_STREAM_MAX, || "too many producers".into())?;
-    check(images.is_sorted_by(|a, b| a.id < b.id), || "producers are not sorted".into())?;
-    check(tombstones.len() <= PRODUCER_TOMBSTONES_MAX, || "too many tombstones".into())?;
-    let mut producers =
-        Producers { tombstones: tombstones.into(), has_forgotten, ..Producers::default() };
+    check(images.len() <= PRODUCERS_PER_STREAM_MAX, || {
+        "too many producers".into()
+    })?;
+    check(images.is_sorted_by(|a, b| a.id < b.id), || {
+        "producers are not sorted".into()
+    })?;
+    check(tombstones.len() <= PRODUCER_TOMBSTONES_MAX, || {
+        "too many tombstones".into()
+    })?;
+    let mut producers = Producers {
+        tombstones: tombstones.into(),
+        has_forgotten,
+        ..Producers::default()
+    };
     let mut names = BTreeSet::new();
     for image in images {
         let id = image.id;
-        check((1..=ID_MAX).contains(&id), || "producer id out of range".into())?;
-        let producer = Producer::from_image(image)?;
-        check(names.insert((producer.identity.clone(), producer.name.clone())), || {
-            format!("producer {id} has the same name as another producer")
+        check((1..=ID_MAX).contains(&id), || {
+            "producer id out of range".into()
         })?;
+        let producer = Producer::from_image(image)?;
+        check(
+            names.insert((producer.identity.clone(), producer.name.clone())),
+            || format!("producer {id} has the same name as another producer"),
+        )?;
         producers.by_id.insert(id, Arc::new(producer));
     }
     Ok(producers)
@@ -588,7 +687,9 @@ impl Producer {
     }
 
     fn from_image(image: stored::ProducerState) -> Result<Self> {
-        check(image.batches.len() <= PRODUCER_BATCHES_MAX, || "too many batches".into())?;
+        check(image.batches.len() <= PRODUCER_BATCHES_MAX, || {
+            "too many batches".into()
+        })?;
         let mut sequence = image.batches.first().map(|batch| batch.first_sequence);
         for batch in &image.batches {
             check(sequence == Some(batch.first_sequence), || {

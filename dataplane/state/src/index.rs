@@ -60,7 +60,9 @@ impl State {
         let running_ms = self.running_ms;
         let stream = self.existing_stream(id.get())?;
         if first <= stream.first {
-            return Ok(ControlOutcome::Trimmed { first: stream.first });
+            return Ok(ControlOutcome::Trimmed {
+                first: stream.first,
+            });
         }
         self.resize(id, |stream| {
             stream.first = first;
@@ -78,7 +80,10 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let (stream, running_ms) = (self.existing_stream(command.stream_id)?, self.running_ms);
-        let rest = command.page.clone().filter(|page| !page.offsets().is_empty());
+        let rest = command
+            .page
+            .clone()
+            .filter(|page| !page.offsets().is_empty());
         let rest = rest.ok_or(invalid("no page"))?;
         let page = stream.pages.first().filter(|page| {
             (page.r, page.next_offset) == (rest.r, rest.next_offset)
@@ -112,13 +117,19 @@ impl State {
     pub fn chunks_replaced(&mut self, at: LogId, command: &stored::ChunksReplaced) -> Result {
         let (stream, running_ms) = (self.existing_stream(command.stream_id)?, self.running_ms);
         let pages = command.page.as_slice();
-        let offsets = match (contiguous_offsets(pages), contiguous_offsets(&command.chunks)) {
+        let offsets = match (
+            contiguous_offsets(pages),
+            contiguous_offsets(&command.chunks),
+        ) {
             (Some(offsets), None) if command.chunks.is_empty() => offsets,
             (None, Some(offsets)) if pages.is_empty() => offsets,
             _ => return Err(invalid("expected a page or contiguous chunks")),
         };
         let merged = command.merged_base_offset..command.merged_next_offset;
-        let unpaged_from = stream.chunks.first().map_or(stream.shipped.get(), |it| it.base_offset);
+        let unpaged_from = stream
+            .chunks
+            .first()
+            .map_or(stream.shipped.get(), |it| it.base_offset);
         // Pages come first. A page that starts later would leave chunks between two pages.
         let is_in_order = if pages.is_empty() {
             offsets.start >= unpaged_from
@@ -126,7 +137,10 @@ impl State {
             offsets.start <= unpaged_from
         };
         if command.index_revision != stream.index_revision
-            || self.snapshot.as_ref().is_some_and(|newest| command.intent <= newest.index)
+            || self
+                .snapshot
+                .as_ref()
+                .is_some_and(|newest| command.intent <= newest.index)
             || !(is_in_order
                 && stream.is_boundary(offsets.start)
                 && stream.is_boundary(offsets.end))
@@ -182,17 +196,23 @@ impl Stream {
     /// Returns the total size of those chunks in bytes.
     #[must_use]
     pub fn chunk_bytes(&self) -> u64 {
-        self.pages.total_len().saturating_add(self.chunks.total_len())
+        self.pages
+            .total_len()
+            .saturating_add(self.chunks.total_len())
     }
 
     /// Returns the first offset after applying the retention settings, which drop whole pages and
     /// chunks, oldest first. `running_ms` is the current running time.
     #[must_use]
     pub fn retained_from(&self, running_ms: u64) -> Offset {
-        let pages =
-            self.pages.iter().map(|it| (it.next_offset, it.total_len, it.sealed_running_ms));
-        let chunks =
-            self.chunks.iter().map(|it| (it.next_offset, it.total_len, it.sealed_running_ms));
+        let pages = self
+            .pages
+            .iter()
+            .map(|it| (it.next_offset, it.total_len, it.sealed_running_ms));
+        let chunks = self
+            .chunks
+            .iter()
+            .map(|it| (it.next_offset, it.total_len, it.sealed_running_ms));
         self.expire(pages.chain(chunks), running_ms)
     }
 
@@ -201,7 +221,9 @@ impl Stream {
     #[must_use]
     pub fn retained_in_page(&self, chunks: &[stored::ChunkRef], running_ms: u64) -> Offset {
         self.expire(
-            chunks.iter().map(|it| (it.next_offset, it.total_len, it.sealed_running_ms)),
+            chunks
+                .iter()
+                .map(|it| (it.next_offset, it.total_len, it.sealed_running_ms)),
             running_ms,
         )
     }
@@ -210,7 +232,11 @@ impl Stream {
     #[must_use]
     pub fn page_to_trim(&self, running_ms: u64) -> Option<&stored::PageRef> {
         self.pages.first().filter(|it| {
-            let oldest = (it.oldest_next_offset, it.oldest_total_len, it.oldest_sealed_running_ms);
+            let oldest = (
+                it.oldest_next_offset,
+                it.oldest_total_len,
+                it.oldest_sealed_running_ms,
+            );
             self.expire([oldest].into_iter(), running_ms).get() >= it.oldest_next_offset
         })
     }
@@ -231,7 +257,11 @@ impl Stream {
     /// Returns whether the retention settings drop a chunk, whose age counts from its seal. A closed
     /// stream retains everything, because a missing Kubernetes object must never cause data loss.
     fn is_expired(&self, sealed_ms: u64, newer_bytes: u64, running_ms: u64) -> bool {
-        let StreamSettings { retention_ms, retention_bytes, .. } = self.settings;
+        let StreamSettings {
+            retention_ms,
+            retention_bytes,
+            ..
+        } = self.settings;
         let is_old = retention_ms > 0 && sealed_ms.saturating_add(retention_ms) <= running_ms;
         let is_over_size = retention_bytes > 0 && newer_bytes >= retention_bytes;
         !self.closed && (is_old || is_over_size)
@@ -257,7 +287,10 @@ impl Stream {
     pub(super) fn mark_trimmed(&mut self, index: u64, marked_ms: u64) {
         let trimmed = 0..self.first.get();
         self.trim_losses();
-        let removed = [self.pages.replace(trimmed.clone(), &[]), self.chunks.replace(trimmed, &[])];
+        let removed = [
+            self.pages.replace(trimmed.clone(), &[]),
+            self.chunks.replace(trimmed, &[]),
+        ];
         for offsets in removed.into_iter().flatten() {
             self.add_garbage(offsets, true, index, marked_ms);
         }
@@ -267,8 +300,15 @@ impl Stream {
         if offsets.is_empty() {
             return;
         }
-        let Range { start: mut base_offset, end: mut next_offset } = offsets;
-        let count = self.garbage.iter().filter(|it| it.trimmed == trimmed).count();
+        let Range {
+            start: mut base_offset,
+            end: mut next_offset,
+        } = offsets;
+        let count = self
+            .garbage
+            .iter()
+            .filter(|it| it.trimmed == trimmed)
+            .count();
         let newest = self.garbage.iter().rposition(|it| it.trimmed == trimmed);
         let is_own = |at: &usize| self.garbage.get(*at).is_some_and(|it| it.index == index);
         if let Some(newest) = newest.filter(|at| count > 1 || is_own(at)) {
@@ -276,6 +316,12 @@ impl Stream {
             base_offset = base_offset.min(before.base_offset);
             next_offset = next_offset.max(before.next_offset);
         }
-        self.garbage.push(GarbageRange { base_offset, next_offset, trimmed, index, marked_ms });
+        self.garbage.push(GarbageRange {
+            base_offset,
+            next_offset,
+            trimmed,
+            index,
+            marked_ms,
+        });
     }
 }

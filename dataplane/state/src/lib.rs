@@ -101,7 +101,12 @@ impl State {
             change: None,
         };
         match entry {
-            Entry::Batch { stamp, ops, cursors, .. } => {
+            Entry::Batch {
+                stamp,
+                ops,
+                cursors,
+                ..
+            } => {
                 if self.accept(at, *stamp) {
                     self.append_all(ops, cursors, &mut applied);
                 } else {
@@ -145,7 +150,11 @@ impl State {
     fn set_membership(&mut self, at: LogId, membership: &stored::Membership) {
         if let Some((_, before)) = &self.membership {
             let kept: BTreeSet<u64> = membership.nodes.iter().map(|node| node.id).collect();
-            let removed = before.nodes.iter().map(|node| node.id).filter(|id| !kept.contains(id));
+            let removed = before
+                .nodes
+                .iter()
+                .map(|node| node.id)
+                .filter(|id| !kept.contains(id));
             let removed: Vec<u64> = removed.collect();
             if !removed.is_empty() {
                 Arc::make_mut(&mut self.removed_node_ids).extend(removed);
@@ -159,7 +168,12 @@ impl State {
         let mut ends: BTreeMap<StreamId, Offset> = BTreeMap::new();
         for (place, (op, cursor)) in (0..).zip(entry::with_cursors(ops, cursors)) {
             let outcome = self.append(op, cursor);
-            if let AppendOutcome::Appended(AppendPosition { first, next, time_ms, .. }) = outcome
+            if let AppendOutcome::Appended(AppendPosition {
+                first,
+                next,
+                time_ms,
+                ..
+            }) = outcome
                 && op.record_count > 0
             {
                 applied.written.push(WrittenBatch {
@@ -174,8 +188,10 @@ impl State {
             }
             applied.outcomes.push(outcome);
         }
-        applied.grown =
-            ends.into_iter().map(|(stream_id, next)| StreamEndUpdate { stream_id, next }).collect();
+        applied.grown = ends
+            .into_iter()
+            .map(|(stream_id, next)| StreamEndUpdate { stream_id, next })
+            .collect();
     }
 
     fn append(&mut self, op: &Op, cursor: Option<&CursorMove>) -> AppendOutcome {
@@ -183,7 +199,10 @@ impl State {
         let Some(stream) = self.streams.stream(op.stream_id) else {
             return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
-        match op.producer.map(|producer| stream.producers.check_duplicate(producer, op)) {
+        match op
+            .producer
+            .map(|producer| stream.producers.check_duplicate(producer, op))
+        {
             Some(DuplicateCheck::Recent(batch)) => {
                 return AppendOutcome::Duplicate(Some(AppendPosition {
                     first: Offset::new(batch.first_offset),
@@ -225,7 +244,12 @@ impl State {
         if let Some(cursor) = cursor {
             self.move_cursors(op.stream_id, cursor);
         }
-        AppendOutcome::Appended(AppendPosition { first, next, epoch, time_ms })
+        AppendOutcome::Appended(AppendPosition {
+            first,
+            next,
+            epoch,
+            time_ms,
+        })
     }
 }
 
@@ -238,7 +262,9 @@ fn check_append(
     epoch: u32,
 ) -> Result<Offset, AppendRefusal> {
     if op.stream_revision != stream.revision {
-        return Err(AppendRefusal::StaleRevision { revision: stream.revision });
+        return Err(AppendRefusal::StaleRevision {
+            revision: stream.revision,
+        });
     }
     if stream.closed {
         return Err(AppendRefusal::Closed);
@@ -255,7 +281,10 @@ fn check_append(
     }
     if let Some(expectation) = op.expectation {
         if expectation.epoch() > epoch {
-            return Err(AppendRefusal::EpochAhead { epoch, expected: expectation.epoch() });
+            return Err(AppendRefusal::EpochAhead {
+                epoch,
+                expected: expectation.epoch(),
+            });
         }
         match stream.safe_since(expectation.epoch()) {
             Some(safe) if expectation.offset() > safe => {
@@ -271,7 +300,13 @@ fn check_append(
         if op.producer.is_some() || op.expectation.is_some() || !cursors::is_valid_move(cursor) {
             return Err(AppendRefusal::Cursor(CursorRefusal::Invalid));
         }
-        stream.cursors.check(cursor, epoch).map_err(AppendRefusal::Cursor)?;
+        stream
+            .cursors
+            .check(cursor, epoch)
+            .map_err(AppendRefusal::Cursor)?;
     }
-    stream.next.advance(op.record_count.into()).ok_or(AppendRefusal::Overflow)
+    stream
+        .next
+        .advance(op.record_count.into())
+        .ok_or(AppendRefusal::Overflow)
 }

@@ -125,7 +125,9 @@ impl LiveIndex {
             self.push(applied.at.index, *written);
         }
         match &applied.change {
-            Some(StateChange::Sealed { stream_id, next, .. }) => {
+            Some(StateChange::Sealed {
+                stream_id, next, ..
+            }) => {
                 if let Some(stream) = self.streams.get_mut(stream_id) {
                     Arc::make_mut(stream).seal(*next);
                 }
@@ -148,7 +150,9 @@ impl LiveIndex {
     /// Returns the live batch that holds the record at `offset`, if there is one.
     #[must_use]
     pub fn batch_at(&self, stream_id: StreamId, offset: Offset) -> Option<LiveBatch> {
-        self.batches(stream_id, offset).next().filter(|batch| batch.base <= offset)
+        self.batches(stream_id, offset)
+            .next()
+            .filter(|batch| batch.base <= offset)
     }
 
     /// Returns the live batches in order, starting with the one that holds `offset`, or with the
@@ -168,7 +172,9 @@ impl LiveIndex {
     #[must_use]
     pub fn batch_since(&self, stream_id: StreamId, time_ms: u64) -> Option<LiveBatch> {
         let stream = self.streams.get(&stream_id)?;
-        let later = stream.blocks.partition_point(|block| block.first().time_ms < time_ms);
+        let later = stream
+            .blocks
+            .partition_point(|block| block.first().time_ms < time_ms);
         let from = stream.blocks.get(later.saturating_sub(1))?.first().base;
         stream
             .boundaries(from)
@@ -179,13 +185,17 @@ impl LiveIndex {
     /// Returns the first live offset of a stream, or `None` if it has no live batch.
     #[must_use]
     pub fn live_from(&self, stream_id: StreamId) -> Option<Offset> {
-        self.streams.get(&stream_id).map(|stream| stream.live.batch.base)
+        self.streams
+            .get(&stream_id)
+            .map(|stream| stream.live.batch.base)
     }
 
     /// Returns the log time of a stream's oldest live batch, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn live_since_ms(&self, stream_id: StreamId) -> Option<u64> {
-        self.streams.get(&stream_id).map(|stream| stream.live.batch.time_ms)
+        self.streams
+            .get(&stream_id)
+            .map(|stream| stream.live.batch.time_ms)
     }
 
     /// Returns whether `offset` is a batch boundary, or `None` if it is outside the live range.
@@ -195,7 +205,8 @@ impl LiveIndex {
         if offset == stream.last.next() {
             return Some(true);
         }
-        self.batch_at(stream_id, offset).map(|batch| batch.base == offset)
+        self.batch_at(stream_id, offset)
+            .map(|batch| batch.base == offset)
     }
 
     /// Returns the unsealed tail of a stream, if it has one.
@@ -212,22 +223,32 @@ impl LiveIndex {
     /// Returns whether a stream has a live batch at or below a log index.
     #[must_use]
     pub fn is_live_upto(&self, stream_id: StreamId, index: u64) -> bool {
-        self.streams.get(&stream_id).is_some_and(|stream| stream.live.batch.index <= index)
+        self.streams
+            .get(&stream_id)
+            .is_some_and(|stream| stream.live.batch.index <= index)
     }
 
     /// Of the streams with a live batch at or below a log index, returns the one that has been live
     /// for the shortest time. It is probably shipped last.
     #[must_use]
     pub fn last_live_upto(&self, index: u64) -> Option<StreamId> {
-        let since = self.streams.iter().map(|(id, stream)| (stream.live.batch.index, *id));
-        since.filter(|(since, _)| *since <= index).max().map(|(_, id)| id)
+        let since = self
+            .streams
+            .iter()
+            .map(|(id, stream)| (stream.live.batch.index, *id));
+        since
+            .filter(|(since, _)| *since <= index)
+            .max()
+            .map(|(_, id)| id)
     }
 
     /// Returns the streams with an unsealed batch at or below a log index, and their next offsets.
     pub fn unsealed_upto(&self, index: u64) -> impl Iterator<Item = (StreamId, Offset)> + '_ {
         let streams = self.streams.iter();
         let holding = streams.filter(move |(_, stream)| {
-            stream.unsealed.is_some_and(|boundary| boundary.batch.index <= index)
+            stream
+                .unsealed
+                .is_some_and(|boundary| boundary.batch.index <= index)
         });
         holding.map(|(id, stream)| (*id, stream.last.next()))
     }
@@ -242,19 +263,25 @@ impl LiveIndex {
     /// Returns the record bytes of the live batches in a range, which must cover whole batches.
     #[must_use]
     pub fn range_bytes(&self, stream_id: StreamId, range: Range<Offset>) -> u64 {
-        self.streams.get(&stream_id).map_or(0, |stream| stream.range_bytes(range))
+        self.streams
+            .get(&stream_id)
+            .map_or(0, |stream| stream.range_bytes(range))
     }
 
     /// Returns a cheap upper bound on the number of live batches in a range, in whole blocks.
     #[must_use]
     pub fn range_batches_max(&self, stream_id: StreamId, range: Range<Offset>) -> u64 {
-        self.streams.get(&stream_id).map_or(0, |stream| stream.range_batches_max(range))
+        self.streams
+            .get(&stream_id)
+            .map_or(0, |stream| stream.range_batches_max(range))
     }
 
     /// Returns the record bytes of a stream that are not in a committed chunk.
     #[must_use]
     pub fn live_bytes(&self, stream_id: StreamId) -> u64 {
-        self.streams.get(&stream_id).map_or(0, |stream| stream.live_bytes())
+        self.streams
+            .get(&stream_id)
+            .map_or(0, |stream| stream.live_bytes())
     }
 
     /// Returns the number of streams that have a live batch.
@@ -273,7 +300,10 @@ impl LiveIndex {
     /// This iterates over all streams that have a live batch.
     #[must_use]
     pub fn oldest_index(&self) -> Option<u64> {
-        self.streams.values().map(|stream| stream.live.batch.index).min()
+        self.streams
+            .values()
+            .map(|stream| stream.live.batch.index)
+            .min()
     }
 
     /// Returns the memory usage of the index in bytes.
@@ -298,14 +328,19 @@ impl LiveIndex {
             stream.push(batch);
             self.memory_bytes = self.memory_bytes - before + stream.memory_bytes();
         } else {
-            let stream = StreamIndex::new(BatchBoundary { batch, bytes_before: 0 });
+            let stream = StreamIndex::new(BatchBoundary {
+                batch,
+                bytes_before: 0,
+            });
             self.memory_bytes += stream.memory_bytes();
             self.streams.insert(written.stream_id, Arc::new(stream));
         }
     }
 
     fn ship(&mut self, stream_id: StreamId, next: Offset) {
-        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        let Some(stream) = self.streams.get_mut(&stream_id) else {
+            return;
+        };
         let stream = Arc::make_mut(stream);
         let (bytes, memory) = (stream.live_bytes(), stream.memory_bytes());
         if stream.ship(next) {
@@ -336,7 +371,10 @@ impl StreamIndex {
     }
 
     fn push(&mut self, batch: LiveBatch) {
-        let boundary = BatchBoundary { batch, bytes_before: self.end_bytes };
+        let boundary = BatchBoundary {
+            batch,
+            bytes_before: self.end_bytes,
+        };
         match self.blocks.back_mut() {
             Some(block) if !block.is_full() => block.push(&self.last, &batch),
             Some(_) | None => self.blocks.push_back(IndexBlock::new(boundary)),
@@ -349,7 +387,9 @@ impl StreamIndex {
     /// Returns the live batches, starting with the one that holds `offset`.
     fn boundaries(&self, offset: Offset) -> impl Iterator<Item = BatchBoundary> + '_ {
         let offset = offset.max(self.live.batch.base);
-        let later = self.blocks.partition_point(|block| block.first().base <= offset);
+        let later = self
+            .blocks
+            .partition_point(|block| block.first().base <= offset);
         self.blocks
             .range(later.saturating_sub(1)..)
             .flat_map(IndexBlock::boundaries)
@@ -373,17 +413,26 @@ impl StreamIndex {
 
     /// Drops the batches below `next`. Returns `false` if no live batch remains.
     fn ship(&mut self, next: Offset) -> bool {
-        let Some(live) = self.boundary_at(next) else { return false };
+        let Some(live) = self.boundary_at(next) else {
+            return false;
+        };
         self.live = live;
         // Drop a block once the first live batch is in a later one.
-        while self.blocks.get(1).is_some_and(|block| block.first().base <= live.batch.base) {
+        while self
+            .blocks
+            .get(1)
+            .is_some_and(|block| block.first().base <= live.batch.base)
+        {
             self.blocks.pop_front();
         }
         true
     }
 
     fn unsealed(&self) -> Option<UnsealedTail> {
-        let BatchBoundary { batch, bytes_before } = self.unsealed?;
+        let BatchBoundary {
+            batch,
+            bytes_before,
+        } = self.unsealed?;
         Some(UnsealedTail {
             base: batch.base,
             next: self.last.next(),
@@ -394,17 +443,27 @@ impl StreamIndex {
 
     /// The range ends at the last boundary within `bytes_max`, whose block is found by skip points.
     fn seal_range(&self, bytes_max: u64) -> Option<SealRange> {
-        let BatchBoundary { batch: first, bytes_before } = self.unsealed?;
+        let BatchBoundary {
+            batch: first,
+            bytes_before,
+        } = self.unsealed?;
         let base = first.base;
         let limit = bytes_before.saturating_add(bytes_max);
-        let blocks_before = self.blocks.partition_point(|block| block.first().base <= base);
+        let blocks_before = self
+            .blocks
+            .partition_point(|block| block.first().base <= base);
         let blocks_end = blocks_before.saturating_sub(1) + SEAL_BLOCKS_MAX;
         if self.end_bytes <= limit && self.blocks.len() <= blocks_end {
             let (next, len_bytes) = (self.last.next(), self.end_bytes - bytes_before);
-            return Some(SealRange { base, next, len_bytes });
+            return Some(SealRange {
+                base,
+                next,
+                len_bytes,
+            });
         }
-        let reached =
-            self.blocks.partition_point(|block| block.first_boundary().bytes_before <= limit);
+        let reached = self
+            .blocks
+            .partition_point(|block| block.first_boundary().bytes_before <= limit);
         let reached = reached.min(blocks_end);
         let last = self
             .blocks
@@ -414,7 +473,11 @@ impl StreamIndex {
             .filter(|boundary| boundary.batch.base > base)
             .last();
         Some(last.map_or(
-            SealRange { base, next: first.next(), len_bytes: first.len_bytes.into() },
+            SealRange {
+                base,
+                next: first.next(),
+                len_bytes: first.len_bytes.into(),
+            },
             |boundary| SealRange {
                 base,
                 next: boundary.batch.base,
@@ -425,16 +488,23 @@ impl StreamIndex {
 
     fn range_bytes(&self, range: Range<Offset>) -> u64 {
         let bytes_before = |offset| {
-            self.boundary_at(offset).map_or(self.end_bytes, |boundary| boundary.bytes_before)
+            self.boundary_at(offset)
+                .map_or(self.end_bytes, |boundary| boundary.bytes_before)
         };
         bytes_before(range.end).saturating_sub(bytes_before(range.start))
     }
 
     fn range_batches_max(&self, range: Range<Offset>) -> u64 {
-        let later = self.blocks.partition_point(|block| block.first().base <= range.start);
-        let end = self.blocks.partition_point(|block| block.first().base < range.end);
+        let later = self
+            .blocks
+            .partition_point(|block| block.first().base <= range.start);
+        let end = self
+            .blocks
+            .partition_point(|block| block.first().base < range.end);
         let blocks = end.saturating_sub(later.saturating_sub(1));
-        u64::try_from(blocks).unwrap_or(u64::MAX).saturating_mul(BLOCK_LEN.into())
+        u64::try_from(blocks)
+            .unwrap_or(u64::MAX)
+            .saturating_mul(BLOCK_LEN.into())
     }
 
     fn live_bytes(&self) -> u64 {
@@ -467,7 +537,11 @@ struct IndexBlock {
 
 impl IndexBlock {
     fn new(first: BatchBoundary) -> Self {
-        Self { first, rows: Arc::default(), count: 1 }
+        Self {
+            first,
+            rows: Arc::default(),
+            count: 1,
+        }
     }
 
     fn first(&self) -> &LiveBatch {
@@ -502,7 +576,10 @@ impl IndexBlock {
     }
 
     fn to_image(&self) -> LiveBlock {
-        let BatchBoundary { batch, bytes_before } = self.first;
+        let BatchBoundary {
+            batch,
+            bytes_before,
+        } = self.first;
         LiveBlock {
             base_offset: batch.base.get(),
             record_count: batch.record_count,
@@ -526,15 +603,25 @@ impl IndexBlock {
             time_ms: image.time_ms,
             len_bytes: image.len_bytes,
         };
-        let first = BatchBoundary { batch, bytes_before: image.bytes_before };
-        let block = Self { first, rows: Arc::new(image.rows.to_vec()), count: image.batch_count };
+        let first = BatchBoundary {
+            batch,
+            bytes_before: image.bytes_before,
+        };
+        let block = Self {
+            first,
+            rows: Arc::new(image.rows.to_vec()),
+            count: image.batch_count,
+        };
         let count = u32::try_from(block.boundaries().count()).ok()?;
         (count == image.batch_count && count <= BLOCK_LEN).then_some(block)
     }
 
     /// Returns all batches in order.
     fn boundaries(&self) -> BoundaryIter<'_> {
-        BoundaryIter { next: Some(self.first), rows: &self.rows }
+        BoundaryIter {
+            next: Some(self.first),
+            rows: &self.rows,
+        }
     }
 
     /// Returns the heap memory of the block.
@@ -579,7 +666,10 @@ impl BoundaryIter<'_> {
             len_bytes: take_varint(rows)?.try_into().ok()?,
         };
         let bytes_before = before.bytes_before.checked_add(last.len_bytes.into())?;
-        Some(BatchBoundary { batch, bytes_before })
+        Some(BatchBoundary {
+            batch,
+            bytes_before,
+        })
     }
 }
 
@@ -637,7 +727,9 @@ impl LiveIndex {
             let mut stream = StreamIndex::from_blocks(&image.blocks)
                 .filter(|stream| stream.matches(stored_stream, state))
                 .ok_or_else(invalid)?;
-            stream.live = stream.boundary_at(stored_stream.shipped).ok_or_else(invalid)?;
+            stream.live = stream
+                .boundary_at(stored_stream.shipped)
+                .ok_or_else(invalid)?;
             stream.unsealed = stream.boundary_at(stored_stream.sealed());
             index.len_bytes += stream.live_bytes();
             index.memory_bytes += stream.memory_bytes();
@@ -653,13 +745,21 @@ impl StreamIndex {
     /// Decodes the blocks of a stream, treating all batches as live and unsealed. Returns `None`
     /// unless appends could have produced them.
     fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
-        let blocks: Vec<IndexBlock> =
-            images.iter().map(IndexBlock::from_image).collect::<Option<_>>()?;
+        let blocks: Vec<IndexBlock> = images
+            .iter()
+            .map(IndexBlock::from_image)
+            .collect::<Option<_>>()?;
         let mut boundaries = blocks.iter().flat_map(IndexBlock::boundaries);
         // The byte count must have room to grow.
-        let first = boundaries.next().filter(|first| first.bytes_before <= u64::MAX / 2)?;
+        let first = boundaries
+            .next()
+            .filter(|first| first.bytes_before <= u64::MAX / 2)?;
         let mut stream = (first.batch.record_count > 0).then(|| Self::new(first))?;
-        for BatchBoundary { batch, bytes_before } in boundaries {
+        for BatchBoundary {
+            batch,
+            bytes_before,
+        } in boundaries
+        {
             let last = stream.last;
             let follows = (batch.base, bytes_before) == (last.next(), stream.end_bytes)
                 && (batch.index, batch.op) > (last.index, last.op)
@@ -673,11 +773,20 @@ impl StreamIndex {
     /// Returns whether the batches end with the stream, are not ahead of `state`, and are not cut by
     /// a chunk or a seal.
     fn matches(&self, stream: &Stream, state: &State) -> bool {
-        let is_uncut = |at| self.boundaries(at).next().is_none_or(|it| it.batch.base >= at);
+        let is_uncut = |at| {
+            self.boundaries(at)
+                .next()
+                .is_none_or(|it| it.batch.base >= at)
+        };
         self.last.next() == stream.next
-            && state.applied().is_some_and(|applied| self.last.index <= applied.index)
+            && state
+                .applied()
+                .is_some_and(|applied| self.last.index <= applied.index)
             && self.last.time_ms <= state.time_ms()
             && is_uncut(stream.shipped)
-            && stream.open_seals.iter().all(|seal| is_uncut(Offset::new(seal.next_offset)))
+            && stream
+                .open_seals
+                .iter()
+                .all(|seal| is_uncut(Offset::new(seal.next_offset)))
     }
 }

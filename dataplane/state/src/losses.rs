@@ -20,11 +20,17 @@ impl State {
         if !are_ordered(&command.lost) {
             return Err(invalid("the lost ranges are empty or not sorted"));
         }
-        let lost: Vec<_> = command.lost.iter().map(|it| it.base_offset..it.next_offset).collect();
+        let lost: Vec<_> = command
+            .lost
+            .iter()
+            .map(|it| it.base_offset..it.next_offset)
+            .collect();
         let losses = stream.losses_after(&(command.base_offset..command.next_offset), &lost);
         self.resize(stream.id, |stream| {
             stream.losses = losses;
-            ControlOutcome::LossesRecorded { lost_records: stream.lost_records() }
+            ControlOutcome::LossesRecorded {
+                lost_records: stream.lost_records(),
+            }
         })
     }
 
@@ -33,17 +39,27 @@ impl State {
         self.resize(id, |stream| {
             // A loss that was found since the administrator looked must not be accepted unseen.
             if stream.lost_records() == command.lost_records {
-                stream.losses.iter_mut().for_each(|loss| loss.accepted = true);
+                stream
+                    .losses
+                    .iter_mut()
+                    .for_each(|loss| loss.accepted = true);
                 stream.losses = stream.losses_after(&(0..0), &[]);
             }
-            ControlOutcome::LossesRecorded { lost_records: stream.lost_records() }
+            ControlOutcome::LossesRecorded {
+                lost_records: stream.lost_records(),
+            }
         })
     }
 
     /// Adds the sorted gaps that a recovery leaves in a stream to its known losses.
     pub fn add_losses(&mut self, id: StreamId, gaps: &[Range<Offset>]) {
-        let lost: Vec<_> = gaps.iter().map(|gap| gap.start.get()..gap.end.get()).collect();
-        self.streams.resize(id, |stream| stream.losses = stream.losses_after(&(0..0), &lost));
+        let lost: Vec<_> = gaps
+            .iter()
+            .map(|gap| gap.start.get()..gap.end.get())
+            .collect();
+        self.streams.resize(id, |stream| {
+            stream.losses = stream.losses_after(&(0..0), &lost)
+        });
     }
 }
 
@@ -53,9 +69,15 @@ impl Stream {
     #[must_use]
     pub fn losses_after(&self, checked: &Range<u64>, lost: &[Range<u64>]) -> Vec<LostRange> {
         let stored = self.first.get()..self.shipped.get();
-        let known = self.losses.iter().flat_map(|it| [it.base_offset, it.next_offset]);
+        let known = self
+            .losses
+            .iter()
+            .flat_map(|it| [it.base_offset, it.next_offset]);
         let ranges = lost.iter().chain([checked, &stored]);
-        let mut bounds: Vec<u64> = ranges.flat_map(|it| [it.start, it.end]).chain(known).collect();
+        let mut bounds: Vec<u64> = ranges
+            .flat_map(|it| [it.start, it.end])
+            .chain(known)
+            .collect();
         bounds.sort_unstable();
         bounds.dedup();
         let mut losses: Vec<LostRange> = Vec::new();
@@ -73,7 +95,11 @@ impl Stream {
                 Some(last) if (last.next_offset, last.accepted) == (base_offset, accepted) => {
                     last.next_offset = next_offset;
                 }
-                Some(_) | None => losses.push(LostRange { base_offset, next_offset, accepted }),
+                Some(_) | None => losses.push(LostRange {
+                    base_offset,
+                    next_offset,
+                    accepted,
+                }),
             }
         }
         losses
@@ -81,25 +107,33 @@ impl Stream {
 
     /// Returns the known losses that no administrator has accepted, in offset order.
     pub fn unaccepted_losses(&self) -> impl Iterator<Item = Range<u64>> {
-        self.losses.iter().filter(|it| !it.accepted).map(|it| it.base_offset..it.next_offset)
+        self.losses
+            .iter()
+            .filter(|it| !it.accepted)
+            .map(|it| it.base_offset..it.next_offset)
     }
 
     /// Returns the number of records in those losses.
     #[must_use]
     pub fn lost_records(&self) -> u64 {
-        self.unaccepted_losses().map(|loss| loss.end - loss.start).sum()
+        self.unaccepted_losses()
+            .map(|loss| loss.end - loss.start)
+            .sum()
     }
 
     /// Returns whether any of these offsets is known to be lost.
     #[must_use]
     pub fn has_loss(&self, offsets: &Range<u64>) -> bool {
-        self.losses_from(offsets.start).next().is_some_and(|it| it.base_offset < offsets.end)
+        self.losses_from(offsets.start)
+            .next()
+            .is_some_and(|it| it.base_offset < offsets.end)
     }
 
     /// Returns whether the loss of all of these offsets is accepted.
     #[must_use]
     pub fn is_loss_accepted(&self, offsets: &Range<u64>) -> bool {
-        self.loss_at(offsets.start).is_some_and(|it| it.accepted && offsets.end <= it.next_offset)
+        self.loss_at(offsets.start)
+            .is_some_and(|it| it.accepted && offsets.end <= it.next_offset)
     }
 
     /// Returns the offset after the lost records, if the one at `offset` is known to be lost.
@@ -114,17 +148,25 @@ impl Stream {
 
     /// Forgets the losses below the first offset.
     pub(super) fn trim_losses(&mut self) {
-        if self.losses.first().is_some_and(|oldest| oldest.base_offset < self.first.get()) {
+        if self
+            .losses
+            .first()
+            .is_some_and(|oldest| oldest.base_offset < self.first.get())
+        {
             self.losses = self.losses_after(&(0..0), &[]);
         }
     }
 
     fn loss_at(&self, offset: u64) -> Option<&LostRange> {
-        self.losses_from(offset).next().filter(|it| it.base_offset <= offset)
+        self.losses_from(offset)
+            .next()
+            .filter(|it| it.base_offset <= offset)
     }
 
     fn losses_from(&self, offset: u64) -> impl Iterator<Item = &LostRange> {
-        self.losses.iter().skip(self.losses.partition_point(|it| it.next_offset <= offset))
+        self.losses
+            .iter()
+            .skip(self.losses.partition_point(|it| it.next_offset <= offset))
     }
 }
 
@@ -167,12 +209,19 @@ mod tests {
     }
 
     fn accept(lost_records: u64) -> Command {
-        Command::AcceptLoss(stored::AcceptLoss { stream_id: ORDERS, lost_records })
+        Command::AcceptLoss(stored::AcceptLoss {
+            stream_id: ORDERS,
+            lost_records,
+        })
     }
 
     fn losses(log: &TestLog) -> Vec<(u64, u64, bool)> {
         assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
-        log.orders().losses.iter().map(|it| (it.base_offset, it.next_offset, it.accepted)).collect()
+        log.orders()
+            .losses
+            .iter()
+            .map(|it| (it.base_offset, it.next_offset, it.accepted))
+            .collect()
     }
 
     #[test]
@@ -180,9 +229,15 @@ mod tests {
         let mut log = shipped();
         log.command(checked(0..10, &[(2, 4), (4, 5), (8, 10)]));
         log.command(checked(10..30, &[(10, 12), (19, 30)]));
-        assert_eq!(losses(&log), [(2, 5, false), (8, 12, false), (19, 20, false)]);
+        assert_eq!(
+            losses(&log),
+            [(2, 5, false), (8, 12, false), (19, 20, false)]
+        );
         log.command(checked(3..9, &[]));
-        assert_eq!(losses(&log), [(2, 3, false), (9, 12, false), (19, 20, false)]);
+        assert_eq!(
+            losses(&log),
+            [(2, 3, false), (9, 12, false), (19, 20, false)]
+        );
         let has_loss = [0..2, 0..3, 3..9, 11..13].map(|it| log.orders().has_loss(&it));
         assert_eq!(has_loss, [false, true, false, true]);
         for lost in [[(1, 3), (2, 4)], [(1, 1), (2, 4)]] {
@@ -196,7 +251,10 @@ mod tests {
         let mut log = shipped();
         log.command(checked(0..20, &[(4, 6)]));
         for (seen, lost_records) in [(1, 2), (3, 2), (2, 0)] {
-            assert_eq!(log.command(accept(seen)), ControlOutcome::LossesRecorded { lost_records });
+            assert_eq!(
+                log.command(accept(seen)),
+                ControlOutcome::LossesRecorded { lost_records }
+            );
         }
         log.command(checked(0..20, &[(4, 9)]));
         assert_eq!(losses(&log), [(4, 6, true), (6, 9, false)]);

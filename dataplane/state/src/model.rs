@@ -116,16 +116,29 @@ pub(super) enum EntryResult {
 
 impl StateModel {
     pub(super) fn time_ms(&self) -> u64 {
-        self.accepted_stamps.iter().map(|(_, time)| *time).max().unwrap_or(0)
+        self.accepted_stamps
+            .iter()
+            .map(|(_, time)| *time)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(super) fn running_ms(&self) -> u64 {
-        self.accepted_stamps.iter().map(|(stamp, _)| stamp.running_ms).max().unwrap_or(0)
+        self.accepted_stamps
+            .iter()
+            .map(|(stamp, _)| stamp.running_ms)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(super) fn apply(&mut self, at: LogId, entry: &Entry) -> EntryResult {
         match entry {
-            Entry::Batch { stamp, ops, cursors, .. } => {
+            Entry::Batch {
+                stamp,
+                ops,
+                cursors,
+                ..
+            } => {
                 if !self.accept_entry(at, *stamp) {
                     return EntryResult::Appends(vec![
                         AppendOutcome::Refused(AppendRefusal::Voided);
@@ -153,8 +166,11 @@ impl StateModel {
     }
 
     fn accept_entry(&mut self, at: LogId, stamp: Stamp) -> bool {
-        let of_term =
-            self.accepted_stamps.iter().filter(|(stamp, _)| stamp.term == at.term).count() as u64;
+        let of_term = self
+            .accepted_stamps
+            .iter()
+            .filter(|(stamp, _)| stamp.term == at.term)
+            .count() as u64;
         let right = stamp.term == at.term && stamp.number == of_term + 1;
         if right {
             let time = stamp.time_ms.max(self.time_ms());
@@ -191,7 +207,11 @@ impl StateModel {
         let base = stream.next();
         let mut producer = None;
         if let Some(by) = op.producer {
-            let held = stream.producers.iter_mut().find(|held| held.id == by.id()).unwrap();
+            let held = stream
+                .producers
+                .iter_mut()
+                .find(|held| held.id == by.id())
+                .unwrap();
             held.used_ms = running_ms;
             producer = Some((held.number, by.epoch(), by.first_sequence()));
         }
@@ -241,23 +261,35 @@ impl ModelStream {
     }
 
     pub(super) fn digest(&self) -> Vec<u8> {
-        let digests =
-            self.seals.iter().filter_map(|seal| Some((seal.next, seal.committed.clone()?)));
-        digests.max_by_key(|(next, _)| *next).map_or(vec![0; 32], |(_, digest)| digest)
+        let digests = self
+            .seals
+            .iter()
+            .filter_map(|seal| Some((seal.next, seal.committed.clone()?)));
+        digests
+            .max_by_key(|(next, _)| *next)
+            .map_or(vec![0; 32], |(_, digest)| digest)
     }
 
     /// Returns the id and the pending object deletion of a deleted stream.
     pub(super) fn deleting(&self) -> Option<(u64, DeletingStream)> {
         let (index, deleted_ms) = self.deleting?;
-        let committed =
-            self.seals.iter().filter(|seal| seal.committed.is_some() && seal.marked.is_none());
+        let committed = self
+            .seals
+            .iter()
+            .filter(|seal| seal.committed.is_some() && seal.marked.is_none());
         let has_key = self.keys.iter().any(|(_, r)| r.is_some());
         let object_count = (committed.count() + usize::from(has_key)) as u64;
         let had_uploads = !self.seals.is_empty() || has_key;
         let had_records = self.next() > 0;
         Some((
             self.id,
-            DeletingStream { index, deleted_ms, object_count, had_uploads, had_records },
+            DeletingStream {
+                index,
+                deleted_ms,
+                object_count,
+                had_uploads,
+                had_records,
+            },
         ))
     }
 
@@ -275,7 +307,11 @@ impl ModelStream {
 
     /// Returns the previous key object, unless it is deleted.
     pub(super) fn replaced_key_r(&self) -> Option<u64> {
-        self.keys[self.deleted_keys..].iter().rev().skip(1).find_map(|(_, r)| *r)
+        self.keys[self.deleted_keys..]
+            .iter()
+            .rev()
+            .skip(1)
+            .find_map(|(_, r)| *r)
     }
 
     /// Advances the first offset, and marks the chunks that are entirely below it.
@@ -327,7 +363,10 @@ impl ModelStream {
     }
 
     pub(super) fn next_sequence(&self, producer: &ModelProducer) -> u64 {
-        self.written_by(producer).iter().map(|batch| batch.count).sum()
+        self.written_by(producer)
+            .iter()
+            .map(|batch| batch.count)
+            .sum()
     }
 
     fn duplicate(&self, op: &Op, epoch: u32) -> Option<AppendOutcome> {
@@ -352,7 +391,9 @@ impl ModelStream {
 
     fn refusal(&self, op: &Op, epoch: u32) -> Option<AppendRefusal> {
         if op.stream_revision != 1 + self.close_toggles {
-            return Some(AppendRefusal::StaleRevision { revision: 1 + self.close_toggles });
+            return Some(AppendRefusal::StaleRevision {
+                revision: 1 + self.close_toggles,
+            });
         }
         if self.is_closed() {
             return Some(AppendRefusal::Closed);
@@ -367,7 +408,9 @@ impl ModelStream {
             let expected = self.next_sequence(producer);
             match by.epoch().cmp(&producer.epoch) {
                 std::cmp::Ordering::Less => {
-                    return Some(AppendRefusal::Fenced { epoch: producer.epoch });
+                    return Some(AppendRefusal::Fenced {
+                        epoch: producer.epoch,
+                    });
                 }
                 std::cmp::Ordering::Greater => return Some(AppendRefusal::UnknownProducer),
                 std::cmp::Ordering::Equal if by.first_sequence() != expected => {
@@ -390,18 +433,28 @@ impl ModelStream {
         let expectation = op.expectation?;
         let offset = expectation.offset().get();
         if expectation.epoch() > epoch {
-            return Some(AppendRefusal::EpochAhead { epoch, expected: expectation.epoch() });
+            return Some(AppendRefusal::EpochAhead {
+                epoch,
+                expected: expectation.epoch(),
+            });
         }
         // The expected offset must have survived every recovery since its epoch.
         let since = expectation.epoch() + 1..=epoch;
         let safe = since.filter_map(|epoch| {
-            self.safe.iter().find(|(since, _)| *since == epoch).map(|(_, safe)| *safe)
+            self.safe
+                .iter()
+                .find(|(since, _)| *since == epoch)
+                .map(|(_, safe)| *safe)
         });
         if let Some(safe) = safe.min().filter(|safe| offset > *safe) {
-            return Some(AppendRefusal::EpochChanged { safe: Offset::new(safe) });
+            return Some(AppendRefusal::EpochChanged {
+                safe: Offset::new(safe),
+            });
         }
         let next = self.next();
-        (offset != next).then_some(AppendRefusal::WrongOffset { next: Offset::new(next) })
+        (offset != next).then_some(AppendRefusal::WrongOffset {
+            next: Offset::new(next),
+        })
     }
 }
 
@@ -417,7 +470,10 @@ impl StateModel {
         &mut self,
         id: u64,
     ) -> std::result::Result<&mut ModelStream, ControlRefusal> {
-        let found = self.streams.iter_mut().find(|stream| stream.is_alive && stream.id == id);
+        let found = self
+            .streams
+            .iter_mut()
+            .find(|stream| stream.is_alive && stream.id == id);
         found.ok_or(ControlRefusal::NotFound)
     }
 
@@ -442,7 +498,11 @@ impl StateModel {
             Command::PutStream(put) => {
                 let put_object = put.object.clone().unwrap();
                 let stream = self.existing_stream(put.stream_id)?;
-                if put.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
+                if put
+                    .expected
+                    .as_ref()
+                    .is_some_and(|expected| *expected != stream.object)
+                {
                     return Err(ControlRefusal::DeclarationChanged);
                 }
                 check_generation(&stream.object, &put_object)?;
@@ -473,26 +533,37 @@ impl StateModel {
                         stream.remove_producer(0);
                     }
                 }
-                Ok(ControlOutcome::ClosedSet { revision: 1 + stream.close_toggles })
+                Ok(ControlOutcome::ClosedSet {
+                    revision: 1 + stream.close_toggles,
+                })
             }
             Command::Trim(trim) => {
                 let stream = self.existing_stream(trim.stream_id)?;
                 let next = stream.next();
                 if trim.first_offset > next {
-                    return Err(ControlRefusal::BeyondNext { next: Offset::new(next) });
+                    return Err(ControlRefusal::BeyondNext {
+                        next: Offset::new(next),
+                    });
                 }
                 stream.trim(trim.first_offset, index, running_ms);
-                Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
+                Ok(ControlOutcome::Trimmed {
+                    first: Offset::new(stream.first),
+                })
             }
             Command::Retain(retain) => {
                 let stream = self.existing_stream(retain.stream_id)?;
                 stream.trim(stream.retained_from(running_ms), index, running_ms);
-                Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
+                Ok(ControlOutcome::Trimmed {
+                    first: Offset::new(stream.first),
+                })
             }
             Command::Seal(seal) => self.seal(index, seal),
             Command::ChunkCommitted(commit) => self.commit(index, commit),
             Command::StreamObjectsDeleted(deleted) => {
-                let mut same = self.streams.iter_mut().filter(|item| item.id == deleted.stream_id);
+                let mut same = self
+                    .streams
+                    .iter_mut()
+                    .filter(|item| item.id == deleted.stream_id);
                 match same.next_back() {
                     Some(stream) if stream.is_alive => Err(ControlRefusal::StreamExists),
                     Some(stream) => {
@@ -560,7 +631,9 @@ impl StateModel {
             Command::ChangeCursors(command) => {
                 let (time_ms, epoch) = (self.time_ms(), self.epoch);
                 let stream = self.existing_stream(command.stream_id)?;
-                stream.cursors.change(command.change.as_ref().unwrap(), time_ms, epoch)
+                stream
+                    .cursors
+                    .change(command.change.as_ref().unwrap(), time_ms, epoch)
             }
             Command::PutSubscription(put) => self.put_subscription(put),
             Command::DeleteSubscription(delete) => self.delete_subscription(&delete.name),
@@ -574,7 +647,9 @@ impl StateModel {
             Command::SetIncarnation(set) => self.set_incarnation(set),
             Command::EndRecoveryWindow(_) => Ok(ControlOutcome::WindowEnded),
             Command::SetWindowBase(_) => Ok(ControlOutcome::WindowBaseSet),
-            Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms() }),
+            Command::SetTime(_) => Ok(ControlOutcome::TimeSet {
+                time_ms: self.time_ms(),
+            }),
             Command::StartEpoch(start) => self.start_epoch(start),
             Command::SetDrained(set) => {
                 self.is_drained = set.drained;
@@ -594,11 +669,16 @@ impl StateModel {
 
     fn start_epoch(&mut self, start: &stored::StartEpoch) -> Result {
         if start.epoch <= self.epoch {
-            return Err(ControlRefusal::Invalid { what: "the epoch does not rise" });
+            return Err(ControlRefusal::Invalid {
+                what: "the epoch does not rise",
+            });
         }
         self.epoch = start.epoch;
         let incarnation = start.incarnation.clone();
-        self.incarnations.push(stored::SetIncarnation { incarnation, ..Default::default() });
+        self.incarnations.push(stored::SetIncarnation {
+            incarnation,
+            ..Default::default()
+        });
         for stream in self.streams.iter_mut().filter(|stream| stream.is_alive) {
             let uncertain = start.streams.iter().find(|it| it.stream_id == stream.id);
             let safe = uncertain.map_or(stream.next(), |it| it.safe_offset.min(stream.next()));
@@ -609,16 +689,24 @@ impl StateModel {
 
     fn create(&mut self, create: &stored::CreateStream) -> Result {
         let Some(key) = &create.wrapped_key else {
-            return Err(ControlRefusal::Invalid { what: "no wrapped key" });
+            return Err(ControlRefusal::Invalid {
+                what: "no wrapped key",
+            });
         };
         assert_eq!(key.wrapped.len(), 40);
-        if let Some(existing) =
-            self.streams.iter().find(|item| item.is_alive && item.name == create.name)
+        if let Some(existing) = self
+            .streams
+            .iter()
+            .find(|item| item.is_alive && item.name == create.name)
         {
             let stream_id = StreamId::new(existing.id).unwrap();
             return Err(ControlRefusal::NameTaken { stream_id });
         }
-        if self.streams.iter().any(|stream| stream.id == create.stream_id) {
+        if self
+            .streams
+            .iter()
+            .any(|stream| stream.id == create.stream_id)
+        {
             return Err(ControlRefusal::IdUsed);
         }
         if ![key.kek_id.as_str(), ""].contains(&self.kek_id.as_str()) {
@@ -651,14 +739,18 @@ impl StateModel {
         let sealed_ms = self.running_ms();
         let stream = self.existing_stream(seal.stream_id)?;
         if seal.next_offset <= seal.base_offset {
-            return Err(ControlRefusal::Invalid { what: "an empty range" });
+            return Err(ControlRefusal::Invalid {
+                what: "an empty range",
+            });
         }
         if seal.base_offset != stream.sealed() {
             let sealed = Offset::new(stream.sealed());
             return Err(ControlRefusal::NotContiguous { sealed });
         }
         if seal.next_offset > stream.next() {
-            return Err(ControlRefusal::BeyondNext { next: Offset::new(stream.next()) });
+            return Err(ControlRefusal::BeyondNext {
+                next: Offset::new(stream.next()),
+            });
         }
         let (base, next) = (seal.base_offset, seal.next_offset);
         stream.seals.push(ModelSeal {
@@ -684,7 +776,11 @@ impl StateModel {
             return Err(ControlRefusal::KeyNotStored);
         }
         let (shipped, digest) = (stream.shipped(), stream.digest());
-        let Some(seal) = stream.seals.iter_mut().find(|seal| seal.intent == commit.intent) else {
+        let Some(seal) = stream
+            .seals
+            .iter_mut()
+            .find(|seal| seal.intent == commit.intent)
+        else {
             return Err(ControlRefusal::IntentClosed);
         };
         if seal.committed.is_some() {
@@ -697,7 +793,9 @@ impl StateModel {
             return Err(ControlRefusal::RangeMismatch);
         }
         if seal.base > shipped {
-            return Err(ControlRefusal::PreviousChunkMissing { shipped: Offset::new(shipped) });
+            return Err(ControlRefusal::PreviousChunkMissing {
+                shipped: Offset::new(shipped),
+            });
         }
         if commit.digest_before != digest {
             return Err(ControlRefusal::DigestMismatch);
@@ -715,7 +813,10 @@ impl StateModel {
         for place in 0..stream.producers.len() {
             if stream.producers[place].owner == owner {
                 let old_id = stream.producers[place].id;
-                if init.resume_id.is_some_and(|id| id % ID_SPAN != old_id % ID_SPAN) {
+                if init
+                    .resume_id
+                    .is_some_and(|id| id % ID_SPAN != old_id % ID_SPAN)
+                {
                     return Err(ControlRefusal::UnknownProducer);
                 }
                 stream.producers[place].id = writer_epoch * ID_SPAN + old_id % ID_SPAN;
@@ -732,19 +833,30 @@ impl StateModel {
                         usize::try_from(batch.len).unwrap(),
                     )
                 });
-                let ready =
-                    ProducerSession { id, epoch, next_sequence, known: true, written_crc32c };
+                let ready = ProducerSession {
+                    id,
+                    epoch,
+                    next_sequence,
+                    known: true,
+                    written_crc32c,
+                };
                 return Ok(ControlOutcome::ProducerReady(ready));
             }
         }
         if init.resume_id.is_some() || (stream.removed.contains(&owner) && !init.allow_restart) {
             return Err(ControlRefusal::UnknownProducer);
         }
-        if stream.producers.iter().any(|producer| producer.id % ID_SPAN == init.new_id % ID_SPAN) {
+        if stream
+            .producers
+            .iter()
+            .any(|producer| producer.id % ID_SPAN == init.new_id % ID_SPAN)
+        {
             return Err(ControlRefusal::IdUsed);
         }
         if stream.producers.len() == 1024 {
-            stream.producers.sort_by_key(|producer| (producer.used_ms, producer.id));
+            stream
+                .producers
+                .sort_by_key(|producer| (producer.used_ms, producer.id));
             if running_ms - stream.producers[0].used_ms < DAY_MS {
                 return Err(ControlRefusal::TooManyProducers);
             }
@@ -753,16 +865,29 @@ impl StateModel {
         stream.removed.retain(|removed| *removed != owner);
         let (number, id) = (stream.producers_created, init.new_id);
         stream.producers_created += 1;
-        stream.producers.push(ModelProducer { id, number, owner, epoch: 1, used_ms: running_ms });
-        let ready =
-            ProducerSession { id, epoch: 1, next_sequence: 0, known: false, written_crc32c: 0 };
+        stream.producers.push(ModelProducer {
+            id,
+            number,
+            owner,
+            epoch: 1,
+            used_ms: running_ms,
+        });
+        let ready = ProducerSession {
+            id,
+            epoch: 1,
+            next_sequence: 0,
+            known: false,
+            written_crc32c: 0,
+        };
         Ok(ControlOutcome::ProducerReady(ready))
     }
 
     fn remove_producers(&mut self, remove: &stored::RemoveProducers) -> ControlOutcome {
         let (running_ms, mut count) = (self.running_ms(), 0);
         for wanted in &remove.producers {
-            let Ok(stream) = self.existing_stream(wanted.stream_id) else { continue };
+            let Ok(stream) = self.existing_stream(wanted.stream_id) else {
+                continue;
+            };
             let place = stream.producers.iter().position(|producer| {
                 producer.id == wanted.id
                     && (!remove.only_idle || running_ms - producer.used_ms >= DAY_MS)
@@ -779,19 +904,31 @@ impl StateModel {
     pub(super) fn idle_producers(&self) -> Vec<stored::ProducerRef> {
         let (running_ms, mut all) = (self.running_ms(), Vec::new());
         for stream in self.streams.iter().filter(|stream| stream.is_alive) {
-            all.extend(stream.producers.iter().map(|it| (it.used_ms, stream.id, it.id)));
+            all.extend(
+                stream
+                    .producers
+                    .iter()
+                    .map(|it| (it.used_ms, stream.id, it.id)),
+            );
         }
         all.retain(|(used_ms, ..)| running_ms - used_ms >= DAY_MS);
         all.sort_unstable();
-        all.into_iter().map(|(_, stream_id, id)| stored::ProducerRef { stream_id, id }).collect()
+        all.into_iter()
+            .map(|(_, stream_id, id)| stored::ProducerRef { stream_id, id })
+            .collect()
     }
 
     fn set_incarnation(&mut self, set: &stored::SetIncarnation) -> Result {
         if set.incarnation == set.before {
-            return Err(ControlRefusal::Invalid { what: "the incarnation id is malformed" });
+            return Err(ControlRefusal::Invalid {
+                what: "the incarnation id is malformed",
+            });
         }
         let force = set.force;
-        let set = stored::SetIncarnation { force: false, ..set.clone() };
+        let set = stored::SetIncarnation {
+            force: false,
+            ..set.clone()
+        };
         if let Some(last) = self.incarnations.last().filter(|_| !force) {
             let is_again = set == *last;
             let is_read_back = set.before.is_empty() && set.incarnation == last.incarnation;
@@ -815,7 +952,10 @@ impl StateModel {
 
     fn put_subscription(&mut self, put: &stored::PutSubscription) -> Result {
         let subscription = put.subscription.clone().unwrap();
-        let present = self.subscriptions.iter().find(|present| present.name == subscription.name);
+        let present = self
+            .subscriptions
+            .iter()
+            .find(|present| present.name == subscription.name);
         match (&put.expected, present) {
             (Some(_), Some(present)) if present.object != put.expected => {
                 return Err(ControlRefusal::DeclarationChanged);
@@ -825,8 +965,10 @@ impl StateModel {
             }
             _ => {}
         }
-        if let Some(present) =
-            self.subscriptions.iter_mut().find(|present| present.name == subscription.name)
+        if let Some(present) = self
+            .subscriptions
+            .iter_mut()
+            .find(|present| present.name == subscription.name)
         {
             check_generation(
                 present.object.as_ref().unwrap(),

@@ -42,7 +42,11 @@ impl ApplyResult {
     /// Returns the positions of the appends that were duplicates or refused, in ascending order. A
     /// refused command has the position 0.
     pub fn without_effect(&self) -> impl Iterator<Item = usize> {
-        let appends = self.outcomes.iter().enumerate().filter(|(_, it)| !it.took_effect());
+        let appends = self
+            .outcomes
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| !it.took_effect());
         let command = matches!(self.control, Some(ControlOutcome::Refused(_))).then_some(0);
         appends.map(|(position, _)| position).chain(command)
     }

@@ -51,7 +51,10 @@ impl OutcomeJournal {
     pub fn apply(&mut self, applied: &ApplyResult) {
         let index = applied.at.index;
         if index != self.indexes.end {
-            *self = Self { indexes: index..index, ..Self::default() };
+            *self = Self {
+                indexes: index..index,
+                ..Self::default()
+            };
         }
         self.indexes.end = index.saturating_add(1);
         let mut bitmap = Vec::<u8>::new();
@@ -73,9 +76,17 @@ impl OutcomeJournal {
         if !self.indexes.contains(&index) {
             return None;
         }
-        let block = self.blocks.get(self.blocks.partition_point(|it| it.last_index < index));
-        let bitmap = block.and_then(|block| block.bitmap(index)).unwrap_or_default();
-        let is_set = |at: usize| bitmap.get(at / 8).is_some_and(|it| (*it >> (at % 8)) & 1 == 1);
+        let block = self
+            .blocks
+            .get(self.blocks.partition_point(|it| it.last_index < index));
+        let bitmap = block
+            .and_then(|block| block.bitmap(index))
+            .unwrap_or_default();
+        let is_set = |at: usize| {
+            bitmap
+                .get(at / 8)
+                .is_some_and(|it| (*it >> (at % 8)) & 1 == 1)
+        };
         Some((0..bitmap.len() * 8).filter(|at| is_set(*at)).collect())
     }
 
@@ -101,7 +112,9 @@ impl OutcomeJournal {
 
     /// Returns the encoded blocks for a checkpoint.
     pub fn images(&self) -> impl Iterator<Item = Bytes> {
-        self.blocks.iter().map(|block| Bytes::copy_from_slice(&block.rows))
+        self.blocks
+            .iter()
+            .map(|block| Bytes::copy_from_slice(&block.rows))
     }
 
     /// Restores the journal from its [first index](Self::first_index) and its
@@ -115,15 +128,22 @@ impl OutcomeJournal {
         blocks: &[Bytes],
         state: &State,
     ) -> Result<Self, ImageError> {
-        let invalid =
-            || ImageError::Invalid { what: "the outcome journal is inconsistent".to_owned() };
+        let invalid = || ImageError::Invalid {
+            what: "the outcome journal is inconsistent".to_owned(),
+        };
         let indexes = first_index.map_or(0..0, |first| first..state.next_index());
         if first_index.is_some() && indexes.is_empty() {
             return Err(invalid());
         }
-        let mut journal = Self { indexes, ..Self::default() };
+        let mut journal = Self {
+            indexes,
+            ..Self::default()
+        };
         for block in blocks {
-            let mut rows = RowReader { index: 0, rest: block };
+            let mut rows = RowReader {
+                index: 0,
+                rest: block,
+            };
             while !rows.rest.is_empty() {
                 let (index, bitmap) = rows.next().ok_or_else(invalid)?;
                 let is_ascending = journal.blocks.back().is_none_or(|it| it.last_index < index);
@@ -137,11 +157,17 @@ impl OutcomeJournal {
     }
 
     fn push(&mut self, index: u64, bitmap: &[u8]) {
-        if self.blocks.back().is_none_or(|block| block.rows.len() >= BLOCK_BYTES) {
+        if self
+            .blocks
+            .back()
+            .is_none_or(|block| block.rows.len() >= BLOCK_BYTES)
+        {
             self.blocks.push_back(Arc::default());
             self.memory_bytes += BLOCK_OVERHEAD_BYTES;
         }
-        let Some(block) = self.blocks.back_mut().map(Arc::make_mut) else { return };
+        let Some(block) = self.blocks.back_mut().map(Arc::make_mut) else {
+            return;
+        };
         let len_before = block.rows.len();
         encode_varint(index - block.last_index, &mut block.rows);
         encode_varint(bitmap.len() as u64, &mut block.rows);
@@ -156,7 +182,10 @@ impl OutcomeJournal {
 
 impl Block {
     fn bitmap(&self, index: u64) -> Option<&[u8]> {
-        let mut rows = RowReader { index: 0, rest: &self.rows };
+        let mut rows = RowReader {
+            index: 0,
+            rest: &self.rows,
+        };
         let (found, bitmap) = rows.find(|row| row.0 >= index)?;
         (found == index).then_some(bitmap)
     }
@@ -173,7 +202,9 @@ impl<'a> Iterator for RowReader<'a> {
     type Item = (u64, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.index = self.index.checked_add(decode_varint(&mut self.rest).ok()?)?;
+        self.index = self
+            .index
+            .checked_add(decode_varint(&mut self.rest).ok()?)?;
         let len = usize::try_from(decode_varint(&mut self.rest).ok()?).ok()?;
         let (bitmap, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;
@@ -203,12 +234,20 @@ mod tests {
         let producer = log.producer("p", 5);
         let once = from_producer(op(ORDERS, 1), producer.id, producer.epoch, 0);
         let mut largest = vec![op(ORDERS, 1); OPS_MAX];
-        [7, 8, OPS_MAX - 1].into_iter().for_each(|at| largest[at] = op(MISSING, 1));
-        let voided = Entry::Control { stamp: Stamp::default(), command: trim(ORDERS, 1) };
+        [7, 8, OPS_MAX - 1]
+            .into_iter()
+            .for_each(|at| largest[at] = op(MISSING, 1));
+        let voided = Entry::Control {
+            stamp: Stamp::default(),
+            command: trim(ORDERS, 1),
+        };
         let first = log.next_id().index;
         let rows = [
             (log.batch(&[op(ORDERS, 1)]), vec![]),
-            (log.batch(&[once, once, op(ORDERS, 1), op(MISSING, 1)]), vec![1, 3]),
+            (
+                log.batch(&[once, once, op(ORDERS, 1), op(MISSING, 1)]),
+                vec![1, 3],
+            ),
             (log.control(trim(ORDERS, 1)), vec![]),
             (log.control(trim(MISSING, 1)), vec![0]),
             (log.apply(&voided), vec![0]),
@@ -226,7 +265,11 @@ mod tests {
     #[test]
     fn refused_entry_takes_less_than_four_bytes() {
         let (_, journal) = flood(10_000);
-        assert!((30_000..40_000).contains(&journal.memory_bytes()), "{}", journal.memory_bytes());
+        assert!(
+            (30_000..40_000).contains(&journal.memory_bytes()),
+            "{}",
+            journal.memory_bytes()
+        );
     }
 
     #[test]
@@ -241,7 +284,10 @@ mod tests {
         journal.apply(&log.batch(&[op(ORDERS, 1)]));
         journal.forget_before(next);
         journal.forget_before(0);
-        assert_eq!((journal.first_index(), journal.memory_bytes()), (Some(next), 0));
+        assert_eq!(
+            (journal.first_index(), journal.memory_bytes()),
+            (Some(next), 0)
+        );
     }
 
     #[test]
@@ -254,9 +300,18 @@ mod tests {
         assert_eq!(restore(journal.first_index(), &blocks), Some(journal));
         assert_eq!(restore(None, &[]), Some(OutcomeJournal::default()));
         assert_eq!(restore(None, &blocks), None);
-        assert_eq!([next - 1, next].map(|it| restore(Some(it), &[]).is_some()), [true, false]);
-        assert_eq!(restore(Some(200), &[blocks[1].clone(), blocks[0].clone()]), None);
-        assert_eq!(restore(Some(200), &[blocks[0].slice(..blocks[0].len() - 1)]), None);
+        assert_eq!(
+            [next - 1, next].map(|it| restore(Some(it), &[]).is_some()),
+            [true, false]
+        );
+        assert_eq!(
+            restore(Some(200), &[blocks[1].clone(), blocks[0].clone()]),
+            None
+        );
+        assert_eq!(
+            restore(Some(200), &[blocks[0].slice(..blocks[0].len() - 1)]),
+            None
+        );
         let earlier = flood(499).0.state;
         OutcomeJournal::from_image(Some(200), &blocks, &earlier).unwrap_err();
     }

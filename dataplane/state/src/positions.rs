@@ -21,7 +21,9 @@ impl State {
         shard: Shard,
     ) -> Option<&RememberedPosition> {
         let positions = &self.positions.get(subscription)?.positions;
-        let at = positions.binary_search_by_key(&(stream.get(), Some(shard)), sort_key).ok()?;
+        let at = positions
+            .binary_search_by_key(&(stream.get(), Some(shard)), sort_key)
+            .ok()?;
         positions.get(at)
     }
 
@@ -34,8 +36,14 @@ impl State {
     /// Records positions. The subscription or a stream may have been deleted since the proposal,
     /// or the number of shards raised, so what no longer applies is ignored.
     pub(super) fn remember_positions(&mut self, reported: &SubscriptionPositions) {
-        let SubscriptionPositions { name, uid, positions } = reported;
-        let Some(subscription) = self.declared_by(name, uid) else { return };
+        let SubscriptionPositions {
+            name,
+            uid,
+            positions,
+        } = reported;
+        let Some(subscription) = self.declared_by(name, uid) else {
+            return;
+        };
         let is_valid = |it: &&RememberedPosition| {
             it.accepted.is_some()
                 && shard_of(it).map(Shard::count) == Some(subscription.shard_count())
@@ -45,16 +53,20 @@ impl State {
         if valid.is_empty() {
             return;
         }
-        let entry = Arc::make_mut(&mut self.positions).entry(name.clone()).or_default();
+        let entry = Arc::make_mut(&mut self.positions)
+            .entry(name.clone())
+            .or_default();
         let entry = Arc::make_mut(entry);
         entry.name.clone_from(name);
         entry.uid.clone_from(uid);
         for position in valid {
-            let replaced =
-                match entry.positions.binary_search_by_key(&sort_key(&position), sort_key) {
-                    Ok(at) => at..at + 1,
-                    Err(at) => at..at,
-                };
+            let replaced = match entry
+                .positions
+                .binary_search_by_key(&sort_key(&position), sort_key)
+            {
+                Ok(at) => at..at + 1,
+                Err(at) => at..at,
+            };
             entry.positions.splice(replaced, [position]);
         }
         entry.positions.shrink_to_fit();
@@ -67,7 +79,9 @@ impl State {
             self.revalidate_positions(name);
         } else if let StateChange::StreamDeleted { stream_id, .. } = change {
             let affected = self.positions.values().filter(|all| {
-                all.positions.binary_search_by_key(&stream_id.get(), |it| it.stream_id).is_ok()
+                all.positions
+                    .binary_search_by_key(&stream_id.get(), |it| it.stream_id)
+                    .is_ok()
             });
             for name in affected.map(|all| all.name.clone()).collect::<Vec<_>>() {
                 self.revalidate_positions(&name);
@@ -80,20 +94,32 @@ impl State {
             && let Some(before) = Arc::make_mut(&mut self.positions).remove(name)
             && let Some(count) = self.subscription(name).map(|it| it.shard_count())
         {
-            let positions = before.positions.iter().flat_map(|it| split(*it, count)).collect();
+            let positions = before
+                .positions
+                .iter()
+                .flat_map(|it| split(*it, count))
+                .collect();
             let (name, uid) = (before.name.clone(), before.uid.clone());
-            self.remember_positions(&SubscriptionPositions { name, uid, positions });
+            self.remember_positions(&SubscriptionPositions {
+                name,
+                uid,
+                positions,
+            });
         }
     }
 
     fn declared_by(&self, name: &str, uid: &str) -> Option<&Arc<Subscription>> {
-        self.subscription(name).filter(|it| it.object.as_ref().is_some_and(|it| it.uid == uid))
+        self.subscription(name)
+            .filter(|it| it.object.as_ref().is_some_and(|it| it.uid == uid))
     }
 
     fn lists_stream(&self, subscription: &Subscription, stream_id: u64) -> bool {
         self.existing_stream(stream_id).is_ok_and(|stream| {
             let name = stream.name.as_str();
-            subscription.streams.binary_search_by(|it| it.as_str().cmp(name)).is_ok()
+            subscription
+                .streams
+                .binary_search_by(|it| it.as_str().cmp(name))
+                .is_ok()
         })
     }
 }
@@ -112,12 +138,20 @@ fn split(
     parent: RememberedPosition,
     count: ShardCount,
 ) -> impl Iterator<Item = RememberedPosition> {
-    let children = shard_of(&parent).into_iter().flat_map(move |shard| shard.split(count));
-    children.enumerate().map(move |(number, shard)| RememberedPosition {
-        shard: shard.to_stored(),
-        parked_records: if number == 0 { parent.parked_records } else { 0 },
-        ..parent
-    })
+    let children = shard_of(&parent)
+        .into_iter()
+        .flat_map(move |shard| shard.split(count));
+    children
+        .enumerate()
+        .map(move |(number, shard)| RememberedPosition {
+            shard: shard.to_stored(),
+            parked_records: if number == 0 {
+                parent.parked_records
+            } else {
+                0
+            },
+            ..parent
+        })
 }
 
 #[cfg(test)]
@@ -133,24 +167,38 @@ mod tests {
 
     fn put(uid: &str, streams: &[&str]) -> Command {
         let subscription = Some(Subscription {
-            object: Some(stored::ObjectRef { uid: uid.into(), ..Default::default() }),
+            object: Some(stored::ObjectRef {
+                uid: uid.into(),
+                ..Default::default()
+            }),
             name: "s".into(),
             streams: streams.iter().map(|name| (*name).to_owned()).collect(),
             start_from: 1,
             mode: 1,
             ..Subscription::default()
         });
-        Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
+        Command::PutSubscription(stored::PutSubscription {
+            subscription,
+            expected: None,
+        })
     }
 
     fn remember(uid: &str, offset: u64) -> Command {
         let positions = [ORDERS, SECOND, 99].map(|stream_id| RememberedPosition {
             stream_id,
-            accepted: Some(stored::Position { stream_id, epoch: 0, offset }),
+            accepted: Some(stored::Position {
+                stream_id,
+                epoch: 0,
+                offset,
+            }),
             ..Default::default()
         });
         let (name, uid, positions) = ("s".into(), uid.into(), positions.into());
-        let subscriptions = vec![SubscriptionPositions { name, uid, positions }];
+        let subscriptions = vec![SubscriptionPositions {
+            name,
+            uid,
+            positions,
+        }];
         Command::RememberPositions(stored::RememberPositions { subscriptions })
     }
 
@@ -174,8 +222,14 @@ mod tests {
         ] {
             let memory_bytes = log.state.memory_bytes();
             log.command(command.clone());
-            let offset =
-                |stream| Some(log.state.position("s", id(stream), Shard::WHOLE)?.accepted?.offset);
+            let offset = |stream| {
+                Some(
+                    log.state
+                        .position("s", id(stream), Shard::WHOLE)?
+                        .accepted?
+                        .offset,
+                )
+            };
             assert_eq!([ORDERS, SECOND].map(offset), expected, "{command:?}");
             assert_eq!(log.state.has_positions("s"), expected != [None, None]);
             assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
@@ -187,7 +241,9 @@ mod tests {
 
     fn put_shards(uid: &str, shards: u32) -> Command {
         let mut command = put(uid, &["orders"]);
-        let Command::PutSubscription(it) = &mut command else { panic!("not a subscription") };
+        let Command::PutSubscription(it) = &mut command else {
+            panic!("not a subscription")
+        };
         it.subscription.as_mut().unwrap().shards = shards;
         command
     }
@@ -196,12 +252,19 @@ mod tests {
         let positions = vec![RememberedPosition {
             stream_id: ORDERS,
             shard: Shard::new(index, count).unwrap().to_stored(),
-            accepted: Some(stored::Position { stream_id: ORDERS, epoch: 0, offset }),
+            accepted: Some(stored::Position {
+                stream_id: ORDERS,
+                epoch: 0,
+                offset,
+            }),
             parked_records,
             ..Default::default()
         }];
-        let subscriptions =
-            vec![SubscriptionPositions { name: "s".into(), uid: "a".into(), positions }];
+        let subscriptions = vec![SubscriptionPositions {
+            name: "s".into(),
+            uid: "a".into(),
+            positions,
+        }];
         Command::RememberPositions(stored::RememberPositions { subscriptions })
     }
 

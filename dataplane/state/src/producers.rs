@@ -150,7 +150,9 @@ impl Producers {
             return DuplicateCheck::Recent(*batch);
         }
         // An append that overlaps the remembered batches without matching one is not a duplicate.
-        let end = append.first_sequence().saturating_add(op.record_count.into());
+        let end = append
+            .first_sequence()
+            .saturating_add(op.record_count.into());
         match producer.batches.front() {
             Some(oldest) if is_current_epoch && end <= oldest.first_sequence => {
                 DuplicateCheck::Expired
@@ -161,9 +163,14 @@ impl Producers {
 
     /// Checks that an append which is not a duplicate is the producer's next one.
     pub(super) fn check(&self, append: entry::Producer, op: &Op) -> Result<(), AppendRefusal> {
-        let producer = self.by_id.get(&append.id()).ok_or(AppendRefusal::UnknownProducer)?;
+        let producer = self
+            .by_id
+            .get(&append.id())
+            .ok_or(AppendRefusal::UnknownProducer)?;
         if append.epoch() < producer.epoch {
-            return Err(AppendRefusal::Fenced { epoch: producer.epoch });
+            return Err(AppendRefusal::Fenced {
+                epoch: producer.epoch,
+            });
         }
         if append.epoch() > producer.epoch {
             return Err(AppendRefusal::UnknownProducer);
@@ -173,7 +180,10 @@ impl Producers {
             return Ok(());
         }
         // It is not a duplicate, so a batch at the same position holds other records.
-        let is_used = producer.batches.iter().any(|batch| has_position_of(batch, append, op));
+        let is_used = producer
+            .batches
+            .iter()
+            .any(|batch| has_position_of(batch, append, op));
         Err(if is_used {
             AppendRefusal::RecordsMismatch { expected }
         } else {
@@ -183,11 +193,15 @@ impl Producers {
 
     /// Records a batch of the producer `id`. The caller has checked its sequence.
     pub(super) fn record_batch(&mut self, id: u64, op: &Op, batch: ProducerBatch, running_ms: u64) {
-        let Some(producer) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
+        let Some(producer) = self.by_id.get_mut(&id).map(Arc::make_mut) else {
+            return;
+        };
         if producer.batches.len() == PRODUCER_BATCHES_MAX {
             producer.batches.pop_front();
         }
-        producer.next_sequence = batch.first_sequence.saturating_add(batch.record_count.into());
+        producer.next_sequence = batch
+            .first_sequence
+            .saturating_add(batch.record_count.into());
         producer.written_crc32c =
             checksum::combine(producer.written_crc32c, op.records_crc32c, op.records_len);
         producer.last_used_ms = running_ms;
@@ -221,22 +235,46 @@ impl Producers {
                 true => id_in_epoch(request.writer_epoch, old_id),
                 false => old_id,
             };
-            let epoch = producer.epoch.checked_add(1).ok_or(ControlRefusal::Overflow)?;
+            let epoch = producer
+                .epoch
+                .checked_add(1)
+                .ok_or(ControlRefusal::Overflow)?;
             let (identity, last_used_ms) = (request.identity.into(), running_ms);
-            let producer = Producer { identity, epoch, last_used_ms, ..producer.clone() };
-            let Producer { next_sequence, written_crc32c, .. } = producer;
+            let producer = Producer {
+                identity,
+                epoch,
+                last_used_ms,
+                ..producer.clone()
+            };
+            let Producer {
+                next_sequence,
+                written_crc32c,
+                ..
+            } = producer;
             self.by_id.remove(&old_id);
             self.by_id.insert(id, Arc::new(producer));
-            return Ok(ProducerSession { id, epoch, next_sequence, known: true, written_crc32c });
+            return Ok(ProducerSession {
+                id,
+                epoch,
+                next_sequence,
+                known: true,
+                written_crc32c,
+            });
         }
         if !request.allow_restart && self.was_removed(request.identity, request.name) {
             return Err(ControlRefusal::UnknownProducer);
         }
-        if self.by_id.keys().any(|id| is_same_producer(*id, request.new_id)) {
+        if self
+            .by_id
+            .keys()
+            .any(|id| is_same_producer(*id, request.new_id))
+        {
             return Err(ControlRefusal::IdUsed);
         }
         if self.by_id.len() >= PRODUCERS_PER_STREAM_MAX {
-            let idlest = self.longest_idle(running_ms).ok_or(ControlRefusal::TooManyProducers)?;
+            let idlest = self
+                .longest_idle(running_ms)
+                .ok_or(ControlRefusal::TooManyProducers)?;
             self.remove(idlest);
         }
         let restarted = tombstone(request.identity, request.name);
@@ -262,19 +300,24 @@ impl Producers {
 
     /// Returns the longest idle producer if it may be evicted. Ties go to the smaller id.
     fn longest_idle(&self, running_ms: u64) -> Option<u64> {
-        let (id, producer) =
-            self.by_id.iter().min_by_key(|(id, producer)| (producer.last_used_ms, **id))?;
+        let (id, producer) = self
+            .by_id
+            .iter()
+            .min_by_key(|(id, producer)| (producer.last_used_ms, **id))?;
         (producer.idle_from_ms() <= running_ms).then_some(*id)
     }
 
     /// Replaces a producer with a tombstone.
     fn remove(&mut self, id: u64) {
-        let Some(producer) = self.by_id.remove(&id) else { return };
+        let Some(producer) = self.by_id.remove(&id) else {
+            return;
+        };
         if self.tombstones.len() == PRODUCER_TOMBSTONES_MAX {
             self.tombstones.pop_front();
             self.has_forgotten = true;
         }
-        self.tombstones.push_back(tombstone(&producer.identity, &producer.name));
+        self.tombstones
+            .push_back(tombstone(&producer.identity, &producer.name));
     }
 
     /// Replaces all producers with tombstones, in id order.
@@ -322,18 +365,26 @@ impl State {
                 next_idle_ms = next_idle_ms.min(idle_from_ms);
             }
         }
-        IdleProducers { producers, next_idle_ms }
+        IdleProducers {
+            producers,
+            next_idle_ms,
+        }
     }
 
     /// Idleness is checked again here, because an append may have overtaken the command.
     pub(super) fn remove_producers(&mut self, command: &RemoveProducers) -> ControlOutcome {
         let (running_ms, mut count) = (self.running_ms, 0);
         for &ProducerRef { stream_id, id } in &command.producers {
-            let Ok(stream) = self.existing_stream(stream_id) else { continue };
-            let Some(producer) = stream.producers.by_id(id) else { continue };
+            let Ok(stream) = self.existing_stream(stream_id) else {
+                continue;
+            };
+            let Some(producer) = stream.producers.by_id(id) else {
+                continue;
+            };
             if !command.only_idle || producer.idle_from_ms() <= running_ms {
                 let stream_id = stream.id;
-                self.streams.resize(stream_id, |it| Arc::make_mut(&mut it.producers).remove(id));
+                self.streams
+                    .resize(stream_id, |it| Arc::make_mut(&mut it.producers).remove(id));
                 count += 1;
             }
         }
@@ -344,14 +395,18 @@ impl State {
 /// Returns the hash that stands for a removed name. Like the name, it survives a move to another
 /// trust domain. A collision would only refuse a new name.
 fn tombstone(identity: &str, name: &str) -> u64 {
-    let hash = Sha256::new().chain_update(spiffe_path(identity)).chain_update([0_u8]);
+    let hash = Sha256::new()
+        .chain_update(spiffe_path(identity))
+        .chain_update([0_u8]);
     let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = hash.chain_update(name).finalize().into();
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
 /// Returns an identity without its trust domain.
 pub(super) fn spiffe_path(identity: &str) -> &str {
-    let path = identity.strip_prefix("spiffe://").and_then(|rest| rest.get(rest.find('/')?..));
+    let path = identity
+        .strip_prefix("spiffe://")
+        .and_then(|rest| rest.get(rest.find('/')?..));
     path.unwrap_or(identity)
 }
 

@@ -46,7 +46,14 @@ pub(super) fn cursor_bytes(name: &str) -> usize {
 }
 
 pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
-    let Subscription { streams, service_accounts, skips, retry_token, parking, .. } = subscription;
+    let Subscription {
+        streams,
+        service_accounts,
+        skips,
+        retry_token,
+        parking,
+        ..
+    } = subscription;
     let skips = skips
         .iter()
         .map(|skip| SKIP_BYTES + skip.stream.len() + skip.reason.len() + skip.key.len());

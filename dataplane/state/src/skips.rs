@@ -14,7 +14,13 @@ use super::stream::Stream;
 ///
 /// Returns a message for the user.
 pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String> {
-    let Subscription { streams, skips, retry_token, parking, .. } = subscription;
+    let Subscription {
+        streams,
+        skips,
+        retry_token,
+        parking,
+        ..
+    } = subscription;
     if skips.len() > SKIPS_MAX {
         return Err(format!(
             "the subscription has reached its limit of {SKIPS_MAX} skips; remove one that is no \
@@ -24,7 +30,10 @@ pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String
     let mut previous: Option<&Skip> = None;
     for skip in skips {
         let at = PositionToken(check_skip(skip).map_err(|error| format!("skips: {error}"))?);
-        if previous.replace(skip).is_some_and(|previous| previous.sort_key() >= skip.sort_key()) {
+        if previous
+            .replace(skip)
+            .is_some_and(|previous| previous.sort_key() >= skip.sort_key())
+        {
             return Err(format!(
                 "there is already a skip at position {at}; to replace it, first remove it with \
                  `pyramid sub unskip`"
@@ -32,26 +41,42 @@ pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String
         }
     }
     if retry_token.len() > RETRY_TOKEN_BYTES_MAX {
-        return Err(format!("retry_token: must be at most {RETRY_TOKEN_BYTES_MAX} bytes long"));
+        return Err(format!(
+            "retry_token: must be at most {RETRY_TOKEN_BYTES_MAX} bytes long"
+        ));
     }
-    let Some(stored::Parking { stream, in_a_row_max }) = parking else { return Ok(()) };
-    stream.parse::<StreamName>().map_err(|error| format!("parking: {error}"))?;
+    let Some(stored::Parking {
+        stream,
+        in_a_row_max,
+    }) = parking
+    else {
+        return Ok(());
+    };
+    stream
+        .parse::<StreamName>()
+        .map_err(|error| format!("parking: {error}"))?;
     if streams.contains(stream) {
         return Err(format!(
             "the subscription cannot park records in its own stream {stream:?}; choose another one"
         ));
     }
     if !(1..=PARKED_IN_A_ROW_MAX).contains(in_a_row_max) {
-        return Err(format!("parking: max_in_a_row must be from 1 to {PARKED_IN_A_ROW_MAX}"));
+        return Err(format!(
+            "parking: max_in_a_row must be from 1 to {PARKED_IN_A_ROW_MAX}"
+        ));
     }
     Ok(())
 }
 
 /// Validates a skip, and returns its position.
 fn check_skip(skip: &Skip) -> Result<Position, String> {
-    skip.stream.parse::<StreamName>().map_err(|error| error.to_string())?;
+    skip.stream
+        .parse::<StreamName>()
+        .map_err(|error| error.to_string())?;
     if skip.reason.len() > SKIP_REASON_BYTES_MAX {
-        return Err(format!("a reason must be at most {SKIP_REASON_BYTES_MAX} bytes long"));
+        return Err(format!(
+            "a reason must be at most {SKIP_REASON_BYTES_MAX} bytes long"
+        ));
     }
     let position = |it: stored::Position| Position::try_from(it).map_err(|error| error.to_string());
     skip.resume_at.map(position).transpose()?;
@@ -71,14 +96,19 @@ impl Stream {
     /// Returns the skips that a pusher applies to this stream, if `epoch` is the current one.
     pub fn assigned_skips(&self, skips: &[Skip], epoch: u32) -> Vec<Skip> {
         let mut assigned = Vec::new();
-        for skip in skips.iter().filter(|skip| skip.stream == self.name.as_str()) {
+        for skip in skips
+            .iter()
+            .filter(|skip| skip.stream == self.name.as_str())
+        {
             let Some(at) = skip.at else { continue };
             if let Some(resume_at) = skip.resume_at {
                 // It names a position that this stream does not contain, possibly with another id.
                 assigned.push(self.assigned_move(at, skip.to_offset, resume_at));
             } else if self.can_contain_record(at, epoch) {
                 // The rest of the range may hold new records.
-                let safe = self.safe_since(at.epoch).map_or(u64::MAX, |safe| safe.get());
+                let safe = self
+                    .safe_since(at.epoch)
+                    .map_or(u64::MAX, |safe| safe.get());
                 let range_at = |at| Skip {
                     at: Some(at),
                     to_offset: skip.to_offset.min(safe),
@@ -112,7 +142,12 @@ impl Stream {
         if (at.stream_id, at.epoch) == (to.stream_id, to.epoch) && at.offset < to.offset {
             to_offset = to_offset.min(to.offset);
         }
-        Skip { at: Some(at), to_offset, resume_at: Some(to), ..Skip::default() }
+        Skip {
+            at: Some(at),
+            to_offset,
+            resume_at: Some(to),
+            ..Skip::default()
+        }
     }
 
     /// Returns whether the offset of `at` still names the same record. The safe offset is a valid
@@ -120,7 +155,9 @@ impl Stream {
     fn can_contain_record(&self, at: stored::Position, epoch: u32) -> bool {
         at.stream_id == self.id.get()
             && at.epoch <= epoch
-            && self.safe_since(at.epoch).is_none_or(|safe| at.offset < safe.get())
+            && self
+                .safe_since(at.epoch)
+                .is_none_or(|safe| at.offset < safe.get())
     }
 }
 
@@ -132,19 +169,36 @@ mod tests {
     use crate::fixture::{ORDERS, TestLog};
 
     fn position(stream_id: u64, epoch: u32, offset: u64) -> stored::Position {
-        stored::Position { stream_id, epoch, offset }
+        stored::Position {
+            stream_id,
+            epoch,
+            offset,
+        }
     }
 
     fn skip(at: stored::Position) -> Skip {
-        Skip { stream: "orders".into(), at: Some(at), reason: "bad".into(), ..Skip::default() }
+        Skip {
+            stream: "orders".into(),
+            at: Some(at),
+            reason: "bad".into(),
+            ..Skip::default()
+        }
     }
 
     /// Returns the assigned skips in epoch 2. Recoveries have kept 5 and then 8 records.
     fn assigned(skips: &[Skip]) -> Vec<Skip> {
         let log = TestLog::with_orders(10).recovered(|image| {
             image.epoch = 2;
-            image.streams[0].safe_offsets =
-                vec![SafeOffset { epoch: 1, offset: 5 }, SafeOffset { epoch: 2, offset: 8 }];
+            image.streams[0].safe_offsets = vec![
+                SafeOffset {
+                    epoch: 1,
+                    offset: 5,
+                },
+                SafeOffset {
+                    epoch: 2,
+                    offset: 8,
+                },
+            ];
         });
         log.orders().assigned_skips(skips, log.state.epoch())
     }
@@ -161,13 +215,19 @@ mod tests {
             (3, 0, &[]),
         ] {
             let at = |epoch| position(ORDERS, epoch, offset);
-            let expected = epochs.iter().map(|it| Skip { at: Some(at(*it)), ..Skip::default() });
+            let expected = epochs.iter().map(|it| Skip {
+                at: Some(at(*it)),
+                ..Skip::default()
+            });
             let expected: Vec<_> = expected.collect();
             assert_eq!(assigned(&[skip(at(epoch))]), expected, "{epoch}:{offset}");
         }
         assert_eq!(assigned(&[skip(position(ORDERS + 1, 2, 0))]), []);
         assert_eq!(
-            assigned(&[Skip { stream: "other".into(), ..skip(position(ORDERS, 2, 0)) }]),
+            assigned(&[Skip {
+                stream: "other".into(),
+                ..skip(position(ORDERS, 2, 0))
+            }]),
             []
         );
     }
@@ -182,7 +242,10 @@ mod tests {
     #[test]
     fn range_ends_before_the_first_lost_record() {
         for (epoch, to_offset, expected) in [(0, 5, 5), (0, 6, 5), (1, 9, 8), (2, 9, 9)] {
-            let range = Skip { to_offset, ..skip(position(ORDERS, epoch, 3)) };
+            let range = Skip {
+                to_offset,
+                ..skip(position(ORDERS, epoch, 3))
+            };
             let mut ends: Vec<_> = assigned(&[range]).iter().map(|it| it.to_offset).collect();
             ends.dedup();
             assert_eq!(ends, [expected], "{epoch}:3 to {to_offset}");
@@ -192,16 +255,33 @@ mod tests {
     #[test]
     fn move_keeps_its_exact_position() {
         let resume_at = Some(position(ORDERS, 2, 5));
-        for at in [position(ORDERS + 1, 0, 3), position(ORDERS, 0, 9), position(ORDERS, 0, 1)] {
-            let expected = Skip { at: Some(at), resume_at, ..Skip::default() };
-            assert_eq!(assigned(&[Skip { resume_at, ..skip(at) }]), [expected]);
+        for at in [
+            position(ORDERS + 1, 0, 3),
+            position(ORDERS, 0, 9),
+            position(ORDERS, 0, 1),
+        ] {
+            let expected = Skip {
+                at: Some(at),
+                resume_at,
+                ..Skip::default()
+            };
+            assert_eq!(
+                assigned(&[Skip {
+                    resume_at,
+                    ..skip(at)
+                }]),
+                [expected]
+            );
         }
     }
 
     #[test]
     fn skips_of_different_keys_stay_apart() {
         let at = position(ORDERS, 2, 1);
-        let skips = ["a", "b"].map(|key| Skip { key: key.into(), ..skip(at) });
+        let skips = ["a", "b"].map(|key| Skip {
+            key: key.into(),
+            ..skip(at)
+        });
         let keys: Vec<_> = assigned(&skips).into_iter().map(|skip| skip.key).collect();
         assert_eq!(keys, ["a", "b"]);
     }
@@ -224,7 +304,10 @@ mod tests {
                 resume_at: Some(to),
                 ..Skip::default()
             };
-            let declared = Skip { stream: "orders".into(), ..of(&range) };
+            let declared = Skip {
+                stream: "orders".into(),
+                ..of(&range)
+            };
             assert_eq!(assigned(&[declared]), [of(&expected)], "{epoch}: {range:?}");
         }
     }
@@ -255,22 +338,43 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         };
         assert_eq!(check(|_| {}), Ok(()));
-        assert_eq!(check(|it| it.parking.as_mut().unwrap().in_a_row_max = 1), Ok(()));
-        refused(|it| it.skips.push(skip(position(ORDERS, 1, 0))), "limit of 100 skips");
-        refused(|it| it.skips[1].at = it.skips[0].at, "already a skip at position");
+        assert_eq!(
+            check(|it| it.parking.as_mut().unwrap().in_a_row_max = 1),
+            Ok(())
+        );
+        refused(
+            |it| it.skips.push(skip(position(ORDERS, 1, 0))),
+            "limit of 100 skips",
+        );
+        refused(
+            |it| it.skips[1].at = it.skips[0].at,
+            "already a skip at position",
+        );
         refused(|it| it.skips[0].reason.push('r'), "at most 256 bytes");
         refused(|it| it.skips[0].stream.clear(), "must not be empty");
         refused(|it| it.skips[0].at = None, "needs the position");
-        refused(|it| it.skips[0].at = Some(position(0, 0, 0)), "invalid stream id");
-        refused(|it| it.skips[0].resume_at = Some(position(0, 0, 0)), "invalid stream id");
+        refused(
+            |it| it.skips[0].at = Some(position(0, 0, 0)),
+            "invalid stream id",
+        );
+        refused(
+            |it| it.skips[0].resume_at = Some(position(0, 0, 0)),
+            "invalid stream id",
+        );
         assert_eq!(check(|it| it.skips[5].to_offset = 6), Ok(()));
         refused(|it| it.skips[5].to_offset = 5, "must be after the offset");
         assert_eq!(
             check(|it| (it.skips[5].to_offset, it.skips[5].resume_at) = (6, it.skips[9].at)),
             Ok(())
         );
-        assert_eq!(check(|it| it.skips[0].key = vec![0; KEY_BYTES_MAX].into()), Ok(()));
-        refused(|it| it.skips[0].key = vec![0; KEY_BYTES_MAX + 1].into(), "a key must be at most");
+        assert_eq!(
+            check(|it| it.skips[0].key = vec![0; KEY_BYTES_MAX].into()),
+            Ok(())
+        );
+        refused(
+            |it| it.skips[0].key = vec![0; KEY_BYTES_MAX + 1].into(),
+            "a key must be at most",
+        );
         assert_eq!(
             check(|it| (it.skips[1].at, it.skips[1].key) = (it.skips[0].at, "k".into())),
             Ok(())
@@ -280,9 +384,21 @@ mod tests {
             "a move has none",
         );
         refused(|it| it.retry_token.push('t'), "at most 64 bytes");
-        refused(|it| it.parking.as_mut().unwrap().stream.clear(), "must not be empty");
-        refused(|it| it.parking.as_mut().unwrap().stream = "orders".into(), "its own stream");
-        refused(|it| it.parking.as_mut().unwrap().in_a_row_max = 0, "from 1 to 1000");
-        refused(|it| it.parking.as_mut().unwrap().in_a_row_max += 1, "from 1 to 1000");
+        refused(
+            |it| it.parking.as_mut().unwrap().stream.clear(),
+            "must not be empty",
+        );
+        refused(
+            |it| it.parking.as_mut().unwrap().stream = "orders".into(),
+            "its own stream",
+        );
+        refused(
+            |it| it.parking.as_mut().unwrap().in_a_row_max = 0,
+            "from 1 to 1000",
+        );
+        refused(
+            |it| it.parking.as_mut().unwrap().in_a_row_max += 1,
+            "from 1 to 1000",
+        );
     }
 }

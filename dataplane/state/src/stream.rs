@@ -97,13 +97,22 @@ pub struct Stream {
 impl Stream {
     fn size(&self) -> StreamsSize {
         let memory_bytes = STREAM_BYTES
-            + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
+            + self
+                .wrapped_key
+                .wrapped
+                .len()
+                .saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
             + self.losses.len() * LOSS_BYTES
             + self.producers.memory_bytes()
             + self.cursors.owners().total();
         let (chunks, pages) = (self.chunks.len(), self.pages.len());
-        StreamsSize { memory_bytes, chunks, pages, open_seals: self.open_seals.len() }
+        StreamsSize {
+            memory_bytes,
+            chunks,
+            pages,
+            open_seals: self.open_seals.len(),
+        }
     }
 
     /// Divides the memory among its owners. A producer belongs to the tenant that created it, a
@@ -128,7 +137,9 @@ impl Stream {
     /// Returns the offset up to which the stream is sealed. The next seal starts there.
     #[must_use]
     pub fn sealed(&self) -> Offset {
-        self.open_seals.last().map_or(self.shipped, |seal| Offset::new(seal.next_offset))
+        self.open_seals
+            .last()
+            .map_or(self.shipped, |seal| Offset::new(seal.next_offset))
     }
 
     /// Returns the offset up to which a position from `epoch` is valid: the smallest safe offset
@@ -230,7 +241,9 @@ impl Default for StreamShards {
 impl StreamShards {
     pub(super) fn with_deleted(deleted: IdRanges) -> Self {
         Self {
-            shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
+            shards: (0..SHARDS)
+                .map(|_| Arc::new(StreamShard::default()))
+                .collect(),
             size: StreamsSize::default(),
             tenants: Arc::default(),
             deleted: Arc::new(deleted),
@@ -268,8 +281,12 @@ impl StreamShards {
     fn update_tenants(&mut self, before: &Ledger, after: &Ledger) {
         if before != after {
             let tenants = Arc::make_mut(&mut self.tenants);
-            before.iter().for_each(|(tenant, bytes)| tenants.remove(tenant, bytes));
-            after.iter().for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
+            before
+                .iter()
+                .for_each(|(tenant, bytes)| tenants.remove(tenant, bytes));
+            after
+                .iter()
+                .for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
         }
     }
 
@@ -291,7 +308,10 @@ impl StreamShards {
     }
 
     pub(super) fn id(&self, name: &StreamName) -> Option<StreamId> {
-        self.shards.get(name_shard(name)).and_then(|shard| shard.names.get(name)).copied()
+        self.shards
+            .get(name_shard(name))
+            .and_then(|shard| shard.names.get(name))
+            .copied()
     }
 
     pub(super) fn is_deleted(&self, id: StreamId) -> bool {
@@ -351,7 +371,9 @@ impl StreamShards {
     }
 
     pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &DeletingStream)> {
-        self.shards.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
+        self.shards
+            .iter()
+            .flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
@@ -361,7 +383,13 @@ impl StreamShards {
     /// Returns the streams of the shards from `cursor` on, until there are `len_min` of them or all.
     pub(super) fn next_slice(&self, cursor: &mut StreamCursor, len_min: usize) -> Vec<Arc<Stream>> {
         let mut slice = Vec::new();
-        for shard in self.shards.iter().cycle().skip(cursor.0.into()).take(self.shards.len()) {
+        for shard in self
+            .shards
+            .iter()
+            .cycle()
+            .skip(cursor.0.into())
+            .take(self.shards.len())
+        {
             slice.extend(shard.streams.values().cloned());
             cursor.0 = cursor.0.wrapping_add(1);
             if slice.len() >= len_min {
@@ -372,7 +400,10 @@ impl StreamShards {
     }
 
     pub(super) fn pending(&self) -> impl Iterator<Item = &Arc<Stream>> {
-        self.shards.iter().flat_map(|shard| &shard.pending).filter_map(|id| self.stream(*id))
+        self.shards
+            .iter()
+            .flat_map(|shard| &shard.pending)
+            .filter_map(|id| self.stream(*id))
     }
 
     pub(super) fn deleted(&self) -> &IdRanges {
@@ -420,7 +451,9 @@ impl StreamShards {
     }
 
     fn shard(&self, id: StreamId) -> &StreamShard {
-        self.shards.get(id_shard(id)).expect("there is a shard for every number below SHARDS")
+        self.shards
+            .get(id_shard(id))
+            .expect("there is a shard for every number below SHARDS")
     }
 
     fn shard_mut(&mut self, id: StreamId) -> &mut StreamShard {

@@ -34,14 +34,20 @@ impl Subscriptions {
     /// Returns the subscriptions whose names sort after `after`, in name order.
     pub(super) fn after(&self, after: &str) -> impl Iterator<Item = &Arc<Subscription>> {
         let after = (Bound::Excluded(after), Bound::Unbounded);
-        self.by_name.range::<str, _>(after).map(|(_, subscription)| subscription)
+        self.by_name
+            .range::<str, _>(after)
+            .map(|(_, subscription)| subscription)
     }
 
     /// Returns the subscriptions in the namespace of the stream with this name.
     pub(super) fn beside(&self, stream: &str) -> impl Iterator<Item = &Arc<Subscription>> {
         let wanted = namespace(stream);
-        let prefix = wanted.map(|namespace| format!("{namespace}/")).unwrap_or_default();
-        let from = self.by_name.range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+        let prefix = wanted
+            .map(|namespace| format!("{namespace}/"))
+            .unwrap_or_default();
+        let from = self
+            .by_name
+            .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
         from.take_while(move |(name, _)| name.starts_with(&prefix))
             .filter(move |(name, _)| namespace(name) == wanted)
             .map(|(_, subscription)| subscription)
@@ -50,7 +56,10 @@ impl Subscriptions {
     /// Adds a subscription, or replaces the one with the same name.
     pub(super) fn insert(&mut self, subscription: Subscription) {
         self.remove(&subscription.name);
-        self.tenants.add(&Tenant::of_object(&subscription.name), subscription_bytes(&subscription));
+        self.tenants.add(
+            &Tenant::of_object(&subscription.name),
+            subscription_bytes(&subscription),
+        );
         let subscription = Arc::new(subscription);
         for identity in &subscription.service_accounts {
             let granted = self.by_identity.entry(identity.clone()).or_default();
@@ -60,10 +69,15 @@ impl Subscriptions {
     }
 
     pub(super) fn remove(&mut self, name: &str) {
-        let Some(subscription) = self.by_name.remove(name) else { return };
-        self.tenants.remove(&Tenant::of_object(name), subscription_bytes(&subscription));
+        let Some(subscription) = self.by_name.remove(name) else {
+            return;
+        };
+        self.tenants
+            .remove(&Tenant::of_object(name), subscription_bytes(&subscription));
         for identity in &subscription.service_accounts {
-            let Some(granted) = self.by_identity.get_mut(identity) else { continue };
+            let Some(granted) = self.by_identity.get_mut(identity) else {
+                continue;
+            };
             granted.remove(name);
             if granted.is_empty() {
                 self.by_identity.remove(identity);
@@ -80,10 +94,15 @@ impl Subscriptions {
         let stream = stream.as_str();
         let names = |item: &Subscription| {
             namespace(&item.name) == namespace(stream)
-                && item.streams.binary_search_by(|name| name.as_str().cmp(stream)).is_ok()
+                && item
+                    .streams
+                    .binary_search_by(|name| name.as_str().cmp(stream))
+                    .is_ok()
         };
         let is_named = |grantee: &str| {
-            self.by_identity.get(grantee).is_some_and(|of| of.values().any(|item| names(item)))
+            self.by_identity
+                .get(grantee)
+                .is_some_and(|of| of.values().any(|item| names(item)))
         };
         is_named(identity.as_str())
             || Grantee::service_accounts_of(identity).is_some_and(|every| is_named(&every))
@@ -134,7 +153,10 @@ mod tests {
     fn readable_streams(all: &Subscriptions, identity: &str) -> String {
         let identity = identity.parse().unwrap();
         let names = ["a", "b", "c", "d"];
-        names.into_iter().filter(|n| all.allows_read(&identity, &n.parse().unwrap())).collect()
+        names
+            .into_iter()
+            .filter(|n| all.allows_read(&identity, &n.parse().unwrap()))
+            .collect()
     }
 
     #[test]
@@ -159,10 +181,17 @@ mod tests {
     #[test]
     fn subscription_grants_nothing_across_namespaces() {
         let mut all = Subscriptions::default();
-        all.insert(subscription("a/s", &["a/own", "b/other", "none"], &[IDENTITY_X]));
+        all.insert(subscription(
+            "a/s",
+            &["a/own", "b/other", "none"],
+            &[IDENTITY_X],
+        ));
         let identity = IDENTITY_X.parse().unwrap();
         let reads = |stream: &str| all.allows_read(&identity, &stream.parse().unwrap());
-        assert_eq!(["a/own", "b/other", "none"].map(reads), [true, false, false]);
+        assert_eq!(
+            ["a/own", "b/other", "none"].map(reads),
+            [true, false, false]
+        );
     }
 
     #[test]
@@ -184,10 +213,16 @@ mod tests {
     #[test]
     fn streams_times_shards_is_limited() {
         let is_valid = |(streams, shards): (usize, u32)| {
-            check_shards(&Subscription { shards, ..subscription("s", &vec!["a"; streams], &[]) })
-                .is_ok()
+            check_shards(&Subscription {
+                shards,
+                ..subscription("s", &vec!["a"; streams], &[])
+            })
+            .is_ok()
         };
         assert_eq!([(1_024, 0), (512, 2), (16, 64)].map(is_valid), [true; 3]);
-        assert_eq!([(513, 2), (17, 64), (1, 3), (1, 128)].map(is_valid), [false; 4]);
+        assert_eq!(
+            [(513, 2), (17, 64), (1, 3), (1, 128)].map(is_valid),
+            [false; 4]
+        );
     }
 }

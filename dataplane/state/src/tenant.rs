@@ -32,8 +32,14 @@ impl Tenant {
     /// Returns the tenant of a client, which has no identity without TLS.
     #[must_use]
     pub fn of_identity(identity: Option<&SpiffeId>) -> Self {
-        let Some(identity) = identity else { return Self::local() };
-        Self::named(identity.service_account_namespace().unwrap_or(identity.as_str()))
+        let Some(identity) = identity else {
+            return Self::local();
+        };
+        Self::named(
+            identity
+                .service_account_namespace()
+                .unwrap_or(identity.as_str()),
+        )
     }
 
     /// Returns the owner of the stream or subscription with this name.
@@ -82,7 +88,10 @@ pub struct Ledger<K = Tenant> {
 
 impl<K> Default for Ledger<K> {
     fn default() -> Self {
-        Self { amounts: BTreeMap::new(), total: 0 }
+        Self {
+            amounts: BTreeMap::new(),
+            total: 0,
+        }
     }
 }
 
@@ -114,7 +123,9 @@ impl<K: Clone + Ord> Ledger<K> {
 
     /// Subtracts an amount that was added before.
     pub fn remove(&mut self, key: &K, amount: usize) {
-        let Some(held) = self.amounts.get_mut(key) else { return };
+        let Some(held) = self.amounts.get_mut(key) else {
+            return;
+        };
         *held -= amount;
         self.total -= amount;
         if *held == 0 {
@@ -129,13 +140,26 @@ mod tests {
 
     #[test]
     fn tenant_is_a_namespace_or_another_identity() {
-        let identities =
-            ["spiffe://td/ns/a/sa/x", "spiffe://td/ns/a/sa/y", "spiffe://td/vm", "local"];
+        let identities = [
+            "spiffe://td/ns/a/sa/x",
+            "spiffe://td/ns/a/sa/y",
+            "spiffe://td/vm",
+            "local",
+        ];
         let expected = ["a", "a", "spiffe://td/vm", LOCAL];
-        assert_eq!(identities.map(Tenant::of_producer), expected.map(Tenant::named));
-        assert_eq!(["a/s", "s"].map(Tenant::of_object), ["a", LOCAL].map(Tenant::named));
+        assert_eq!(
+            identities.map(Tenant::of_producer),
+            expected.map(Tenant::named)
+        );
+        assert_eq!(
+            ["a/s", "s"].map(Tenant::of_object),
+            ["a", LOCAL].map(Tenant::named)
+        );
         assert!(!Tenant::of_object("local/s").is_local());
-        assert_eq!(Tenant::of_grantee("spiffe://td/ns/a/sa/*"), Tenant::named("a"));
+        assert_eq!(
+            Tenant::of_grantee("spiffe://td/ns/a/sa/*"),
+            Tenant::named("a")
+        );
     }
 
     #[test]

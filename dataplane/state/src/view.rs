@@ -93,9 +93,21 @@ pub struct ChunkCommit {
 
 impl From<StateImage> for ViewContents {
     fn from(image: StateImage) -> Self {
-        let StateImage { state, live, outcomes, snapshot: installed_snapshot, changed_index } =
-            image;
-        Self { state, live, outcomes, installed_snapshot, changed_index, commits: BTreeMap::new() }
+        let StateImage {
+            state,
+            live,
+            outcomes,
+            snapshot: installed_snapshot,
+            changed_index,
+        } = image;
+        Self {
+            state,
+            live,
+            outcomes,
+            installed_snapshot,
+            changed_index,
+            commits: BTreeMap::new(),
+        }
     }
 }
 
@@ -148,7 +160,13 @@ impl View {
             if is_change(entry) {
                 contents.changed_index = Some(at.index);
             }
-            if matches!(entry, Entry::Control { command: Command::SnapshotPublished(_), .. }) {
+            if matches!(
+                entry,
+                Entry::Control {
+                    command: Command::SnapshotPublished(_),
+                    ..
+                }
+            ) {
                 *self.to_hash.lock() = Some(contents.state.clone());
                 let archived = contents.state.snapshot().map_or(0, |it| it.index);
                 contents.commits = contents.commits.split_off(&archived);
@@ -156,8 +174,17 @@ impl View {
                 contents.outcomes.forget_before(first_needed);
             }
             if let Some(StateChange::Shipped { stream_id, next }) = applied.change {
-                let live_from = contents.live.batch_at(stream_id, next).map(|it| (it.index, it.op));
-                contents.commits.insert(at.index, ChunkCommit { stream_id, live_from });
+                let live_from = contents
+                    .live
+                    .batch_at(stream_id, next)
+                    .map(|it| (it.index, it.op));
+                contents.commits.insert(
+                    at.index,
+                    ChunkCommit {
+                        stream_id,
+                        live_from,
+                    },
+                );
             }
             let change = applied.change.as_ref();
             let configured = change.and_then(|change| config_change(change, &contents.state));
@@ -173,7 +200,11 @@ impl View {
             }
         }
         let changed = applied.change.as_ref().and_then(changed_stream);
-        let changed = applied.grown.iter().map(|grown| grown.stream_id).chain(changed);
+        let changed = applied
+            .grown
+            .iter()
+            .map(|grown| grown.stream_id)
+            .chain(changed);
         if let Some(tracked) = self.changed.lock().upgrade() {
             tracked.lock().extend(changed.clone());
         }
@@ -222,8 +253,14 @@ impl View {
     #[must_use]
     pub fn image(&self) -> StateImage {
         let contents = self.applied.read();
-        let ViewContents { state, live, outcomes, installed_snapshot, changed_index, .. } =
-            &*contents;
+        let ViewContents {
+            state,
+            live,
+            outcomes,
+            installed_snapshot,
+            changed_index,
+            ..
+        } = &*contents;
         StateImage {
             state: state.clone(),
             live: live.clone(),
@@ -294,10 +331,14 @@ impl View {
         let recent_changes = self.recent_changes.lock();
         let missed = usize::try_from(recent_changes.count.saturating_sub(count)).ok()?;
         let known = recent_changes.newest.len().checked_sub(missed)?;
-        let missed = recent_changes.newest.iter().skip(known).map(|configured| match configured {
-            ConfigChange::Stream(stream_id, name) => Some((*stream_id, name.clone())),
-            ConfigChange::Any => None,
-        });
+        let missed = recent_changes
+            .newest
+            .iter()
+            .skip(known)
+            .map(|configured| match configured {
+                ConfigChange::Stream(stream_id, name) => Some((*stream_id, name.clone())),
+                ConfigChange::Any => None,
+            });
         missed.collect()
     }
 
@@ -308,10 +349,17 @@ impl View {
         {
             let mut subscribers = self.subscribers.lock();
             for stream in &streams {
-                subscribers.entry(*stream).or_default().push(Arc::clone(&subscriber));
+                subscribers
+                    .entry(*stream)
+                    .or_default()
+                    .push(Arc::clone(&subscriber));
             }
         }
-        Subscription { view: Arc::clone(self), subscriber, streams }
+        Subscription {
+            view: Arc::clone(self),
+            subscriber,
+            streams,
+        }
     }
 
     fn wake(&self, grown: impl Iterator<Item = StreamId>) {
@@ -345,7 +393,9 @@ fn newest(
     installed_snapshot: Option<&Arc<SnapshotDescriptor>>,
 ) -> Option<Arc<SnapshotDescriptor>> {
     let known = state.snapshot().into_iter().chain(installed_snapshot);
-    known.max_by_key(|snapshot| (snapshot.epoch, snapshot.index)).cloned()
+    known
+        .max_by_key(|snapshot| (snapshot.epoch, snapshot.index))
+        .cloned()
 }
 
 /// Returns whether an entry is more than bookkeeping. An idle Writer writes only bookkeeping.
@@ -415,7 +465,10 @@ impl Subscription {
     pub fn add(&mut self, stream: StreamId) {
         if self.streams.insert(stream) {
             let mut subscribers = self.view.subscribers.lock();
-            subscribers.entry(stream).or_default().push(Arc::clone(&self.subscriber));
+            subscribers
+                .entry(stream)
+                .or_default()
+                .push(Arc::clone(&self.subscriber));
         }
     }
 
@@ -475,11 +528,18 @@ mod tests {
 
     fn view_of(log: &TestLog) -> Arc<View> {
         let (state, live) = (log.state.clone(), log.live.clone());
-        Arc::new(View::new(StateImage { state, live, ..StateImage::default() }))
+        Arc::new(View::new(StateImage {
+            state,
+            live,
+            ..StateImage::default()
+        }))
     }
 
     fn apply(log: &mut TestLog, view: &View, command: Command) {
-        let entry = Entry::Control { stamp: log.next_stamp(), command };
+        let entry = Entry::Control {
+            stamp: log.next_stamp(),
+            command,
+        };
         view.apply(log.next_id(), &entry);
         log.apply(&entry);
     }
@@ -490,7 +550,10 @@ mod tests {
         let view = view_of(&log);
         let (configuration, growth) = (view.configuration(), view.subscribe([id(ORDERS)].into()));
         apply(&mut log, &view, trim(ORDERS, 2));
-        assert_eq!(view.read(|state, _| state.stream(id(ORDERS)).unwrap().first.get()), 2);
+        assert_eq!(
+            view.read(|state, _| state.stream(id(ORDERS)).unwrap().first.get()),
+            2
+        );
         assert!(!configuration.has_changed().unwrap());
         assert_eq!(growth.changed().now_or_never(), None);
         apply(&mut log, &view, set_closed(ORDERS, true));
@@ -512,9 +575,17 @@ mod tests {
         let view = view_of(&log);
         let (mut pusher, mut reader) = (view.configuration(), view.subscriptions());
         let growth = view.subscribe([id(ORDERS)].into());
-        let settings = Some(StreamSettings { retention_bytes: 1, ..Default::default() });
+        let settings = Some(StreamSettings {
+            retention_bytes: 1,
+            ..Default::default()
+        });
         let (object, stream_id) = (object(1), ORDERS);
-        let put = stored::PutStream { object, stream_id, settings, ..Default::default() };
+        let put = stored::PutStream {
+            object,
+            stream_id,
+            settings,
+            ..Default::default()
+        };
         // Each row has the chunks and garbage ranges afterwards, and the number of wake-ups.
         for (command, expected) in [
             (Command::PutStream(put), (2, 0, 2)),
@@ -524,7 +595,14 @@ mod tests {
             let wakeups = usize::from(pusher.borrow_and_update().has_changed())
                 + usize::from(reader.borrow_and_update().has_changed())
                 + usize::from(growth.changed().now_or_never().is_some());
-            assert_eq!((log.orders().chunks.len(), log.orders().garbage.len(), wakeups), expected);
+            assert_eq!(
+                (
+                    log.orders().chunks.len(),
+                    log.orders().garbage.len(),
+                    wakeups
+                ),
+                expected
+            );
         }
     }
 
@@ -544,7 +622,10 @@ mod tests {
             membership: Some(stored::Membership::default()),
             ..SnapshotDescriptor::default()
         });
-        let published = stored::SnapshotPublished { snapshot, ..Default::default() };
+        let published = stored::SnapshotPublished {
+            snapshot,
+            ..Default::default()
+        };
         apply(&mut log, &view, Command::SnapshotPublished(published));
         assert_eq!(known(), [None, None, Some(vec![0])]);
     }
@@ -556,7 +637,10 @@ mod tests {
         let subscriptions = view.subscriptions();
         let growth = view.subscribe([id(ORDERS)].into());
         apply(&mut log, &view, bootstrap(7));
-        assert!(subscriptions.has_changed().unwrap(), "the change may affect any stream");
+        assert!(
+            subscriptions.has_changed().unwrap(),
+            "the change may affect any stream"
+        );
         let subscriptions = view.subscriptions();
         apply(&mut log, &view, create("second", 12));
         assert!(!subscriptions.has_changed().unwrap());
@@ -568,7 +652,11 @@ mod tests {
         let mut log = TestLog::empty();
         let view = view_of(&log);
         apply(&mut log, &view, bootstrap(7));
-        assert_eq!(view.configured_since(0), None, "the change may affect any stream");
+        assert_eq!(
+            view.configured_since(0),
+            None,
+            "the change may affect any stream"
+        );
         let (orders, second) = ((id(ORDERS), "orders"), (id(12), "second"));
         apply(&mut log, &view, create(orders.1, ORDERS));
         apply(&mut log, &view, create(second.1, 12));
@@ -580,14 +668,23 @@ mod tests {
             (4, vec![second]),
             (5, vec![]),
         ] {
-            let expected = expected.into_iter().map(|(id, name)| (id, name.parse().unwrap()));
-            assert_eq!(view.configured_since(count), Some(expected.collect()), "{count}");
+            let expected = expected
+                .into_iter()
+                .map(|(id, name)| (id, name.parse().unwrap()));
+            assert_eq!(
+                view.configured_since(count),
+                Some(expected.collect()),
+                "{count}"
+            );
         }
         for change in 0..RECENT_CHANGES_MAX {
             apply(&mut log, &view, set_closed(ORDERS, change % 2 == 1));
         }
         assert_eq!(view.configured_since(4), None);
-        assert_eq!(view.configured_since(5).map(|changed| changed.len()), Some(RECENT_CHANGES_MAX));
+        assert_eq!(
+            view.configured_since(5).map(|changed| changed.len()),
+            Some(RECENT_CHANGES_MAX)
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -21,7 +21,11 @@ impl State {
         let (epoch, index, running_ms) = (snapshot.epoch, snapshot.index, self.running_ms);
         let snapshots = &mut Arc::make_mut(&mut self.window).snapshots;
         snapshots.retain(|it| !released.contains(&it.index));
-        snapshots.push(RetainedSnapshot { epoch, index, running_ms });
+        snapshots.push(RetainedSnapshot {
+            epoch,
+            index,
+            running_ms,
+        });
     }
 
     pub(super) fn set_window_base(&mut self, index: u64, base_index: u64) -> ControlOutcome {

@@ -31,7 +31,10 @@ impl Sections {
     /// Appends to the current section.
     pub fn write(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let open = self.frames.last_mut().filter(|it| self.is_open && it.len() < TARGET_LEN);
+            let open = self
+                .frames
+                .last_mut()
+                .filter(|it| self.is_open && it.len() < TARGET_LEN);
             if let Some(frame) = open {
                 let (part, rest) = bytes.split_at(bytes.len().min(TARGET_LEN - frame.len()));
                 frame.extend_from_slice(part);
@@ -81,7 +84,11 @@ pub fn open(
 }
 
 fn identity(cluster_id: ClusterId, name: &ArchiveName) -> ObjectIdentity {
-    ObjectIdentity { kind: ObjectKind::Archive, cluster_id, ident: [name.first, name.last] }
+    ObjectIdentity {
+        kind: ObjectKind::Archive,
+        cluster_id,
+        ident: [name.first, name.last],
+    }
 }
 
 #[cfg(test)]
@@ -90,7 +97,13 @@ mod tests {
 
     use super::*;
 
-    const NAME: ArchiveName = ArchiveName { epoch: 0, first: 3, last: 9, term: 1, r: 0 };
+    const NAME: ArchiveName = ArchiveName {
+        epoch: 0,
+        first: 3,
+        last: 9,
+        term: 1,
+        r: 0,
+    };
     const CLUSTER: ClusterId = ClusterId::new([7; ClusterId::LEN]);
 
     fn keks() -> Keks {
@@ -103,15 +116,23 @@ mod tests {
             sections.write(part);
             sections.end_section();
         }
-        sections.seal(CLUSTER, &NAME, &keks(), &SeededEntropy::new(2)).unwrap()
+        sections
+            .seal(CLUSTER, &NAME, &keks(), &SeededEntropy::new(2))
+            .unwrap()
     }
 
     #[test]
     fn sections_open_only_under_their_own_name() {
         let parts: [&[u8]; 3] = [&[1; 64], &vec![2; 2 * TARGET_LEN + 1], &[3; 64]];
         let sealed = seal(&parts);
-        assert_eq!(open("a", &sealed, CLUSTER, &NAME, &keks()).unwrap(), parts.concat());
-        for other in [ArchiveName { first: 4, ..NAME }, ArchiveName { last: 10, ..NAME }] {
+        assert_eq!(
+            open("a", &sealed, CLUSTER, &NAME, &keks()).unwrap(),
+            parts.concat()
+        );
+        for other in [
+            ArchiveName { first: 4, ..NAME },
+            ArchiveName { last: 10, ..NAME },
+        ] {
             open("a", &sealed, CLUSTER, &other, &keks()).unwrap_err();
         }
     }
@@ -121,6 +142,9 @@ mod tests {
         let (mut secret, mut wrong, entropy) = ([0; 500], [0; 500], SeededEntropy::new(3));
         entropy.fill(&mut secret);
         entropy.fill(&mut wrong);
-        assert_eq!(seal(&[&secret, &secret]).len(), seal(&[&secret, &wrong]).len());
+        assert_eq!(
+            seal(&[&secret, &secret]).len(),
+            seal(&[&secret, &wrong]).len()
+        );
     }
 }

@@ -144,7 +144,10 @@ async fn put(
     condition: Condition,
 ) -> Result<Version, Error> {
     let bytes = Bytes::from(file.encode());
-    store.put(&names.cluster_file(), bytes, condition).await.map_err(Error::Store)
+    store
+        .put(&names.cluster_file(), bytes, condition)
+        .await
+        .map_err(Error::Store)
 }
 
 /// Reads the file and its version.
@@ -162,23 +165,40 @@ pub async fn read(
     let file =
         ClusterFile::decode(&object.bytes).filter(|file| file.cluster_id == names.cluster_id());
     if file.is_none() && is_from_newer_version(&object.bytes, names.cluster_id()) {
-        return Err(Error::Unsupported { key: key.to_string(), content: object.bytes });
+        return Err(Error::Unsupported {
+            key: key.to_string(),
+            content: object.bytes,
+        });
     }
-    file.zip(object.version).ok_or_else(|| Error::InvalidFile { key: key.to_string() })
+    file.zip(object.version).ok_or_else(|| Error::InvalidFile {
+        key: key.to_string(),
+    })
 }
 
 /// Returns whether `bytes` is a file of this cluster that has a higher format, or that is valid
 /// except for unknown members.
 fn is_from_newer_version(bytes: &[u8], cluster_id: ClusterId) -> bool {
-    let Ok(header) = serde_json::from_slice::<JsonHeader>(bytes) else { return false };
+    let Ok(header) = serde_json::from_slice::<JsonHeader>(bytes) else {
+        return false;
+    };
     let has_unknown = ClusterFile::decode_known(bytes).is_some_and(|(_, has_unknown)| has_unknown);
     header.cluster_id == cluster_id.to_string() && (header.format > FORMAT || has_unknown)
 }
 
 impl ClusterFile {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { cluster_id, epoch, incarnation, holder, challenger } = self;
-        let ClusterHolder { place, running, term } = *holder;
+        let Self {
+            cluster_id,
+            epoch,
+            incarnation,
+            holder,
+            challenger,
+        } = self;
+        let ClusterHolder {
+            place,
+            running,
+            term,
+        } = *holder;
         let json = ClusterFileJson {
             cluster_id: cluster_id.to_string(),
             epoch: *epoch,
@@ -203,20 +223,45 @@ impl ClusterFile {
 
     /// Decodes the members that this build knows, and returns whether there are others.
     fn decode_known(bytes: &[u8]) -> Option<(Self, bool)> {
-        let ClusterFileJson { cluster_id, epoch, incarnation, holder, challenger, format, unknown } =
-            serde_json::from_slice(bytes).ok()?;
+        let ClusterFileJson {
+            cluster_id,
+            epoch,
+            incarnation,
+            holder,
+            challenger,
+            format,
+            unknown,
+        } = serde_json::from_slice(bytes).ok()?;
         if format != FORMAT {
             return None;
         }
         let (cluster_id, incarnation) = (cluster_id.parse().ok()?, decode_hex(&incarnation)?);
         let has_unknown = !unknown.is_empty() || !holder.unknown.is_empty();
-        let JsonHolder { place, running, term, .. } = holder;
-        let holder = ClusterHolder { place: decode_hex(&place)?, running, term };
+        let JsonHolder {
+            place,
+            running,
+            term,
+            ..
+        } = holder;
+        let holder = ClusterHolder {
+            place: decode_hex(&place)?,
+            running,
+            term,
+        };
         let challenger = match challenger {
             Some(id) => Some(decode_hex(&id)?),
             None => None,
         };
-        Some((Self { cluster_id, epoch, incarnation, holder, challenger }, has_unknown))
+        Some((
+            Self {
+                cluster_id,
+                epoch,
+                incarnation,
+                holder,
+                challenger,
+            },
+            has_unknown,
+        ))
     }
 }
 
@@ -234,7 +279,11 @@ mod tests {
             cluster_id: names().cluster_id(),
             epoch,
             incarnation: [0xab; 16],
-            holder: ClusterHolder { place: [0xcd; 32], running: true, term: None },
+            holder: ClusterHolder {
+                place: [0xcd; 32],
+                running: true,
+                term: None,
+            },
             challenger: None,
         }
     }
@@ -253,11 +302,17 @@ mod tests {
         let (store, names) = (MemoryStore::new(), names());
         let key = names.cluster_file().to_string();
         let not_found = store_error(read(&store, &names).await.unwrap_err());
-        assert_eq!(not_found, object_store::Error::NotFound { key: key.clone() });
+        assert_eq!(
+            not_found,
+            object_store::Error::NotFound { key: key.clone() }
+        );
 
         let failed = object_store::Error::ConditionFailed { key };
         let first = create(&store, &names, &file(1)).await.unwrap();
-        assert_eq!(store_error(create(&store, &names, &file(9)).await.unwrap_err()), failed);
+        assert_eq!(
+            store_error(create(&store, &names, &file(9)).await.unwrap_err()),
+            failed
+        );
         assert_eq!(read(&store, &names).await, Ok((file(1), first.clone())));
 
         let second = replace(&store, &names, &file(2), &first).await.unwrap();
@@ -275,20 +330,36 @@ mod tests {
         let prefix = "{\"cluster_id\":\"c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1\",\"epoch\":7,\
                      \"incarnation\":\"abababababababababababababababab\",";
         let place = "cd".repeat(32);
-        let text = async || store.get(&names.cluster_file(), 0..4096).await.unwrap().bytes;
+        let text = async || {
+            store
+                .get(&names.cluster_file(), 0..4096)
+                .await
+                .unwrap()
+                .bytes
+        };
         let holder = format!("\"holder\":{{\"place\":\"{place}\",\"running\":true}},");
         assert_eq!(text().await, format!("{prefix}{holder}\"format\":1}}"));
 
-        let challenged = ClusterFile { challenger: Some([0xef; 16]), ..file(7) };
-        replace(&store, &names, &challenged, &version).await.unwrap();
+        let challenged = ClusterFile {
+            challenger: Some([0xef; 16]),
+            ..file(7)
+        };
+        replace(&store, &names, &challenged, &version)
+            .await
+            .unwrap();
         let challenger = format!("\"challenger\":\"{}\",", "ef".repeat(16));
-        assert_eq!(text().await, format!("{prefix}{holder}{challenger}\"format\":1}}"));
+        assert_eq!(
+            text().await,
+            format!("{prefix}{holder}{challenger}\"format\":1}}")
+        );
         let (found, version) = read(&store, &names).await.unwrap();
         assert_eq!(found, challenged);
 
         let mut replicated = file(7);
         replicated.holder.term = Some(3);
-        replace(&store, &names, &replicated, &version).await.unwrap();
+        replace(&store, &names, &replicated, &version)
+            .await
+            .unwrap();
         let holder = holder.replace("true", "true,\"term\":3");
         assert_eq!(text().await, format!("{prefix}{holder}\"format\":1}}"));
         assert_eq!(read(&store, &names).await.unwrap().0, replicated);
@@ -309,7 +380,10 @@ mod tests {
         ] {
             let (key, content) = (names().cluster_file().to_string(), Bytes::from(newer));
             store.tamper(&names().cluster_file(), content.clone());
-            assert_eq!(read(&store, &names()).await, Err(Error::Unsupported { key, content }));
+            assert_eq!(
+                read(&store, &names()).await,
+                Err(Error::Unsupported { key, content })
+            );
         }
         for bad in [
             "",
@@ -326,9 +400,16 @@ mod tests {
             &good.replace("\"epoch\"", "\"dpoch\""),
             &format!("{good}{good}"),
         ] {
-            store.tamper(&names().cluster_file(), Bytes::copy_from_slice(bad.as_bytes()));
+            store.tamper(
+                &names().cluster_file(),
+                Bytes::copy_from_slice(bad.as_bytes()),
+            );
             let key = names().cluster_file().to_string();
-            assert_eq!(read(&store, &names()).await, Err(Error::InvalidFile { key }), "{bad}");
+            assert_eq!(
+                read(&store, &names()).await,
+                Err(Error::InvalidFile { key }),
+                "{bad}"
+            );
         }
     }
 }

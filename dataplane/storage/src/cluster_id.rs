@@ -77,8 +77,18 @@ mod tests {
     #[test]
     fn malformed_cluster_id_is_rejected() {
         let id = ClusterId::new([0xab; 16]).to_string();
-        for text in ["", &id[1..], &format!("{id}0"), &id.to_uppercase(), &id.replace('a', "g")] {
-            assert_eq!(text.parse::<ClusterId>(), Err(ParseClusterIdError), "{text}");
+        for text in [
+            "",
+            &id[1..],
+            &format!("{id}0"),
+            &id.to_uppercase(),
+            &id.replace('a', "g"),
+        ] {
+            assert_eq!(
+                text.parse::<ClusterId>(),
+                Err(ParseClusterIdError),
+                "{text}"
+            );
         }
     }
 }

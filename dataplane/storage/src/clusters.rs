@@ -29,12 +29,18 @@ pub struct Cluster {
 /// Fails if a request does.
 pub async fn find(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Cluster>, Error> {
     let store = RetryingStore::new(store, TRIES_MAX);
-    let dir = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    let dir = if prefix.is_empty() {
+        String::new()
+    } else {
+        format!("{prefix}/")
+    };
     let mut found = Vec::<Cluster>::new();
     let mut after: Option<ObjectKey> = None;
     while found.len() < CLUSTERS_MAX {
         let listing = store.list(&dir, after.as_ref()).await?;
-        let Some(last) = listing.objects.last() else { break };
+        let Some(last) = listing.objects.last() else {
+            break;
+        };
         for object in &listing.objects {
             let (segment, is_dir) = first_segment(&dir, &object.key);
             if is_dir
@@ -42,12 +48,19 @@ pub async fn find(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Clust
                 && found.last().is_none_or(|previous| previous.id != id)
             {
                 let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
-                found.push(Cluster { id, has_cluster_file });
+                found.push(Cluster {
+                    id,
+                    has_cluster_file,
+                });
             }
         }
         // Skip the rest of the last directory: '0' sorts right after '/'.
         let (segment, is_dir) = first_segment(&dir, &last.key);
-        let skip_to = if is_dir { format!("{dir}{segment}0").parse().ok() } else { None };
+        let skip_to = if is_dir {
+            format!("{dir}{segment}0").parse().ok()
+        } else {
+            None
+        };
         after = Some(skip_to.unwrap_or_else(|| last.key.clone()));
     }
     found.truncate(CLUSTERS_MAX);
@@ -57,7 +70,8 @@ pub async fn find(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Clust
 /// Returns the first segment after the prefix, and whether more segments follow.
 fn first_segment<'k>(dir: &str, key: &'k ObjectKey) -> (&'k str, bool) {
     let rest = key.as_str().strip_prefix(dir).unwrap_or_default();
-    rest.split_once('/').map_or((rest, false), |(segment, _)| (segment, true))
+    rest.split_once('/')
+        .map_or((rest, false), |(segment, _)| (segment, true))
 }
 
 async fn has_cluster_file(
@@ -65,7 +79,9 @@ async fn has_cluster_file(
     prefix: &str,
     id: ClusterId,
 ) -> Result<bool, Error> {
-    let Ok(names) = ObjectNames::new(prefix, id) else { return Ok(false) };
+    let Ok(names) = ObjectNames::new(prefix, id) else {
+        return Ok(false);
+    };
     match store.get(&names.cluster_file(), 0..1).await {
         Ok(_) => Ok(true),
         Err(Error::NotFound { .. }) => Ok(false),
@@ -88,7 +104,10 @@ mod tests {
         let [second, lost] = [ClusterId::new([0x0a; 16]), ClusterId::new([0xff; 16])];
         let put = |key: String| memory.tamper(&key.parse().unwrap(), Bytes::new());
         put(format!("dev/a/{CLUSTER}/cluster.json"));
-        put(ObjectNames::new("dev/a", second).unwrap().cluster_file().to_string());
+        put(ObjectNames::new("dev/a", second)
+            .unwrap()
+            .cluster_file()
+            .to_string());
         put(format!("dev/a/{lost}/k/1.pyk"));
         // Add unrelated objects before, between and after the clusters.
         for name in ["0", "cc/deep/file", "zz", "c1-x/file", "c1c1/file"] {
@@ -101,14 +120,29 @@ mod tests {
             find(store, prefix).await.unwrap()
         };
         let expected = [
-            Cluster { id: second, has_cluster_file: true },
-            Cluster { id: CLUSTER, has_cluster_file: true },
-            Cluster { id: lost, has_cluster_file: false },
+            Cluster {
+                id: second,
+                has_cluster_file: true,
+            },
+            Cluster {
+                id: CLUSTER,
+                has_cluster_file: true,
+            },
+            Cluster {
+                id: lost,
+                has_cluster_file: false,
+            },
         ];
         assert_eq!(found("dev/a").await, expected);
         assert_eq!(found("dev").await, []);
         assert_eq!(found("").await, []);
         put(format!("{second}/cluster.json"));
-        assert_eq!(found("").await, [Cluster { id: second, has_cluster_file: true }]);
+        assert_eq!(
+            found("").await,
+            [Cluster {
+                id: second,
+                has_cluster_file: true
+            }]
+        );
     }
 }

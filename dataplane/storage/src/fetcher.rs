@@ -58,13 +58,19 @@ impl Fetcher {
     /// Allows `file:` URLs inside `directory`.
     #[must_use]
     pub fn with_directory(self, directory: impl Into<PathBuf>) -> Self {
-        Self { directory: Some(directory.into().into()), ..self }
+        Self {
+            directory: Some(directory.into().into()),
+            ..self
+        }
     }
 
     /// Allows `mem:` URLs and reads them from `store`, which is usually a `MemoryStore`.
     #[must_use]
     pub fn with_memory(self, store: Arc<dyn ObjectStore>) -> Self {
-        Self { memory: Some(store), ..self }
+        Self {
+            memory: Some(store),
+            ..self
+        }
     }
 
     /// Sets the threads on which chunks are decrypted.
@@ -83,7 +89,10 @@ impl Fetcher {
     ///
     /// Fails if the CA file is unreadable or invalid.
     pub fn with_http(self, settings: HttpSettings) -> Result<Self, TrustError> {
-        Ok(Self { http: Some(Arc::new(http::Client::new(settings)?)), ..self })
+        Ok(Self {
+            http: Some(Arc::new(http::Client::new(settings)?)),
+            ..self
+        })
     }
 
     /// Works like [`Self::with_http`], but takes the CA certificates as PEM text instead of a path.
@@ -97,7 +106,10 @@ impl Fetcher {
         allows_plain_http: bool,
     ) -> Result<Self, TrustError> {
         let client = http::Client::with_ca_pem(ca_pem, allows_plain_http)?;
-        Ok(Self { http: Some(Arc::new(client)), ..self })
+        Ok(Self {
+            http: Some(Arc::new(client)),
+            ..self
+        })
     }
 
     /// Asks all readers with a clone of this fetcher to read through the Writer for `duration`, and
@@ -118,7 +130,9 @@ impl Fetcher {
     /// Returns whether a [suspension](Self::suspend) is in effect.
     #[must_use]
     pub fn is_suspended(&self) -> bool {
-        self.suspended_until.lock().is_some_and(|until| Instant::now() < until)
+        self.suspended_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Opens a byte range of the object at `url`. `range` is relative to the range in the URL's
@@ -131,7 +145,10 @@ impl Fetcher {
     pub async fn open(&self, url: &str, range: Range<u64>) -> Result<Body, Error> {
         let name = url.split(['?', '#']).next().unwrap_or(url);
         let Some(range) = absolute_range(url, range) else {
-            return Err(refused_error(name, "the chunk URL has a malformed byte range"));
+            return Err(refused_error(
+                name,
+                "the chunk URL has a malformed byte range",
+            ));
         };
         if let Some(key) = name.strip_prefix("mem:") {
             let Some(store) = &self.memory else {
@@ -151,21 +168,33 @@ impl Fetcher {
                     "this reader has no object directory; configure one to read file: URLs",
                 ));
             };
-            Ok(Body(BodyKind::File(open_file(directory, name, range).await?)))
+            Ok(Body(BodyKind::File(
+                open_file(directory, name, range).await?,
+            )))
         } else if name.starts_with("https:") || name.starts_with("http:") {
             let Some(http) = &self.http else {
-                return Err(refused_error(name, "this reader is not configured for HTTP or HTTPS"));
+                return Err(refused_error(
+                    name,
+                    "this reader is not configured for HTTP or HTTPS",
+                ));
             };
-            Ok(Body(BodyKind::Http(Box::new(http.open(url, name, range).await?))))
+            Ok(Body(BodyKind::Http(Box::new(
+                http.open(url, name, range).await?,
+            ))))
         } else {
-            Err(refused_error(name, "only https:, http:, file: and mem: URLs are supported"))
+            Err(refused_error(
+                name,
+                "only https:, http:, file: and mem: URLs are supported",
+            ))
         }
     }
 }
 
 /// Translates `range`, which is relative to the URL's fragment, into a range of the object.
 fn absolute_range(url: &str, range: Range<u64>) -> Option<Range<u64>> {
-    let Some((_, fragment)) = url.split_once('#') else { return Some(range) };
+    let Some((_, fragment)) = url.split_once('#') else {
+        return Some(range);
+    };
     let (start, end) = fragment.strip_prefix("range=")?.split_once("..")?;
     let (start, end): (u64, u64) = (start.parse().ok()?, end.parse().ok()?);
     let at = |position: u64| Some(start.checked_add(position)?.min(end));
@@ -178,7 +207,11 @@ pub struct Body(BodyKind);
 enum BodyKind {
     File(FileBody),
     Http(Box<HttpBody>),
-    Stored { store: Arc<dyn ObjectStore>, key: ObjectKey, range: Range<u64> },
+    Stored {
+        store: Arc<dyn ObjectStore>,
+        key: ObjectKey,
+        range: Range<u64>,
+    },
 }
 
 impl Body {
@@ -203,7 +236,10 @@ impl Body {
                 if range.start >= range.end {
                     return Ok(None);
                 }
-                let end = range.start.saturating_add(STORED_PIECE_LEN_MAX).min(range.end);
+                let end = range
+                    .start
+                    .saturating_add(STORED_PIECE_LEN_MAX)
+                    .min(range.end);
                 let object = store.get(key, range.start..end).await?;
                 range.start = range.start.saturating_add(length(&object.bytes));
                 Ok((!object.bytes.is_empty()).then_some(object.bytes))
@@ -230,12 +266,18 @@ struct FileBody {
 
 /// Opens a `file:` URL if it resolves to a regular file inside `directory`.
 async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<FileBody, Error> {
-    let outside =
-        || refused_error(name, "the chunk path is outside this reader's object directory");
+    let outside = || {
+        refused_error(
+            name,
+            "the chunk path is outside this reader's object directory",
+        )
+    };
     let path = file_url::path(name).ok_or_else(outside)?;
     let failed = |source: &io::Error| {
         if source.kind() == ErrorKind::NotFound {
-            Error::NotFound { key: name.to_owned() }
+            Error::NotFound {
+                key: name.to_owned(),
+            }
         } else if source.kind() == ErrorKind::PermissionDenied {
             refused_error(name, "permission denied")
         } else {
@@ -245,7 +287,10 @@ async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<Fi
     // The directory may be a symlink, and a symlink inside it may point outside, so compare
     // canonical paths.
     let directory = tokio::fs::canonicalize(directory).await.map_err(|source| {
-        refused_error(name, &format!("cannot open this reader's object directory: {source}"))
+        refused_error(
+            name,
+            &format!("cannot open this reader's object directory: {source}"),
+        )
     })?;
     let real = match tokio::fs::canonicalize(&path).await {
         Ok(real) => real,
@@ -257,14 +302,23 @@ async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<Fi
         return Err(outside());
     }
     // Opening a FIFO would block forever, and a device is not an object.
-    let is_file = tokio::fs::metadata(&real).await.map_err(|source| failed(&source))?.is_file();
+    let is_file = tokio::fs::metadata(&real)
+        .await
+        .map_err(|source| failed(&source))?
+        .is_file();
     if !is_file {
         return Err(refused_error(name, "the chunk path is not a regular file"));
     }
     let mut file = File::open(&real).await.map_err(|source| failed(&source))?;
-    file.seek(SeekFrom::Start(range.start)).await.map_err(|source| failed(&source))?;
+    file.seek(SeekFrom::Start(range.start))
+        .await
+        .map_err(|source| failed(&source))?;
     let remaining_bytes = range.end.saturating_sub(range.start);
-    Ok(FileBody { file, remaining_bytes, name: name.to_owned() })
+    Ok(FileBody {
+        file,
+        remaining_bytes,
+        name: name.to_owned(),
+    })
 }
 
 impl FileBody {
@@ -289,8 +343,11 @@ mod tests {
     use crate::object_store::{Condition, Fault, MemoryStore, StoreOperation};
 
     async fn read(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, Error> {
-        let piece_len_max =
-            if url.starts_with("mem:") { STORED_PIECE_LEN_MAX } else { PIECE_LEN_MAX };
+        let piece_len_max = if url.starts_with("mem:") {
+            STORED_PIECE_LEN_MAX
+        } else {
+            PIECE_LEN_MAX
+        };
         let mut body = fetcher.open(url, range).await?;
         let mut bytes = Vec::new();
         while let Some(piece) = body.next().await? {
@@ -334,17 +391,34 @@ mod tests {
             ("#range=8..2", 0..100, ""),
         ] {
             let read = read(&fetcher, &format!("{object}{fragment}"), range.clone()).await;
-            assert_eq!(read, Ok(Bytes::from_static(expected.as_bytes())), "{fragment} {range:?}");
+            assert_eq!(
+                read,
+                Ok(Bytes::from_static(expected.as_bytes())),
+                "{fragment} {range:?}"
+            );
         }
-        for fragment in
-            ["#", "#range=", "#range=1", "#range=1..", "#range=a..b", "#range=-1..2", "#x"]
-        {
+        for fragment in [
+            "#",
+            "#range=",
+            "#range=1",
+            "#range=1..",
+            "#range=a..b",
+            "#range=-1..2",
+            "#x",
+        ] {
             let read = read(&fetcher, &format!("{object}{fragment}"), 0..10).await;
             assert!(matches!(read, Err(Error::Refused { .. })), "{fragment}");
         }
-        let far =
-            read(&fetcher, &format!("{object}#range=9..18446744073709551615"), 0..u64::MAX).await;
-        assert!(matches!(far, Err(Error::Refused { .. })), "the end of the range overflows");
+        let far = read(
+            &fetcher,
+            &format!("{object}#range=9..18446744073709551615"),
+            0..u64::MAX,
+        )
+        .await;
+        assert!(
+            matches!(far, Err(Error::Refused { .. })),
+            "the end of the range overflows"
+        );
     }
 
     #[tokio::test]
@@ -386,12 +460,18 @@ mod tests {
             "file:".to_owned(),
         ] {
             let read = read(&fetcher, &escape, 0..10).await;
-            assert!(matches!(read, Err(Error::Refused { .. })), "{escape}: {read:?}");
+            assert!(
+                matches!(read, Err(Error::Refused { .. })),
+                "{escape}: {read:?}"
+            );
         }
         // These paths resolve to a file inside the directory.
-        for inside in
-            ["shared/c/object", "shared/c/inside", "shared/up/shared/c/object", "alias/c/object"]
-        {
+        for inside in [
+            "shared/c/object",
+            "shared/c/inside",
+            "shared/up/shared/c/object",
+            "alias/c/object",
+        ] {
             let read = read(&fetcher, &format!("{parent}/{inside}"), 0..3).await;
             assert_eq!(read, Ok(Bytes::from_static(b"012")), "{inside}");
         }
@@ -406,7 +486,10 @@ mod tests {
     async fn only_regular_files_are_opened() {
         let (_root, path) = create_test_dirs();
         let fifo = path.join("shared/fifo");
-        let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();
+        let made = std::process::Command::new("mkfifo")
+            .arg(&fifo)
+            .status()
+            .unwrap();
         assert!(made.success(), "mkfifo failed");
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
         for other in ["shared/c", "shared", "shared/fifo"] {
@@ -419,15 +502,27 @@ mod tests {
     async fn unconfigured_schemes_are_refused() {
         let (_root, path) = create_test_dirs();
         let file = url(&path.join("shared/c/object"));
-        for url in
-            [&file, "mem:a", "https://host/a?secret", "http://host/a", "ftp://a", "/etc/passwd", ""]
-        {
+        for url in [
+            &file,
+            "mem:a",
+            "https://host/a?secret",
+            "http://host/a",
+            "ftp://a",
+            "/etc/passwd",
+            "",
+        ] {
             let error = read(&Fetcher::new(), url, 0..3).await.unwrap_err();
             assert!(matches!(error, Error::Refused { .. }), "{url}");
-            assert!(!error.to_string().contains("secret"), "the error must not include the query");
+            assert!(
+                !error.to_string().contains("secret"),
+                "the error must not include the query"
+            );
         }
         let gone = Fetcher::new().with_directory(path.join("gone"));
-        assert!(matches!(read(&gone, &file, 0..3).await, Err(Error::Refused { .. })));
+        assert!(matches!(
+            read(&gone, &file, 0..3).await,
+            Err(Error::Refused { .. })
+        ));
     }
 
     #[tokio::test]
@@ -435,14 +530,35 @@ mod tests {
         let store = Arc::new(MemoryStore::new());
         let key = "a/b".parse().unwrap();
         let content = Bytes::from(vec![7; 5_000_000]);
-        store.put(&key, content.clone(), Condition::Absent).await.unwrap();
-        let url = store.locate(&key, 0..5_000_000, Duration::ZERO).await.unwrap();
+        store
+            .put(&key, content.clone(), Condition::Absent)
+            .await
+            .unwrap();
+        let url = store
+            .locate(&key, 0..5_000_000, Duration::ZERO)
+            .await
+            .unwrap();
         let fetcher = Fetcher::new().with_memory(store.clone());
-        assert_eq!(read(&fetcher, &url, 0..5_000_000).await, Ok(content.clone()));
-        assert_eq!(read(&fetcher, &url, 4_999_999..u64::MAX / 2).await, Ok(content.slice(..1)));
-        assert!(matches!(read(&fetcher, "mem:../x", 0..1).await, Err(Error::Refused { .. })));
-        assert!(matches!(read(&fetcher, "mem:absent", 0..1).await, Err(Error::NotFound { .. })));
+        assert_eq!(
+            read(&fetcher, &url, 0..5_000_000).await,
+            Ok(content.clone())
+        );
+        assert_eq!(
+            read(&fetcher, &url, 4_999_999..u64::MAX / 2).await,
+            Ok(content.slice(..1))
+        );
+        assert!(matches!(
+            read(&fetcher, "mem:../x", 0..1).await,
+            Err(Error::Refused { .. })
+        ));
+        assert!(matches!(
+            read(&fetcher, "mem:absent", 0..1).await,
+            Err(Error::NotFound { .. })
+        ));
         store.fail_next(StoreOperation::Get, Fault::FailBefore);
-        assert!(matches!(read(&fetcher, &url, 0..1).await, Err(Error::Unavailable { .. })));
+        assert!(matches!(
+            read(&fetcher, &url, 0..1).await,
+            Err(Error::Unavailable { .. })
+        ));
     }
 }

@@ -13,8 +13,12 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 const SCHEME: &str = "file://";
 
 /// The bytes that are escaped: all but the separator and the unreserved characters of RFC 3986.
-const ESCAPED: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-').remove(b'~');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'-')
+    .remove(b'~');
 
 /// Returns the URL for a byte range of a file.
 pub(crate) fn write(path: &Path, range: &Range<u64>) -> String {
@@ -35,8 +39,14 @@ pub(crate) fn path(url: &str) -> Option<PathBuf> {
     let path = PathBuf::from(OsString::from_vec(path));
     let is_plain = path.is_absolute()
         && !path.as_os_str().as_bytes().contains(&0)
-        && path.as_os_str().as_bytes().split(|&byte| byte == b'/').all(|part| part != b".")
-        && path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
+        && path
+            .as_os_str()
+            .as_bytes()
+            .split(|&byte| byte == b'/')
+            .all(|part| part != b".")
+        && path
+            .components()
+            .all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
     is_plain.then_some(path)
 }
 

@@ -110,14 +110,21 @@ impl FrameRow {
             iv: iv.try_into().map_err(|_| CorruptError)?,
             tag: tag.try_into().map_err(|_| CorruptError)?,
         };
-        let packed_len_is_valid =
-            if row.compressed { packed_len < plain_len } else { packed_len == plain_len };
+        let packed_len_is_valid = if row.compressed {
+            packed_len < plain_len
+        } else {
+            packed_len == plain_len
+        };
         let plain_len_is_valid = usize::try_from(plain_len).is_ok_and(|len| len <= plain_len_max);
         let row_is_valid = flags & !NOT_COMPRESSED == 0
             && packed_len > 0
             && packed_len_is_valid
             && plain_len_is_valid;
-        if row_is_valid { Ok(row) } else { Err(CorruptError) }
+        if row_is_valid {
+            Ok(row)
+        } else {
+            Err(CorruptError)
+        }
     }
 
     pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
@@ -160,7 +167,13 @@ impl<'a> FrameSealer<'a> {
         object: Vec<u8>,
     ) -> Self {
         let compressor = Compressor::new();
-        Self { binding, entropy, compressor, object, rows: Vec::new() }
+        Self {
+            binding,
+            entropy,
+            compressor,
+            object,
+            rows: Vec::new(),
+        }
     }
 
     /// Adds the next frame.
@@ -406,7 +419,11 @@ impl Mac {
     /// Compares `tag` with the tag of the input in constant time.
     pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), CorruptError> {
         // `blake3::Hash` compares in constant time, but its byte array does not.
-        if self.0.finalize() == *tag { Ok(()) } else { Err(CorruptError) }
+        if self.0.finalize() == *tag {
+            Ok(())
+        } else {
+            Err(CorruptError)
+        }
     }
 }
 
@@ -452,7 +469,10 @@ impl Drop for Decompressor {
 impl Compressor {
     pub(crate) fn new() -> Self {
         let context = zstd::bulk::Compressor::new(LEVEL).expect("level 1 is a valid zstd level");
-        Self { context, packed: Vec::new() }
+        Self {
+            context,
+            packed: Vec::new(),
+        }
     }
 
     /// Compresses `plain` into one zstd frame that includes the content size. Returns `None` if
@@ -521,9 +541,15 @@ impl Decompressor {
         }
         let plain_len = usize::try_from(plain_len).map_err(|_| CorruptError)?;
         let mut plain = Vec::with_capacity(plain_len);
-        let written =
-            self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| CorruptError)?;
-        if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(CorruptError) }
+        let written = self
+            .context
+            .decompress_to_buffer(packed, &mut plain)
+            .map_err(|_| CorruptError)?;
+        if written == plain_len && plain.len() == plain_len {
+            Ok(plain)
+        } else {
+            Err(CorruptError)
+        }
     }
 }
 
@@ -535,7 +561,9 @@ fn declared_len(mut packed: &[u8]) -> Option<u64> {
         if !packed.starts_with(&MAGIC) || zstd_safe::get_dict_id_from_frame(packed).is_some() {
             return None;
         }
-        let content_len = zstd_safe::get_frame_content_size(packed).ok()?.filter(|len| *len > 0)?;
+        let content_len = zstd_safe::get_frame_content_size(packed)
+            .ok()?
+            .filter(|len| *len > 0)?;
         len = len.checked_add(content_len)?;
         packed = packed.get(zstd_safe::find_frame_compressed_size(packed).ok()?..)?;
     }
@@ -597,10 +625,22 @@ mod tests {
     fn mac_matches_blake3_test_vectors() {
         let mut mac = Mac::new(KEY);
         for (len, expected) in [
-            (0, "92b2b75604ed3c761f9d6f62392c8a9227ad0ea3f09573e783f1498a4ed60d26"),
-            (1, "6d7878dfff2f485635d39013278ae14f1454b8c0a3a2d34bc1ab38228a80c95b"),
-            (1025, "357dc55de0c7e382c900fd6e320acc04146be01db6a8ce7210b7189bd664ea69"),
-            (102_400, "1c35d1a5811083fd7119f5d5d1ba027b4d01c0c6c49fb6ff2cf75393ea5db4a7"),
+            (
+                0,
+                "92b2b75604ed3c761f9d6f62392c8a9227ad0ea3f09573e783f1498a4ed60d26",
+            ),
+            (
+                1,
+                "6d7878dfff2f485635d39013278ae14f1454b8c0a3a2d34bc1ab38228a80c95b",
+            ),
+            (
+                1025,
+                "357dc55de0c7e382c900fd6e320acc04146be01db6a8ce7210b7189bd664ea69",
+            ),
+            (
+                102_400,
+                "1c35d1a5811083fd7119f5d5d1ba027b4d01c0c6c49fb6ff2cf75393ea5db4a7",
+            ),
         ] {
             let input: Vec<u8> = (0..=250).cycle().take(len).collect();
             let (front, back) = input.split_at(len / 3);
@@ -637,16 +677,27 @@ mod tests {
     #[test]
     fn frames_round_trip_at_block_boundaries() {
         let keys = keys(1);
-        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding {
+            number: 0,
+            context: b"here",
+            keys: &keys,
+        };
         for len in (1..=65).chain([TARGET_LEN - 1, TARGET_LEN, TARGET_LEN + 1]) {
             for fill in [true, false] {
                 let mut bytes = vec![0; len];
                 if fill {
                     Entropy::fill(&SeededEntropy::new(2), &mut bytes);
                 }
-                let plain = PlainFrame { bytes: &bytes, ..PlainFrame::default() };
+                let plain = PlainFrame {
+                    bytes: &bytes,
+                    ..PlainFrame::default()
+                };
                 let (row, ciphertext) = sealed_frame(&plain, &binding);
-                assert_eq!(u64::try_from(ciphertext.len()), Ok(row.cipher_len()), "length {len}");
+                assert_eq!(
+                    u64::try_from(ciphertext.len()),
+                    Ok(row.cipher_len()),
+                    "length {len}"
+                );
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 assert_eq!(opened, Ok(bytes), "length {len}");
             }
@@ -658,21 +709,46 @@ mod tests {
     fn frame_is_bound_to_its_position_and_keys() {
         let (keys, other) = (keys(1), keys(2));
         let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
-        let binding = FrameBinding { number: 3, context: b"here", keys: &keys };
-        let plain = PlainFrame { bytes: b"secret", ..PlainFrame::default() };
+        let binding = FrameBinding {
+            number: 3,
+            context: b"here",
+            keys: &keys,
+        };
+        let plain = PlainFrame {
+            bytes: b"secret",
+            ..PlainFrame::default()
+        };
         let (row, ciphertext) = sealed_frame(&plain, &binding);
         for elsewhere in [
-            FrameBinding { number: 2, ..binding },
-            FrameBinding { number: 4, ..binding },
-            FrameBinding { context: b"there", ..binding },
-            FrameBinding { context: b"", ..binding },
-            FrameBinding { keys: &other, ..binding },
+            FrameBinding {
+                number: 2,
+                ..binding
+            },
+            FrameBinding {
+                number: 4,
+                ..binding
+            },
+            FrameBinding {
+                context: b"there",
+                ..binding
+            },
+            FrameBinding {
+                context: b"",
+                ..binding
+            },
+            FrameBinding {
+                keys: &other,
+                ..binding
+            },
         ] {
             let opened = open(&row, &elsewhere, &ciphertext, &mut Decompressor::default());
             assert_eq!(opened, Err(CorruptError), "{elsewhere:?}");
         }
         // A valid tag with the wrong encryption key does not reveal the plaintext.
-        let wrong = FrameBinding { keys: &mixed, ..binding };
+        let wrong = FrameBinding {
+            keys: &mixed,
+            ..binding
+        };
         let opened = open(&row, &wrong, &ciphertext, &mut Decompressor::default());
         assert_ne!(opened, Ok(plain.bytes.to_vec()));
     }
@@ -681,7 +757,11 @@ mod tests {
     #[test]
     fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
-        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding {
+            number: 0,
+            context: b"here",
+            keys: &keys,
+        };
         let plain = PlainFrame {
             bytes: &[0; 1000],
             first_offset: 5,
@@ -700,12 +780,32 @@ mod tests {
         assert_eq!(FrameRow::decode(&bytes, 1000), Ok(row.clone()));
         assert_eq!(FrameRow::decode(&bytes, 999), Err(CorruptError));
         for impossible in [
-            FrameRow { plain_len: u32::MAX, ..row.clone() },
-            FrameRow { packed_len: u32::MAX, ..row.clone() },
-            FrameRow { packed_len: 0, ..row.clone() },
-            FrameRow { packed_len: 1000, ..row.clone() },
-            FrameRow { compressed: false, ..row.clone() },
-            FrameRow { compressed: false, packed_len: 0, plain_len: 0, ..row.clone() },
+            FrameRow {
+                plain_len: u32::MAX,
+                ..row.clone()
+            },
+            FrameRow {
+                packed_len: u32::MAX,
+                ..row.clone()
+            },
+            FrameRow {
+                packed_len: 0,
+                ..row.clone()
+            },
+            FrameRow {
+                packed_len: 1000,
+                ..row.clone()
+            },
+            FrameRow {
+                compressed: false,
+                ..row.clone()
+            },
+            FrameRow {
+                compressed: false,
+                packed_len: 0,
+                plain_len: 0,
+                ..row.clone()
+            },
         ] {
             assert_eq!(
                 FrameRow::decode(&encode(&impossible), 1000),
@@ -725,7 +825,10 @@ mod tests {
         packed_len: u32,
         binding: &FrameBinding<'_>,
     ) -> (FrameRow, Vec<u8>) {
-        let plain = PlainFrame { bytes: &[0; 15], ..PlainFrame::default() };
+        let plain = PlainFrame {
+            bytes: &[0; 15],
+            ..PlainFrame::default()
+        };
         let (mut row, _) = sealed_frame(&plain, binding);
         row.packed_len = packed_len;
         row.plain_len = packed_len;
@@ -743,7 +846,11 @@ mod tests {
     #[test]
     fn all_padding_errors_are_indistinguishable() {
         let keys = keys(1);
-        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
+        let binding = FrameBinding {
+            number: 0,
+            context: b"here",
+            keys: &keys,
+        };
         for (content_len, right) in [(15, 1), (11, 5), (0, 16), (16 + 3, 13)] {
             let blocks_len = (content_len / 16 + 1) * 16;
             for last in 0..=u8::MAX {
@@ -754,8 +861,11 @@ mod tests {
                 let packed_len = u32::try_from(content_len).unwrap();
                 let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
-                let expected =
-                    if last == right { Ok(vec![0xaa; content_len]) } else { Err(CorruptError) };
+                let expected = if last == right {
+                    Ok(vec![0xaa; content_len])
+                } else {
+                    Err(CorruptError)
+                };
                 assert_eq!(opened, expected, "{content_len} bytes, last byte {last}");
             }
             // This padding is well-formed, but belongs to a different length.
@@ -765,7 +875,11 @@ mod tests {
                 let packed_len = u32::try_from(content_len).unwrap();
                 let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
-                assert_eq!(opened, Err(CorruptError), "{content_len} bytes, padding {other}");
+                assert_eq!(
+                    opened,
+                    Err(CorruptError),
+                    "{content_len} bytes, padding {other}"
+                );
             }
         }
     }
@@ -775,8 +889,15 @@ mod tests {
     #[test]
     fn modified_iv_or_ciphertext_is_rejected() {
         let keys = keys(1);
-        let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
-        let plain = PlainFrame { bytes: &[b'x'; 64], ..PlainFrame::default() };
+        let binding = FrameBinding {
+            number: 0,
+            context: b"here",
+            keys: &keys,
+        };
+        let plain = PlainFrame {
+            bytes: &[b'x'; 64],
+            ..PlainFrame::default()
+        };
         let (row, ciphertext) = sealed_frame(&plain, &binding);
         let open = |row: &FrameRow, ciphertext: &[u8]| {
             open(row, &binding, ciphertext, &mut Decompressor::default())

@@ -60,8 +60,13 @@ fn fuzz_sealed_objects(bytes: &[u8]) {
         cluster_id: CLUSTER,
         ident: [stream_id.get(), 0],
     };
-    let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else { return };
-    assert_eq!(sealed_object::peek_header(&object), Some((name, "k1".to_owned())));
+    let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else {
+        return;
+    };
+    assert_eq!(
+        sealed_object::peek_header(&object),
+        Some((name, "k1".to_owned()))
+    );
     if let Ok(key) = open(&object)
         && key.name.len() < 1_000
     {
@@ -79,12 +84,19 @@ fn fuzz_object_names(bytes: &[u8]) {
     if let Some(file) = ClusterFile::decode(bytes) {
         assert_eq!(ClusterFile::decode(&file.encode()), Some(file));
     }
-    let Ok(text) = str::from_utf8(bytes) else { return };
+    let Ok(text) = str::from_utf8(bytes) else {
+        return;
+    };
     if let Ok(keks) = Keks::parse(text) {
-        assert!(keks.ids().count() > 0, "a parsed key file must contain a key");
+        assert!(
+            keks.ids().count() > 0,
+            "a parsed key file must contain a key"
+        );
     }
     let names = ObjectNames::new("a", CLUSTER).expect("the prefix is valid");
-    let Ok(key) = format!("{}{text}", names.root_prefix()).parse::<ObjectKey>() else { return };
+    let Ok(key) = format!("{}{text}", names.root_prefix()).parse::<ObjectKey>() else {
+        return;
+    };
     let kinds = [
         names.parse_chunk(&key).is_some(),
         names.parse_page(&key).is_some(),
@@ -99,19 +111,29 @@ fn fuzz_object_names(bytes: &[u8]) {
 
 /// Fuzzes chunk URLs and the `Content-Range` header.
 fn fuzz_urls(bytes: &[u8]) {
-    let Ok(text) = str::from_utf8(bytes) else { return };
+    let Ok(text) = str::from_utf8(bytes) else {
+        return;
+    };
     if let Some(path) = file_url::path(text) {
         let url = file_url::write(&path, &(0..1));
         let again = url.split('#').next().and_then(file_url::path);
         assert_eq!(again, Some(path), "{url}");
     }
     if let Ok(ContentRange { range, total_len }) = text.parse() {
-        assert!(range.start < range.end && range.end <= total_len, "{range:?} of {total_len}");
+        assert!(
+            range.start < range.end && range.end <= total_len,
+            "{range:?} of {total_len}"
+        );
     }
     let fetcher = Fetcher::new().with_memory(Arc::new(MemoryStore::new()));
     let mut opening = pin!(fetcher.open(text, 3..9));
-    let opened = opening.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(opened, Poll::Ready(_)), "opening {text} started I/O");
+    let opened = opening
+        .as_mut()
+        .poll(&mut Context::from_waker(Waker::noop()));
+    assert!(
+        matches!(opened, Poll::Ready(_)),
+        "opening {text} started I/O"
+    );
 }
 
 pyramid_protocol::fuzz_corpus_test!();

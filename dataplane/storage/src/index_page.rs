@@ -33,11 +33,34 @@ pub fn seal(
     entropy: &dyn Entropy,
 ) -> Option<(Bytes, PageRef)> {
     // A newer generation may not be in a key object yet.
-    let keys = stream_key.at_generation(chunks.last()?.key_generation)?.index_keys();
-    let (content, r) = (IndexPage { chunks: chunks.to_vec() }.encode_to_vec(), entropy.u64());
-    let bytes = sealed_object::seal(&identity(cluster_id, stream_id, r), &content, &keys, entropy)?;
-    let (size, sha256) = (u32::try_from(bytes.len()).ok()?, Sha256::digest(&bytes).to_vec().into());
-    let page = PageRef { intent, r, size, sha256, ..PageRef::default() }.with_chunks(chunks)?;
+    let keys = stream_key
+        .at_generation(chunks.last()?.key_generation)?
+        .index_keys();
+    let (content, r) = (
+        IndexPage {
+            chunks: chunks.to_vec(),
+        }
+        .encode_to_vec(),
+        entropy.u64(),
+    );
+    let bytes = sealed_object::seal(
+        &identity(cluster_id, stream_id, r),
+        &content,
+        &keys,
+        entropy,
+    )?;
+    let (size, sha256) = (
+        u32::try_from(bytes.len()).ok()?,
+        Sha256::digest(&bytes).to_vec().into(),
+    );
+    let page = PageRef {
+        intent,
+        r,
+        size,
+        sha256,
+        ..PageRef::default()
+    }
+    .with_chunks(chunks)?;
     Some((bytes, page))
 }
 
@@ -54,7 +77,11 @@ pub fn open(
     bytes: &[u8],
 ) -> Result<Vec<ChunkRef>, OpenError> {
     let object = names.page_of(stream_id, page);
-    let damaged = || OpenError::Damaged(DamagedError { object: object.to_string() });
+    let damaged = || {
+        OpenError::Damaged(DamagedError {
+            object: object.to_string(),
+        })
+    };
     if Sha256::digest(bytes).as_slice() != page.sha256 {
         return Err(damaged());
     }
@@ -63,18 +90,29 @@ pub fn open(
         Ok(content) => content,
         // The hash in the reference has authenticated it.
         Err(sealed_object::OpenError::Unsupported) => {
-            return Err(OpenError::Unsupported { object: object.to_string(), is_authentic: true });
+            return Err(OpenError::Unsupported {
+                object: object.to_string(),
+                is_authentic: true,
+            });
         }
         Err(_) => return Err(damaged()),
     };
     let IndexPage { mut chunks } =
         decode(&content).map_err(|error| OpenError::of_content(object.as_str(), &error))?;
     chunks.retain(|chunk| chunk.base_offset >= page.base_offset);
-    if page.with_chunks(&chunks).as_ref() == Some(page) { Ok(chunks) } else { Err(damaged()) }
+    if page.with_chunks(&chunks).as_ref() == Some(page) {
+        Ok(chunks)
+    } else {
+        Err(damaged())
+    }
 }
 
 fn identity(cluster_id: ClusterId, stream_id: StreamId, r: u64) -> ObjectIdentity {
-    ObjectIdentity { kind: ObjectKind::IndexPage, cluster_id, ident: [stream_id.get(), r] }
+    ObjectIdentity {
+        kind: ObjectKind::IndexPage,
+        cluster_id,
+        ident: [stream_id.get(), r],
+    }
 }
 
 #[cfg(test)]
@@ -98,19 +136,37 @@ mod tests {
         let seal = |chunks| seal(names.cluster_id(), id, 9, chunks, &rotated, &entropy);
         let (bytes, page) = seal(&chunks).unwrap();
         let name = names.parse_page(&names.page_of(id, &page)).unwrap();
-        assert_eq!((name.last_offset.get(), name.intent, name.r), (7, 9, page.r));
+        assert_eq!(
+            (name.last_offset.get(), name.intent, name.r),
+            (7, 9, page.r)
+        );
         for key in [&key, &rotated] {
             assert_eq!(open(&names, id, &page, key, &bytes).unwrap(), chunks);
         }
         let trimmed = page.with_chunks(&chunks[1..]).unwrap();
-        assert_eq!(open(&names, id, &trimmed, &key, &bytes).unwrap(), chunks[1..]);
+        assert_eq!(
+            open(&names, id, &trimmed, &key, &bytes).unwrap(),
+            chunks[1..]
+        );
 
         let (other, _) = seal(&chunks).unwrap();
         assert!(open(&names, id, &page, &key, &other).is_err());
         assert!(open(&names, id, &page, &key, &bytes[1..]).is_err());
         assert!(open(&names, id, &page, &StreamKey::random(&entropy), &bytes).is_err());
         assert!(open(&names, StreamId::new(8).unwrap(), &page, &key, &bytes).is_err());
-        assert!(open(&names, id, &PageRef { chunk_count: 2, ..page }, &key, &bytes).is_err());
+        assert!(
+            open(
+                &names,
+                id,
+                &PageRef {
+                    chunk_count: 2,
+                    ..page
+                },
+                &key,
+                &bytes
+            )
+            .is_err()
+        );
         assert_eq!(seal(&[]), None);
     }
 }

@@ -82,7 +82,10 @@ impl OpenError {
         let object = object.to_owned();
         match error {
             DecodeError::Malformed(_) => Self::Damaged(DamagedError { object }),
-            DecodeError::Unknown => Self::Unsupported { object, is_authentic: true },
+            DecodeError::Unknown => Self::Unsupported {
+                object,
+                is_authentic: true,
+            },
         }
     }
 
@@ -92,9 +95,10 @@ impl OpenError {
         match error {
             sealed_object::OpenError::UnknownKek { kek_id } => Self::UnknownKek { object, kek_id },
             sealed_object::OpenError::WrongKek { kek_id } => Self::WrongKek { object, kek_id },
-            sealed_object::OpenError::Unsupported => {
-                Self::Unsupported { object, is_authentic: false }
-            }
+            sealed_object::OpenError::Unsupported => Self::Unsupported {
+                object,
+                is_authentic: false,
+            },
             sealed_object::OpenError::Damaged => Self::Damaged(DamagedError { object }),
         }
     }
@@ -108,7 +112,11 @@ impl KeyObject {
     /// Panics if the name and settings exceed 30 KiB. Valid names have at most 512 bytes.
     #[must_use]
     pub fn seal(&self, cluster_id: ClusterId, keks: &Keks, entropy: &dyn Entropy) -> Bytes {
-        let Origin { created_epoch, created_index, stored_epoch } = self.origin;
+        let Origin {
+            created_epoch,
+            created_index,
+            stored_epoch,
+        } = self.origin;
         let mut message = stored::StreamKey {
             stream_id: self.stream_id.get(),
             name: self.name.clone(),
@@ -137,21 +145,44 @@ impl KeyObject {
         stream_id: StreamId,
         keks: &Keks,
     ) -> Result<Self, OpenError> {
-        let damaged = || DamagedError { object: object.to_owned() };
+        let damaged = || DamagedError {
+            object: object.to_owned(),
+        };
         let content = sealed_object::open(&name(cluster_id, stream_id), bytes, keks);
         let content = content.map_err(|error| OpenError::of(object, error))?;
         // The message has its own copy of the key, which can be wiped.
         let message: stored::StreamKey =
             decode(&content).map_err(|error| OpenError::of_content(object, &error))?;
-        let stored::StreamKey { stream_id: found, name, key: mut bytes, settings, .. } = message;
-        let stored::StreamKey { created_epoch, created_index, stored_epoch, .. } = message;
-        let origin = Origin { created_epoch, created_index, stored_epoch };
+        let stored::StreamKey {
+            stream_id: found,
+            name,
+            key: mut bytes,
+            settings,
+            ..
+        } = message;
+        let stored::StreamKey {
+            created_epoch,
+            created_index,
+            stored_epoch,
+            ..
+        } = message;
+        let origin = Origin {
+            created_epoch,
+            created_index,
+            stored_epoch,
+        };
         let key = StreamKey::from_slice(&bytes).ok_or_else(damaged);
         wipe(&mut bytes);
         if found != stream_id.get() {
             return Err(damaged().into());
         }
-        Ok(Self { stream_id, name, key: key?, settings, origin })
+        Ok(Self {
+            stream_id,
+            name,
+            key: key?,
+            settings,
+            origin,
+        })
     }
 }
 
@@ -163,7 +194,11 @@ pub fn sealing_kek_id(bytes: &[u8]) -> Option<String> {
 }
 
 fn name(cluster_id: ClusterId, stream_id: StreamId) -> ObjectIdentity {
-    ObjectIdentity { kind: ObjectKind::StreamKey, cluster_id, ident: [stream_id.get(), 0] }
+    ObjectIdentity {
+        kind: ObjectKind::StreamKey,
+        cluster_id,
+        ident: [stream_id.get(), 0],
+    }
 }
 
 /// Zeroes a buffer that is not shared.
@@ -201,7 +236,11 @@ mod tests {
                 chunk_age_ms: 6,
                 ..Default::default()
             }),
-            origin: Origin { created_epoch: 1, created_index: 2, stored_epoch: 3 },
+            origin: Origin {
+                created_epoch: 1,
+                created_index: 2,
+                stored_epoch: 3,
+            },
         }
     }
 
@@ -214,7 +253,9 @@ mod tests {
     }
 
     fn damaged() -> OpenError {
-        OpenError::Damaged(DamagedError { object: "k/1.pyk".to_owned() })
+        OpenError::Damaged(DamagedError {
+            object: "k/1.pyk".to_owned(),
+        })
     }
 
     #[test]
@@ -234,7 +275,11 @@ mod tests {
         let mut keys = vec![0; crate::keys::KEY_GENERATIONS_MAX * 32];
         SeededEntropy::new(1).fill(&mut keys);
         let key = StreamKey::from_slice(&keys).unwrap();
-        let longest = KeyObject { name: "n".repeat(30 << 10), key, ..key_object(7) };
+        let longest = KeyObject {
+            name: "n".repeat(30 << 10),
+            key,
+            ..key_object(7)
+        };
         let bytes = longest.seal(CLUSTER, &keks(1), &SeededEntropy::new(2));
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
     }
@@ -249,7 +294,11 @@ mod tests {
             assert!(open(&changed, 7, &keks).is_err(), "bit {bit}");
         }
         for len in 0..object.len() {
-            assert_eq!(open(&object[..len], 7, &keks).unwrap_err(), damaged(), "cut to {len}");
+            assert_eq!(
+                open(&object[..len], 7, &keks).unwrap_err(),
+                damaged(),
+                "cut to {len}"
+            );
         }
     }
 
@@ -262,7 +311,9 @@ mod tests {
         };
         let file = |lines: &[String]| Keks::parse(&lines.join("\n")).unwrap();
         let message = |id, lines: &[String]| {
-            open(&sealed_key_object(7), id, &file(lines)).unwrap_err().to_string()
+            open(&sealed_key_object(7), id, &file(lines))
+                .unwrap_err()
+                .to_string()
         };
         let (right, other, newer) = (line("k1", 1), line("k1", 5), line("k2", 5));
         // An older key still unwraps after a newer one was added.

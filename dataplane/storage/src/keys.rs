@@ -108,7 +108,9 @@ impl StreamKey {
     pub(crate) fn index_keys(&self) -> Keks {
         let keys = (1_u32..).zip(&self.0);
         Keks {
-            keys: keys.map(|(id, key)| (id.to_string(), derive(key, "pyramid index v1"))).collect(),
+            keys: keys
+                .map(|(id, key)| (id.to_string(), derive(key, "pyramid index v1")))
+                .collect(),
         }
     }
 
@@ -118,13 +120,19 @@ impl StreamKey {
         if !(1..=KEY_GENERATIONS_MAX * KEY_LEN).contains(&bytes.len()) {
             return None;
         }
-        bytes.chunks(KEY_LEN).map(Secret::from_slice).collect::<Option<_>>().map(Self)
+        bytes
+            .chunks(KEY_LEN)
+            .map(Secret::from_slice)
+            .collect::<Option<_>>()
+            .map(Self)
     }
 
     /// Exposes the raw generations, oldest first, so that they can be wrapped or sealed.
     pub(crate) fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(self.0.len() * KEY_LEN));
-        self.0.iter().for_each(|key| bytes.extend_from_slice(key.as_bytes()));
+        self.0
+            .iter()
+            .for_each(|key| bytes.extend_from_slice(key.as_bytes()));
         bytes
     }
 
@@ -145,16 +153,23 @@ impl StreamKey {
 
     /// Derives the key with which a Writer authenticates the heads of chunks.
     pub(crate) fn writer_key(&self, generation: u32) -> Option<Secret> {
-        Some(derive(self.by_generation(generation)?, "pyramid chunk writer v1"))
+        Some(derive(
+            self.by_generation(generation)?,
+            "pyramid chunk writer v1",
+        ))
     }
 
     /// Derives the key of the stream's digest chain, which no rotation changes.
     pub(crate) fn digest_key(&self) -> Secret {
-        derive(self.0.first().expect("there is always a generation"), "pyramid digest v1")
+        derive(
+            self.0.first().expect("there is always a generation"),
+            "pyramid digest v1",
+        )
     }
 
     fn by_generation(&self, generation: u32) -> Option<&Secret> {
-        self.0.get(usize::try_from(generation.checked_sub(1)?).ok()?)
+        self.0
+            .get(usize::try_from(generation.checked_sub(1)?).ok()?)
     }
 }
 
@@ -170,7 +185,10 @@ impl ChunkKey {
     /// Encrypts or decrypts a digest with a one-time pad. `position` is `before` or `after`.
     pub(crate) fn mask_digest(&self, position: &str, mut digest: [u8; KEY_LEN]) -> [u8; KEY_LEN] {
         let pad = derive(&self.0, &format!("pyramid chunk digest {position} v1"));
-        digest.iter_mut().zip(pad.as_bytes()).for_each(|(byte, pad)| *byte ^= pad);
+        digest
+            .iter_mut()
+            .zip(pad.as_bytes())
+            .for_each(|(byte, pad)| *byte ^= pad);
         digest
     }
 
@@ -192,7 +210,10 @@ pub(crate) struct FrameKeys {
 
 impl FrameKeys {
     pub(crate) fn from_slices(encryption: &[u8], mac: &[u8]) -> Option<Self> {
-        Some(Self { encryption: Secret::from_slice(encryption)?, mac: Secret::from_slice(mac)? })
+        Some(Self {
+            encryption: Secret::from_slice(encryption)?,
+            mac: Secret::from_slice(mac)?,
+        })
     }
 
     pub(crate) fn encryption(&self) -> &[u8; KEY_LEN] {
@@ -212,7 +233,10 @@ impl Keks {
         let bytes = key.to_bytes();
         let mut wrapped = vec![0; bytes.len() + WRAP_OVERHEAD];
         wrap_into(kek, &bytes, &mut wrapped);
-        stored::WrappedKey { kek_id: kek_id.to_owned(), wrapped: wrapped.into() }
+        stored::WrappedKey {
+            kek_id: kek_id.to_owned(),
+            wrapped: wrapped.into(),
+        }
     }
 
     /// Unwraps a stream key.
@@ -249,9 +273,13 @@ impl Keks {
         unwrap: impl FnOnce(&Secret) -> Option<T>,
     ) -> Result<T, UnwrapError> {
         let Some(kek) = self.by_id(kek_id) else {
-            return Err(UnwrapError::UnknownKek { kek_id: kek_id.to_owned() });
+            return Err(UnwrapError::UnknownKek {
+                kek_id: kek_id.to_owned(),
+            });
         };
-        unwrap(kek).ok_or_else(|| UnwrapError::WrongKey { kek_id: kek_id.to_owned() })
+        unwrap(kek).ok_or_else(|| UnwrapError::WrongKey {
+            kek_id: kek_id.to_owned(),
+        })
     }
 }
 
@@ -275,12 +303,17 @@ fn unwrap_into(by: &Secret, wrapped: &[u8], keys: &mut [u8]) -> Option<()> {
     if keys.is_empty() || wrapped.len() != keys.len() + WRAP_OVERHEAD {
         return None;
     }
-    KwAes256::new(by.as_bytes().into()).unwrap_key(wrapped, keys).map(|_| ()).ok()
+    KwAes256::new(by.as_bytes().into())
+        .unwrap_key(wrapped, keys)
+        .map(|_| ())
+        .ok()
 }
 
 fn derive(key: &Secret, label: &str) -> Secret {
     Secret::fill_with(|derived| {
-        Hkdf::<Sha256>::new(None, key.as_bytes()).expand(label.as_bytes(), derived).ok()
+        Hkdf::<Sha256>::new(None, key.as_bytes())
+            .expand(label.as_bytes(), derived)
+            .ok()
     })
     .expect("32 bytes are within the HKDF output limit")
 }
@@ -412,7 +445,10 @@ impl Keks {
         let len_max = u64::try_from(FILE_BYTES_MAX + 1).unwrap_or(u64::MAX);
         File::open(path)
             .and_then(|file| file.take(len_max).read_to_string(&mut text))
-            .map_err(|source| LoadError::Unreadable { path: path.to_owned(), source })?;
+            .map_err(|source| LoadError::Unreadable {
+                path: path.to_owned(),
+                source,
+            })?;
         Self::parse(&text)
     }
 
@@ -423,19 +459,31 @@ impl Keks {
     /// Returns [`LoadError::Malformed`] or [`LoadError::Empty`].
     pub fn parse(text: &str) -> Result<Self, LoadError> {
         if text.len() > FILE_BYTES_MAX {
-            return Err(LoadError::Malformed { line: 1, reason: "the key file exceeds 64 KiB" });
+            return Err(LoadError::Malformed {
+                line: 1,
+                reason: "the key file exceeds 64 KiB",
+            });
         }
         let mut keys = Vec::new();
         for (index, line) in text.lines().enumerate() {
-            let content = line.split_once('#').map_or(line, |(content, _)| content).trim();
+            let content = line
+                .split_once('#')
+                .map_or(line, |(content, _)| content)
+                .trim();
             if content.is_empty() {
                 continue;
             }
-            let key = parse_line(content, &keys)
-                .map_err(|reason| LoadError::Malformed { line: index + 1, reason })?;
+            let key = parse_line(content, &keys).map_err(|reason| LoadError::Malformed {
+                line: index + 1,
+                reason,
+            })?;
             keys.push(key);
         }
-        if keys.is_empty() { Err(LoadError::Empty) } else { Ok(Self { keys }) }
+        if keys.is_empty() {
+            Err(LoadError::Empty)
+        } else {
+            Ok(Self { keys })
+        }
     }
 
     /// Generates the text of a new key file with one random key.
@@ -472,7 +520,9 @@ impl Keks {
     /// for an unknown id. It is the start of the key's SHA-256, so users can compute it from a backup.
     #[must_use]
     pub fn fingerprint(&self, id: &str) -> Option<[u8; FINGERPRINT_LEN]> {
-        Sha256::digest(self.by_id(id)?.as_bytes()).first_chunk().copied()
+        Sha256::digest(self.by_id(id)?.as_bytes())
+            .first_chunk()
+            .copied()
     }
 
     /// Returns the same keys, with the key `id` as the one that is used for wrapping. An unknown id
@@ -490,7 +540,9 @@ impl Keks {
     }
 
     fn by_id(&self, wanted: &str) -> Option<&Secret> {
-        self.keys.iter().find_map(|(id, key)| (id == wanted).then_some(key))
+        self.keys
+            .iter()
+            .find_map(|(id, key)| (id == wanted).then_some(key))
     }
 }
 
@@ -522,7 +574,9 @@ fn parse_line(
 
 pub(crate) fn is_kek_id(text: &str) -> bool {
     (1..=KEK_ID_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 /// The maximum number of keys in a directory.
@@ -530,7 +584,10 @@ const KEYS_MAX: usize = 1_000;
 
 /// Loads a directory that has one file per key.
 fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
-    let unreadable = |path: &Path, source| LoadError::Unreadable { path: path.to_owned(), source };
+    let unreadable = |path: &Path, source| LoadError::Unreadable {
+        path: path.to_owned(),
+        source,
+    };
     // The kubelet updates a Secret by swapping the `..data` symlink. Resolve it once, so that all
     // files come from the same version.
     let directory =
@@ -538,13 +595,20 @@ fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
     let entries = fs::read_dir(&directory).map_err(|source| unreadable(&directory, source))?;
     let mut keys: Vec<(u32, Secret)> = Vec::new();
     for entry in entries {
-        let path = entry.map_err(|source| unreadable(&directory, source))?.path();
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+        let path = entry
+            .map_err(|source| unreadable(&directory, source))?
+            .path();
+        let name = path
+            .file_name()
+            .map(|name| name.to_string_lossy().into_owned());
         let name = name.unwrap_or_default();
         if name.starts_with('.') {
             continue;
         }
-        let not_key = |reason| LoadError::NotKey { path: path.clone(), reason };
+        let not_key = |reason| LoadError::NotKey {
+            path: path.clone(),
+            reason,
+        };
         let Some(number) = parse_kek_number(&name) else {
             return Err(not_key(
                 "the name of a key file must be a positive integer without leading zeros",
@@ -561,7 +625,12 @@ fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
     if keys.is_empty() {
         return Err(LoadError::Empty);
     }
-    Ok(Keks { keys: keys.into_iter().map(|(number, key)| (number.to_string(), key)).collect() })
+    Ok(Keks {
+        keys: keys
+            .into_iter()
+            .map(|(number, key)| (number.to_string(), key))
+            .collect(),
+    })
 }
 
 /// Parses a file name as a positive integer in canonical form.
@@ -610,7 +679,10 @@ mod tests {
     fn highest_numbered_key_is_newest() {
         let files: [(&str, &[u8]); 3] = [("10", &[10; 32]), ("9", &[9; 32]), ("1", &[1; 32])];
         let directory = directory(&files);
-        assert_eq!(ids(directory.path()), Ok(["1", "9", "10"].map(str::to_owned).to_vec()));
+        assert_eq!(
+            ids(directory.path()),
+            Ok(["1", "9", "10"].map(str::to_owned).to_vec())
+        );
         let keks = Keks::load(directory.path()).unwrap();
         let (id, key) = keks.newest();
         assert_eq!((id, key.as_bytes()), ("10", &[10; 32]));
@@ -633,7 +705,10 @@ mod tests {
 
     #[test]
     fn invalid_key_file_is_named_in_the_error() {
-        assert_eq!(ids(directory(&[("1", &[1; 32])]).path()), Ok(vec!["1".into()]));
+        assert_eq!(
+            ids(directory(&[("1", &[1; 32])]).path()),
+            Ok(vec!["1".into()])
+        );
         for len in [0, 31, 33, 64] {
             let directory = directory(&[("1", &vec![1; len])]);
             let refused = ids(directory.path()).unwrap_err();
@@ -645,7 +720,10 @@ mod tests {
         for name in ["0", "01", "+1", "a", "1.key", "-1", "4294967296"] {
             let directory = directory(&[(name, &[1; 32]), ("2", &[1; 32])]);
             let refused = ids(directory.path()).unwrap_err();
-            assert!(refused.contains(&format!("/{name}: the name")), "{name}: {refused}");
+            assert!(
+                refused.contains(&format!("/{name}: the name")),
+                "{name}: {refused}"
+            );
         }
         let empty = directory(&[(".hidden", &[1; 32])]);
         assert!(matches!(Keks::load(empty.path()), Err(LoadError::Empty)));
@@ -668,7 +746,10 @@ mod tests {
 
     fn kek_file(ids: &[&str]) -> String {
         let line = |(number, id): (usize, &&str)| {
-            format!("{id} = {}\n", hex::encode([u8::try_from(number).unwrap(); 32]))
+            format!(
+                "{id} = {}\n",
+                hex::encode([u8::try_from(number).unwrap(); 32])
+            )
         };
         ids.iter().enumerate().map(line).collect()
     }
@@ -682,7 +763,10 @@ mod tests {
             "28c9f404c4b810f4cbccb35cfb87f8263f5786e2d80ed326cbc7f0e71a99f43bfb988b9b7a02dd21";
         assert_eq!(hex::encode(wrap(&kek, &key)), wrapped);
         let wrapped: [u8; 40] = decode_hex(wrapped).unwrap();
-        assert_eq!(unwrap(&kek, &wrapped).map(|key| *key.as_bytes()), Some(*key.as_bytes()));
+        assert_eq!(
+            unwrap(&kek, &wrapped).map(|key| *key.as_bytes()),
+            Some(*key.as_bytes())
+        );
         for bit in 0..320 {
             let mut changed = wrapped;
             changed[bit / 8] ^= 1 << (bit % 8);
@@ -712,13 +796,23 @@ mod tests {
                 "b13a36cea664c60369aaf26872018e3892a37ec8f1c41785d98ea28d4e204e18",
             ),
         ] {
-            assert_eq!(hex::encode(derive(&key, label).as_bytes()), expected, "{label}");
+            assert_eq!(
+                hex::encode(derive(&key, label).as_bytes()),
+                expected,
+                "{label}"
+            );
         }
         let keys = ChunkKey(key.clone()).frame_keys("chunk");
-        assert_eq!(keys.encryption(), derive(&key, "pyramid chunk enc v1").as_bytes());
+        assert_eq!(
+            keys.encryption(),
+            derive(&key, "pyramid chunk enc v1").as_bytes()
+        );
         assert_eq!(keys.mac(), derive(&key, "pyramid chunk mac v1").as_bytes());
         let digest = StreamKey(vec![key.clone()]).digest_key();
-        assert_eq!(digest.as_bytes(), derive(&key, "pyramid digest v1").as_bytes());
+        assert_eq!(
+            digest.as_bytes(),
+            derive(&key, "pyramid digest v1").as_bytes()
+        );
     }
 
     /// This test covers invariant I6 of `docs/internals/security.md` for wrapped keys in the
@@ -738,15 +832,32 @@ mod tests {
         assert_eq!(by_new.kek_id, "c");
         assert_eq!(new.unwrap(&by_new).unwrap(), key);
         let unknown = old.unwrap(&by_new).unwrap_err();
-        assert_eq!(unknown, UnwrapError::UnknownKek { kek_id: "c".to_owned() });
+        assert_eq!(
+            unknown,
+            UnwrapError::UnknownKek {
+                kek_id: "c".to_owned()
+            }
+        );
 
         let wrong = |wrapped: stored::WrappedKey| {
             let kek_id = wrapped.kek_id.clone();
-            assert_eq!(new.unwrap(&wrapped).unwrap_err(), UnwrapError::WrongKey { kek_id });
+            assert_eq!(
+                new.unwrap(&wrapped).unwrap_err(),
+                UnwrapError::WrongKey { kek_id }
+            );
         };
-        wrong(stored::WrappedKey { kek_id: "a".to_owned(), ..by_new.clone() });
-        wrong(stored::WrappedKey { wrapped: by_new.wrapped.slice(1..), ..by_new.clone() });
-        wrong(stored::WrappedKey { wrapped: Bytes::new(), ..by_new });
+        wrong(stored::WrappedKey {
+            kek_id: "a".to_owned(),
+            ..by_new.clone()
+        });
+        wrong(stored::WrappedKey {
+            wrapped: by_new.wrapped.slice(1..),
+            ..by_new.clone()
+        });
+        wrong(stored::WrappedKey {
+            wrapped: Bytes::new(),
+            ..by_new
+        });
     }
 
     #[test]
@@ -762,7 +873,10 @@ mod tests {
         let digits = hex::encode([9; 32]);
         let text =
             format!("\r\n# a comment\r\n  first={digits}  # old\r\n\n\tsecond   =   {digits}");
-        assert_eq!(Keks::parse(&text).unwrap().ids().collect::<Vec<_>>(), ["first", "second"]);
+        assert_eq!(
+            Keks::parse(&text).unwrap().ids().collect::<Vec<_>>(),
+            ["first", "second"]
+        );
     }
 
     #[test]
@@ -772,7 +886,10 @@ mod tests {
             (1, digits.clone()),
             (1, format!("= {digits}")),
             (1, format!("a b = {digits}")),
-            (1, format!("{} = {digits}", "i".repeat(KEK_ID_BYTES_MAX + 1))),
+            (
+                1,
+                format!("{} = {digits}", "i".repeat(KEK_ID_BYTES_MAX + 1)),
+            ),
             (1, format!("a = {}", &digits[1..])),
             (1, format!("a = {digits}0")),
             (1, format!("a = {}", digits.to_uppercase())),
@@ -788,7 +905,10 @@ mod tests {
             assert!(!format!("{error} {error:?}").contains("abab"), "{error}");
         }
         for empty in ["", "\n\n", "# a = b"] {
-            assert!(matches!(Keks::parse(empty), Err(LoadError::Empty)), "{empty:?}");
+            assert!(
+                matches!(Keks::parse(empty), Err(LoadError::Empty)),
+                "{empty:?}"
+            );
         }
         let longest = format!("{} = {digits}", "i".repeat(KEK_ID_BYTES_MAX));
         assert!(Keks::parse(&longest).is_ok());
@@ -800,8 +920,17 @@ mod tests {
         let path = dir.path().join("kek");
         let error = Keks::load(&path).unwrap_err();
         assert!(matches!(error, LoadError::Unreadable { .. }));
-        assert!(error.to_string().contains("specify a file with at least one line"), "{error}");
-        fs::write(&path, Keks::generate("k", &SeededEntropy::new(1)).as_bytes()).unwrap();
+        assert!(
+            error
+                .to_string()
+                .contains("specify a file with at least one line"),
+            "{error}"
+        );
+        fs::write(
+            &path,
+            Keks::generate("k", &SeededEntropy::new(1)).as_bytes(),
+        )
+        .unwrap();
         assert_eq!(Keks::load(&path).unwrap().ids().count(), 1);
     }
 
@@ -811,7 +940,10 @@ mod tests {
         let chunk_key = ChunkKey(Secret::from_slice(&[0xab; 32]).unwrap());
         let keks = Keks::parse(&format!("k = {}", hex::encode([0xab; 32]))).unwrap();
         let frame_keys = chunk_key.frame_keys("chunk");
-        let shown = format!("{key:?} {chunk_key:?} {frame_keys:?} {keks:?} {:?}", key.digest_key());
+        let shown = format!(
+            "{key:?} {chunk_key:?} {frame_keys:?} {keks:?} {:?}",
+            key.digest_key()
+        );
         assert_eq!(
             shown,
             "StreamKey([[hidden]]) ChunkKey([hidden]) FrameKeys { encryption: [hidden], mac: [hidden] \
@@ -821,13 +953,21 @@ mod tests {
 
     #[test]
     fn stream_key_has_at_most_1024_generations() {
-        let (entropy, keks) = (SeededEntropy::new(1), Keks::parse(&kek_file(&["a"])).unwrap());
+        let (entropy, keks) = (
+            SeededEntropy::new(1),
+            Keks::parse(&kek_file(&["a"])).unwrap(),
+        );
         let first = StreamKey::random(&entropy);
-        let key = (1..1_024).try_fold(first.clone(), |key, _| key.rotate(&entropy)).unwrap();
+        let key = (1..1_024)
+            .try_fold(first.clone(), |key, _| key.rotate(&entropy))
+            .unwrap();
         assert_eq!(key.generation(), 1_024);
         assert!(key.extends(&first) && !first.extends(&key));
         assert_eq!(keks.unwrap(&keks.wrap(&key)).as_ref(), Ok(&key));
-        assert_eq!(StreamKey::from_slice(&[&key.to_bytes()[..], &[0; 32]].concat()), None);
+        assert_eq!(
+            StreamKey::from_slice(&[&key.to_bytes()[..], &[0; 32]].concat()),
+            None
+        );
         assert_eq!(key.rotate(&entropy), None);
     }
 }

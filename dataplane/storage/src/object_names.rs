@@ -99,7 +99,9 @@ impl ObjectNames {
         } else {
             let prefix: ObjectKey = prefix.parse()?;
             if prefix.as_str().len() > PREFIX_BYTES_MAX {
-                return Err(InvalidKey { text: prefix.to_string() });
+                return Err(InvalidKey {
+                    text: prefix.to_string(),
+                });
             }
             format!("{prefix}/{cluster_id}")
         };
@@ -120,9 +122,17 @@ impl ObjectNames {
     /// Returns the key of a chunk.
     #[must_use]
     pub fn chunk(&self, name: &ChunkName) -> ObjectKey {
-        let ChunkName { stream_id, base_offset, intent, r } = name;
+        let ChunkName {
+            stream_id,
+            base_offset,
+            intent,
+            r,
+        } = name;
         let dir = chunk_dir(*stream_id);
-        self.key(&format!("{dir}{:020}-{intent:020}-{r:016x}.pyc", base_offset.get()))
+        self.key(&format!(
+            "{dir}{:020}-{intent:020}-{r:016x}.pyc",
+            base_offset.get()
+        ))
     }
 
     /// Returns the key of a chunk that the Writer's state references.
@@ -139,16 +149,29 @@ impl ObjectNames {
     /// Returns the key of an index page.
     #[must_use]
     pub fn page(&self, name: &PageName) -> ObjectKey {
-        let PageName { stream_id, last_offset, intent, r } = name;
+        let PageName {
+            stream_id,
+            last_offset,
+            intent,
+            r,
+        } = name;
         let dir = chunk_dir(*stream_id);
-        self.key(&format!("{dir}{:020}-{intent:020}-{r:016x}.pyi", last_offset.get()))
+        self.key(&format!(
+            "{dir}{:020}-{intent:020}-{r:016x}.pyi",
+            last_offset.get()
+        ))
     }
 
     /// Returns the key of an index page that the Writer's state references.
     #[must_use]
     pub fn page_of(&self, stream_id: StreamId, page: &stored::PageRef) -> ObjectKey {
         let last_offset = Offset::new(page.next_offset.saturating_sub(1));
-        self.page(&PageName { stream_id, last_offset, intent: page.intent, r: page.r })
+        self.page(&PageName {
+            stream_id,
+            last_offset,
+            intent: page.intent,
+            r: page.r,
+        })
     }
 
     /// Returns the key after which a listing has a stream's chunks and pages from `offset` on.
@@ -173,7 +196,12 @@ impl ObjectNames {
     #[must_use]
     pub fn parse_chunk(&self, key: &ObjectKey) -> Option<ChunkName> {
         let (stream_id, base_offset, intent, r) = self.parse_fields(key, ".pyc")?;
-        let name = ChunkName { stream_id, base_offset, intent, r };
+        let name = ChunkName {
+            stream_id,
+            base_offset,
+            intent,
+            r,
+        };
         // Accept only the canonical form.
         (self.chunk(&name) == *key).then_some(name)
     }
@@ -182,7 +210,12 @@ impl ObjectNames {
     #[must_use]
     pub fn parse_page(&self, key: &ObjectKey) -> Option<PageName> {
         let (stream_id, last_offset, intent, r) = self.parse_fields(key, ".pyi")?;
-        let name = PageName { stream_id, last_offset, intent, r };
+        let name = PageName {
+            stream_id,
+            last_offset,
+            intent,
+            r,
+        };
         (self.page(&name) == *key).then_some(name)
     }
 
@@ -220,7 +253,8 @@ impl ObjectNames {
     /// Returns the stream that a key object belongs to, or `None` for any other key.
     #[must_use]
     pub fn parse_key_object(&self, key: &ObjectKey) -> Option<StreamId> {
-        self.parse_key_object_name(key).map(|(stream_id, _)| stream_id)
+        self.parse_key_object_name(key)
+            .map(|(stream_id, _)| stream_id)
     }
 
     /// Returns the stream id and the random part `r` of a key object's name, or `None` for any
@@ -237,7 +271,9 @@ impl ObjectNames {
     /// Returns the key of a snapshot. The arguments are the fields of [`SnapshotName`].
     #[must_use]
     pub fn snapshot(&self, epoch: u32, index: u64, term: u64, r: u64) -> ObjectKey {
-        self.key(&format!("s/{epoch:010}-{index:020}-{term:020}-{r:016x}.pys"))
+        self.key(&format!(
+            "s/{epoch:010}-{index:020}-{term:020}-{r:016x}.pys"
+        ))
     }
 
     /// Returns the common prefix of all snapshots.
@@ -257,15 +293,28 @@ impl ObjectNames {
             term: parts.next()?.parse().ok()?,
             r: u64::from_str_radix(parts.next()?, 16).ok()?,
         };
-        let SnapshotName { epoch, index, term, r } = name;
+        let SnapshotName {
+            epoch,
+            index,
+            term,
+            r,
+        } = name;
         (self.snapshot(epoch, index, term, r) == *key).then_some(name)
     }
 
     /// Returns the key of an archive object.
     #[must_use]
     pub fn archive(&self, name: &ArchiveName) -> ObjectKey {
-        let ArchiveName { epoch, first, last, term, r } = name;
-        self.key(&format!("a/{epoch:010}-{first:020}-{last:020}-{term:020}-{r:016x}.pya"))
+        let ArchiveName {
+            epoch,
+            first,
+            last,
+            term,
+            r,
+        } = name;
+        self.key(&format!(
+            "a/{epoch:010}-{first:020}-{last:020}-{term:020}-{r:016x}.pya"
+        ))
     }
 
     /// Returns the common prefix of all archive objects.
@@ -296,7 +345,9 @@ impl ObjectNames {
     }
 
     fn key(&self, rest: &str) -> ObjectKey {
-        format!("{}/{rest}", self.root).parse().expect("the prefix was validated")
+        format!("{}/{rest}", self.root)
+            .parse()
+            .expect("the prefix was validated")
     }
 }
 
@@ -326,7 +377,10 @@ mod tests {
     #[test]
     fn names_match_documented_layout() {
         let root = "dev/a/abababababababababababababababab";
-        assert_eq!(names().cluster_file().as_str(), format!("{root}/cluster.json"));
+        assert_eq!(
+            names().cluster_file().as_str(),
+            format!("{root}/cluster.json")
+        );
         assert_eq!(
             names().chunk(&name(9)).as_str(),
             format!(
@@ -335,28 +389,43 @@ mod tests {
             )
         );
         assert_eq!(
-            names().key_object(StreamId::new(77).unwrap(), 0x1f).as_str(),
+            names()
+                .key_object(StreamId::new(77).unwrap(), 0x1f)
+                .as_str(),
             format!("{root}/k/0000000000000077-000000000000001f.pyk")
         );
         let bare = ObjectNames::new("", ClusterId::new([0xab; 16])).unwrap();
-        assert_eq!(bare.cluster_file().as_str(), "abababababababababababababababab/cluster.json");
+        assert_eq!(
+            bare.cluster_file().as_str(),
+            "abababababababababababababababab/cluster.json"
+        );
     }
 
     #[test]
     fn chunk_keys_sort_by_offset() {
         let offsets = [0, 9, 10, 99, 1 << 20, u64::MAX - 1, u64::MAX];
-        let keys: Vec<_> = offsets.iter().map(|&base| names().chunk(&name(base))).collect();
+        let keys: Vec<_> = offsets
+            .iter()
+            .map(|&base| names().chunk(&name(base)))
+            .collect();
         assert!(keys.is_sorted());
-        assert!(keys.iter().all(|key| key.as_str().starts_with(&names().all_chunks_prefix())));
+        assert!(
+            keys.iter()
+                .all(|key| key.as_str().starts_with(&names().all_chunks_prefix()))
+        );
         assert!(keys.iter().all(|key| {
-            key.as_str().starts_with(&names().chunks_prefix(StreamId::new(77).unwrap()))
+            key.as_str()
+                .starts_with(&names().chunks_prefix(StreamId::new(77).unwrap()))
         }));
     }
 
     #[test]
     fn only_canonical_chunk_keys_parse() {
         for base in [0, 7, u64::MAX] {
-            assert_eq!(names().parse_chunk(&names().chunk(&name(base))), Some(name(base)));
+            assert_eq!(
+                names().parse_chunk(&names().chunk(&name(base))),
+                Some(name(base))
+            );
         }
         let good = names().chunk(&name(9)).to_string();
         for bad in [
@@ -369,7 +438,10 @@ mod tests {
             names().cluster_file().to_string(),
         ] {
             assert_ne!(bad, good);
-            assert_eq!(names().parse_chunk(&bad.parse().unwrap_or(names().cluster_file())), None);
+            assert_eq!(
+                names().parse_chunk(&bad.parse().unwrap_or(names().cluster_file())),
+                None
+            );
         }
     }
 
@@ -391,14 +463,23 @@ mod tests {
             good.replace("dev/a", "dev/b"),
         ] {
             assert_ne!(bad, good);
-            assert_eq!(names().parse_key_object(&bad.parse().unwrap()), None, "{bad}");
+            assert_eq!(
+                names().parse_key_object(&bad.parse().unwrap()),
+                None,
+                "{bad}"
+            );
         }
     }
 
     #[test]
     fn only_canonical_snapshot_keys_parse() {
         let key = names().snapshot(1, 500, 2, 0x1f);
-        let name = SnapshotName { epoch: 1, index: 500, term: 2, r: 0x1f };
+        let name = SnapshotName {
+            epoch: 1,
+            index: 500,
+            term: 2,
+            r: 0x1f,
+        };
         assert_eq!(names().parse_snapshot(&key), Some(name));
         assert!(key.as_str().starts_with(&names().snapshots_prefix()));
         let good = key.to_string();
@@ -423,17 +504,30 @@ mod tests {
 
     #[test]
     fn newest_snapshot_sorts_last() {
-        let ids = [(1, 9, 7), (1, 10, 7), (2, 3, 1), (10, 1, 1), (10, u64::MAX, 1)];
+        let ids = [
+            (1, 9, 7),
+            (1, 10, 7),
+            (2, 3, 1),
+            (10, 1, 1),
+            (10, u64::MAX, 1),
+        ];
         let keys = ids.map(|(epoch, index, term)| names().snapshot(epoch, index, term, 5));
         assert!(keys.is_sorted());
-        assert!(keys.iter().map(|key| names().parse_snapshot(key).unwrap()).is_sorted());
+        assert!(
+            keys.iter()
+                .map(|key| names().parse_snapshot(key).unwrap())
+                .is_sorted()
+        );
     }
 
     #[test]
     fn invalid_prefix_is_rejected() {
         let long = "a/".repeat(PREFIX_BYTES_MAX / 2);
         for prefix in ["/a", "a/", "../a", "a b", &format!("{long}b")] {
-            assert!(ObjectNames::new(prefix, ClusterId::new([1; 16])).is_err(), "{prefix}");
+            assert!(
+                ObjectNames::new(prefix, ClusterId::new([1; 16])).is_err(),
+                "{prefix}"
+            );
         }
         assert!(ObjectNames::new(&long[..PREFIX_BYTES_MAX - 1], ClusterId::new([1; 16])).is_ok());
     }

@@ -56,7 +56,9 @@ impl StoreSettings {
         }
         match self {
             Self::Directory(directory) => {
-                let store = DirectoryStore::open(directory).await.map_err(OpenError::Directory)?;
+                let store = DirectoryStore::open(directory)
+                    .await
+                    .map_err(OpenError::Directory)?;
                 Ok(Arc::new(store))
             }
             Self::Bucket(settings) => match &settings.provider {
@@ -87,8 +89,13 @@ impl StoreSettings {
         store: &Arc<dyn ObjectStore>,
         prefix: &str,
     ) -> Result<Option<Probe>, OpenError> {
-        let Self::Bucket(BucketSettings { ca_file, .. }) = self else { return Ok(None) };
-        let http = HttpSettings { ca_file: ca_file.clone(), allows_plain_http: true };
+        let Self::Bucket(BucketSettings { ca_file, .. }) = self else {
+            return Ok(None);
+        };
+        let http = HttpSettings {
+            ca_file: ca_file.clone(),
+            allows_plain_http: true,
+        };
         let fetcher = Fetcher::new().with_http(http).map_err(OpenError::Trust)?;
         Ok(Some(Probe::new(Arc::clone(store), fetcher, prefix)))
     }
@@ -163,8 +170,12 @@ mod tests {
     async fn list_is_ordered_and_filtered_by_prefix() {
         let (stores, _root) = stores().await;
         // "-" and "." sort before "/", and "0" sorts after it.
-        let keys = ["a/b", "a-b", "a.b", "a/b-c/d", "a0", "ab/c", "a/b.c", "b", "a/b0/x"];
-        let prefixes = ["", "a", "a/", "a/b", "a/b-", "a-b", "b", "b/", "c", "a/b-c/d", "/"];
+        let keys = [
+            "a/b", "a-b", "a.b", "a/b-c/d", "a0", "ab/c", "a/b.c", "b", "a/b0/x",
+        ];
+        let prefixes = [
+            "", "a", "a/", "a/b", "a/b-", "a-b", "b", "b/", "c", "a/b-c/d", "/",
+        ];
         for store in stores {
             contract::check_listing(store, &keys, &prefixes).await;
         }
@@ -183,8 +194,10 @@ mod tests {
             std::fs::write(path, b"x").unwrap();
             memory.tamper(&key(&text), bytes("x"));
         }
-        let (by_directory, by_memory) =
-            (list_all(&directory, "p/").await, list_all(&memory, "p/").await);
+        let (by_directory, by_memory) = (
+            list_all(&directory, "p/").await,
+            list_all(&memory, "p/").await,
+        );
         assert_eq!(by_directory, by_memory);
         assert_eq!(by_memory.len(), 2 * LISTING_LEN_MAX + 100);
         assert!(by_memory.is_sorted_by(|a, b| a.key < b.key));
@@ -193,7 +206,10 @@ mod tests {
         let exact = MemoryStore::new();
         (0..LISTING_LEN_MAX).for_each(|number| exact.tamper(&key(&number.to_string()), bytes("x")));
         let listing = exact.list("", None).await.unwrap();
-        assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, false));
+        assert_eq!(
+            (listing.objects.len(), listing.more),
+            (LISTING_LEN_MAX, false)
+        );
     }
 
     #[tokio::test]
@@ -204,7 +220,12 @@ mod tests {
             format!("file://{}/a/b#range=3..9", root.display()),
             "mem:a/b#range=3..9".to_owned(),
         ]) {
-            assert_eq!(store.locate(&key("a/b"), 3..9, Duration::from_secs(1)).await, Ok(expected));
+            assert_eq!(
+                store
+                    .locate(&key("a/b"), 3..9, Duration::from_secs(1))
+                    .await,
+                Ok(expected)
+            );
         }
     }
 

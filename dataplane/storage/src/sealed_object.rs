@@ -67,9 +67,14 @@ impl ObjectKind {
     }
 
     fn of(number: u32) -> Option<Self> {
-        [Self::StreamKey, Self::Snapshot, Self::Archive, Self::IndexPage]
-            .into_iter()
-            .find(|kind| kind.number() == number)
+        [
+            Self::StreamKey,
+            Self::Snapshot,
+            Self::Archive,
+            Self::IndexPage,
+        ]
+        .into_iter()
+        .find(|kind| kind.number() == number)
     }
 
     fn name(self) -> &'static str {
@@ -95,14 +100,21 @@ impl ObjectKind {
     fn allows_frames(self, frame_count: u32, plain_bytes: u64) -> bool {
         let full = plain_bytes.div_ceil(TARGET_LEN);
         // A stream's section of an archive object has at least one op, which exceeds 64 bytes.
-        let most = if self == Self::Archive { full + plain_bytes / 64 } else { full };
+        let most = if self == Self::Archive {
+            full + plain_bytes / 64
+        } else {
+            full
+        };
         (full..=most).contains(&frame_count.into())
     }
 }
 
 /// The value of [`frame::TARGET_LEN`] as a `u64`.
 const TARGET_LEN: u64 = 256 << 10;
-const _: () = assert!(frame::TARGET_LEN == 256 << 10, "the two constants must be equal");
+const _: () = assert!(
+    frame::TARGET_LEN == 256 << 10,
+    "the two constants must be equal"
+);
 
 /// The identity that a sealed object is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,7 +163,12 @@ pub(crate) fn seal(
     keks: &Keks,
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
-    seal_frames(name, content.chunks(frame::TARGET_LEN).collect(), keks, entropy)
+    seal_frames(
+        name,
+        content.chunks(frame::TARGET_LEN).collect(),
+        keks,
+        entropy,
+    )
 }
 
 /// Works like [`seal`] on content that is already divided into frames. Each one is dropped as soon
@@ -163,7 +180,14 @@ pub(crate) fn seal_frames(
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
     let plain_len: usize = frames.iter().map(|frame| frame.as_ref().len()).sum();
-    seal_each(name, frames.into_iter(), plain_len, plain_len, keks, entropy)
+    seal_each(
+        name,
+        frames.into_iter(),
+        plain_len,
+        plain_len,
+        keks,
+        entropy,
+    )
 }
 
 /// Works like [`seal`] on `plain_len` bytes, with which `read` fills one frame at a time. The object
@@ -204,11 +228,19 @@ fn seal_each(
     let context = name.frame_context();
     let head_len = frame::head_len(HEADER_LEN, frame_count)?;
     let object = frame::reserve(head_len, frames.len(), reserved_len);
-    let binding = FrameBinding { number: 0, context: &context, keys: &keys };
+    let binding = FrameBinding {
+        number: 0,
+        context: &context,
+        keys: &keys,
+    };
     let (mut sealer, mut first_offset) = (FrameSealer::new(binding, entropy, object), 0);
     for frame in frames {
         let bytes = frame.as_ref();
-        sealer.push(&PlainFrame { first_offset, bytes, ..PlainFrame::default() });
+        sealer.push(&PlainFrame {
+            first_offset,
+            bytes,
+            ..PlainFrame::default()
+        });
         first_offset += bytes.len() as u64;
     }
     let (rows, mut object) = sealer.finish();
@@ -221,7 +253,10 @@ fn seal_each(
         kek_id: kek_id.to_owned(),
         wrapped_key,
     };
-    frame::put_head(&frame::seal_head(&header.encode(), &rows, &keys), &mut object);
+    frame::put_head(
+        &frame::seal_head(&header.encode(), &rows, &keys),
+        &mut object,
+    );
     Some(object.into())
 }
 
@@ -266,7 +301,11 @@ impl SealedObject {
         // A newer version may use the bytes of the codec and the cipher for something else.
         let is_damaged =
             opened.is_ok() || matches!(format, (0, _, _) | (VERSION, 0, _) | (VERSION, _, 0));
-        Err(if is_damaged { OpenError::Damaged } else { OpenError::Unsupported })
+        Err(if is_damaged {
+            OpenError::Damaged
+        } else {
+            OpenError::Unsupported
+        })
     }
 
     /// Opens the head as if its header named [`FORMAT`].
@@ -282,13 +321,12 @@ impl SealedObject {
         if header.name != *name {
             return Err(OpenError::Damaged);
         }
-        let key =
-            keks.unwrap_chunk_key(&header.kek_id, &header.wrapped_key).map_err(
-                |error| match error {
-                    UnwrapError::UnknownKek { kek_id } => OpenError::UnknownKek { kek_id },
-                    UnwrapError::WrongKey { kek_id } => OpenError::WrongKek { kek_id },
-                },
-            )?;
+        let key = keks
+            .unwrap_chunk_key(&header.kek_id, &header.wrapped_key)
+            .map_err(|error| match error {
+                UnwrapError::UnknownKek { kek_id } => OpenError::UnknownKek { kek_id },
+                UnwrapError::WrongKey { kek_id } => OpenError::WrongKek { kek_id },
+            })?;
         let keys = key.frame_keys(name.kind.name());
         frame::verify_head(&head, &keys)?;
         let bounds = TableBounds {
@@ -298,7 +336,13 @@ impl SealedObject {
         };
         let table = FrameTable::decode(&head, HEADER_LEN, &bounds)?;
         let (kind, context) = (name.kind, name.frame_context());
-        Ok(Self { kind, keys, context, table, plain_bytes: header.plain_bytes })
+        Ok(Self {
+            kind,
+            keys,
+            context,
+            table,
+            plain_bytes: header.plain_bytes,
+        })
     }
 
     /// Decrypts the frames of the whole `object` in order.
@@ -321,16 +365,29 @@ impl SealedObject {
     fn open_frame(&self, frame: usize, ciphertext: &[u8]) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let row = self.table.row(frame).ok_or(CorruptError)?;
         let number = u32::try_from(frame).map_err(|_| CorruptError)?;
-        let before = frame.checked_sub(1).and_then(|before| self.table.row(before));
-        let start = before.map_or(Some(0), |it| it.first_offset.checked_add(it.plain_len.into()));
+        let before = frame
+            .checked_sub(1)
+            .and_then(|before| self.table.row(before));
+        let start = before.map_or(Some(0), |it| {
+            it.first_offset.checked_add(it.plain_len.into())
+        });
         let is_next = start == Some(row.first_offset)
             && (self.kind == ObjectKind::Archive
                 || row.first_offset == u64::from(number) * TARGET_LEN);
         if !is_next || row.first_time_ms != 0 || row.batch_count != 0 {
             return Err(OpenError::Damaged);
         }
-        let binding = FrameBinding { number, context: &self.context, keys: &self.keys };
-        Ok(Zeroizing::new(frame::open(row, &binding, ciphertext, &mut Decompressor::default())?))
+        let binding = FrameBinding {
+            number,
+            context: &self.context,
+            keys: &self.keys,
+        };
+        Ok(Zeroizing::new(frame::open(
+            row,
+            &binding,
+            ciphertext,
+            &mut Decompressor::default(),
+        )?))
     }
 }
 
@@ -344,7 +401,11 @@ pub(crate) fn peek_header(bytes: &[u8]) -> Option<(ObjectIdentity, String)> {
 /// Returns the version, codec and cipher in the header, or `None` if there is no header.
 fn decode_format(bytes: &[u8]) -> Option<(u16, u8, u8)> {
     let version = bytes.strip_prefix(MAGIC.as_slice())?.first_chunk::<2>()?;
-    Some((u16::from_le_bytes(*version), *bytes.get(52)?, *bytes.get(53)?))
+    Some((
+        u16::from_le_bytes(*version),
+        *bytes.get(52)?,
+        *bytes.get(53)?,
+    ))
 }
 
 impl ObjectIdentity {
@@ -364,7 +425,10 @@ impl ObjectHeader {
         bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("144 fits 16 bits"));
         bytes.put_u32_le(self.name.kind.number());
         bytes.put_slice(self.name.cluster_id.as_bytes());
-        self.name.ident.iter().for_each(|part| bytes.put_u64_le(*part));
+        self.name
+            .ident
+            .iter()
+            .for_each(|part| bytes.put_u64_le(*part));
         bytes.put_u32_le(self.frame_count);
         bytes.put_u8(CODEC_ZSTD);
         bytes.put_u8(CIPHER_AES_256_CBC_BLAKE3);
@@ -396,7 +460,9 @@ impl ObjectHeader {
         let zero = rest.get_u16_le();
         let plain_bytes = rest.get_u64_le();
         let total_len = rest.get_u64_le();
-        let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(CorruptError)?;
+        let (kek_id, wrapped_key) = rest
+            .split_at_checked(KEK_ID_BYTES_MAX)
+            .ok_or(CorruptError)?;
         let is_valid = zero == 0
             && (1..=kind.plain_bytes_max()).contains(&plain_bytes)
             && kind.allows_frames(frame_count, plain_bytes);
@@ -404,7 +470,11 @@ impl ObjectHeader {
             return Err(CorruptError);
         }
         Ok(Self {
-            name: ObjectIdentity { kind, cluster_id, ident },
+            name: ObjectIdentity {
+                kind,
+                cluster_id,
+                ident,
+            },
             frame_count,
             plain_bytes,
             total_len,
@@ -416,7 +486,10 @@ impl ObjectHeader {
 
 /// Decodes the zero-padded KEK id field.
 fn decode_kek_id(field: &[u8]) -> Option<String> {
-    let len = field.iter().position(|&byte| byte == 0).unwrap_or(field.len());
+    let len = field
+        .iter()
+        .position(|&byte| byte == 0)
+        .unwrap_or(field.len());
     let (id, zeros) = field.split_at_checked(len)?;
     if zeros.iter().any(|&byte| byte != 0) {
         return None;
@@ -442,12 +515,18 @@ mod tests {
     }
 
     fn sealed_object(name: &ObjectIdentity, content: &[u8]) -> Vec<u8> {
-        seal(name, content, &keks(), &SeededEntropy::new(1)).unwrap().to_vec()
+        seal(name, content, &keks(), &SeededEntropy::new(1))
+            .unwrap()
+            .to_vec()
     }
 
     #[test]
     fn content_of_any_length_round_trips() {
-        let snapshot = ObjectIdentity { kind: ObjectKind::Snapshot, ident: [5, 2], ..NAME };
+        let snapshot = ObjectIdentity {
+            kind: ObjectKind::Snapshot,
+            ident: [5, 2],
+            ..NAME
+        };
         for len in [1, 15, 16, 17, 262_143, 262_144, 262_145, 1_000_000] {
             for random in [true, false] {
                 let mut content = vec![0; len];
@@ -455,7 +534,11 @@ mod tests {
                     SeededEntropy::new(3).fill(&mut content);
                 }
                 let object = sealed_object(&snapshot, &content);
-                assert_eq!(open(&snapshot, &object, &keks()).unwrap().as_slice(), content, "{len}");
+                assert_eq!(
+                    open(&snapshot, &object, &keks()).unwrap().as_slice(),
+                    content,
+                    "{len}"
+                );
             }
         }
     }
@@ -478,7 +561,11 @@ mod tests {
             assert!(open(&NAME, &changed, &keks).is_err(), "bit {bit}");
         }
         for len in 0..object.len() {
-            assert_eq!(open(&NAME, &object[..len], &keks), Err(OpenError::Damaged), "cut to {len}");
+            assert_eq!(
+                open(&NAME, &object[..len], &keks),
+                Err(OpenError::Damaged),
+                "cut to {len}"
+            );
         }
         for trailer in [&[0][..], &[16; 16], &object] {
             let longer = [&object, trailer].concat();
@@ -491,22 +578,46 @@ mod tests {
     fn object_is_bound_to_its_name() {
         let object = sealed_object(&NAME, b"content");
         let others = [
-            ObjectIdentity { kind: ObjectKind::Snapshot, ..NAME },
-            ObjectIdentity { cluster_id: ClusterId::new([0xc2; 16]), ..NAME },
-            ObjectIdentity { ident: [78, 0], ..NAME },
-            ObjectIdentity { ident: [77, 1], ..NAME },
+            ObjectIdentity {
+                kind: ObjectKind::Snapshot,
+                ..NAME
+            },
+            ObjectIdentity {
+                cluster_id: ClusterId::new([0xc2; 16]),
+                ..NAME
+            },
+            ObjectIdentity {
+                ident: [78, 0],
+                ..NAME
+            },
+            ObjectIdentity {
+                ident: [77, 1],
+                ..NAME
+            },
         ];
         for other in others {
-            assert_eq!(open(&other, &object, &keks()), Err(OpenError::Damaged), "{other:?}");
+            assert_eq!(
+                open(&other, &object, &keks()),
+                Err(OpenError::Damaged),
+                "{other:?}"
+            );
             // An attacker with bucket access can also rewrite the name in the header.
             let mut renamed = object.clone();
             renamed[..64].copy_from_slice(&sealed_object(&other, b"CONTENT")[..64]);
-            assert_eq!(open(&other, &renamed, &keks()), Err(OpenError::Damaged), "{other:?}");
+            assert_eq!(
+                open(&other, &renamed, &keks()),
+                Err(OpenError::Damaged),
+                "{other:?}"
+            );
             // The attacker can also combine one object's valid head with another object's frames.
             let other_object = sealed_object(&other, b"CONTENT");
             let head_len = HEADER_LEN + 80 + 32;
             let mixed = [&other_object[..head_len], &object[head_len..]].concat();
-            assert_eq!(open(&other, &mixed, &keks()), Err(OpenError::Damaged), "{other:?}");
+            assert_eq!(
+                open(&other, &mixed, &keks()),
+                Err(OpenError::Damaged),
+                "{other:?}"
+            );
         }
     }
 
@@ -515,10 +626,14 @@ mod tests {
     fn wrong_or_unknown_kek_is_rejected() {
         let object = sealed_object(&NAME, b"content");
         let other_key = Keks::parse(&Keks::generate("k1", &SeededEntropy::new(10))).unwrap();
-        let wrong = OpenError::WrongKek { kek_id: "k1".to_owned() };
+        let wrong = OpenError::WrongKek {
+            kek_id: "k1".to_owned(),
+        };
         assert_eq!(open(&NAME, &object, &other_key), Err(wrong));
         let other_id = Keks::parse(&Keks::generate("k2", &SeededEntropy::new(9))).unwrap();
-        let unknown = OpenError::UnknownKek { kek_id: "k1".to_owned() };
+        let unknown = OpenError::UnknownKek {
+            kek_id: "k1".to_owned(),
+        };
         assert_eq!(open(&NAME, &object, &other_id), Err(unknown));
     }
 
@@ -526,7 +641,10 @@ mod tests {
     #[test]
     fn swapped_wrapped_keys_and_frames_are_detected() {
         let content = vec![0; 600_000];
-        let name = ObjectIdentity { kind: ObjectKind::Snapshot, ..NAME };
+        let name = ObjectIdentity {
+            kind: ObjectKind::Snapshot,
+            ..NAME
+        };
         let entropy = SeededEntropy::new(1);
         let [one, two] =
             [(); 2].map(|()| seal(&name, &content, &keks(), &entropy).unwrap().to_vec());
@@ -535,8 +653,11 @@ mod tests {
         assert_eq!(open(&name, &exchanged, &keks()), Err(OpenError::Damaged));
         // The two full frames of zeros have ciphertexts of equal length.
         let head_len = HEADER_LEN + 3 * 80 + 32;
-        let frame_len =
-            usize::try_from(frame::FrameRow::decode(&one[144..224], 1 << 20).unwrap().cipher_len());
+        let frame_len = usize::try_from(
+            frame::FrameRow::decode(&one[144..224], 1 << 20)
+                .unwrap()
+                .cipher_len(),
+        );
         let frame_len = frame_len.unwrap();
         let mut swapped = one.clone();
         let (first, second) = swapped[head_len..head_len + 2 * frame_len].split_at_mut(frame_len);
@@ -553,14 +674,30 @@ mod tests {
             let mut changed = object.clone();
             assert_eq!(changed[at], 1, "byte {at}");
             changed[at] = 2;
-            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Damaged), "byte {at}");
+            assert_eq!(
+                open(&NAME, &changed, &keks()),
+                Err(OpenError::Damaged),
+                "byte {at}"
+            );
             // The MAC of a newer object covers its own format.
             changed[HEADER_LEN + 80] ^= 1;
-            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Unsupported), "byte {at}");
+            assert_eq!(
+                open(&NAME, &changed, &keks()),
+                Err(OpenError::Unsupported),
+                "byte {at}"
+            );
             changed[at] = 0;
-            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Damaged), "byte {at}");
+            assert_eq!(
+                open(&NAME, &changed, &keks()),
+                Err(OpenError::Damaged),
+                "byte {at}"
+            );
             changed[8] = 2;
-            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Unsupported), "byte {at}");
+            assert_eq!(
+                open(&NAME, &changed, &keks()),
+                Err(OpenError::Unsupported),
+                "byte {at}"
+            );
         }
     }
 
@@ -569,12 +706,22 @@ mod tests {
     fn header_with_oversized_fields_is_rejected() {
         let object = sealed_object(&NAME, b"content");
         // Corrupt frame_count, the reserved field, plain_bytes, total_len and the KEK id padding.
-        for (at, value) in
-            [(48, 0xff), (51, 0xff), (54, 1), (56, 0xff), (63, 0xff), (71, 0xff), (103, b'x')]
-        {
+        for (at, value) in [
+            (48, 0xff),
+            (51, 0xff),
+            (54, 1),
+            (56, 0xff),
+            (63, 0xff),
+            (71, 0xff),
+            (103, b'x'),
+        ] {
             let mut changed = object.clone();
             changed[at] = value;
-            assert_eq!(open(&NAME, &changed, &keks()), Err(OpenError::Damaged), "byte {at}");
+            assert_eq!(
+                open(&NAME, &changed, &keks()),
+                Err(OpenError::Damaged),
+                "byte {at}"
+            );
         }
     }
 }

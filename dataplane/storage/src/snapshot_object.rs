@@ -85,7 +85,11 @@ pub fn image_sha256(
 }
 
 fn identity(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {
-    ObjectIdentity { kind: ObjectKind::Snapshot, cluster_id, ident: [id.index, id.term] }
+    ObjectIdentity {
+        kind: ObjectKind::Snapshot,
+        cluster_id,
+        ident: [id.index, id.term],
+    }
 }
 
 #[cfg(test)]
@@ -110,7 +114,11 @@ mod tests {
         assert_eq!(sha256, Ok(Sha256::digest(&image).into()));
         let damaged = |result| matches!(result, Err(OpenError::Damaged(_)));
         assert!(damaged(opened(ClusterId::new([2; 16]), id, &bytes)));
-        assert!(damaged(opened(cluster_id, SnapshotId { index: 8, ..id }, &bytes)));
+        assert!(damaged(opened(
+            cluster_id,
+            SnapshotId { index: 8, ..id },
+            &bytes
+        )));
         assert!(damaged(opened(cluster_id, id, &bytes[..bytes.len() - 1])));
         assert_eq!(seal(cluster_id, id, &[], &keks, &SystemEntropy), None);
     }

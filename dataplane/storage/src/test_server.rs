@@ -64,7 +64,12 @@ impl CannedResponse {
     pub(crate) fn new(status: u16, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         let headers = vec![("content-length".to_owned(), body.len().to_string())];
-        Self { status, headers, pieces: [body].into(), end: BodyEnd::Complete }
+        Self {
+            status,
+            headers,
+            pieces: [body].into(),
+            end: BodyEnd::Complete,
+        }
     }
 
     /// Builds an S3 error response.
@@ -184,7 +189,12 @@ impl TestServer {
                 connections.spawn(async move { connection(socket, tls, respond, log).await });
             }
         });
-        Self { address, scheme, received, _task: task }
+        Self {
+            address,
+            scheme,
+            received,
+            _task: task,
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -221,10 +231,19 @@ async fn connection<A>(
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
             let target = head.uri.path_and_query().unwrap().to_string();
-            let received =
-                RecordedRequest { method: head.method, target, headers: head.headers, body };
+            let received = RecordedRequest {
+                method: head.method,
+                target,
+                headers: head.headers,
+                body,
+            };
             log.lock().unwrap().push(received.clone());
-            let CannedResponse { status, headers, pieces, end } = respond(&received);
+            let CannedResponse {
+                status,
+                headers,
+                pieces,
+                end,
+            } = respond(&received);
             let mut response = Response::builder().status(status);
             for (name, value) in headers {
                 response = response.header(name, value);
@@ -235,9 +254,15 @@ async fn connection<A>(
     let http = hyper::server::conn::http1::Builder::new();
     // Tests check connection errors on the client side.
     let _ended = match tls {
-        None => http.serve_connection(TokioIo::new(socket), service).await.is_ok(),
+        None => http
+            .serve_connection(TokioIo::new(socket), service)
+            .await
+            .is_ok(),
         Some(tls) => match tls.accept(socket).await {
-            Ok(socket) => http.serve_connection(TokioIo::new(socket), service).await.is_ok(),
+            Ok(socket) => http
+                .serve_connection(TokioIo::new(socket), service)
+                .await
+                .is_ok(),
             Err(_) => false,
         },
     };
@@ -249,7 +274,9 @@ pub(crate) struct TestCa(CertifiedIssuer<'static, KeyPair>);
 impl TestCa {
     pub(crate) fn new(name: &str) -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
@@ -266,12 +293,17 @@ impl TestCa {
     /// Issues a certificate for `address` and `localhost` that expires in `year`.
     pub(crate) fn issue_until(&self, address: &str, year: i32) -> Certificate {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-        params.subject_alt_names.push(SanType::IpAddress(address.parse().unwrap()));
+        params
+            .subject_alt_names
+            .push(SanType::IpAddress(address.parse().unwrap()));
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();
-        Certificate { chain: certificate.pem(), key: key.serialize_pem() }
+        Certificate {
+            chain: certificate.pem(),
+            key: key.serialize_pem(),
+        }
     }
 }
 

@@ -159,7 +159,10 @@ pub(crate) fn sources<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| {
-        match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        match error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref)
+        {
             Some(inner) => Some(inner as &(dyn Error + 'static)),
             None => error.source(),
         }
@@ -170,7 +173,10 @@ fn tls_cause(error: &(dyn Error + 'static)) -> Option<FailureCause> {
     let error = error.downcast_ref::<rustls::Error>()?;
     if let rustls::Error::InvalidCertificate(error) = error {
         // A CA with the right name but a different key results in a bad signature.
-        if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
+        if matches!(
+            error,
+            CertificateError::UnknownIssuer | CertificateError::BadSignature
+        ) {
             return Some(FailureCause::UntrustedIssuer);
         }
         if matches!(
@@ -201,7 +207,10 @@ fn socket_cause(error: &(dyn Error + 'static)) -> Option<FailureCause> {
         if kind == ErrorKind::ConnectionRefused {
             return Some(FailureCause::ConnectRefused);
         }
-        if matches!(kind, ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) {
+        if matches!(
+            kind,
+            ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+        ) {
             return Some(FailureCause::Unreachable);
         }
         if kind == ErrorKind::TimedOut {
@@ -231,12 +240,18 @@ fn socket_cause(error: &(dyn Error + 'static)) -> Option<FailureCause> {
         return None;
     }
     // The connector's error type is private, so match on its message.
-    error.to_string().starts_with("dns error").then_some(FailureCause::DnsFailure)
+    error
+        .to_string()
+        .starts_with("dns error")
+        .then_some(FailureCause::DnsFailure)
 }
 
 /// Truncates remote text and puts it on one line.
 pub(crate) fn sanitize(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_LEN_MAX).collect()
+    text.chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .take(TEXT_LEN_MAX)
+        .collect()
 }
 
 /// The maximum size of a CA file in bytes. Debian's bundle is 220 kB.
@@ -258,8 +273,13 @@ pub enum TrustError {
 
 /// Reads and validates a CA file, and returns its PEM text.
 pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<u8>, TrustError> {
-    let failed = |reason: String| TrustError::File { path: path.display().to_string(), reason };
-    let len = std::fs::metadata(path).map_err(|error| failed(error.to_string()))?.len();
+    let failed = |reason: String| TrustError::File {
+        path: path.display().to_string(),
+        reason,
+    };
+    let len = std::fs::metadata(path)
+        .map_err(|error| failed(error.to_string()))?
+        .len();
     if len > CA_FILE_LEN_MAX {
         return Err(failed(format!(
             "the CA file has {len} bytes, but the limit is {CA_FILE_LEN_MAX}"
@@ -275,7 +295,9 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
         let certificate = certificate.map_err(|error| format!("invalid PEM: {error}"))?;
-        roots.add(certificate).map_err(|error| format!("invalid certificate: {error}"))?;
+        roots
+            .add(certificate)
+            .map_err(|error| format!("invalid certificate: {error}"))?;
     }
     if roots.is_empty() {
         return Err("the file contains no certificate".to_owned());
@@ -288,18 +310,24 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
 pub(crate) fn client_config(pem: Option<&[u8]>) -> Result<ClientConfig, TrustError> {
     let builder = match pem {
         Some(pem) => {
-            let roots = roots(pem)
-                .map_err(|reason| TrustError::File { path: "the CA file".to_owned(), reason })?;
+            let roots = roots(pem).map_err(|reason| TrustError::File {
+                path: "the CA file".to_owned(),
+                reason,
+            })?;
             builder().with_root_certificates(roots)
         }
-        None => builder().with_native_roots().map_err(|_| TrustError::NoNativeRoots)?,
+        None => builder()
+            .with_native_roots()
+            .map_err(|_| TrustError::NoNativeRoots)?,
     };
     Ok(builder.with_no_client_auth())
 }
 
 /// Builds a TLS client configuration that trusts no CA.
 fn empty_trust_config() -> ClientConfig {
-    builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
+    builder()
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth()
 }
 
 /// Selects the crypto provider explicitly, so that the process-wide default does not matter.
@@ -385,7 +413,10 @@ impl FromStr for ContentRange {
             let (first, last) = range.split_once('-')?;
             let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
             let (end, total_len) = (last.checked_add(1)?, total.parse().ok()?);
-            (first < end && end <= total_len).then_some(Self { range: first..end, total_len })
+            (first < end && end <= total_len).then_some(Self {
+                range: first..end,
+                total_len,
+            })
         };
         parsed().ok_or(InvalidContentRange)
     }
@@ -438,16 +469,26 @@ mod tests {
             ("2002:a9fd:a9fe::1", true),
             ("2001:db8::1", true),
         ] {
-            assert_eq!(is_allowed_address(address.parse().unwrap()), allowed, "{address}");
+            assert_eq!(
+                is_allowed_address(address.parse().unwrap()),
+                allowed,
+                "{address}"
+            );
         }
     }
 
     #[test]
     fn content_range_must_be_within_the_object() {
-        for (text, range, total_len) in
-            [("bytes 3-9/20", 3..10, 20), ("bytes 0-0/1", 0..1, 1), ("bytes 19-19/20", 19..20, 20)]
-        {
-            assert_eq!(text.parse(), Ok(ContentRange { range, total_len }), "{text}");
+        for (text, range, total_len) in [
+            ("bytes 3-9/20", 3..10, 20),
+            ("bytes 0-0/1", 0..1, 1),
+            ("bytes 19-19/20", 19..20, 20),
+        ] {
+            assert_eq!(
+                text.parse(),
+                Ok(ContentRange { range, total_len }),
+                "{text}"
+            );
         }
         for text in [
             "",
@@ -461,7 +502,11 @@ mod tests {
             "bytes 3-18446744073709551615/18446744073709551615",
             "items 3-9/20",
         ] {
-            assert_eq!(text.parse::<ContentRange>(), Err(InvalidContentRange), "{text}");
+            assert_eq!(
+                text.parse::<ContentRange>(),
+                Err(InvalidContentRange),
+                "{text}"
+            );
         }
     }
 }

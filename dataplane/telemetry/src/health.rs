@@ -22,7 +22,10 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub type ProbeResult = Result<(), String>;
 
 /// The health probes of a process. Implementations must not block.
-#[expect(clippy::missing_errors_doc, reason = "the result type documents the error")]
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "the result type documents the error"
+)]
 pub trait Health: Send + Sync + 'static {
     /// Checks that startup is making progress or has finished. Repeated failures restart the
     /// process.
@@ -78,7 +81,10 @@ impl StallMonitor {
     /// Starts monitoring at the current counter value.
     #[must_use]
     pub fn new(counter: u64) -> Self {
-        Self(Mutex::new(LastProgress { counter, at: Instant::now() }))
+        Self(Mutex::new(LastProgress {
+            counter,
+            at: Instant::now(),
+        }))
     }
 
     /// Records the current counter value and returns the time since it last changed. A change is
@@ -86,7 +92,10 @@ impl StallMonitor {
     pub fn stalled_for(&self, counter: u64) -> Duration {
         let mut last = self.0.lock();
         if last.counter != counter {
-            *last = LastProgress { counter, at: Instant::now() };
+            *last = LastProgress {
+                counter,
+                at: Instant::now(),
+            };
         }
         last.at.elapsed()
     }
@@ -101,7 +110,10 @@ pub fn check_progress(what: &str, stalled_for: Duration) -> ProbeResult {
     if stalled_for <= STALL_TIMEOUT {
         Ok(())
     } else {
-        Err(format!("{what} has made no progress for {} s", stalled_for.as_secs()))
+        Err(format!(
+            "{what} has made no progress for {} s",
+            stalled_for.as_secs()
+        ))
     }
 }
 
@@ -138,7 +150,10 @@ mod tests {
         advance(STALL_TIMEOUT).await;
         assert_eq!(verdict(), Ok(()));
         advance(SECOND).await;
-        assert_eq!(verdict(), Err("the disk has made no progress for 61 s".to_owned()));
+        assert_eq!(
+            verdict(),
+            Err("the disk has made no progress for 61 s".to_owned())
+        );
         pulse.beat();
         assert_eq!(verdict(), Ok(()));
         advance(SECOND).await;

@@ -22,11 +22,21 @@ use crate::terminal;
 #[group(skip)]
 pub struct Args {
     /// Log filter: a level, or per-target levels such as `pyramid_writer=debug,warn`.
-    #[arg(long, env = "PYRAMID_LOG", default_value = "info", value_name = "FILTER")]
+    #[arg(
+        long,
+        env = "PYRAMID_LOG",
+        default_value = "info",
+        value_name = "FILTER"
+    )]
     pub log: String,
 
     /// Log output format.
-    #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
+    #[arg(
+        long,
+        env = "PYRAMID_LOG_FORMAT",
+        default_value = "text",
+        value_name = "FORMAT"
+    )]
     pub log_format: LogFormat,
 }
 
@@ -100,19 +110,26 @@ pub fn subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, Error> {
     let names_raft = filter.contains(RAFT_LIBRARY);
-    let filter = EnvFilter::try_new(filter)
-        .map_err(|source| Error::Filter { filter: filter.to_owned(), source })?;
+    let filter = EnvFilter::try_new(filter).map_err(|source| Error::Filter {
+        filter: filter.to_owned(),
+        source,
+    })?;
     let lines = fmt::layer().with_writer(EscapingWriter(writer));
     let lines = match format {
         LogFormat::Text => lines.boxed(),
-        LogFormat::Json => {
-            lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
-        }
+        LogFormat::Json => lines
+            .json()
+            .flatten_event(true)
+            .with_current_span(false)
+            .with_span_list(false)
+            .boxed(),
     };
     let filter = filter.and(filter_fn(move |event| {
         is_safe_to_log(event) && (names_raft || !is_raft_noise(event))
     }));
-    Ok(Box::new(tracing_subscriber::registry().with(lines.with_filter(filter))))
+    Ok(Box::new(
+        tracing_subscriber::registry().with(lines.with_filter(filter)),
+    ))
 }
 
 /// Escapes each event. The formatter passes a whole event to one `write` call.
@@ -221,7 +238,10 @@ mod tests {
                 tracing::warn!(target: "hyper", "connection lost");
             });
 
-            assert!(!written.contains("a signature") && !written.contains("a URL"), "{written}");
+            assert!(
+                !written.contains("a signature") && !written.contains("a URL"),
+                "{written}"
+            );
             assert!(written.contains("connection lost"), "{written}");
         }
     }
@@ -283,7 +303,10 @@ mod tests {
         assert!(text.ends_with(expected), "{text:?}");
         let json = log(LogFormat::Json);
         assert!(json.is_ascii(), "{json:?}");
-        assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()["remote"], remote);
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(&json).unwrap()["remote"],
+            remote
+        );
     }
 
     #[test]
@@ -296,7 +319,9 @@ mod tests {
 
     #[test]
     fn invalid_filter_is_named_in_the_error() {
-        let error = subscriber("pyramid=loud", LogFormat::Text, io::sink).err().unwrap();
+        let error = subscriber("pyramid=loud", LogFormat::Text, io::sink)
+            .err()
+            .unwrap();
         let expected = "--log \"pyramid=loud\": expected a level such as info, or a filter such as \
              pyramid_writer=debug";
         assert_eq!(error.to_string(), expected);

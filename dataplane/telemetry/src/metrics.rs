@@ -68,8 +68,14 @@ pub struct Scrape<'a>(DescriptorEncoder<'a>);
 /// The labels of one series.
 type Labels<'a> = [(&'static str, &'a str)];
 
-#[expect(clippy::missing_errors_doc, reason = "every method only propagates encoder errors")]
-#[expect(clippy::needless_pass_by_value, reason = "passing values keeps call sites short")]
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "every method only propagates encoder errors"
+)]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "passing values keeps call sites short"
+)]
 impl Scrape<'_> {
     /// Writes a gauge with one series.
     pub fn gauge(
@@ -79,7 +85,8 @@ impl Scrape<'_> {
         help: &str,
         value: impl EncodeGaugeValue,
     ) -> fmt::Result {
-        self.metric(name, unit.as_ref(), help, MetricType::Gauge)?.encode_gauge(&value)
+        self.metric(name, unit.as_ref(), help, MetricType::Gauge)?
+            .encode_gauge(&value)
     }
 
     /// Writes a gauge that has a series only if `value` is set.
@@ -154,7 +161,8 @@ impl Scrape<'_> {
         kind: MetricType,
     ) -> Result<MetricEncoder<'s>, fmt::Error> {
         // The registry appends a full stop to the help text of its metrics, so do the same here.
-        self.0.encode_descriptor(name, &format!("{help}."), unit, kind)
+        self.0
+            .encode_descriptor(name, &format!("{help}."), unit, kind)
     }
 }
 
@@ -199,7 +207,10 @@ struct CertificateCollector(WatchCertificate);
 impl Collector for CertificateCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let certificate = (self.0)();
-        let Certificate { not_after_ms, reload_failures } = certificate.unwrap_or_default();
+        let Certificate {
+            not_after_ms,
+            reload_failures,
+        } = certificate.unwrap_or_default();
         scrape.gauge_if(
             "certificate_not_after_timestamp",
             Some(Unit::Seconds),
@@ -269,7 +280,9 @@ mod tests {
         let text = text(&registry);
         let bucket = |le: &str| {
             let line = format!("took_seconds_bucket{{le=\"{le}\"}} ");
-            text.lines().find_map(|found| found.strip_prefix(line.as_str())).unwrap()
+            text.lines()
+                .find_map(|found| found.strip_prefix(line.as_str()))
+                .unwrap()
         };
         let found = ["0.0001", "0.00025", "60.0", "300.0", "+Inf"].map(bucket);
         assert_eq!(found, ["1", "2", "2", "3", "4"]);
@@ -284,9 +297,18 @@ mod tests {
         registry.register_with_unit("took", "Time taken", Unit::Seconds, histograms.clone());
         histograms.observe(TestLabel::Live, Duration::from_secs(1));
         let text = text(&registry);
-        assert!(text.contains("took_seconds_count{kind=\"live\"} 1\n"), "{text}");
-        assert!(text.contains("took_seconds_count{kind=\"chunk\"} 0\n"), "{text}");
-        assert!(text.contains("took_seconds_bucket{le=\"1.0\",kind=\"live\"} 1\n"), "{text}");
+        assert!(
+            text.contains("took_seconds_count{kind=\"live\"} 1\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("took_seconds_count{kind=\"chunk\"} 0\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("took_seconds_bucket{le=\"1.0\",kind=\"live\"} 1\n"),
+            "{text}"
+        );
     }
 
     struct TestCollector;
@@ -327,7 +349,10 @@ mod tests {
         registry.register("open", "Open reads", gauges.clone());
         let series = || {
             let text = text(&registry);
-            let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
+            let lines = text
+                .lines()
+                .filter(|line| !line.starts_with('#'))
+                .map(str::to_owned);
             lines.collect::<Vec<_>>()
         };
         let held = (
@@ -335,9 +360,15 @@ mod tests {
             gauges.hold(TestLabel::Live),
             gauges.hold(TestLabel::Chunk),
         );
-        assert_eq!(series(), ["open{kind=\"live\"} 2", "open{kind=\"chunk\"} 1"]);
+        assert_eq!(
+            series(),
+            ["open{kind=\"live\"} 2", "open{kind=\"chunk\"} 1"]
+        );
         drop(held);
-        assert_eq!(series(), ["open{kind=\"live\"} 0", "open{kind=\"chunk\"} 0"]);
+        assert_eq!(
+            series(),
+            ["open{kind=\"live\"} 0", "open{kind=\"chunk\"} 0"]
+        );
     }
 
     #[test]
@@ -347,11 +378,16 @@ mod tests {
             register_certificate(&mut registry, Arc::new(move || certificate));
             let text = text(&registry);
             assert_eq!(text.matches("# HELP ").count(), 2);
-            let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
+            let lines = text
+                .lines()
+                .filter(|line| !line.starts_with('#'))
+                .map(str::to_owned);
             lines.collect::<Vec<_>>()
         };
-        let shown =
-            series(Some(Certificate { not_after_ms: 1_700_000_000_500, reload_failures: 1 }));
+        let shown = series(Some(Certificate {
+            not_after_ms: 1_700_000_000_500,
+            reload_failures: 1,
+        }));
         let expected = [
             "p_certificate_not_after_timestamp_seconds 1700000000.5",
             "p_certificate_reload_failures_total 1",

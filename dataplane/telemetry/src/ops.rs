@@ -68,7 +68,11 @@ pub async fn serve(
     registry: Registry,
     shutdown: CancellationToken,
 ) {
-    let ops = Arc::new(OpsServer { health, registry, cached_metrics: Mutex::default() });
+    let ops = Arc::new(OpsServer {
+        health,
+        registry,
+        cached_metrics: Mutex::default(),
+    });
     let mut connections = JoinSet::new();
     let limit = FairLimit::new(CONNECTIONS_MAX);
     loop {
@@ -123,9 +127,13 @@ async fn serve_connection(ops: Arc<OpsServer>, connection: AcceptedConnection, m
 impl OpsServer {
     fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if *method != Method::GET && *method != Method::HEAD {
-            let mut response =
-                text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed\n");
-            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            let mut response = text(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "only GET and HEAD are allowed\n",
+            );
+            response
+                .headers_mut()
+                .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }
         match path {
@@ -168,7 +176,10 @@ fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

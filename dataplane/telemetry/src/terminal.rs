@@ -40,7 +40,10 @@ pub fn shell_quote(word: &str) -> Cow<'_, str> {
         return Cow::Borrowed(word);
     }
     // fish reads a backslash inside of single quotes as an escape, so it goes outside of them too.
-    let parts: Vec<_> = word.split('\\').map(|part| part.replace('\'', r"'\''")).collect();
+    let parts: Vec<_> = word
+        .split('\\')
+        .map(|part| part.replace('\'', r"'\''"))
+        .collect();
     Cow::Owned(format!("'{}'", parts.join(r"'\\'")))
 }
 
@@ -61,14 +64,23 @@ mod tests {
     #[test]
     fn controls_and_invalid_bytes_are_escaped() {
         let cases: [(&[u8], &str); 7] = [
-            (b"\x1b[2J\x1b]52;c;eA==\x07", r"\u001b[2J\u001b]52;c;eA==\u0007"),
+            (
+                b"\x1b[2J\x1b]52;c;eA==\x07",
+                r"\u001b[2J\u001b]52;c;eA==\u0007",
+            ),
             (b"ok\r\nforged\t\x08\0", r"ok\r\nforged\t\u0008\u0000"),
             (b"\x1f ~\x7f", r"\u001f ~\u007f"),
-            ("\u{80}\u{9b}\u{9f}\u{a0}".as_bytes(), "\\u0080\\u009b\\u009f\u{a0}"),
+            (
+                "\u{80}\u{9b}\u{9f}\u{a0}".as_bytes(),
+                "\\u0080\\u009b\\u009f\u{a0}",
+            ),
             (b"\x9b2J\xff\xe2\x80", r"\x9b2J\xff\xe2\x80"),
             // This is an overlong encoding of ESC.
             (b"\xc0\x9b", r"\xc0\x9b"),
-            ("a\u{202e}b\u{2066}\u{2028}\u{61c}".as_bytes(), r"a\u202eb\u2066\u2028\u061c"),
+            (
+                "a\u{202e}b\u{2066}\u{2028}\u{61c}".as_bytes(),
+                r"a\u202eb\u2066\u2028\u061c",
+            ),
         ];
         for (bytes, expected) in cases {
             assert_eq!(escape(bytes), expected);
@@ -98,7 +110,9 @@ mod tests {
 
     #[test]
     fn escaped_json_keeps_its_value() {
-        let text: String = ('\0'..='\u{2100}').flat_map(|character| ['\\', character]).collect();
+        let text: String = ('\0'..='\u{2100}')
+            .flat_map(|character| ['\\', character])
+            .collect();
         let json = serde_json::to_vec(&text).unwrap();
         let escaped = escape(&json);
         assert!(!escaped.contains(needs_escape));

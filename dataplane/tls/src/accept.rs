@@ -54,7 +54,9 @@ type PendingAccept = Pin<Box<dyn Future<Output = io::Result<AcceptedConnection>>
 
 impl<A: fmt::Debug> fmt::Debug for TlsAccept<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsAccept").field("inner", &self.inner).finish_non_exhaustive()
+        f.debug_struct("TlsAccept")
+            .field("inner", &self.inner)
+            .finish_non_exhaustive()
     }
 }
 
@@ -73,8 +75,17 @@ impl Tls {
 
 impl<A> TlsAccept<A> {
     fn new(tls: Tls, clients: ClientPolicy, inner: A) -> Self {
-        let state = Mutex::new(AcceptState { handshakes: JoinSet::new(), next: None });
-        Self { tls, clients, inner: Arc::new(inner), limit: FairLimit::new(HANDSHAKES_MAX), state }
+        let state = Mutex::new(AcceptState {
+            handshakes: JoinSet::new(),
+            next: None,
+        });
+        Self {
+            tls,
+            clients,
+            inner: Arc::new(inner),
+            limit: FairLimit::new(HANDSHAKES_MAX),
+            state,
+        }
     }
 
     /// Returns the underlying listener.
@@ -150,7 +161,10 @@ async fn handshake(
         Ok(Ok(stream)) => match authenticate(&stream, clients) {
             Ok(client) => {
                 tls.count_handshake();
-                let peer = Peer { address: peer, ..client };
+                let peer = Peer {
+                    address: peer,
+                    ..client
+                };
                 return Some(AcceptedConnection::new(Box::new(stream), peer));
             }
             Err(reason) => {
@@ -160,14 +174,22 @@ async fn handshake(
         },
         Ok(Err((error, connection))) => {
             let connection: BoxIo = Box::new(connection);
-            (RefusalReason::of(&error), error_chain(&error), Some(connection))
+            (
+                RefusalReason::of(&error),
+                error_chain(&error),
+                Some(connection),
+            )
         }
         Err(_elapsed) => (RefusalReason::Timeout, String::new(), None),
     };
     tls.count_refusal(reason);
     // This is logged at debug level, because any client could flood a higher one. Alerts use the
     // counter.
-    tracing::debug!(peer, reason = reason.as_str(), "connection refused: {cause}");
+    tracing::debug!(
+        peer,
+        reason = reason.as_str(),
+        "connection refused: {cause}"
+    );
     if let Some(connection) = connection {
         close_gracefully(connection).await;
     }
@@ -202,9 +224,15 @@ fn authenticate<IO>(stream: &TlsStream<IO>, clients: ClientPolicy) -> Result<Pee
         ClientPolicy::Anonymous(Protocols::Grpc) => return Ok(Peer::default()),
         ClientPolicy::Authenticated => {}
     }
-    let leaf =
-        session.peer_certificates().and_then(<[_]>::first).ok_or(RefusalReason::NoCertificate)?;
+    let leaf = session
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .ok_or(RefusalReason::NoCertificate)?;
     let leaf = leaf::read(leaf).map_err(|_unreadable| RefusalReason::Identity)?;
     let namespace_uid = leaf.namespace_uid().map(Arc::from);
-    Ok(Peer { identity: Some(leaf.identity), namespace_uid, ..Peer::default() })
+    Ok(Peer {
+        identity: Some(leaf.identity),
+        namespace_uid,
+        ..Peer::default()
+    })
 }

@@ -223,7 +223,9 @@ impl Authority {
         clock: &dyn Clock,
     ) -> Result<Self, Error> {
         if SpiffeId::operator(trust_domain).is_err() {
-            return Err(Error::TrustDomain { trust_domain: trust_domain.to_owned() });
+            return Err(Error::TrustDomain {
+                trust_domain: trust_domain.to_owned(),
+            });
         }
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Generate)?;
         let now_ms = clock.wall_ms();
@@ -263,7 +265,13 @@ impl Authority {
         let issuer = Issuer::from_ca_cert_der(&der, key)
             .map_err(|_unusual| "its certificate has unsupported fields")?;
         let certificate_pem = certificate_pem.to_owned();
-        Ok(Self { trust_domain, issuer, certificate_pem, not_before_ms, not_after_ms })
+        Ok(Self {
+            trust_domain,
+            issuer,
+            certificate_pem,
+            not_before_ms,
+            not_after_ms,
+        })
     }
 
     /// Parses a root certificate and its key from PEM.
@@ -272,8 +280,9 @@ impl Authority {
     ///
     /// Fails if either is invalid or if they do not match.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, InvalidCaError> {
-        let key = KeyPair::from_pem(key_pem)
-            .map_err(|_damaged| InvalidCaError { reason: "its key is not PKCS#8 PEM" })?;
+        let key = KeyPair::from_pem(key_pem).map_err(|_damaged| InvalidCaError {
+            reason: "its key is not PKCS#8 PEM",
+        })?;
         Self::new(certificate_pem, key).map_err(|reason| InvalidCaError { reason })
     }
 
@@ -320,10 +329,17 @@ impl Authority {
                 Err(source) => Err(Error::File { path, source }),
             }
         };
-        let damaged = |reason| Error::Damaged { directory: directory.to_owned(), reason };
+        let damaged = |reason| Error::Damaged {
+            directory: directory.to_owned(),
+            reason,
+        };
         let (key, certificate) = match (read(KEY_FILE)?, read(CERTIFICATE_FILE)?) {
             (Some(key), Some(certificate)) => (key, certificate),
-            (None, None) => return Err(Error::Missing { directory: directory.to_owned() }),
+            (None, None) => {
+                return Err(Error::Missing {
+                    directory: directory.to_owned(),
+                });
+            }
             (None, Some(_)) => return Err(damaged("its key is missing")),
             (Some(_), None) => return Err(damaged("its certificate is missing")),
         };
@@ -338,7 +354,10 @@ impl Authority {
     ///
     /// Returns [`Error::Exists`] rather than overwriting a CA, or [`Error::File`].
     pub fn save(&self, directory: &Path) -> Result<(), Error> {
-        let in_directory = |source| Error::File { path: directory.to_owned(), source };
+        let in_directory = |source| Error::File {
+            path: directory.to_owned(),
+            source,
+        };
         let mut temporary = directory.as_os_str().to_owned();
         temporary.push(".new");
         let temporary = PathBuf::from(temporary);
@@ -352,7 +371,11 @@ impl Authority {
         let key = self.issuer.key().serialize_pem();
         for (name, text, mode) in [
             (KEY_FILE, key.as_str(), FileMode::Private),
-            (CERTIFICATE_FILE, self.certificate_pem.as_str(), FileMode::Public),
+            (
+                CERTIFICATE_FILE,
+                self.certificate_pem.as_str(),
+                FileMode::Public,
+            ),
         ] {
             let path = temporary.join(name);
             files::write_new(&path, text.as_bytes(), mode)
@@ -361,14 +384,22 @@ impl Authority {
         sync_directory(&temporary).map_err(in_directory)?;
         // The rename fails if the directory exists and is not empty.
         fs::rename(&temporary, directory).map_err(|source| {
-            let is_there = [io::ErrorKind::DirectoryNotEmpty, io::ErrorKind::AlreadyExists];
+            let is_there = [
+                io::ErrorKind::DirectoryNotEmpty,
+                io::ErrorKind::AlreadyExists,
+            ];
             if is_there.contains(&source.kind()) {
-                Error::Exists { directory: directory.to_owned() }
+                Error::Exists {
+                    directory: directory.to_owned(),
+                }
             } else {
                 in_directory(source)
             }
         })?;
-        directory.parent().map_or(Ok(()), sync_directory).map_err(in_directory)
+        directory
+            .parent()
+            .map_or(Ok(()), sync_directory)
+            .map_err(in_directory)
     }
 
     /// Returns the trust domain that this CA issues certificates for.
@@ -400,7 +431,9 @@ impl Authority {
     /// such a root, but others reject it.
     #[must_use]
     pub fn valid_from(&self, clock: &dyn Clock) -> Option<Timestamp> {
-        (clock.wall_ms() < self.not_before_ms).then_some(Timestamp { ms: self.not_before_ms })
+        (clock.wall_ms() < self.not_before_ms).then_some(Timestamp {
+            ms: self.not_before_ms,
+        })
     }
 
     /// Generates a key and issues a leaf for it.
@@ -410,8 +443,15 @@ impl Authority {
     /// Fails if the identity or the names are not acceptable, or if the root is about to expire.
     pub fn issue(&self, request: &Request, clock: &dyn Clock) -> Result<IssuedCertificate, Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Generate)?;
-        let IssuedChain { chain_pem, not_after_ms } = self.sign(&key, request, clock)?;
-        Ok(IssuedCertificate { key_pem: key.serialize_pem(), chain_pem, not_after_ms })
+        let IssuedChain {
+            chain_pem,
+            not_after_ms,
+        } = self.sign(&key, request, clock)?;
+        Ok(IssuedCertificate {
+            key_pem: key.serialize_pem(),
+            chain_pem,
+            not_after_ms,
+        })
     }
 
     /// Issues a leaf for the key in a CSR, after verifying the CSR's signature. The rest of the CSR
@@ -427,7 +467,9 @@ impl Authority {
         clock: &dyn Clock,
     ) -> Result<IssuedChain, Error> {
         if csr_pem.len() > CSR_BYTES_MAX {
-            return Err(Error::Request { reason: "is too long" });
+            return Err(Error::Request {
+                reason: "is too long",
+            });
         }
         let csr = CertificateSigningRequestParams::from_pem(csr_pem).map_err(|error| {
             let reason = if matches!(error, rcgen::Error::InvalidCertificationRequestSignature) {
@@ -441,7 +483,9 @@ impl Authority {
         let is_p256 = csr.public_key.algorithm() == &PKCS_ECDSA_P256_SHA256
             && csr.public_key.der_bytes().len() == P256_POINT_BYTES;
         if !is_p256 {
-            return Err(Error::Request { reason: "has a key that is not ECDSA P-256" });
+            return Err(Error::Request {
+                reason: "has a key that is not ECDSA P-256",
+            });
         }
         self.sign(&csr.public_key, request, clock)
     }
@@ -452,10 +496,19 @@ impl Authority {
         request: &Request,
         clock: &dyn Clock,
     ) -> Result<IssuedChain, Error> {
-        let Request { identity, usage, dns_names, ip_addresses, lifetime } = request;
+        let Request {
+            identity,
+            usage,
+            dns_names,
+            ip_addresses,
+            lifetime,
+        } = request;
         if identity.trust_domain() != self.trust_domain {
             let (identity, trust_domain) = (identity.clone(), self.trust_domain.clone());
-            return Err(Error::WrongTrustDomain { identity, trust_domain });
+            return Err(Error::WrongTrustDomain {
+                identity,
+                trust_domain,
+            });
         }
         let names = 1 + dns_names.len() + ip_addresses.len();
         if names > NAMES_MAX {
@@ -464,7 +517,11 @@ impl Authority {
         let now_ms = clock.wall_ms();
         let last_ms = self.not_after_ms.saturating_sub(millis(ROOT_EXPIRY_MARGIN));
         if now_ms >= last_ms {
-            return Err(Error::Expired { not_after: Timestamp { ms: self.not_after_ms } });
+            return Err(Error::Expired {
+                not_after: Timestamp {
+                    ms: self.not_after_ms,
+                },
+            });
         }
         let not_after_ms = now_ms.saturating_add(millis(*lifetime)).min(last_ms);
         let mut params = CertificateParams::default();
@@ -477,15 +534,23 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match usage {
             LeafUsage::ServerAndClient => {
-                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth]
+                vec![
+                    ExtendedKeyUsagePurpose::ServerAuth,
+                    ExtendedKeyUsagePurpose::ClientAuth,
+                ]
             }
             LeafUsage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(key, &self.issuer).map_err(Error::Generate)?;
+        let certificate = params
+            .signed_by(key, &self.issuer)
+            .map_err(Error::Generate)?;
         // Certificate times have a resolution of one second.
         let not_after_ms = not_after_ms / 1000 * 1000;
-        Ok(IssuedChain { chain_pem: certificate.pem(), not_after_ms })
+        Ok(IssuedChain {
+            chain_pem: certificate.pem(),
+            not_after_ms,
+        })
     }
 }
 
@@ -494,7 +559,9 @@ fn alternative_names(
     dns_names: &[String],
     ip_addresses: &[IpAddr],
 ) -> Result<Vec<SanType>, Error> {
-    let mut names = vec![SanType::URI(identity.as_str().try_into().map_err(Error::Generate)?)];
+    let mut names = vec![SanType::URI(
+        identity.as_str().try_into().map_err(Error::Generate)?,
+    )];
     for name in dns_names {
         let dns = || Error::DnsName { name: name.clone() };
         let host = name.strip_prefix("*.").unwrap_or(name);
@@ -502,7 +569,9 @@ fn alternative_names(
         if !is_dns {
             return Err(dns());
         }
-        names.push(SanType::DnsName(name.as_str().try_into().map_err(|_invalid| dns())?));
+        names.push(SanType::DnsName(
+            name.as_str().try_into().map_err(|_invalid| dns())?,
+        ));
     }
     names.extend(ip_addresses.iter().copied().map(SanType::IpAddress));
     Ok(names)
@@ -527,9 +596,15 @@ pub fn leaf_serial(chain_pem: &[u8]) -> Option<String> {
 fn trust_domain_of(root: &X509Certificate<'_>) -> Option<String> {
     let names = &root.subject_alternative_name().ok()??.value.general_names;
     let domain = names.iter().find_map(|name| {
-        if let GeneralName::URI(uri) = name { uri.strip_prefix(SCHEME) } else { None }
+        if let GeneralName::URI(uri) = name {
+            uri.strip_prefix(SCHEME)
+        } else {
+            None
+        }
     })?;
-    SpiffeId::operator(domain).ok().map(|_valid| domain.to_owned())
+    SpiffeId::operator(domain)
+        .ok()
+        .map(|_valid| domain.to_owned())
 }
 
 /// Returns a random serial number that is positive and has no leading zero, as DER requires.

@@ -53,7 +53,11 @@ pub(crate) fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
         }
         roots.push(root);
     }
-    if roots.is_empty() { Err(Error::Empty) } else { Ok(roots) }
+    if roots.is_empty() {
+        Err(Error::Empty)
+    } else {
+        Ok(roots)
+    }
 }
 
 fn is_authority(certificate: &CertificateDer<'_>) -> Result<bool, Error> {
@@ -68,7 +72,10 @@ fn is_authority(certificate: &CertificateDer<'_>) -> Result<bool, Error> {
 ///
 /// Fails if a bundle is invalid or the result has too many roots.
 pub fn join(bundles: &[&str]) -> Result<String, Error> {
-    Ok(parse(bundles.join("\n").as_bytes())?.iter().map(|root| certificate_pem(root)).collect())
+    Ok(parse(bundles.join("\n").as_bytes())?
+        .iter()
+        .map(|root| certificate_pem(root))
+        .collect())
 }
 
 /// Returns the SHA-256 of each root, in bundle order.
@@ -90,7 +97,10 @@ pub fn digest(bundle_pem: &str) -> Result<[u8; 32], Error> {
 }
 
 fn fingerprints_of(roots: &[CertificateDer<'_>]) -> Vec<[u8; 32]> {
-    roots.iter().map(|root| Sha256::digest(root).into()).collect()
+    roots
+        .iter()
+        .map(|root| Sha256::digest(root).into())
+        .collect()
 }
 
 pub(crate) fn digest_of(roots: &[CertificateDer<'_>]) -> [u8; 32] {
@@ -129,7 +139,10 @@ mod tests {
 
     fn root() -> String {
         let lifetime = Duration::from_secs(86_400);
-        Authority::generate("test.local", lifetime, &SystemClock).unwrap().bundle_pem().to_owned()
+        Authority::generate("test.local", lifetime, &SystemClock)
+            .unwrap()
+            .bundle_pem()
+            .to_owned()
     }
 
     #[test]
@@ -138,7 +151,10 @@ mod tests {
         let both = join(&[&a, &b]).unwrap();
         assert_eq!(join(&[&both, &a, &b, &b]), Ok(both.clone()));
         let fingerprint = |pem: &str| fingerprints(pem).unwrap();
-        assert_eq!(fingerprints(&both), Ok([fingerprint(&a), fingerprint(&b)].concat()));
+        assert_eq!(
+            fingerprints(&both),
+            Ok([fingerprint(&a), fingerprint(&b)].concat())
+        );
         assert_eq!(join(&[]), Err(Error::Empty));
     }
 
@@ -154,7 +170,10 @@ mod tests {
     #[test]
     fn bundle_has_at_most_16_roots() {
         let roots: Vec<String> = (0..=ROOTS_MAX).map(|_| root()).collect();
-        assert_eq!(parse(roots[..ROOTS_MAX].concat().as_bytes()).unwrap().len(), ROOTS_MAX);
+        assert_eq!(
+            parse(roots[..ROOTS_MAX].concat().as_bytes()).unwrap().len(),
+            ROOTS_MAX
+        );
         assert_eq!(parse(roots.concat().as_bytes()), Err(Error::TooMany));
     }
 
@@ -163,7 +182,10 @@ mod tests {
         for len in [0, 1, 47, 48, 49, 700] {
             let content = vec![0xa5; len];
             let pem = certificate_pem(&content);
-            assert!(pem.lines().all(|line| line.len() <= PEM_LINE_CHARS), "{len}");
+            assert!(
+                pem.lines().all(|line| line.len() <= PEM_LINE_CHARS),
+                "{len}"
+            );
             let read = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
             assert_eq!(&*read, content);
         }

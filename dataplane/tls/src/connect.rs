@@ -49,7 +49,10 @@ enum ClientCredentials {
     /// The client uses the certificate and the bundle from a TLS directory.
     Directory(Tls),
     /// The client presents no certificate; see [`connect_without_identity`].
-    Anonymous { config: Arc<ClientConfig>, bundle: Arc<Path> },
+    Anonymous {
+        config: Arc<ClientConfig>,
+        bundle: Arc<Path>,
+    },
 }
 
 impl fmt::Debug for ClientCredentials {
@@ -89,9 +92,15 @@ pub fn connect_without_identity(
         roots.add(root).map_err(|_damaged| bundle::Error::NotPem)?;
     }
     let config = tls::anonymous_config(Arc::new(roots), server, clock);
-    let credentials =
-        ClientCredentials::Anonymous { config: Arc::new(config), bundle: bundle_path.into() };
-    Ok(TlsConnect { credentials, inner, expected: None })
+    let credentials = ClientCredentials::Anonymous {
+        config: Arc::new(config),
+        bundle: bundle_path.into(),
+    };
+    Ok(TlsConnect {
+        credentials,
+        inner,
+        expected: None,
+    })
 }
 
 /// The reason why a connection failed. [`Connect::connect`] wraps it in an [`io::Error`].
@@ -254,7 +263,10 @@ impl TlsConnect {
     /// Restricts connections to a server with exactly this identity.
     #[must_use]
     pub fn expecting(self, identity: SpiffeId) -> Self {
-        Self { expected: Some(identity), ..self }
+        Self {
+            expected: Some(identity),
+            ..self
+        }
     }
 
     async fn handshake(&self, name: ServerName<'static>, io: BoxIo) -> Result<BoxIo, Error> {
@@ -263,8 +275,10 @@ impl TlsConnect {
             ClientCredentials::Anonymous { config, .. } => Arc::clone(config),
         };
         let connector = TlsConnector::from(config);
-        let stream =
-            connector.connect(name, io).await.map_err(|error| self.classify_error(&error))?;
+        let stream = connector
+            .connect(name, io)
+            .await
+            .map_err(|error| self.classify_error(&error))?;
         if stream.get_ref().1.alpn_protocol() != Some(tls::ALPN) {
             return Err(Error::Incompatible);
         }
@@ -273,14 +287,23 @@ impl TlsConnect {
             return Ok(Box::new(stream));
         }
         let mut stream = BufReader::with_capacity(FIRST_READ_BYTES, stream);
-        let is_closed =
-            stream.fill_buf().await.map_err(|error| self.classify_error(&error))?.is_empty();
-        if is_closed { Err(Error::Closed) } else { Ok(Box::new(stream)) }
+        let is_closed = stream
+            .fill_buf()
+            .await
+            .map_err(|error| self.classify_error(&error))?
+            .is_empty();
+        if is_closed {
+            Err(Error::Closed)
+        } else {
+            Ok(Box::new(stream))
+        }
     }
 
     /// Translates a handshake error into an actionable [`Error`].
     fn classify_error(&self, error: &io::Error) -> Error {
-        let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        let inner = error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>());
         let Some(error) = inner else {
             return Error::Closed;
         };
@@ -301,10 +324,15 @@ impl TlsConnect {
 
     fn classify_certificate_error(&self, error: &CertificateError) -> Error {
         if let Some(refused) = PeerRefusal::in_rustls(error) {
-            return Error::Refused { source: refused.clone() };
+            return Error::Refused {
+                source: refused.clone(),
+            };
         }
         if let CertificateError::ExpiredContext { time, not_after } = error {
-            return Error::Expired { not_after: timestamp(*not_after), now: timestamp(*time) };
+            return Error::Expired {
+                not_after: timestamp(*not_after),
+                now: timestamp(*time),
+            };
         }
         if let CertificateError::NotValidYetContext { time, not_before } = error {
             return Error::NotYetValid {
@@ -312,15 +340,25 @@ impl TlsConnect {
                 now: timestamp(*time),
             };
         }
-        if let CertificateError::NotValidForNameContext { expected, presented } = error {
+        if let CertificateError::NotValidForNameContext {
+            expected,
+            presented,
+        } = error
+        {
             let expected = expected.to_str().into_owned();
             let hosts = presented.iter().filter_map(|name| host_name(name));
-            return Error::Name { expected, presented: hosts.take(NAMES_LISTED_MAX).collect() };
+            return Error::Name {
+                expected,
+                presented: hosts.take(NAMES_LISTED_MAX).collect(),
+            };
         }
         if matches!(error, CertificateError::InvalidPurposeContext { .. }) {
             return Error::Purpose;
         }
-        if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
+        if matches!(
+            error,
+            CertificateError::UnknownIssuer | CertificateError::BadSignature
+        ) {
             return Error::Untrusted {
                 bundle: match &self.credentials {
                     ClientCredentials::Directory(tls) => {
@@ -344,7 +382,10 @@ impl TlsConnect {
         if matches!(alert, A::CertificateRequired) {
             return Error::ClientCertMissing;
         }
-        if matches!(alert, A::ProtocolVersion | A::NoApplicationProtocol | A::HandshakeFailure) {
+        if matches!(
+            alert,
+            A::ProtocolVersion | A::NoApplicationProtocol | A::HandshakeFailure
+        ) {
             return Error::Incompatible;
         }
         Error::Tls(rustls::Error::AlertReceived(alert))
@@ -359,8 +400,13 @@ fn classify_client_cert_alert(tls: &Tls, alert: AlertDescription) -> Option<Erro
         return Some(Error::ClientCertUntrusted { identity });
     }
     if matches!(alert, A::CertificateExpired) {
-        let not_after = Timestamp { ms: tls.status().not_after_ms };
-        return Some(Error::ClientCertExpired { identity, not_after });
+        let not_after = Timestamp {
+            ms: tls.status().not_after_ms,
+        };
+        return Some(Error::ClientCertExpired {
+            identity,
+            not_after,
+        });
     }
     let is_refusal = matches!(
         alert,
@@ -372,8 +418,9 @@ fn classify_client_cert_alert(tls: &Tls, alert: AlertDescription) -> Option<Erro
 #[async_trait::async_trait]
 impl Connect for TlsConnect {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        let name =
-            server_name(address).ok_or_else(|| Error::Address { address: address.to_owned() })?;
+        let name = server_name(address).ok_or_else(|| Error::Address {
+            address: address.to_owned(),
+        })?;
         let io = self.inner.connect(address).await?;
         match timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(name, io))).await {
             Ok(done) => Ok(done?),
@@ -385,7 +432,10 @@ impl Connect for TlsConnect {
 /// Extracts the DNS name or IP address from `host:port`. IPv6 addresses are in brackets.
 fn server_name(address: &str) -> Option<ServerName<'static>> {
     let (host, _port) = address.rsplit_once(':')?;
-    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let host = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     ServerName::try_from(host.to_owned()).ok()
 }
 
@@ -396,7 +446,9 @@ fn host_name(name: &str) -> Option<String> {
         let address: IpAddr = address.strip_suffix(')')?.parse().ok()?;
         return Some(address.to_string());
     }
-    name.strip_prefix("DnsName(\"")?.strip_suffix("\")").map(str::to_owned)
+    name.strip_prefix("DnsName(\"")?
+        .strip_suffix("\")")
+        .map(str::to_owned)
 }
 
 /// Returns the end of the message of [`Error::Name`].
@@ -408,5 +460,7 @@ fn format_presented_names(hosts: &[String]) -> String {
 }
 
 fn timestamp(time: UnixTime) -> Timestamp {
-    Timestamp { ms: time.as_secs().saturating_mul(1000) }
+    Timestamp {
+        ms: time.as_secs().saturating_mul(1000),
+    }
 }

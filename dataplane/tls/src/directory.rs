@@ -206,7 +206,11 @@ pub(crate) struct PemFiles {
 
 impl PemFiles {
     pub(crate) fn new(key: &[u8], chain: &[u8], bundle: &[u8]) -> Self {
-        Self { key: key.to_vec(), chain: chain.to_vec(), bundle: bundle.to_vec() }
+        Self {
+            key: key.to_vec(),
+            chain: chain.to_vec(),
+            bundle: bundle.to_vec(),
+        }
     }
 
     /// Reads the files. They are all from one version if the directory is updated by the kubelet or
@@ -241,7 +245,11 @@ impl PemFiles {
                 }
             })
         };
-        Ok(Self { key: read(KEY_FILE)?, chain: read(CHAIN_FILE)?, bundle: read(BUNDLE_FILE)? })
+        Ok(Self {
+            key: read(KEY_FILE)?,
+            chain: read(CHAIN_FILE)?,
+            bundle: read(BUNDLE_FILE)?,
+        })
     }
 
     /// Returns a digest for detecting changes without keeping a copy of the key.
@@ -286,22 +294,37 @@ impl TlsMaterial {
     ) -> Result<Self, Error> {
         let path = |name: &str| directory.join(name);
         let directory = directory.to_owned();
-        let chain = chain(&content.chain)
-            .ok_or_else(|| Error::NotCertificate { path: path(CHAIN_FILE) })?;
+        let chain = chain(&content.chain).ok_or_else(|| Error::NotCertificate {
+            path: path(CHAIN_FILE),
+        })?;
         let (end_entity, intermediates) =
-            chain.split_first().ok_or_else(|| Error::NotCertificate { path: path(CHAIN_FILE) })?;
-        let key = PrivateKeyDer::from_pem_slice(&content.key)
-            .map_err(|_damaged: pem::Error| Error::NotKey { path: path(KEY_FILE) })?;
-        let roots = bundle::parse(&content.bundle)
-            .map_err(|source| Error::Bundle { path: path(BUNDLE_FILE), source })?;
-        let identity = |source| Error::Identity { directory: directory.clone(), source };
+            chain.split_first().ok_or_else(|| Error::NotCertificate {
+                path: path(CHAIN_FILE),
+            })?;
+        let key = PrivateKeyDer::from_pem_slice(&content.key).map_err(|_damaged: pem::Error| {
+            Error::NotKey {
+                path: path(KEY_FILE),
+            }
+        })?;
+        let roots = bundle::parse(&content.bundle).map_err(|source| Error::Bundle {
+            path: path(BUNDLE_FILE),
+            source,
+        })?;
+        let identity = |source| Error::Identity {
+            directory: directory.clone(),
+            source,
+        };
         leaf::check_size(end_entity, intermediates).map_err(identity)?;
         let leaf = leaf::read(end_entity).map_err(identity)?;
         let certified_key = pair(&chain, key).map_err(|error| {
             if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                Error::KeyMismatch { directory: directory.clone() }
+                Error::KeyMismatch {
+                    directory: directory.clone(),
+                }
             } else {
-                Error::NotKey { path: path(KEY_FILE) }
+                Error::NotKey {
+                    path: path(KEY_FILE),
+                }
             }
         })?;
         let bundle_sha256 = bundle::digest_of(&roots);
@@ -329,7 +352,10 @@ impl TlsMaterial {
             }
         })?;
         if purpose == TlsRole::Writer && !(leaf.is_for_servers && leaf.identity.is_writer()) {
-            return Err(Error::NotWriter { directory, identity: leaf.identity });
+            return Err(Error::NotWriter {
+                directory,
+                identity: leaf.identity,
+            });
         }
         Ok(Self {
             leaf,
@@ -343,7 +369,10 @@ impl TlsMaterial {
 
 fn chain(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     // Parsing one certificate more than allowed is enough to detect a chain that is too long.
-    CertificateDer::pem_slice_iter(pem).take(INTERMEDIATES_MAX + 2).collect::<Result<_, _>>().ok()
+    CertificateDer::pem_slice_iter(pem)
+        .take(INTERMEDIATES_MAX + 2)
+        .collect::<Result<_, _>>()
+        .ok()
 }
 
 fn pair(
@@ -398,7 +427,10 @@ pub fn write_checked_directory(
 /// [`Error`]. The old content stays in place.
 pub fn replace_bundle(directory: &Path, bundle_pem: &str, clock: &dyn Clock) -> Result<(), Error> {
     let bundle = bundle_pem.as_bytes().to_vec();
-    let content = PemFiles { bundle, ..PemFiles::read(directory)? };
+    let content = PemFiles {
+        bundle,
+        ..PemFiles::read(directory)?
+    };
     write_checked(directory, &content, clock).map(drop)
 }
 
@@ -406,15 +438,23 @@ pub fn replace_bundle(directory: &Path, bundle_pem: &str, clock: &dyn Clock) -> 
 /// Blocks on file I/O.
 #[must_use]
 pub fn is_from_first_root(directory: &Path, clock: &dyn Clock) -> bool {
-    let Ok(mut content) = PemFiles::read(directory) else { return false };
+    let Ok(mut content) = PemFiles::read(directory) else {
+        return false;
+    };
     let roots = bundle::parse(&content.bundle).unwrap_or_default();
-    let Some(first) = roots.first() else { return false };
+    let Some(first) = roots.first() else {
+        return false;
+    };
     content.bundle = bundle::certificate_pem(first).into_bytes();
     TlsMaterial::check(&content, TlsRole::Client, directory, clock).is_ok()
 }
 
 fn content(issued: &IssuedCertificate, bundle_pem: &str) -> PemFiles {
-    PemFiles::new(issued.key_pem.as_bytes(), issued.chain_pem.as_bytes(), bundle_pem.as_bytes())
+    PemFiles::new(
+        issued.key_pem.as_bytes(),
+        issued.chain_pem.as_bytes(),
+        bundle_pem.as_bytes(),
+    )
 }
 
 fn write_checked(
@@ -423,8 +463,10 @@ fn write_checked(
     clock: &dyn Clock,
 ) -> Result<SpiffeId, Error> {
     let checked = TlsMaterial::check(content, TlsRole::Client, directory, clock)?;
-    write(directory, content)
-        .map_err(|source| Error::Unwritable { directory: directory.to_owned(), source })?;
+    write(directory, content).map_err(|source| Error::Unwritable {
+        directory: directory.to_owned(),
+        source,
+    })?;
     Ok(checked.leaf.identity)
 }
 
@@ -465,8 +507,9 @@ fn remove_old(directory: &Path, version: &str) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_old =
-            name.to_str().is_some_and(|name| name.starts_with(HIDDEN_PREFIX) && name != version);
+        let is_old = name
+            .to_str()
+            .is_some_and(|name| name.starts_with(HIDDEN_PREFIX) && name != version);
         if is_old && entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
         }

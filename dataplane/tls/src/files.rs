@@ -23,7 +23,9 @@ pub(crate) enum FileMode {
 /// Reads a whole file, and fails if it exceeds [`FILE_BYTES_MAX`].
 pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
+    File::open(path)?
+        .take(FILE_BYTES_MAX + 1)
+        .read_to_end(&mut content)?;
     if u64::try_from(content.len()).unwrap_or(u64::MAX) > FILE_BYTES_MAX {
         let text = format!("the file is larger than {FILE_BYTES_MAX} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
@@ -43,7 +45,11 @@ pub(crate) fn write_new(path: &Path, content: &[u8], mode: FileMode) -> io::Resu
         FileMode::Private => 0o600,
         FileMode::Public => 0o644,
     };
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)?;
     file.write_all(content)?;
     file.sync_all()
 }

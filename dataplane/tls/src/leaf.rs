@@ -82,7 +82,9 @@ pub(crate) struct Leaf {
 impl Leaf {
     /// Returns the namespace UID in a service account's certificate.
     pub(crate) fn namespace_uid(&self) -> Option<&str> {
-        self.dns_names.iter().find_map(|name| name.strip_suffix(NAMESPACE_UID_SUFFIX))
+        self.dns_names
+            .iter()
+            .find_map(|name| name.strip_suffix(NAMESPACE_UID_SUFFIX))
     }
 }
 
@@ -108,7 +110,10 @@ impl Validity {
     /// issuer may then be unavailable for the whole second half.
     #[must_use]
     pub fn renewal_ms(self) -> u64 {
-        let start_ms = self.not_before_ms.saturating_add(millis(BACKDATED)).min(self.not_after_ms);
+        let start_ms = self
+            .not_before_ms
+            .saturating_add(millis(BACKDATED))
+            .min(self.not_after_ms);
         start_ms + (self.not_after_ms - start_ms) / 2
     }
 
@@ -134,7 +139,9 @@ pub(crate) fn check_size(
         return Err(Error::Size { bytes: leaf.len() });
     }
     if intermediates.len() > INTERMEDIATES_MAX {
-        return Err(Error::Chain { intermediates: intermediates.len() });
+        return Err(Error::Chain {
+            intermediates: intermediates.len(),
+        });
     }
     Ok(())
 }
@@ -148,7 +155,9 @@ pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
     check_size(certificate, &[])?;
     let (_rest, parsed) =
         X509Certificate::from_der(certificate).map_err(|_damaged| Error::Damaged)?;
-    let names = parsed.subject_alternative_name().map_err(|_damaged| Error::Damaged)?;
+    let names = parsed
+        .subject_alternative_name()
+        .map_err(|_damaged| Error::Damaged)?;
     let names = names.map_or(&[][..], |names| &names.value.general_names);
     if names.len() > NAMES_MAX {
         return Err(Error::Names { names: names.len() });
@@ -170,7 +179,9 @@ pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
         [uri] => uri.parse().map_err(Error::NotSpiffe)?,
         [..] => return Err(Error::SeveralUris { uris: uris.len() }),
     };
-    let purposes = parsed.extended_key_usage().map_err(|_damaged| Error::Damaged)?;
+    let purposes = parsed
+        .extended_key_usage()
+        .map_err(|_damaged| Error::Damaged)?;
     let validity = parsed.validity();
     Ok(Leaf {
         identity,
@@ -180,8 +191,12 @@ pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
             not_after_ms: milliseconds(validity.not_after.timestamp()),
         },
         dns_names,
-        is_for_servers: purposes.as_ref().is_some_and(|purposes| purposes.value.server_auth),
-        is_for_clients: purposes.as_ref().is_some_and(|purposes| purposes.value.client_auth),
+        is_for_servers: purposes
+            .as_ref()
+            .is_some_and(|purposes| purposes.value.server_auth),
+        is_for_clients: purposes
+            .as_ref()
+            .is_some_and(|purposes| purposes.value.client_auth),
     })
 }
 
@@ -206,7 +221,10 @@ impl fmt::Display for Timestamp {
         let (year, month, day) = time.to_calendar_date();
         let (hour, minute, second) = time.to_hms();
         let month = u8::from(month);
-        write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+        write!(
+            f,
+            "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z"
+        )
     }
 }
 
@@ -218,7 +236,10 @@ mod tests {
     fn renewal_is_due_at_half_life_or_before_validity() {
         // The certificate is issued at 1,000,000 ms, is backdated by 300,000 ms, and lasts 100,000
         // ms.
-        let validity = Validity { not_before_ms: 700_000, not_after_ms: 1_100_000 };
+        let validity = Validity {
+            not_before_ms: 700_000,
+            not_after_ms: 1_100_000,
+        };
         assert_eq!(validity.renewal_ms(), 1_050_000);
         for (now_ms, is_due) in [
             (0, true),
@@ -229,10 +250,17 @@ mod tests {
             (1_100_000, true),
             (1_100_001, true),
         ] {
-            assert_eq!(validity.is_due(validity.renewal_ms(), now_ms), is_due, "{now_ms}");
+            assert_eq!(
+                validity.is_due(validity.renewal_ms(), now_ms),
+                is_due,
+                "{now_ms}"
+            );
         }
         // A certificate with a validity shorter than the backdating is renewed at its expiry.
-        let short = Validity { not_before_ms: 1_000, not_after_ms: 2_000 };
+        let short = Validity {
+            not_before_ms: 1_000,
+            not_after_ms: 2_000,
+        };
         assert_eq!(short.renewal_ms(), 2_000);
     }
 

@@ -21,7 +21,9 @@ pub struct CertificateRequest {
 
 impl fmt::Debug for CertificateRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CertificateRequest").field("csr_pem", &self.csr_pem).finish_non_exhaustive()
+        f.debug_struct("CertificateRequest")
+            .field("csr_pem", &self.csr_pem)
+            .finish_non_exhaustive()
     }
 }
 
@@ -36,7 +38,10 @@ impl CertificateRequest {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let csr = params.serialize_request(&key).map_err(Error)?;
-        Ok(Self { key_pem: key.serialize_pem(), csr_pem: csr.pem().map_err(Error)? })
+        Ok(Self {
+            key_pem: key.serialize_pem(),
+            csr_pem: csr.pem().map_err(Error)?,
+        })
     }
 
     /// Returns the CSR in PKCS#10 PEM.
@@ -48,7 +53,11 @@ impl CertificateRequest {
     /// Combines the key with the certificate that the CA issued for it.
     #[must_use]
     pub fn into_issued(self, chain_pem: String, not_after_ms: u64) -> IssuedCertificate {
-        IssuedCertificate { key_pem: self.key_pem, chain_pem, not_after_ms }
+        IssuedCertificate {
+            key_pem: self.key_pem,
+            chain_pem,
+            not_after_ms,
+        }
     }
 }
 
@@ -76,15 +85,22 @@ mod tests {
             ip_addresses: vec![],
             lifetime: lifetime / 2,
         };
-        let (request, other) =
-            (CertificateRequest::generate().unwrap(), CertificateRequest::generate().unwrap());
-        let issued = authority.issue_csr(request.csr_pem(), &wanted, &clock).unwrap();
+        let (request, other) = (
+            CertificateRequest::generate().unwrap(),
+            CertificateRequest::generate().unwrap(),
+        );
+        let issued = authority
+            .issue_csr(request.csr_pem(), &wanted, &clock)
+            .unwrap();
         let temp_dir = tempfile::tempdir().unwrap();
         let write = |request: CertificateRequest| {
             let issued = request.into_issued(issued.chain_pem.clone(), issued.not_after_ms);
             write_checked_directory(temp_dir.path(), &issued, authority.bundle_pem(), &clock)
         };
-        assert!(matches!(write(other), Err(crate::Error::KeyMismatch { .. })));
+        assert!(matches!(
+            write(other),
+            Err(crate::Error::KeyMismatch { .. })
+        ));
         assert_eq!(write(request).unwrap(), identity);
         let tls = Tls::open(temp_dir.path(), std::sync::Arc::new(clock)).unwrap();
         assert_eq!(*tls.identity(), identity);

@@ -107,7 +107,10 @@ impl TlsStatus {
     /// Returns the validity period of the current certificate.
     #[must_use]
     pub fn validity(&self) -> Validity {
-        Validity { not_before_ms: self.not_before_ms, not_after_ms: self.not_after_ms }
+        Validity {
+            not_before_ms: self.not_before_ms,
+            not_after_ms: self.not_after_ms,
+        }
     }
 }
 
@@ -155,7 +158,9 @@ impl Tls {
             handshakes: AtomicU64::new(0),
             refusals: RefusalCounters::default(),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self {
+            shared: Arc::new(shared),
+        })
     }
 
     /// Returns the identity in this program's certificate.
@@ -175,7 +180,11 @@ impl Tls {
     pub fn status(&self) -> TlsStatus {
         let shared = &*self.shared;
         let current = shared.current.load();
-        let TlsMaterial { leaf, bundle_sha256, .. } = &current.material;
+        let TlsMaterial {
+            leaf,
+            bundle_sha256,
+            ..
+        } = &current.material;
         TlsStatus {
             identity: leaf.identity.clone(),
             not_before_ms: leaf.validity.not_before_ms,
@@ -230,7 +239,9 @@ impl Tls {
             Ok(true) => {
                 watch.failure = None;
                 let status = self.status();
-                let not_after = Timestamp { ms: status.not_after_ms };
+                let not_after = Timestamp {
+                    ms: status.not_after_ms,
+                };
                 let bundle = status.bundle_sha256;
                 tracing::info!(%not_after, serial = status.serial, bundle, "certificate reloaded");
             }
@@ -277,7 +288,9 @@ impl Tls {
         if watch.warned.as_ref() == Some(&warned) {
             return;
         }
-        let not_after = Timestamp { ms: leaf.validity.not_after_ms };
+        let not_after = Timestamp {
+            ms: leaf.validity.not_after_ms,
+        };
         let directory = self.shared.directory.display();
         match expiry {
             ExpiryState::Valid => {}
@@ -291,7 +304,9 @@ impl Tls {
                 );
             }
             ExpiryState::NotYetValid => {
-                let not_before = Timestamp { ms: leaf.validity.not_before_ms };
+                let not_before = Timestamp {
+                    ms: leaf.validity.not_before_ms,
+                };
                 tracing::error!(
                     %not_before,
                     "the certificate in {directory} is not valid yet; renew it or check this \
@@ -345,7 +360,13 @@ enum ExpiryState {
 }
 
 impl ExpiryState {
-    fn of(Validity { not_before_ms, not_after_ms }: Validity, now_ms: u64) -> Self {
+    fn of(
+        Validity {
+            not_before_ms,
+            not_after_ms,
+        }: Validity,
+        now_ms: u64,
+    ) -> Self {
         if now_ms < not_before_ms {
             return Self::NotYetValid;
         }
@@ -366,7 +387,10 @@ impl ActiveConfig {
         };
         let builder = || {
             let provider = Arc::new(verifier::provider());
-            only_tls13(ServerConfig::builder_with_details(provider, time_provider(clock)))
+            only_tls13(ServerConfig::builder_with_details(
+                provider,
+                time_provider(clock),
+            ))
         };
         let mutual = builder().with_client_cert_verifier(Arc::new(clients));
         let complete = |builder: ConfigBuilder<ServerConfig, WantsServerCert>,
@@ -382,11 +406,22 @@ impl ActiveConfig {
         let mutual = complete(mutual, &[ALPN]);
         let grpc = complete(builder().with_no_client_auth(), &[ALPN]);
         let http = complete(builder().with_no_client_auth(), &[ALPN, ALPN_HTTP1]);
-        Self { content_sha256: content.digest(), material, mutual, grpc, http }
+        Self {
+            content_sha256: content.digest(),
+            material,
+            mutual,
+            grpc,
+            http,
+        }
     }
 
     fn client_config(&self, clock: &Arc<dyn Clock>, expected: Option<SpiffeId>) -> ClientConfig {
-        let TlsMaterial { leaf, certified_key, server_verifier, .. } = &self.material;
+        let TlsMaterial {
+            leaf,
+            certified_key,
+            server_verifier,
+            ..
+        } = &self.material;
         let server_verifier = ServerVerifier {
             chain: Arc::clone(server_verifier),
             trust_domain: leaf.identity.trust_domain().to_owned(),
@@ -406,7 +441,11 @@ pub(crate) fn anonymous_config(
 ) -> ClientConfig {
     let (_clients, chain) = verifier::of(roots);
     let trust_domain = server.trust_domain().to_owned();
-    let server_verifier = ServerVerifier { chain, trust_domain, expected: Some(server) };
+    let server_verifier = ServerVerifier {
+        chain,
+        trust_domain,
+        expected: Some(server),
+    };
     with_client_defaults(client_builder(server_verifier, clock).with_no_client_auth())
 }
 
@@ -416,7 +455,9 @@ fn client_builder(
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder =
         ClientConfig::builder_with_details(Arc::new(verifier::provider()), time_provider(clock));
-    only_tls13(builder).dangerous().with_custom_certificate_verifier(Arc::new(server_verifier))
+    only_tls13(builder)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(server_verifier))
 }
 
 /// Applies the settings that all Pyramid clients share.
@@ -433,7 +474,9 @@ fn time_provider(clock: &Arc<dyn Clock>) -> Arc<ClockAdapter> {
 fn only_tls13<S: rustls::ConfigSide>(
     builder: ConfigBuilder<S, rustls::WantsVersions>,
 ) -> ConfigBuilder<S, rustls::WantsVerifier> {
-    builder.with_protocol_versions(&[&TLS13]).expect("ring has the cipher suites of TLS 1.3")
+    builder
+        .with_protocol_versions(&[&TLS13])
+        .expect("ring has the cipher suites of TLS 1.3")
 }
 
 #[cfg(test)]
@@ -442,7 +485,10 @@ mod tests {
 
     #[test]
     fn certificate_expires_soon_in_last_fifth_of_lifetime() {
-        let validity = Validity { not_before_ms: 1000, not_after_ms: 2000 };
+        let validity = Validity {
+            not_before_ms: 1000,
+            not_after_ms: 2000,
+        };
         for (now_ms, expiry) in [
             (999, ExpiryState::NotYetValid),
             (1000, ExpiryState::Valid),

@@ -106,11 +106,17 @@ pub(crate) fn unix_time(clock: &dyn Clock) -> UnixTime {
 }
 
 pub(crate) fn is_expired(error: &CertificateError) -> bool {
-    matches!(error, CertificateError::Expired | CertificateError::ExpiredContext { .. })
+    matches!(
+        error,
+        CertificateError::Expired | CertificateError::ExpiredContext { .. }
+    )
 }
 
 pub(crate) fn is_not_yet_valid(error: &CertificateError) -> bool {
-    matches!(error, CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. })
+    matches!(
+        error,
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. }
+    )
 }
 
 /// Adapts a [`Clock`] for rustls.
@@ -176,7 +182,10 @@ fn identity(
         return Err(PeerRefusal::Purpose { identity, purpose });
     }
     if identity.trust_domain() != trust_domain {
-        return Err(PeerRefusal::TrustDomain { identity, trust_domain: trust_domain.to_owned() });
+        return Err(PeerRefusal::TrustDomain {
+            identity,
+            trust_domain: trust_domain.to_owned(),
+        });
     }
     Ok(identity)
 }
@@ -194,10 +203,14 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         leaf::check_size(end_entity, intermediates)
             .map_err(|error| PeerRefusal::Leaf(error).into_rustls())?;
-        let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
+        let verified = self
+            .chain
+            .verify_client_cert(end_entity, intermediates, now)?;
         // rustls accepts a certificate that has no extended key usage at all.
-        identity(end_entity, &self.trust_domain, "clients", |leaf| leaf.is_for_clients)
-            .map_err(PeerRefusal::into_rustls)?;
+        identity(end_entity, &self.trust_domain, "clients", |leaf| {
+            leaf.is_for_clients
+        })
+        .map_err(PeerRefusal::into_rustls)?;
         Ok(verified)
     }
 
@@ -231,12 +244,16 @@ impl ServerCertVerifier for ServerVerifier {
             ocsp_response,
             now,
         )?;
-        let identity =
-            identity(end_entity, &self.trust_domain, "servers", |leaf| leaf.is_for_servers)
-                .map_err(PeerRefusal::into_rustls)?;
+        let identity = identity(end_entity, &self.trust_domain, "servers", |leaf| {
+            leaf.is_for_servers
+        })
+        .map_err(PeerRefusal::into_rustls)?;
         let refused = match &self.expected {
             Some(expected) if *expected == identity => return Ok(verified),
-            Some(expected) => PeerRefusal::Unexpected { identity, expected: expected.clone() },
+            Some(expected) => PeerRefusal::Unexpected {
+                identity,
+                expected: expected.clone(),
+            },
             None if identity.is_writer() => return Ok(verified),
             None => PeerRefusal::NotWriter { identity },
         };
@@ -354,7 +371,11 @@ impl RefusalReason {
                 | E::InappropriateHandshakeMessage { .. }
                 | E::PeerSentOversizedRecord
         );
-        if is_other_protocol { Self::NotTls } else { Self::Incompatible }
+        if is_other_protocol {
+            Self::NotTls
+        } else {
+            Self::Incompatible
+        }
     }
 
     fn of_certificate(error: &CertificateError) -> Self {
@@ -399,7 +420,10 @@ impl RefusalCounters {
     }
 
     pub(crate) fn counts(&self) -> Vec<(RefusalReason, u64)> {
-        let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
+        let counts = self
+            .counts
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
         RefusalReason::ALL.into_iter().zip(counts).collect()
     }
 }

@@ -254,7 +254,9 @@ pub(crate) fn decode_body(
     let mut frames = Vec::new();
     let mut frames_crc = 0;
     for _ in 0..header.frame_count {
-        let head = body.get(..frame::HEADER_LEN).ok_or(frame::DecodeError::Incomplete)?;
+        let head = body
+            .get(..frame::HEADER_LEN)
+            .ok_or(frame::DecodeError::Incomplete)?;
         frames_crc = crc32c_append(frames_crc, head);
         frames.push(Frame::decode(&mut body)?);
     }

@@ -114,7 +114,8 @@ pub(crate) struct FlushResult {
 
 impl FlushResult {
     pub(crate) fn sample(&self) -> Option<ScanStart> {
-        self.first_entry.map(|(index, lsn)| ScanStart { index, lsn })
+        self.first_entry
+            .map(|(index, lsn)| ScanStart { index, lsn })
     }
 }
 
@@ -230,7 +231,9 @@ impl WalCore {
     /// full.
     #[must_use]
     pub(crate) fn log_bytes(&self, needed_from: u64) -> u64 {
-        self.tail.position.saturating_sub(needed_from.max(self.files.start_lsn()))
+        self.tail
+            .position
+            .saturating_sub(needed_from.max(self.files.start_lsn()))
     }
 
     /// Returns how much of the budget is used, which is at least [`Self::log_bytes`].
@@ -240,8 +243,9 @@ impl WalCore {
     #[must_use]
     pub(crate) fn used_bytes(&self, needed_from: u64) -> u64 {
         let needed = self.log_bytes(needed_from);
-        let left =
-            self.files.append_bytes_remaining(self.tail.end - self.tail.position, &self.config);
+        let left = self
+            .files
+            .append_bytes_remaining(self.tail.end - self.tail.position, &self.config);
         let unusable = left.map(|left| self.config.append_bytes_max().saturating_sub(left));
         needed.max(unusable.unwrap_or_default())
     }
@@ -274,7 +278,8 @@ impl WalCore {
     /// Returns the free space in the existing files.
     #[must_use]
     pub(crate) fn space(&self) -> AvailableSpace {
-        self.files.space(self.tail.end - self.tail.position, &self.config)
+        self.files
+            .space(self.tail.end - self.tail.position, &self.config)
     }
 
     /// Returns how the spare that is being created should be filled.
@@ -359,7 +364,12 @@ impl WalCore {
         let idle_at = self.idle_at.filter(|_| self.in_flight.is_none());
         let retry_at = self.retry.as_ref().map(|(at, _)| *at);
         // Overdue work is waiting for an event, so it needs no timer.
-        let wakes = [idle_at, retry_at, self.files.retry_at(), self.files.probe_at()];
+        let wakes = [
+            idle_at,
+            retry_at,
+            self.files.retry_at(),
+            self.files.probe_at(),
+        ];
         output.wake_at = wakes.into_iter().flatten().filter(|at| *at > now).min();
         output
     }
@@ -408,7 +418,11 @@ impl WalCore {
     }
 
     fn plan_data(&self) -> BlockPlan {
-        let mut plan = BlockPlan { items: 0, is_idle: false, body_len: 0 };
+        let mut plan = BlockPlan {
+            items: 0,
+            is_idle: false,
+            body_len: 0,
+        };
         let len_max = usize::try_from(self.config.block_bytes_max).unwrap_or(usize::MAX);
         // A commit mark never forms a block on its own, so it joins even an oversized frame.
         let mut has_data = false;
@@ -503,15 +517,33 @@ impl WalCore {
             self.average_block_bytes = (others + checked.header.block_len()) / AVERAGE_DIVISOR;
         }
         let purged = frames.iter().rev().find_map(|frame| {
-            if let Frame::Purged(purged) = frame { Some(purged.upto.index) } else { None }
+            if let Frame::Purged(purged) = frame {
+                Some(purged.upto.index)
+            } else {
+                None
+            }
         });
         let (last, end_lsn) = (self.tail.last, self.end_lsn);
-        let flushed = FlushResult { sequence, last, first_entry, end_lsn, purged };
-        self.in_flight = Some(InFlight { flushed, is_idle: plan.is_idle });
+        let flushed = FlushResult {
+            sequence,
+            last,
+            first_entry,
+            end_lsn,
+            purged,
+        };
+        self.in_flight = Some(InFlight {
+            flushed,
+            is_idle: plan.is_idle,
+        });
         let start_lsn = self.tail.end - self.config.segment_bytes;
         let spare = spare.map(|(number, _)| number);
         self.fill_ahead(&mut bytes);
-        BlockWrite { start_lsn, spare, at: lsn - start_lsn, block: bytes }
+        BlockWrite {
+            start_lsn,
+            spare,
+            at: lsn - start_lsn,
+            block: bytes,
+        }
     }
 
     /// Adds zeros after the block that was just built, if small blocks have reached space that is
@@ -519,7 +551,11 @@ impl WalCore {
     fn fill_ahead(&mut self, block: &mut Vec<u8>) {
         let LogTail { position, end, .. } = self.tail;
         if self.fill_mode() == FillMode::Allocate {
-            let start = if self.unfilled.end < end { end } else { self.unfilled.start };
+            let start = if self.unfilled.end < end {
+                end
+            } else {
+                self.unfilled.start
+            };
             self.unfilled = start..end + self.config.segment_bytes;
         } else if self.unfilled.contains(&(position - 1))
             && !self.has_large_blocks()
@@ -592,8 +628,12 @@ mod tests {
     use crate::block::BlockHeader;
     use crate::files::{FileOperationKind, Segment};
 
-    const IDENTITY: WalIdentity =
-        WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+    const IDENTITY: WalIdentity = WalIdentity {
+        cluster_id: [1; 16],
+        node_id: 5,
+        disk_id: [2; 16],
+        wal_id: [3; 16],
+    };
 
     const MS: Duration = Duration::from_millis(1);
 
@@ -623,7 +663,10 @@ mod tests {
         let start = LogTail {
             position,
             end: position.next_multiple_of(64 << 10),
-            last_block: CheckedHeader { header, header_crc: 99 },
+            last_block: CheckedHeader {
+                header,
+                header_crc: 99,
+            },
             open_count: 2,
             vote: None,
             committed: None,
@@ -631,29 +674,47 @@ mod tests {
             last: None,
             opened_at: None,
         };
-        let segment = Segment { start_lsn: start.end - (64 << 10), first_index: None };
-        WalCore::new(config(), IDENTITY, start, SegmentFiles::new([segment], &[4, 5]))
+        let segment = Segment {
+            start_lsn: start.end - (64 << 10),
+            first_index: None,
+        };
+        WalCore::new(
+            config(),
+            IDENTITY,
+            start,
+            SegmentFiles::new([segment], &[4, 5]),
+        )
     }
 
     fn entry(index: u64, len: usize) -> Frame {
         let id = LogId { term: 1, index };
-        Frame::Entry(LogEntry { id, payload: Bytes::from(vec![1; len]) })
+        Frame::Entry(LogEntry {
+            id,
+            payload: Bytes::from(vec![1; len]),
+        })
     }
 
     fn committed(index: u64) -> QueuedFrame {
-        QueuedFrame { frame: Some(Frame::Committed(LogId { term: 1, index })), completes: None }
+        QueuedFrame {
+            frame: Some(Frame::Committed(LogId { term: 1, index })),
+            completes: None,
+        }
     }
 
     /// Returns a request that consists of one frame.
     fn item(frame: Frame, sequence: u64) -> QueuedFrame {
-        QueuedFrame { frame: Some(frame), completes: Some(sequence) }
+        QueuedFrame {
+            frame: Some(frame),
+            completes: Some(sequence),
+        }
     }
 
     fn frames(write: &BlockWrite) -> Vec<Frame> {
         let seed = block::seed(&IDENTITY.wal_id);
         let lsn = write.start_lsn + write.at;
-        let header =
-            BlockHeader::decode(&write.block, seed, lsn).expect("the header must be valid").header;
+        let header = BlockHeader::decode(&write.block, seed, lsn)
+            .expect("the header must be valid")
+            .header;
         let end = block::HEADER_LEN + usize::try_from(header.body_len).unwrap();
         let body = Bytes::copy_from_slice(&write.block[block::HEADER_LEN..end]);
         block::decode_body(&header, body).unwrap()
@@ -672,7 +733,10 @@ mod tests {
     }
 
     fn write_completed() -> CoreInput {
-        CoreInput::Written { result: Ok(()), buffer: Vec::new() }
+        CoreInput::Written {
+            result: Ok(()),
+            buffer: Vec::new(),
+        }
     }
 
     #[test]
@@ -705,8 +769,10 @@ mod tests {
     fn first_block_after_open_repeats_the_head() {
         let mut core = core_at(8192);
         let first = append(&mut core, 1, 10);
-        assert!(matches!(frames(&first.write.unwrap())[0], Frame::SegmentHead(head)
-        if head.open_count == 2 && head.identity == IDENTITY));
+        assert!(
+            matches!(frames(&first.write.unwrap())[0], Frame::SegmentHead(head)
+        if head.open_count == 2 && head.identity == IDENTITY)
+        );
         core.step(write_completed(), MS);
         let second = append(&mut core, 2, 10);
         assert_eq!(frames(&second.write.unwrap()), [entry(2, 10)]);
@@ -718,8 +784,17 @@ mod tests {
         // Each frame takes 4,096 bytes, so two fill a block exactly.
         let full = [entry(1, 4064), entry(2, 4064)];
         let larger = entry(4, 20_000);
-        let queue = [full[0].clone(), full[1].clone(), entry(3, 1), larger.clone(), entry(5, 1)];
-        let queue = queue.into_iter().zip(1..).map(|(frame, sequence)| item(frame, sequence));
+        let queue = [
+            full[0].clone(),
+            full[1].clone(),
+            entry(3, 1),
+            larger.clone(),
+            entry(5, 1),
+        ];
+        let queue = queue
+            .into_iter()
+            .zip(1..)
+            .map(|(frame, sequence)| item(frame, sequence));
         let output = core.step(CoreInput::Queue(queue.collect()), MS);
         assert_eq!(data(&output), full);
         for expected in [entry(3, 1), larger, entry(5, 1)] {
@@ -731,14 +806,23 @@ mod tests {
     fn request_is_durable_with_its_last_frame() {
         let mut core = core_at(8192);
         let request = vec![
-            QueuedFrame { frame: Some(entry(1, 7000)), completes: None },
+            QueuedFrame {
+                frame: Some(entry(1, 7000)),
+                completes: None,
+            },
             item(entry(2, 7000), 1),
         ];
         core.step(CoreInput::Queue(request), MS);
         let half = core.step(write_completed(), MS);
         assert_eq!(half.flushed.unwrap().sequence, None);
-        assert_eq!(half.flushed.unwrap().last, Some(LogId { term: 1, index: 1 }));
-        assert_eq!(core.step(write_completed(), MS).flushed.unwrap().sequence, Some(1));
+        assert_eq!(
+            half.flushed.unwrap().last,
+            Some(LogId { term: 1, index: 1 })
+        );
+        assert_eq!(
+            core.step(write_completed(), MS).flushed.unwrap().sequence,
+            Some(1)
+        );
     }
 
     #[test]
@@ -746,45 +830,78 @@ mod tests {
         let mut core = core_at(8192);
         let output = core.step(CoreInput::Queue(vec![committed(1), committed(2)]), 100 * MS);
         assert!(output.write.is_none() && output.wake_at.is_none());
-        let queue = vec![item(entry(3, 1), 1), committed(3), item(entry(4, 1), 2), committed(4)];
+        let queue = vec![
+            item(entry(3, 1), 1),
+            committed(3),
+            item(entry(4, 1), 2),
+            committed(4),
+        ];
         let output = core.step(CoreInput::Queue(queue), 100 * MS);
         let mark = |index| Frame::Committed(LogId { term: 1, index });
-        assert_eq!(data(&output), [mark(2), entry(3, 1), mark(3), entry(4, 1), mark(4)]);
+        assert_eq!(
+            data(&output),
+            [mark(2), entry(3, 1), mark(3), entry(4, 1), mark(4)]
+        );
     }
 
     #[test]
     fn commit_mark_joins_an_oversized_frame() {
         let mut core = core_at(8192);
         let larger = entry(1, 20_000);
-        let queue = vec![committed(0), item(larger.clone(), 1), committed(1), item(entry(2, 1), 2)];
+        let queue = vec![
+            committed(0),
+            item(larger.clone(), 1),
+            committed(1),
+            item(entry(2, 1), 2),
+        ];
         let output = core.step(CoreInput::Queue(queue), MS);
         let mark = |index| Frame::Committed(LogId { term: 1, index });
         assert_eq!(data(&output), [mark(0), larger]);
-        assert_eq!(data(&core.step(write_completed(), MS)), [mark(1), entry(2, 1)]);
+        assert_eq!(
+            data(&core.step(write_completed(), MS)),
+            [mark(1), entry(2, 1)]
+        );
     }
 
     #[test]
     fn idle_block_follows_data_and_carries_the_commit_mark() {
         let mut core = core_at(8192);
         core.step(CoreInput::Queue(vec![item(entry(1, 1), 1)]), 10 * MS);
-        assert_eq!(core.step(write_completed(), 11 * MS).wake_at, Some(111 * MS));
+        assert_eq!(
+            core.step(write_completed(), 11 * MS).wake_at,
+            Some(111 * MS)
+        );
         let output = core.step(CoreInput::Queue(vec![committed(1)]), 110 * MS);
         assert!(output.write.is_none());
         let output = core.step(CoreInput::Queue(Vec::new()), 111 * MS);
-        assert_eq!(data(&output), [Frame::Idle, Frame::Committed(LogId { term: 1, index: 1 })]);
+        assert_eq!(
+            data(&output),
+            [Frame::Idle, Frame::Committed(LogId { term: 1, index: 1 })]
+        );
         assert_eq!(core.step(write_completed(), 112 * MS).wake_at, None);
-        assert!(core.step(CoreInput::Queue(Vec::new()), 1000 * MS).write.is_none());
+        assert!(
+            core.step(CoreInput::Queue(Vec::new()), 1000 * MS)
+                .write
+                .is_none()
+        );
     }
 
     #[test]
     fn empty_request_is_a_barrier_and_writes_nothing() {
         let mut core = core_at(8192);
-        let empty = |sequence| QueuedFrame { frame: None, completes: Some(sequence) };
+        let empty = |sequence| QueuedFrame {
+            frame: None,
+            completes: Some(sequence),
+        };
         let output = core.step(CoreInput::Queue(vec![empty(1)]), MS);
         assert!(output.write.is_none());
         assert_eq!(output.flushed.unwrap().sequence, Some(1));
         core.step(CoreInput::Queue(vec![item(entry(1, 1), 2)]), MS);
-        assert!(core.step(CoreInput::Queue(vec![empty(3)]), MS).flushed.is_none());
+        assert!(
+            core.step(CoreInput::Queue(vec![empty(3)]), MS)
+                .flushed
+                .is_none()
+        );
         let output = core.step(write_completed(), MS);
         assert!(output.write.is_none());
         assert_eq!(output.flushed.unwrap().sequence, Some(3));
@@ -802,7 +919,11 @@ mod tests {
             let mut core = core_at(57344);
             let output = append(&mut core, 1, len);
             let write = output.write.unwrap();
-            assert_eq!((write.spare, write.start_lsn + write.at), (spare, lsn), "{len} bytes");
+            assert_eq!(
+                (write.spare, write.start_lsn + write.at),
+                (spare, lsn),
+                "{len} bytes"
+            );
             assert!(matches!(frames(&write)[0], Frame::SegmentHead(_)));
         }
     }
@@ -822,7 +943,10 @@ mod tests {
         let output = append(&mut core, 5, 30_000);
         assert!(output.write.is_none() && output.fatal.is_none());
         let output = core.step(
-            CoreInput::FileOperationDone { number: 6, result: FileOperationResult::Ready },
+            CoreInput::FileOperationDone {
+                number: 6,
+                result: FileOperationResult::Ready,
+            },
             MS,
         );
         assert_eq!(output.write.unwrap().spare, Some(6));
@@ -831,14 +955,25 @@ mod tests {
     #[test]
     fn nothing_is_written_after_a_fatal_error() {
         let mut core = core_at(8192);
-        core.step(CoreInput::Queue(vec![item(entry(1, 1), 1), item(entry(2, 9000), 2)]), MS);
+        core.step(
+            CoreInput::Queue(vec![item(entry(1, 1), 1), item(entry(2, 9000), 2)]),
+            MS,
+        );
         let fatal = FatalError::BudgetExhausted { wal_bytes_max: 1 };
         let result = Err(fatal);
-        let output = core.step(CoreInput::Written { result, buffer: Vec::new() }, MS);
+        let output = core.step(
+            CoreInput::Written {
+                result,
+                buffer: Vec::new(),
+            },
+            MS,
+        );
         assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());
-        for input in
-            [CoreInput::Queue(vec![item(entry(3, 1), 3)]), write_completed(), CoreInput::Stop]
-        {
+        for input in [
+            CoreInput::Queue(vec![item(entry(3, 1), 3)]),
+            write_completed(),
+            CoreInput::Stop,
+        ] {
             let output = core.step(input, 100 * MS);
             assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());
         }
@@ -857,11 +992,27 @@ mod tests {
 
     /// Returns a core without spares, with segments of 4 MiB, whose blocks are large above 8 KiB.
     fn core_without_spares() -> WalCore {
-        let config = Config { segment_bytes: 4 << 20, wal_bytes_max: 1 << 30, ..config() };
-        let config = Config { block_bytes_max: 64 << 10, ..config };
-        let mut core = WalCore { config, ..core_at(8192) };
+        let config = Config {
+            segment_bytes: 4 << 20,
+            wal_bytes_max: 1 << 30,
+            ..config()
+        };
+        let config = Config {
+            block_bytes_max: 64 << 10,
+            ..config
+        };
+        let mut core = WalCore {
+            config,
+            ..core_at(8192)
+        };
         core.tail.end = config.segment_bytes;
-        core.files = SegmentFiles::new([Segment { start_lsn: 0, first_index: None }], &[]);
+        core.files = SegmentFiles::new(
+            [Segment {
+                start_lsn: 0,
+                first_index: None,
+            }],
+            &[],
+        );
         core
     }
 
@@ -871,7 +1022,12 @@ mod tests {
         let mut padded = Vec::new();
         for index in 1.. {
             let write = append(&mut core, index, if index <= 100 { 12_000 } else { 10 }).write;
-            let BlockWrite { start_lsn, at, block, .. } = write.unwrap();
+            let BlockWrite {
+                start_lsn,
+                at,
+                block,
+                ..
+            } = write.unwrap();
             let (start, end) = (start_lsn + at, start_lsn + at + block.len() as u64);
             if end > core.end_lsn() {
                 assert!(block[4096..].iter().all(|byte| *byte == 0));
@@ -880,7 +1036,10 @@ mod tests {
             core.step(write_completed(), MS);
             if index == 100 {
                 assert_eq!(core.fill_mode(), FillMode::Allocate);
-                let segment = Segment { start_lsn: 0, first_index: None };
+                let segment = Segment {
+                    start_lsn: 0,
+                    first_index: None,
+                };
                 core.files = SegmentFiles::new([segment], &[1, 2]);
             }
             if start > 9 << 20 {
@@ -915,8 +1074,10 @@ mod tests {
 
     #[test]
     fn failed_recycle_is_retried_before_later_segments() {
-        let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
-            .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
+        let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)].map(|(start_lsn, first)| Segment {
+            start_lsn,
+            first_index: Some(first),
+        });
         let mut files = SegmentFiles::new(segments, &[4, 5]);
         files.free(10);
         let mut retired = Vec::new();
@@ -937,15 +1098,20 @@ mod tests {
 
     #[test]
     fn space_is_lacking_after_recycling_until_a_file_is_created() {
-        let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
-            .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
+        let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)].map(|(start_lsn, first)| Segment {
+            start_lsn,
+            first_index: Some(first),
+        });
         let mut core = core_at(136 << 10);
         core.files = SegmentFiles::new(segments, &[]);
         let nothing = || CoreInput::Queue(Vec::new());
         let FileOperation { number, kind } = core.step(nothing(), MS).file_operation.unwrap();
         assert_eq!(kind, FileOperationKind::Fill);
         let output = core.step(
-            CoreInput::FileOperationDone { number, result: FileOperationResult::DiskFull },
+            CoreInput::FileOperationDone {
+                number,
+                result: FileOperationResult::DiskFull,
+            },
             MS,
         );
         assert_eq!(output.wake_at, Some(101 * MS));
@@ -953,14 +1119,21 @@ mod tests {
         let mut output = core.step(nothing(), 2 * MS);
         while let Some(FileOperation { number, .. }) = output.file_operation {
             output = core.step(
-                CoreInput::FileOperationDone { number, result: FileOperationResult::Ready },
+                CoreInput::FileOperationDone {
+                    number,
+                    result: FileOperationResult::Ready,
+                },
                 2 * MS,
             );
         }
         // The retry timer is gone, and only the probe is left.
         assert_eq!(core.step(nothing(), 200 * MS).wake_at, Some(10_001 * MS));
         for (now, result, wake_at) in [
-            (10_001 * MS, FileOperationResult::DiskFull, Some(20_001 * MS)),
+            (
+                10_001 * MS,
+                FileOperationResult::DiskFull,
+                Some(20_001 * MS),
+            ),
             (20_001 * MS, FileOperationResult::Ready, None),
         ] {
             assert_eq!((core.is_disk_full(), core.lacks_space()), (false, true));

@@ -12,7 +12,10 @@
 //! All methods return the error of the operating system, such as `NotFound` for a missing file.
 //! Append mode, truncation, memory maps and direct I/O are deliberately not offered.
 
-#![allow(clippy::missing_errors_doc, reason = "the module docs describe the errors")]
+#![allow(
+    clippy::missing_errors_doc,
+    reason = "the module docs describe the errors"
+)]
 
 #[cfg(feature = "testing")]
 pub mod sim;
@@ -113,7 +116,10 @@ pub trait Lock: Send + Sync + fmt::Debug {
 /// Returns whether the error means that the disk is full, which is the only transient disk error.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// The file that is locked on behalf of the whole directory.
@@ -124,9 +130,13 @@ fn boot_id() -> io::Result<String> {
     if !cfg!(target_os = "macos") {
         return fs::read_to_string("/proc/sys/kernel/random/boot_id");
     }
-    let output = Command::new("/usr/sbin/sysctl").args(["-n", "kern.bootsessionuuid"]).output()?;
+    let output = Command::new("/usr/sbin/sysctl")
+        .args(["-n", "kern.bootsessionuuid"])
+        .output()?;
     if !output.status.success() || output.stdout.trim_ascii().is_empty() {
-        return Err(io::Error::other("sysctl did not report kern.bootsessionuuid"));
+        return Err(io::Error::other(
+            "sysctl did not report kern.bootsessionuuid",
+        ));
     }
     String::from_utf8(output.stdout).map_err(io::Error::other)
 }
@@ -139,7 +149,10 @@ pub struct RealDisk {
 
 impl Volume {
     /// Returns the capacity of the volume that holds `directory`.
-    #[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
+    #[allow(
+        clippy::useless_conversion,
+        reason = "block counts have 32 bits on macOS"
+    )]
     pub fn of(directory: &Path) -> io::Result<Self> {
         let volume = nix::sys::statvfs::statvfs(directory)?;
         let bytes = |blocks: u64| blocks.saturating_mul(volume.fragment_size());
@@ -159,7 +172,11 @@ impl RealDisk {
     }
 
     fn path(&self, path: &str) -> PathBuf {
-        if path.is_empty() { self.root.clone() } else { self.root.join(path) }
+        if path.is_empty() {
+            self.root.clone()
+        } else {
+            self.root.join(path)
+        }
     }
 }
 
@@ -179,7 +196,10 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &str) -> io::Result<Arc<dyn File>> {
-        let file = fs::OpenOptions::new().read(true).write(true).open(self.path(path))?;
+        let file = fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(self.path(path))?;
         Ok(Arc::new(RealFile(file)))
     }
 
@@ -288,7 +308,12 @@ impl Drop for RealLock {
 impl Lock for RealLock {
     fn location(&self) -> io::Result<String> {
         let file = self.0.metadata()?;
-        Ok(format!("{} {} {}", boot_id()?.trim(), file.dev(), file.ino()))
+        Ok(format!(
+            "{} {} {}",
+            boot_id()?.trim(),
+            file.dev(),
+            file.ino()
+        ))
     }
 }
 
@@ -316,7 +341,11 @@ mod tests {
         let location = |root: &Path| disk(root).lock().unwrap().location().unwrap();
         let first = location(roots[0].path());
         assert_eq!(location(roots[0].path()), first);
-        fs::copy(roots[0].path().join(LOCK_FILE), roots[1].path().join(LOCK_FILE)).unwrap();
+        fs::copy(
+            roots[0].path().join(LOCK_FILE),
+            roots[1].path().join(LOCK_FILE),
+        )
+        .unwrap();
         assert_ne!(location(roots[1].path()), first);
     }
 
@@ -347,7 +376,10 @@ mod tests {
     #[test]
     fn volume_reports_its_size() {
         let root = tempfile::tempdir().unwrap();
-        let Volume { total_bytes, free_bytes } = disk(root.path()).volume().unwrap();
+        let Volume {
+            total_bytes,
+            free_bytes,
+        } = disk(root.path()).volume().unwrap();
         assert!(
             total_bytes > 1 << 20 && free_bytes <= total_bytes,
             "{free_bytes} of {total_bytes}"
@@ -367,6 +399,9 @@ mod tests {
         disk.remove("wal/a").unwrap();
         disk.sync_dir("wal").unwrap();
         assert_eq!(disk.list("wal").unwrap(), ["c"]);
-        assert_eq!(disk.open("wal/b").unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            disk.open("wal/b").unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 }

@@ -88,8 +88,10 @@ impl std::fmt::Debug for WalState {
 impl WalShared {
     /// Publishes the size of the log from the LSN `needed_from` on.
     pub(crate) fn set_usage(&self, core: &WalCore, needed_from: u64) {
-        self.log_bytes.store(core.log_bytes(needed_from), Ordering::Relaxed);
-        self.used_bytes.store(core.used_bytes(needed_from), Ordering::Relaxed);
+        self.log_bytes
+            .store(core.log_bytes(needed_from), Ordering::Relaxed);
+        self.used_bytes
+            .store(core.used_bytes(needed_from), Ordering::Relaxed);
     }
 
     pub(crate) fn new(
@@ -245,10 +247,13 @@ impl WalDriver {
                 continue;
             };
             let path = segment::segment_path(write.start_lsn);
-            let result = self.open_segment(&path, write.start_lsn, write.spare).and_then(|file| {
-                file.write_at(&write.block, write.at).map_err(io_error("write", &path))?;
-                file.sync().map_err(io_error("sync", &path))
-            });
+            let result = self
+                .open_segment(&path, write.start_lsn, write.spare)
+                .and_then(|file| {
+                    file.write_at(&write.block, write.at)
+                        .map_err(io_error("write", &path))?;
+                    file.sync().map_err(io_error("sync", &path))
+                });
             // Under sustained load, a turn never returns.
             self.shared.heartbeat.beat();
             // Queue the requests that arrived during the flush before the next block is built.
@@ -263,7 +268,10 @@ impl WalDriver {
             input = if is_disk_full(&result) {
                 CoreInput::DiskFull(write)
             } else {
-                CoreInput::Written { result, buffer: write.block }
+                CoreInput::Written {
+                    result,
+                    buffer: write.block,
+                }
             };
         }
     }
@@ -318,8 +326,12 @@ impl WalDriver {
     /// Publishes the free space, and answers the requests to release some.
     fn report_space(&mut self) {
         let is_disk_full = self.core.is_disk_full();
-        self.shared.is_disk_full.store(is_disk_full, Ordering::Relaxed);
-        self.shared.lacks_space.store(self.core.lacks_space(), Ordering::Relaxed);
+        self.shared
+            .is_disk_full
+            .store(is_disk_full, Ordering::Relaxed);
+        self.shared
+            .lacks_space
+            .store(self.core.lacks_space(), Ordering::Relaxed);
         self.shared.throttle.set_mode(self.core.fill_mode());
         self.shared.space.send_if_modified(|space| {
             let before = mem::replace(space, self.core.space());
@@ -341,7 +353,9 @@ impl WalDriver {
         {
             let mut inner = self.shared.inner.lock();
             if let Some(sample) = flushed.sample() {
-                inner.log.index_block(sample, self.shared.config.segment_bytes);
+                inner
+                    .log
+                    .index_block(sample, self.shared.config.segment_bytes);
             }
             if let Some(purged) = flushed.purged {
                 inner.log.prune_terms(purged.saturating_add(1));
@@ -353,7 +367,9 @@ impl WalDriver {
             }
             self.shared.set_usage(&self.core, inner.log.needed_from());
         }
-        self.shared.flushed_lsn.store(flushed.end_lsn, Ordering::Release);
+        self.shared
+            .flushed_lsn
+            .store(flushed.end_lsn, Ordering::Release);
         self.shared
             .flushed
             .send_if_modified(|last| mem::replace(last, flushed.last) != flushed.last);
@@ -431,10 +447,21 @@ impl Drop for WalDriver {
 
 /// Returns whether a write failed on a full disk and may be retried.
 fn is_disk_full(result: &Result<(), FatalError>) -> bool {
-    let Err(FatalError::Io { action, path, source }) = result else { return false };
+    let Err(FatalError::Io {
+        action,
+        path,
+        source,
+    }) = result
+    else {
+        return false;
+    };
     let is_full = disk::is_full(source);
     if is_full {
-        tracing::warn!(action, path, "no disk space for the write-ahead log; refusing appends");
+        tracing::warn!(
+            action,
+            path,
+            "no disk space for the write-ahead log; refusing appends"
+        );
     }
     is_full
 }
@@ -456,7 +483,11 @@ pub(crate) fn run_file_operation(
     };
     match done {
         Ok(()) => FileOperationResult::Ready,
-        Err(FatalError::Io { action, path, source }) if disk::is_full(&source) => {
+        Err(FatalError::Io {
+            action,
+            path,
+            source,
+        }) if disk::is_full(&source) => {
             tracing::warn!(action, path, "no disk space for the next log segment");
             FileOperationResult::DiskFull
         }
@@ -475,23 +506,27 @@ pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<Join
     let (sender, receiver) = mpsc::sync_channel(1);
     driver.file_worker = FileWorker::Thread(sender);
     let (shared, disk) = (Arc::clone(&driver.shared), Arc::clone(&driver.disk));
-    let files = std::thread::Builder::new().name("wal-files".to_owned()).spawn(move || {
-        while let Ok(work) = receiver.recv() {
-            let mut started = Instant::now();
-            let result = run_file_operation(&disk, &shared.config, work, &mut || {
-                let mode = shared.throttle.pause(started.elapsed());
-                started = Instant::now();
-                mode
-            });
-            shared.inner.lock().file_result = Some((work.number, result));
-            shared.wake();
-        }
-    })?;
+    let files = std::thread::Builder::new()
+        .name("wal-files".to_owned())
+        .spawn(move || {
+            while let Ok(work) = receiver.recv() {
+                let mut started = Instant::now();
+                let result = run_file_operation(&disk, &shared.config, work, &mut || {
+                    let mode = shared.throttle.pause(started.elapsed());
+                    started = Instant::now();
+                    mode
+                });
+                shared.inner.lock().file_result = Some((work.number, result));
+                shared.wake();
+            }
+        })?;
     let shared = Arc::clone(&driver.shared);
     let driver = Arc::new(Mutex::new(driver));
     let clone = Arc::clone(&driver);
     let run = move || run_wal_thread(&clone, &shared);
-    let writer = std::thread::Builder::new().name("wal".to_owned()).spawn(run)?;
+    let writer = std::thread::Builder::new()
+        .name("wal".to_owned())
+        .spawn(run)?;
     Ok((driver, vec![writer, files]))
 }
 
@@ -499,11 +534,14 @@ pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<Join
 fn run_wal_thread(driver: &Mutex<WalDriver>, shared: &WalShared) {
     loop {
         let mut driver = driver.lock();
-        let TurnOutcome::Idle(wake_at) = driver.turn_now() else { return };
+        let TurnOutcome::Idle(wake_at) = driver.turn_now() else {
+            return;
+        };
         // An idle thread still wakes up periodically for its heartbeat.
         let now = driver.now();
-        let wait =
-            wake_at.map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
+        let wait = wake_at.map_or(HEARTBEAT_INTERVAL, |at| {
+            at.saturating_sub(now).min(HEARTBEAT_INTERVAL)
+        });
         let mut inner = shared.inner.lock();
         inner.wakes_at = now + wait;
         // Unlock only now, so that the next lock holder can move the wake-up time forward.
@@ -542,7 +580,8 @@ impl FillThrottle {
     fn pause(&self, took: Duration) -> FillMode {
         let mut mode = self.mode.lock();
         let is_throttled = |mode: &mut FillMode| *mode == FillMode::Throttled;
-        self.changed.wait_while_for(&mut mode, is_throttled, took * PAUSE_FACTOR);
+        self.changed
+            .wait_while_for(&mut mode, is_throttled, took * PAUSE_FACTOR);
         *mode
     }
 }
@@ -560,7 +599,10 @@ mod tests {
             assert_eq!(paused.join().unwrap(), FillMode::Urgent);
         });
         throttle.set_mode(FillMode::Allocate);
-        assert_eq!(throttle.pause(Duration::from_secs(3600)), FillMode::Allocate);
+        assert_eq!(
+            throttle.pause(Duration::from_secs(3600)),
+            FillMode::Allocate
+        );
         throttle.set_mode(FillMode::Throttled);
         assert_eq!(throttle.pause(Duration::ZERO), FillMode::Throttled);
     }

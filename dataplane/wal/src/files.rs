@@ -146,7 +146,10 @@ impl SegmentFiles {
             // It is unknown whether these spares were used before, so treat them as recycled.
             ready: spares
                 .iter()
-                .map(|number| SpareSegment { number: *number, is_recycled: true })
+                .map(|number| SpareSegment {
+                    number: *number,
+                    is_recycled: true,
+                })
                 .collect(),
             in_progress: None,
             next_number: spares.iter().max().map_or(0, |last| last + 1),
@@ -201,7 +204,10 @@ impl SegmentFiles {
     pub(super) fn start_segment(&mut self, start_lsn: u64) -> Option<(u64, bool)> {
         let spare = self.ready.pop_front()?;
         self.is_spare_needed = false;
-        self.segments.push_back(Segment { start_lsn, first_index: None });
+        self.segments.push_back(Segment {
+            start_lsn,
+            first_index: None,
+        });
         Some((spare.number, spare.is_recycled))
     }
 
@@ -218,8 +224,11 @@ impl SegmentFiles {
         let starts_before =
             |segment: &Segment| segment.first_index.is_some_and(|first| first <= purged + 1);
         if let Some(keep_from) = self.segments.iter().rposition(starts_before) {
-            self.purged_segments
-                .extend(self.segments.drain(..keep_from).map(|segment| segment.start_lsn));
+            self.purged_segments.extend(
+                self.segments
+                    .drain(..keep_from)
+                    .map(|segment| segment.start_lsn),
+            );
             self.segments_min = self.segments_min.min(self.segments.len());
         }
     }
@@ -287,7 +296,10 @@ impl SegmentFiles {
         if kind == FileOperationKind::Fill {
             (self.retry_at, self.is_probing) = (None, !needs_spare);
         }
-        self.in_progress = Some(FileOperation { number: self.next_number, kind });
+        self.in_progress = Some(FileOperation {
+            number: self.next_number,
+            kind,
+        });
         self.next_number += 1;
         self.in_progress
     }
@@ -326,20 +338,28 @@ impl SegmentFiles {
         now: Duration,
     ) -> Option<FileOperation> {
         let work = self.next_work(left_bytes, config, now);
-        if self.in_progress.is_none() { self.discard_spare() } else { work }
+        if self.in_progress.is_none() {
+            self.discard_spare()
+        } else {
+            work
+        }
     }
 
     /// Starts removing a spare, if there is one.
     fn discard_spare(&mut self) -> Option<FileOperation> {
         let SpareSegment { number, .. } = self.ready.pop_back()?;
-        self.in_progress = Some(FileOperation { number, kind: FileOperationKind::Discard });
+        self.in_progress = Some(FileOperation {
+            number,
+            kind: FileOperationKind::Discard,
+        });
         self.in_progress
     }
 
     /// Doubles and returns the retry delay.
     fn next_retry_delay(&mut self) -> Duration {
-        let retry_delay =
-            self.retry_delay.map_or(RETRY_MIN, |retry_delay| (retry_delay * 2).min(RETRY_MAX));
+        let retry_delay = self
+            .retry_delay
+            .map_or(RETRY_MIN, |retry_delay| (retry_delay * 2).min(RETRY_MAX));
         self.retry_delay = Some(retry_delay);
         retry_delay
     }
@@ -365,11 +385,17 @@ impl SegmentFiles {
             FileOperationResult::Ready => {
                 match work.kind {
                     FileOperationKind::Fill => {
-                        self.ready.push_back(SpareSegment { number, is_recycled: false });
+                        self.ready.push_back(SpareSegment {
+                            number,
+                            is_recycled: false,
+                        });
                         (self.skips_recycling, self.probe_at) = (false, None);
                     }
                     FileOperationKind::Recycle(_) => {
-                        self.ready.push_back(SpareSegment { number, is_recycled: true });
+                        self.ready.push_back(SpareSegment {
+                            number,
+                            is_recycled: true,
+                        });
                     }
                     FileOperationKind::Remove(_) | FileOperationKind::Discard => {}
                 }
@@ -423,7 +449,11 @@ impl SegmentFiles {
         // The rest of the current segment may be skipped, so it does not add to the spares.
         let with = |spares: u64| left_bytes.max(spares * config.segment_bytes);
         let is_exhausted = self.is_disk_full() || segments + spares >= config.files_max();
-        let reserved = if is_exhausted { config.spares_reserved() } else { 0 };
+        let reserved = if is_exhausted {
+            config.spares_reserved()
+        } else {
+            0
+        };
         let append_bytes = if segments + reserved > config.files_max() {
             // The newest segment was the reserved spare.
             0
@@ -447,7 +477,10 @@ impl SegmentFiles {
     }
 
     pub(super) fn retry_at(&self) -> Option<Duration> {
-        [self.retry_at, self.retry_work_at].into_iter().flatten().min()
+        [self.retry_at, self.retry_work_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 

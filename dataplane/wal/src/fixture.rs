@@ -1,6 +1,10 @@
 //! A test fixture for code that needs a log.
 
-#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "tests fail loudly")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::missing_panics_doc,
+    reason = "tests fail loudly"
+)]
 
 use std::sync::Arc;
 
@@ -16,8 +20,12 @@ pub fn empty() -> (Wal, WalDriver) {
         entry_bytes_max: 6 << 10,
         ..Config::new(1 << 20, 0)
     };
-    let identity =
-        WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+    let identity = WalIdentity {
+        cluster_id: [1; 16],
+        node_id: 5,
+        disk_id: [2; 16],
+        wal_id: [3; 16],
+    };
     create(&*disk, &config, &identity).unwrap();
     let (wal, _, driver) = Wal::open_driven(disk, config, &identity, None).unwrap();
     (wal, driver)

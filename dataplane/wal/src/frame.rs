@@ -121,7 +121,10 @@ impl FrameHeader {
         // The three bytes after the type are zero.
         let is_entry = fields.try_get_u32_le().ok()? == u32::from(ENTRY);
         let payload_len = fields.try_get_u32_le().ok()?;
-        Some(Self { entry: get_log_id(&mut fields)?.filter(|_| is_entry), payload_len })
+        Some(Self {
+            entry: get_log_id(&mut fields)?.filter(|_| is_entry),
+            payload_len,
+        })
     }
 
     /// Returns the distance to the next frame in bytes.
@@ -189,13 +192,23 @@ impl Frame {
         let header = bytes.get(..HEADER_LEN).ok_or(DecodeError::Incomplete)?;
         let mut fields = header;
         let kind = fields.try_get_u8().map_err(|_| DecodeError::Incomplete)?;
-        let rest = fields.try_get_uint_le(3).map_err(|_| DecodeError::Incomplete)?;
-        let len = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
+        let rest = fields
+            .try_get_uint_le(3)
+            .map_err(|_| DecodeError::Incomplete)?;
+        let len = fields
+            .try_get_u32_le()
+            .map_err(|_| DecodeError::Incomplete)?;
         let id = get_log_id(&mut fields).ok_or(DecodeError::Incomplete)?;
-        let crc = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
-        let reserved = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
+        let crc = fields
+            .try_get_u32_le()
+            .map_err(|_| DecodeError::Incomplete)?;
+        let reserved = fields
+            .try_get_u32_le()
+            .map_err(|_| DecodeError::Incomplete)?;
         let len = usize::try_from(len).map_err(|_| DecodeError::Incomplete)?;
-        let padded = len.checked_next_multiple_of(ALIGN).ok_or(DecodeError::Incomplete)?;
+        let padded = len
+            .checked_next_multiple_of(ALIGN)
+            .ok_or(DecodeError::Incomplete)?;
         if bytes.len() - HEADER_LEN < padded {
             return Err(DecodeError::Incomplete);
         }
@@ -260,7 +273,12 @@ impl SegmentHead {
         let mut disk_id = [0; 16];
         payload.try_copy_to_slice(&mut disk_id).ok()?;
         let head = Self {
-            identity: WalIdentity { cluster_id, node_id, disk_id, wal_id },
+            identity: WalIdentity {
+                cluster_id,
+                node_id,
+                disk_id,
+                wal_id,
+            },
             vote: get_vote(payload)?,
             committed: get_log_id(payload)?,
             purged: get_purged(payload)?,
@@ -295,7 +313,11 @@ fn get_vote(bytes: &mut Bytes) -> Option<Option<Vote>> {
         1 => true,
         _ => return None,
     };
-    Some((node_id != NONE).then_some(Vote { term, node_id, committed }))
+    Some((node_id != NONE).then_some(Vote {
+        term,
+        node_id,
+        committed,
+    }))
 }
 
 fn put_purged(out: &mut Vec<u8>, purged: Option<PurgeMark>) {
@@ -343,8 +365,20 @@ pub(crate) mod tests {
         (identity, marks, any::<u32>()).prop_map(|(identity, marks, open_count)| {
             let (cluster_id, node_id, disk_id, wal_id) = identity;
             let (vote, committed, purged, opened_at) = marks;
-            let identity = WalIdentity { cluster_id, node_id, disk_id, wal_id };
-            SegmentHead { identity, vote, committed, purged, opened_at, open_count }
+            let identity = WalIdentity {
+                cluster_id,
+                node_id,
+                disk_id,
+                wal_id,
+            };
+            SegmentHead {
+                identity,
+                vote,
+                committed,
+                purged,
+                opened_at,
+                open_count,
+            }
         })
     }
 
@@ -428,7 +462,10 @@ pub(crate) mod tests {
     fn log_id_zero_is_distinct_from_none() {
         let first = LogId { term: 0, index: 0 };
         for frame in [
-            Frame::Entry(LogEntry { id: first, payload: Bytes::new() }),
+            Frame::Entry(LogEntry {
+                id: first,
+                payload: Bytes::new(),
+            }),
             Frame::TruncateAfter(Some(first)),
             Frame::Committed(first),
         ] {

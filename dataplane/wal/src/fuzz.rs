@@ -24,8 +24,12 @@ pub const TARGETS: [(&str, FuzzTarget); 2] = [("wal", fuzz_wal), ("frames", fram
 
 // The WAL fuzz targets use blocks with valid checksums and arbitrary content.
 
-const IDENTITY: WalIdentity =
-    WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+const IDENTITY: WalIdentity = WalIdentity {
+    cluster_id: [1; 16],
+    node_id: 5,
+    disk_id: [2; 16],
+    wal_id: [3; 16],
+};
 
 /// The segment size, which is six pages.
 const SEGMENT_BYTES: u64 = 24 << 10;
@@ -71,11 +75,15 @@ fn with_checksums(bytes: &[u8]) -> Bytes {
     while let Some((head, tail)) = rest.split_first_chunk_mut::<{ frame::HEADER_LEN }>() {
         let len = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        let Some(payload) = tail.get(..len) else { break };
+        let Some(payload) = tail.get(..len) else {
+            break;
+        };
         head[24..28].fill(0);
         let crc = crc32c_append(crc32c(head), payload);
         head[24..28].copy_from_slice(&crc.to_le_bytes());
-        rest = tail.get_mut(len.next_multiple_of(frame::ALIGN)..).unwrap_or_default();
+        rest = tail
+            .get_mut(len.next_multiple_of(frame::ALIGN)..)
+            .unwrap_or_default();
     }
     bytes.into()
 }
@@ -87,10 +95,15 @@ fn fuzz_wal(bytes: &[u8]) {
     create(&*disk, &CONFIG, &IDENTITY).expect("the disk is empty and has space");
     BlockWriter::new(&disk, bytes).write_blocks();
     let open = |base| Wal::open_driven(Arc::clone(&disk) as Arc<dyn Disk>, CONFIG, &IDENTITY, base);
-    let Ok((wal, opened, _driver)) = open(None) else { return };
+    let Ok((wal, opened, _driver)) = open(None) else {
+        return;
+    };
     let (state, entries) = read(&wal);
     // Also reopen from a checkpoint that matches the log.
-    let base = opened.last.filter(|_| !entries.is_empty()).map(|last| wal.base(last));
+    let base = opened
+        .last
+        .filter(|_| !entries.is_empty())
+        .map(|last| wal.base(last));
     drop(wal);
     for base in [None, base.as_ref()] {
         let (wal, _, _driver) = open(base).expect("a log that opened once opens again");
@@ -153,7 +166,9 @@ impl<'a> BlockWriter<'a> {
 
     /// Returns the next input byte, or 0 at the end.
     fn byte(&mut self) -> u8 {
-        let Some((first, rest)) = self.input.split_first() else { return 0 };
+        let Some((first, rest)) = self.input.split_first() else {
+            return 0;
+        };
         self.input = rest;
         *first
     }
@@ -171,7 +186,10 @@ impl<'a> BlockWriter<'a> {
     }
 
     fn log_id(&mut self) -> LogId {
-        LogId { term: self.number(), index: self.number() }
+        LogId {
+            term: self.number(),
+            index: self.number(),
+        }
     }
 
     fn write_blocks(&mut self) {
@@ -205,12 +223,18 @@ impl<'a> BlockWriter<'a> {
             4 => {
                 // Never truncate beyond the end of the log.
                 let LogId { term, index } = self.log_id();
-                self.last = LogId { term, index: index.min(self.last.index) };
+                self.last = LogId {
+                    term,
+                    index: index.min(self.last.index),
+                };
                 Frame::TruncateAfter(Some(self.last))
             }
             5 => Frame::TruncateAfter(None),
             6 => {
-                let purged = PurgeMark { upto: self.log_id(), complete_at: self.number() };
+                let purged = PurgeMark {
+                    upto: self.log_id(),
+                    complete_at: self.number(),
+                };
                 self.head.purged = Some(purged);
                 self.is_new = false;
                 Frame::Purged(purged)
@@ -223,7 +247,10 @@ impl<'a> BlockWriter<'a> {
                 open_count: 1,
                 ..self.head
             }),
-            8 => Frame::SegmentHead(SegmentHead { opened_at: Some(self.number()), ..self.head }),
+            8 => Frame::SegmentHead(SegmentHead {
+                opened_at: Some(self.number()),
+                ..self.head
+            }),
             9 => Frame::Idle,
             10 => {
                 self.last = self.log_id();
@@ -239,7 +266,11 @@ impl<'a> BlockWriter<'a> {
 
     fn vote(&mut self) -> Frame {
         let (term, node_id) = (self.number(), self.number());
-        let vote = Vote { term, node_id, committed: self.byte() == 0 };
+        let vote = Vote {
+            term,
+            node_id,
+            committed: self.byte() == 0,
+        };
         self.head.vote = Some(vote);
         Frame::Vote(vote)
     }
@@ -252,7 +283,10 @@ impl<'a> BlockWriter<'a> {
     fn entry(&mut self) -> Frame {
         self.is_new = false;
         let payload = vec![7; usize::from(self.byte())].into();
-        Frame::Entry(LogEntry { id: self.last, payload })
+        Frame::Entry(LogEntry {
+            id: self.last,
+            payload,
+        })
     }
 
     fn block(&mut self, frames: &[Frame], form: u8) {

@@ -101,7 +101,10 @@ impl Drop for OpenLog {
 
 impl Clone for Wal {
     fn clone(&self) -> Self {
-        Self { log: Arc::clone(&self.log), cursor: Mutex::new(None) }
+        Self {
+            log: Arc::clone(&self.log),
+            cursor: Mutex::new(None),
+        }
     }
 }
 
@@ -209,7 +212,14 @@ impl Wal {
             driver: OnceLock::new(),
             damaged_lsn: watch::Sender::default(),
         };
-        Ok((Self { log: Arc::new(log), cursor: Mutex::new(None) }, opened, driver))
+        Ok((
+            Self {
+                log: Arc::new(log),
+                cursor: Mutex::new(None),
+            },
+            opened,
+            driver,
+        ))
     }
 
     /// Appends entries and wakes the WAL thread. The entries are readable immediately. Callbacks
@@ -237,14 +247,21 @@ impl Wal {
         for entry in &entries {
             let len_bytes = entry.payload_bytes();
             if len_bytes > len_bytes_max {
-                return Err(Error::TooLarge { index: entry.id.index, len_bytes, len_bytes_max });
+                return Err(Error::TooLarge {
+                    index: entry.id.index,
+                    len_bytes,
+                    len_bytes_max,
+                });
             }
         }
         self.enqueue(Some((write_on, on_flushed)), |inner, sequence| {
             inner.log.check_append(&entries)?;
             for entry in entries {
                 inner.log.push(entry.clone(), sequence);
-                inner.items.push(QueuedFrame { frame: Some(Frame::Entry(entry)), completes: None });
+                inner.items.push(QueuedFrame {
+                    frame: Some(Frame::Entry(entry)),
+                    completes: None,
+                });
             }
             Ok(())
         })
@@ -258,10 +275,16 @@ impl Wal {
     pub fn save_vote(&self, vote: Vote, on_flushed: Callback) -> Result<(), Error> {
         self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             if let Some(last) = inner.log.vote.filter(|last| last.term > vote.term) {
-                return Err(Error::StaleVote { term: vote.term, last_term: last.term });
+                return Err(Error::StaleVote {
+                    term: vote.term,
+                    last_term: last.term,
+                });
             }
             inner.log.vote = Some(vote);
-            inner.items.push(QueuedFrame { frame: Some(Frame::Vote(vote)), completes: None });
+            inner.items.push(QueuedFrame {
+                frame: Some(Frame::Vote(vote)),
+                completes: None,
+            });
             Ok(())
         })
     }
@@ -275,11 +298,17 @@ impl Wal {
     pub fn save_committed(&self, committed: LogId) -> Result<(), Error> {
         // A commit mark does not trigger a write, so the driver is not woken.
         self.enqueue(None, |inner, _| {
-            let is_new = inner.log.committed.is_none_or(|last| last.index < committed.index);
+            let is_new = inner
+                .log
+                .committed
+                .is_none_or(|last| last.index < committed.index);
             if is_new {
                 inner.log.commit(committed);
                 let frame = Some(Frame::Committed(committed));
-                inner.items.push(QueuedFrame { frame, completes: None });
+                inner.items.push(QueuedFrame {
+                    frame,
+                    completes: None,
+                });
             }
             Ok(())
         })
@@ -298,7 +327,10 @@ impl Wal {
             if !inner.log.is_new() {
                 inner.log.truncate_after(after);
                 let frame = Some(Frame::TruncateAfter(after));
-                inner.items.push(QueuedFrame { frame, completes: None });
+                inner.items.push(QueuedFrame {
+                    frame,
+                    completes: None,
+                });
             }
             Ok(())
         })
@@ -315,7 +347,10 @@ impl Wal {
             if last.is_none_or(|last| last.upto.index < purged.upto.index) {
                 inner.log.purge(purged);
                 let frame = Some(Frame::Purged(purged));
-                inner.items.push(QueuedFrame { frame, completes: None });
+                inner.items.push(QueuedFrame {
+                    frame,
+                    completes: None,
+                });
             }
             Ok(())
         })
@@ -341,9 +376,10 @@ impl Wal {
                     opened_at: None,
                     open_count,
                 };
-                inner
-                    .items
-                    .push(QueuedFrame { frame: Some(Frame::SegmentHead(head)), completes: None });
+                inner.items.push(QueuedFrame {
+                    frame: Some(Frame::SegmentHead(head)),
+                    completes: None,
+                });
             }
             Ok(())
         })
@@ -376,7 +412,9 @@ impl Wal {
     pub fn entry(&self, id: LogId) -> Result<LogEntry, ReadError> {
         let end = id.index.saturating_add(1);
         let entry = self.entries(id.index..end, None)?.pop();
-        entry.filter(|entry| entry.id == id).ok_or(ReadError::Moved { index: id.index })
+        entry
+            .filter(|entry| entry.id == id)
+            .ok_or(ReadError::Moved { index: id.index })
     }
 
     /// Finds the entry at `index` in its segment, and reads the first `head_len` bytes of its
@@ -418,8 +456,16 @@ impl Wal {
     pub fn base(&self, covers: LogId) -> CheckpointBase {
         let flushed_lsn = self.flushed_lsn();
         let inner = self.log.shared.inner.lock();
-        let terms = inner.log.terms().take_while(|run| run.index <= covers.index).collect();
-        CheckpointBase { covers, flushed_lsn, terms }
+        let terms = inner
+            .log
+            .terms()
+            .take_while(|run| run.index <= covers.index)
+            .collect();
+        CheckpointBase {
+            covers,
+            flushed_lsn,
+            terms,
+        }
     }
 
     /// Returns the LSN below which the log is durable.
@@ -447,14 +493,24 @@ impl Wal {
     pub fn usage_within(&self, max_bytes: u64) -> WalUsage {
         let own = self.usage();
         let used_bytes = self.log.shared.log_bytes.load(Ordering::Relaxed);
-        if max_bytes < own.max_bytes { WalUsage { used_bytes, max_bytes, ..own } } else { own }
+        if max_bytes < own.max_bytes {
+            WalUsage {
+                used_bytes,
+                max_bytes,
+                ..own
+            }
+        } else {
+            own
+        }
     }
 
     /// Returns the part of the configured budget that appends may not use.
     #[must_use]
     pub fn reserved_bytes(&self) -> u64 {
         let config = &self.log.shared.config;
-        config.wal_bytes_max.saturating_sub(config.append_bytes_max())
+        config
+            .wal_bytes_max
+            .saturating_sub(config.append_bytes_max())
     }
 
     /// Returns the size of a segment.
@@ -473,10 +529,17 @@ impl Wal {
     /// Returns roughly the usage after a purge of the entries before `index`.
     #[must_use]
     pub fn usage_from(&self, index: u64) -> WalUsage {
-        let (usage, start) = (self.usage(), self.log.shared.inner.lock().log.sample_before(index));
-        let needed_bytes =
-            start.map_or(u64::MAX, |start| self.flushed_lsn().saturating_sub(start.lsn));
-        WalUsage { used_bytes: needed_bytes.min(usage.used_bytes), ..usage }
+        let (usage, start) = (
+            self.usage(),
+            self.log.shared.inner.lock().log.sample_before(index),
+        );
+        let needed_bytes = start.map_or(u64::MAX, |start| {
+            self.flushed_lsn().saturating_sub(start.lsn)
+        });
+        WalUsage {
+            used_bytes: needed_bytes.min(usage.used_bytes),
+            ..usage
+        }
     }
 
     /// Watches the free space in the existing files.
@@ -516,7 +579,10 @@ impl Wal {
     pub async fn fatal(&self) -> FatalError {
         let mut fatal = self.log.shared.fatal.subscribe();
         let failed = fatal.wait_for(Option::is_some).await;
-        failed.ok().and_then(|fatal| fatal.clone()).expect("the handle keeps the sender alive")
+        failed
+            .ok()
+            .and_then(|fatal| fatal.clone())
+            .expect("the handle keeps the sender alive")
     }
 
     /// Waits until a read finds a damaged block, and returns its LSN. The log keeps running.
@@ -527,7 +593,10 @@ impl Wal {
     pub async fn damaged(&self) -> u64 {
         let mut damaged = self.log.damaged_lsn.subscribe();
         let found = damaged.wait_for(Option::is_some).await;
-        found.ok().and_then(|lsn| *lsn).expect("the handle keeps the sender alive")
+        found
+            .ok()
+            .and_then(|lsn| *lsn)
+            .expect("the handle keeps the sender alive")
     }
 
     /// Returns the threads on which blocking reads should run.
@@ -574,16 +643,25 @@ impl Wal {
         let queued = inner.items.len();
         request(&mut inner, sequence)?;
         inner.sequence = sequence;
-        let Some((write_on, callback)) = flush else { return Ok(()) };
+        let Some((write_on, callback)) = flush else {
+            return Ok(());
+        };
         inner.callbacks.push((sequence, callback));
         if inner.items.len() == queued {
-            inner.items.push(QueuedFrame { frame: None, completes: None });
+            inner.items.push(QueuedFrame {
+                frame: None,
+                completes: None,
+            });
         }
         if let Some(last) = inner.items.last_mut() {
             last.completes = Some(sequence);
         }
         drop(inner);
-        let driver = self.log.driver.get().filter(|_| write_on == WriteThread::Caller);
+        let driver = self
+            .log
+            .driver
+            .get()
+            .filter(|_| write_on == WriteThread::Caller);
         if let Some(mut driver) = driver.and_then(|driver| driver.try_lock()) {
             driver.turn_now();
         } else {

@@ -88,7 +88,9 @@ impl ScanStart {
 
     /// Returns the LSN of the entry at `index`, given the offsets of the entries from this block on.
     pub(crate) fn position(self, offsets: &[u32], index: u64) -> Option<u64> {
-        offsets.get(self.slot(index)?).map(|offset| self.lsn + u64::from(*offset))
+        offsets
+            .get(self.slot(index)?)
+            .map(|offset| self.lsn + u64::from(*offset))
     }
 }
 
@@ -141,8 +143,14 @@ impl LogicalLog {
         self.opened_at = head.opened_at;
         self.next = next;
         let purged = head.purged.map_or(0, |purged| purged.upto.index + 1);
-        self.first = before.first.or(next).map_or(purged, |first| first.max(purged));
-        let earlier = before.terms.iter().filter(|run| next.is_some_and(|next| run.index < next));
+        self.first = before
+            .first
+            .or(next)
+            .map_or(purged, |first| first.max(purged));
+        let earlier = before
+            .terms
+            .iter()
+            .filter(|run| next.is_some_and(|next| run.index < next));
         self.terms = earlier.copied().collect();
         self.samples = before.samples.iter().copied().collect();
         self.prune_terms(self.first);
@@ -173,8 +181,14 @@ impl LogicalLog {
         if !self.indexes().contains(&index) {
             return None;
         }
-        let run = self.terms.partition_point(|start| start.index <= index).checked_sub(1)?;
-        self.terms.get(run).map(|start| LogId { term: start.term, index })
+        let run = self
+            .terms
+            .partition_point(|start| start.index <= index)
+            .checked_sub(1)?;
+        self.terms.get(run).map(|start| LogId {
+            term: start.term,
+            index,
+        })
     }
 
     pub(crate) fn check_append(&self, entries: &[LogEntry]) -> Result<(), Error> {
@@ -184,7 +198,10 @@ impl LogicalLog {
             let wanted = expected.unwrap_or(actual);
             // `u64::MAX` is reserved to encode "none" on disk.
             if actual != wanted || actual == u64::MAX {
-                return Err(Error::Gap { expected: wanted, actual });
+                return Err(Error::Gap {
+                    expected: wanted,
+                    actual,
+                });
             }
             expected = Some(actual + 1);
         }
@@ -198,7 +215,11 @@ impl LogicalLog {
             self.first = index;
             self.terms.clear();
         }
-        if self.terms.back().is_none_or(|run| run.term != entry.id.term) {
+        if self
+            .terms
+            .back()
+            .is_none_or(|run| run.term != entry.id.term)
+        {
             self.terms.push_back(entry.id);
         }
         self.next = Some(index + 1);
@@ -211,7 +232,10 @@ impl LogicalLog {
     pub(crate) fn flushed(&mut self, sequence: u64) {
         self.flushed_sequence = sequence;
         while self.cache_bytes + self.positions_bytes > self.cache_bytes_max
-            && self.cache.front().is_some_and(|cached| cached.sequence <= sequence)
+            && self
+                .cache
+                .front()
+                .is_some_and(|cached| cached.sequence <= sequence)
         {
             self.evict_oldest();
         }
@@ -226,7 +250,11 @@ impl LogicalLog {
     pub(crate) fn check_truncate(&self, after: Option<LogId>) -> Result<(), Error> {
         // Purged entries were committed, even if no commit mark covers them.
         let purged = self.purged.map(|purged| purged.upto);
-        let committed = self.committed.into_iter().chain(purged).max_by_key(|last| last.index);
+        let committed = self
+            .committed
+            .into_iter()
+            .chain(purged)
+            .max_by_key(|last| last.index);
         match committed {
             Some(committed) if after.is_none_or(|after| after.index < committed.index) => {
                 Err(Error::TruncatesCommitted { after, committed })
@@ -254,15 +282,22 @@ impl LogicalLog {
         }
         // New entries are written after the removed sample. Keep its LSN, because the previous
         // sample may be in a segment that gets deleted.
-        self.samples.extend(cut.map(|cut| ScanStart { index: end, ..cut }));
-        while let Some(cached) = self.cache.pop_back_if(|cached| cached.entry.id.index >= end) {
+        self.samples
+            .extend(cut.map(|cut| ScanStart { index: end, ..cut }));
+        while let Some(cached) = self
+            .cache
+            .pop_back_if(|cached| cached.entry.id.index >= end)
+        {
             self.cache_bytes -= cached_bytes(&cached.entry);
         }
     }
 
     /// Drops the entries up to `purged`. An older mark has no effect.
     pub(crate) fn purge(&mut self, purged: PurgeMark) {
-        if self.purged.is_some_and(|last| last.upto.index >= purged.upto.index) {
+        if self
+            .purged
+            .is_some_and(|last| last.upto.index >= purged.upto.index)
+        {
             return;
         }
         self.purged = Some(purged);
@@ -271,7 +306,11 @@ impl LogicalLog {
         self.first = first.max(indexes.start);
         self.next = Some(self.next.unwrap_or(first).max(first));
         self.prune_samples();
-        while self.cache.front().is_some_and(|cached| cached.entry.id.index < first) {
+        while self
+            .cache
+            .front()
+            .is_some_and(|cached| cached.entry.id.index < first)
+        {
             self.evict_oldest();
         }
     }
@@ -287,18 +326,29 @@ impl LogicalLog {
     }
 
     fn prune_samples(&mut self) {
-        while self.samples.get(1).is_some_and(|sample| sample.index <= self.first) {
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|sample| sample.index <= self.first)
+        {
             self.samples.pop_front();
         }
         let first_lsn = self.samples.front().map_or(u64::MAX, |sample| sample.lsn);
-        while let Some(oldest) = self.positions.first_entry().filter(|it| *it.key() < first_lsn) {
+        while let Some(oldest) = self
+            .positions
+            .first_entry()
+            .filter(|it| *it.key() < first_lsn)
+        {
             self.positions_bytes -= positions_bytes(&oldest.remove());
         }
     }
 
     /// Advances the commit mark. It never moves backwards.
     pub(crate) fn commit(&mut self, id: LogId) {
-        if self.committed.is_none_or(|committed| committed.index < id.index) {
+        if self
+            .committed
+            .is_none_or(|committed| committed.index < id.index)
+        {
             self.committed = Some(id);
         }
     }
@@ -307,7 +357,8 @@ impl LogicalLog {
     pub(crate) fn replay(&mut self, frame: Frame) -> Result<(), ReplayError> {
         match frame {
             Frame::Entry(entry) => {
-                self.check_append(std::slice::from_ref(&entry)).map_err(|_| ReplayError)?;
+                self.check_append(std::slice::from_ref(&entry))
+                    .map_err(|_| ReplayError)?;
                 self.push(entry, 0);
                 self.flushed(0);
             }
@@ -344,10 +395,24 @@ impl LogicalLog {
     /// Returns the last entry of each term in `range`, in ascending order.
     pub(crate) fn last_of_terms(&self, range: RangeInclusive<u64>) -> Vec<LogId> {
         let (first, last) = range.into_inner();
-        let ends = self.terms.iter().skip(1).map(|next| next.index - 1).chain([last]);
-        let lasts = self.terms.iter().zip(ends).map(|(run, end)| (run, end.min(last)));
+        let ends = self
+            .terms
+            .iter()
+            .skip(1)
+            .map(|next| next.index - 1)
+            .chain([last]);
+        let lasts = self
+            .terms
+            .iter()
+            .zip(ends)
+            .map(|(run, end)| (run, end.min(last)));
         let lasts = lasts.filter(|(run, end)| run.index <= last && *end >= first);
-        lasts.map(|(run, index)| LogId { term: run.term, index }).collect()
+        lasts
+            .map(|(run, index)| LogId {
+                term: run.term,
+                index,
+            })
+            .collect()
     }
 
     /// Indexes a flushed block if a sample is due, or if its segment has none yet.
@@ -362,11 +427,18 @@ impl LogicalLog {
     /// Indexes a flushed block if a sample is due.
     fn sample(&mut self, sample: ScanStart) {
         let mut replaces = false;
-        while self.samples.back().is_some_and(|last| last.index >= sample.index) {
+        while self
+            .samples
+            .back()
+            .is_some_and(|last| last.index >= sample.index)
+        {
             self.samples.pop_back();
             replaces = true;
         }
-        let is_due = self.samples.back().is_none_or(|last| sample.lsn >= last.lsn + SAMPLE_BYTES);
+        let is_due = self
+            .samples
+            .back()
+            .is_none_or(|last| sample.lsn >= last.lsn + SAMPLE_BYTES);
         if replaces || is_due {
             self.samples.push_back(sample);
         }
@@ -386,7 +458,9 @@ impl LogicalLog {
 
     /// Returns the sample that follows [`LogicalLog::sample_before`].
     pub(crate) fn sample_after(&self, index: u64) -> Option<ScanStart> {
-        self.samples.get(self.samples.partition_point(|sample| sample.index <= index)).copied()
+        self.samples
+            .get(self.samples.partition_point(|sample| sample.index <= index))
+            .copied()
     }
 
     /// Returns the LSN of the frame of the entry at `index`, if it is remembered. After a
@@ -426,7 +500,10 @@ mod tests {
     use super::*;
 
     fn entry(term: u64, index: u64) -> LogEntry {
-        LogEntry { id: LogId { term, index }, payload: Bytes::from_static(b"0123456789") }
+        LogEntry {
+            id: LogId { term, index },
+            payload: Bytes::from_static(b"0123456789"),
+        }
     }
 
     /// Returns a log with the entries `first..=last` in term 1 and a cache for five. Each entry's
@@ -456,19 +533,38 @@ mod tests {
         assert!(!accepts(&log, u64::MAX), "u64::MAX is reserved");
         assert!(log.check_append(&[entry(1, 3), entry(1, 5)]).is_err());
         let log = log_with(3, 4);
-        assert_eq!([3, 4, 5, 6].map(|index| accepts(&log, index)), [false, false, true, false]);
+        assert_eq!(
+            [3, 4, 5, 6].map(|index| accepts(&log, index)),
+            [false, false, true, false]
+        );
     }
 
     #[test]
     fn empty_log_reports_the_purged_id_as_last() {
         let mut log = log_with(3, 4);
-        log.purge(PurgeMark { upto: id(1, 9), complete_at: 0 });
+        log.purge(PurgeMark {
+            upto: id(1, 9),
+            complete_at: 0,
+        });
         assert_eq!((log.last(), log.indexes()), (Some(id(1, 9)), 10..10));
-        assert_eq!([9, 10, 11].map(|index| accepts(&log, index)), [false, true, false]);
-        log.purge(PurgeMark { upto: id(1, 5), complete_at: 0 });
-        assert_eq!(log.last(), Some(id(1, 9)), "an older mark must have no effect");
+        assert_eq!(
+            [9, 10, 11].map(|index| accepts(&log, index)),
+            [false, true, false]
+        );
+        log.purge(PurgeMark {
+            upto: id(1, 5),
+            complete_at: 0,
+        });
+        assert_eq!(
+            log.last(),
+            Some(id(1, 9)),
+            "an older mark must have no effect"
+        );
         log.push(entry(2, 10), 10);
-        assert_eq!((log.last(), log.id_at(10)), (Some(id(2, 10)), Some(id(2, 10))));
+        assert_eq!(
+            (log.last(), log.id_at(10)),
+            (Some(id(2, 10)), Some(id(2, 10)))
+        );
     }
 
     #[test]
@@ -478,12 +574,22 @@ mod tests {
         assert_eq!((log.last(), log.indexes()), (Some(id(1, 6)), 3..7));
         assert_eq!(log.cached(7), None);
         log.push(entry(2, 7), 10);
-        assert_eq!((log.id_at(6), log.id_at(7)), (Some(id(1, 6)), Some(id(2, 7))));
+        assert_eq!(
+            (log.id_at(6), log.id_at(7)),
+            (Some(id(1, 6)), Some(id(2, 7)))
+        );
         log.truncate_after(Some(id(2, 8)));
-        assert_eq!(log.last(), Some(id(2, 7)), "truncating past the end must have no effect");
+        assert_eq!(
+            log.last(),
+            Some(id(2, 7)),
+            "truncating past the end must have no effect"
+        );
         log.truncate_after(None);
         assert_eq!((log.last(), log.indexes()), (None, 3..3));
-        assert_eq!([0, 3, 4].map(|index| accepts(&log, index)), [false, true, false]);
+        assert_eq!(
+            [0, 3, 4].map(|index| accepts(&log, index)),
+            [false, true, false]
+        );
     }
 
     #[test]
@@ -491,14 +597,24 @@ mod tests {
         let mut log = log_with(3, 9);
         log.commit(id(1, 6));
         log.commit(id(1, 5));
-        assert_eq!(log.committed, Some(id(1, 6)), "the commit mark must not move backwards");
+        assert_eq!(
+            log.committed,
+            Some(id(1, 6)),
+            "the commit mark must not move backwards"
+        );
         assert!(log.check_truncate(Some(id(1, 6))).is_ok());
         for after in [Some(id(1, 5)), None] {
             assert!(log.check_truncate(after).is_err(), "{after:?}");
         }
-        log.purge(PurgeMark { upto: id(1, 8), complete_at: 0 });
+        log.purge(PurgeMark {
+            upto: id(1, 8),
+            complete_at: 0,
+        });
         assert!(log.check_truncate(Some(id(1, 8))).is_ok());
-        assert!(log.check_truncate(Some(id(1, 7))).is_err(), "purged entries count as committed");
+        assert!(
+            log.check_truncate(Some(id(1, 7))).is_err(),
+            "purged entries count as committed"
+        );
     }
 
     #[test]
@@ -510,7 +626,10 @@ mod tests {
             [false, false, true, true]
         );
         log.flushed(9);
-        assert_eq!([4, 5, 9].map(|index| log.cached(index).is_some()), [false, true, true]);
+        assert_eq!(
+            [4, 5, 9].map(|index| log.cached(index).is_some()),
+            [false, true, true]
+        );
         assert_eq!(log.indexes(), 1..10, "evicted entries must stay readable");
     }
 
@@ -531,7 +650,10 @@ mod tests {
     fn samples_are_sparse_and_follow_truncation() {
         let mut log = log_with(1, 99);
         for index in 1..=90 {
-            log.sample(ScanStart { index, lsn: index * 4096 });
+            log.sample(ScanStart {
+                index,
+                lsn: index * 4096,
+            });
         }
         let at = |log: &LogicalLog, index| log.sample_before(index).map(|sample| sample.index);
         assert_eq!(
@@ -541,18 +663,37 @@ mod tests {
         // Rewrite the entries from 60 on while a block with the old ones is in flight.
         log.truncate_after(Some(id(1, 59)));
         assert_eq!([59, 90].map(|index| at(&log, index)), [Some(1), Some(60)]);
-        log.sample(ScanStart { index: 91, lsn: 1 << 20 });
-        log.sample(ScanStart { index: 60, lsn: 2 << 20 });
-        assert_eq!([59, 60, 91].map(|index| at(&log, index)), [Some(1), Some(60), Some(60)]);
-        log.purge(PurgeMark { upto: id(1, 70), complete_at: 0 });
-        assert_eq!(at(&log, 71), Some(60), "the entry may follow the older sample");
+        log.sample(ScanStart {
+            index: 91,
+            lsn: 1 << 20,
+        });
+        log.sample(ScanStart {
+            index: 60,
+            lsn: 2 << 20,
+        });
+        assert_eq!(
+            [59, 60, 91].map(|index| at(&log, index)),
+            [Some(1), Some(60), Some(60)]
+        );
+        log.purge(PurgeMark {
+            upto: id(1, 70),
+            complete_at: 0,
+        });
+        assert_eq!(
+            at(&log, 71),
+            Some(60),
+            "the entry may follow the older sample"
+        );
     }
 
     #[test]
     fn positions_take_up_to_half_of_the_cache_until_a_purge() {
         let mut log = log_with(1, 9);
         log.flushed(9);
-        let [first, second] = [1, 5].map(|index| ScanStart { index, lsn: index << 20 });
+        let [first, second] = [1, 5].map(|index| ScanStart {
+            index,
+            lsn: index << 20,
+        });
         log.sample(first);
         log.sample(second);
         let cached = |log: &LogicalLog| (1..=9).filter_map(|index| log.cached(index)).count();
@@ -565,9 +706,15 @@ mod tests {
         }
         log.remember_positions(second, vec![64, 128].into());
         assert_eq!(log.position(6), None);
-        log.purge(PurgeMark { upto: id(1, 4), complete_at: 0 });
+        log.purge(PurgeMark {
+            upto: id(1, 4),
+            complete_at: 0,
+        });
         log.remember_positions(second, vec![64, 128].into());
-        assert_eq!([6, 7].map(|index| log.position(index)), [Some(second.lsn + 128), None]);
+        assert_eq!(
+            [6, 7].map(|index| log.position(index)),
+            [Some(second.lsn + 128), None]
+        );
     }
 
     #[test]

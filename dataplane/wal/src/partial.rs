@@ -38,7 +38,9 @@ impl<'a> PartialEntry<'a> {
         let (id, position) = (inner.log.id_at(index)?, inner.log.position(index));
         drop(inner);
         let open = |lsn| Self::open(shared, id, lsn, head_len);
-        position.and_then(open).or_else(|| locate(shared, index).and_then(open))
+        position
+            .and_then(open)
+            .or_else(|| locate(shared, index).and_then(open))
     }
 
     /// Returns the frame at `lsn` if it is the entry `id`.
@@ -48,7 +50,12 @@ impl<'a> PartialEntry<'a> {
         let payload_len = usize::try_from(header.payload_len).ok()?;
         let mut head = bytes.slice(frame::HEADER_LEN..);
         head.truncate(payload_len);
-        Some(Self { shared, lsn, payload_len, head })
+        Some(Self {
+            shared,
+            lsn,
+            payload_len,
+            head,
+        })
     }
 
     /// Reads a range of the payload. Returns `None` if the range is outside the payload, the disk
@@ -69,9 +76,15 @@ impl<'a> PartialEntry<'a> {
 /// LSN of that one's frame. The walk ends early at a damaged header.
 fn locate(shared: &WalShared, index: u64) -> Option<u64> {
     let inner = shared.inner.lock();
-    let (start, next) = (inner.log.sample_before(index)?, inner.log.sample_after(index));
+    let (start, next) = (
+        inner.log.sample_before(index)?,
+        inner.log.sample_after(index),
+    );
     drop(inner);
-    let end_lsn = next.map_or_else(|| shared.flushed_lsn.load(Ordering::Acquire), |next| next.lsn);
+    let end_lsn = next.map_or_else(
+        || shared.flushed_lsn.load(Ordering::Acquire),
+        |next| next.lsn,
+    );
     let (mut at, mut offsets) = (start.lsn, Vec::new());
     while at < end_lsn
         && let Ok(Some(checked)) = shared.header_at(at)
@@ -88,7 +101,11 @@ fn locate(shared: &WalShared, index: u64) -> Option<u64> {
         at += checked.header.block_len();
     }
     let position = start.position(&offsets, index);
-    shared.inner.lock().log.remember_positions(start, offsets.into());
+    shared
+        .inner
+        .lock()
+        .log
+        .remember_positions(start, offsets.into());
     position
 }
 

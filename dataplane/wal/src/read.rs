@@ -71,7 +71,12 @@ pub(crate) fn entries(
     let at = *cursor.lock();
     let plan = plan(&shared.inner.lock().log, at, range, max_bytes);
     let max_bytes = max_bytes.unwrap_or(u64::MAX);
-    let mut scan = BlockScan { shared, lsn: plan.start_lsn, max_bytes, read_bytes: 0 };
+    let mut scan = BlockScan {
+        shared,
+        lsn: plan.start_lsn,
+        max_bytes,
+        read_bytes: 0,
+    };
     let mut entries = scan.entries(&plan.stored)?;
     if entries.len() < plan.stored.len() {
         // The size limit was reached.
@@ -93,7 +98,10 @@ pub(crate) fn entries(
 
 fn save_cursor(cursor: &Mutex<Option<ReadCursor>>, entries: &[LogEntry], lsn: u64) {
     if let Some(last) = entries.last() {
-        let next = ReadCursor { index: last.id.index + 1, lsn };
+        let next = ReadCursor {
+            index: last.id.index + 1,
+            lsn,
+        };
         *cursor.lock() = Some(next);
     }
 }
@@ -106,7 +114,11 @@ fn plan(
 ) -> ReadPlan {
     let available = log.indexes();
     let range = range.start.max(available.start)..range.end.min(available.end);
-    let mut plan = ReadPlan { stored: Vec::new(), start_lsn: 0, cached: Vec::new() };
+    let mut plan = ReadPlan {
+        stored: Vec::new(),
+        start_lsn: 0,
+        cached: Vec::new(),
+    };
     let mut bytes = 0u64;
     for index in range.clone() {
         let Some(entry) = log.cached(index) else {
@@ -122,8 +134,12 @@ fn plan(
         bytes = bytes.saturating_add(entry.payload_bytes());
         plan.cached.push(entry.clone());
     }
-    let sample = log.sample_before(range.start).map_or(0, |sample| sample.lsn);
-    let cursor = cursor.filter(|cursor| cursor.index <= range.start).map_or(0, |at| at.lsn);
+    let sample = log
+        .sample_before(range.start)
+        .map_or(0, |sample| sample.lsn);
+    let cursor = cursor
+        .filter(|cursor| cursor.index <= range.start)
+        .map_or(0, |at| at.lsn);
     plan.start_lsn = sample.max(cursor);
     plan
 }
@@ -145,7 +161,9 @@ impl BlockScan<'_> {
         // An invalid header looks like the end of a segment, until an entry turns out to be missing.
         let mut invalid_at = None;
         while let Some(missing) = wanted.get(found.len()) {
-            let moved = ReadError::Moved { index: missing.index };
+            let moved = ReadError::Moved {
+                index: missing.index,
+            };
             let checked = self.shared.header_at(at)?;
             if self.shared.is_purged(at) {
                 return Err(moved);
@@ -167,7 +185,9 @@ impl BlockScan<'_> {
                 && !self.starts_at_or_before(next, missing.index)?
             {
                 // If only a part of the block were returned, the next read would repeat it.
-                let read_bytes = self.read_bytes.saturating_add(u64::from(checked.header.body_len));
+                let read_bytes = self
+                    .read_bytes
+                    .saturating_add(u64::from(checked.header.body_len));
                 if read_bytes > self.max_bytes && !found.is_empty() {
                     return Ok(found);
                 }
@@ -196,7 +216,10 @@ impl BlockScan<'_> {
     /// Returns whether the block at `at` starts at or before `index`, so that earlier blocks can be
     /// skipped.
     fn starts_at_or_before(&self, at: u64, index: u64) -> Result<bool, ReadError> {
-        let first_index = self.shared.header_at(at)?.and_then(|checked| checked.header.first_index);
+        let first_index = self
+            .shared
+            .header_at(at)?
+            .and_then(|checked| checked.header.first_index);
         Ok(first_index.is_some_and(|first_index| first_index <= index))
     }
 
@@ -246,7 +269,10 @@ impl WalShared {
         let mut bytes = vec![0; len];
         let read = file
             .read_at(&mut bytes, at - start)
-            .map_err(|source| ReadError::Io { path: segment::segment_path(start), source })?;
+            .map_err(|source| ReadError::Io {
+                path: segment::segment_path(start),
+                source,
+            })?;
         bytes.truncate(read);
         Ok(bytes.into())
     }
@@ -264,11 +290,22 @@ mod tests {
     #[test]
     fn missing_entry_is_damage_unless_it_was_truncated() {
         let mut log = LogicalLog::new(0);
-        log.push(LogEntry { id: LogId { term: 2, index: 1 }, payload: Bytes::new() }, 1);
+        log.push(
+            LogEntry {
+                id: LogId { term: 2, index: 1 },
+                payload: Bytes::new(),
+            },
+            1,
+        );
         let files = BTreeMap::from([(0, SimDisk::new().create("segment").unwrap())]);
         let shared = WalShared::new(Config::new(1 << 20, 0), 0, log, files);
         let scan = |term| {
-            let mut scan = BlockScan { shared: &shared, lsn: 0, max_bytes: 1, read_bytes: 0 };
+            let mut scan = BlockScan {
+                shared: &shared,
+                lsn: 0,
+                max_bytes: 1,
+                read_bytes: 0,
+            };
             scan.entries(&[LogId { term, index: 1 }]).unwrap_err()
         };
         assert!(matches!(scan(2), ReadError::Damaged { lsn: 0 }));
@@ -280,7 +317,13 @@ mod tests {
         let mut log = LogicalLog::new(0);
         for index in 1..=9 {
             let id = LogId { term: 1, index };
-            log.push(LogEntry { id, payload: Bytes::from_static(b"x") }, index);
+            log.push(
+                LogEntry {
+                    id,
+                    payload: Bytes::from_static(b"x"),
+                },
+                index,
+            );
         }
         log.flushed(9);
         let start_lsn = |index| {

@@ -45,7 +45,11 @@ const READ_BYTES: u64 = 1 << 20;
 pub enum OpenError {
     /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
-    Io { action: &'static str, path: String, source: io::Error },
+    Io {
+        action: &'static str,
+        path: String,
+        source: io::Error,
+    },
 
     /// Acknowledged data is damaged. The replica must not join its cluster, and its files are left
     /// untouched.
@@ -139,7 +143,10 @@ pub(crate) fn recover(
         ));
     }
     let torn_end = scan.inspect_tail(position)?;
-    let torn = torn_end.map(|end| TornTail { at_lsn: position, truncated_bytes: end - position });
+    let torn = torn_end.map(|end| TornTail {
+        at_lsn: position,
+        truncated_bytes: end - position,
+    });
     scan.repair(position, &last, torn)?;
     let in_use = scan.segments(position);
     let mut log = scan.log;
@@ -153,7 +160,11 @@ pub(crate) fn recover(
         position,
         open_count: last.checked.header.open_count.saturating_add(1),
         last_block: last.checked,
-        report: ScanReport { segments, torn, ..scan.report },
+        report: ScanReport {
+            segments,
+            torn,
+            ..scan.report
+        },
     })
 }
 
@@ -224,7 +235,8 @@ impl<'a> RecoveryScan<'a> {
                 }
                 Some(WalFileName::Spare(number)) => scan.spares.push(number),
                 Some(WalFileName::Unfinished) => {
-                    scan.unfinished_files.push(format!("{}/{name}", segment::DIR));
+                    scan.unfinished_files
+                        .push(format!("{}/{name}", segment::DIR));
                 }
                 // Ignore unrelated files such as `lost+found`.
                 None => {}
@@ -240,7 +252,9 @@ impl<'a> RecoveryScan<'a> {
         let starts: Vec<u64> = self.files.keys().copied().collect();
         for start in starts {
             if self.is_foreign(start)? {
-                return Err(OpenError::OtherReplica { path: segment::segment_path(start) });
+                return Err(OpenError::OtherReplica {
+                    path: segment::segment_path(start),
+                });
             }
             let path = segment::segment_path(start);
             let file = self.file(start)?;
@@ -269,7 +283,10 @@ impl<'a> RecoveryScan<'a> {
         });
         let spares = self.spares.iter().map(|number| {
             let path = segment::spare_path(*number);
-            self.disk.open(&path).and_then(|file| file.len()).map_err(io_error("measure", &path))
+            self.disk
+                .open(&path)
+                .and_then(|file| file.len())
+                .map_err(io_error("measure", &path))
         });
         let (mut sizes, configured) = (segments.chain(spares), self.config.segment_bytes);
         let found = sizes.next().transpose()?.unwrap_or(configured);
@@ -283,12 +300,19 @@ impl<'a> RecoveryScan<'a> {
         } else {
             others.iter().all(|other| *other == found)
         };
-        if is_setting { Err(OpenError::SegmentBytes { found, configured }) } else { Ok(()) }
+        if is_setting {
+            Err(OpenError::SegmentBytes { found, configured })
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns whether the log has only its first block, as after `pyramid recover`.
     fn is_new(&self) -> Result<bool, OpenError> {
-        let names = self.disk.list(segment::DIR).map_err(io_error("list", segment::DIR))?;
+        let names = self
+            .disk
+            .list(segment::DIR)
+            .map_err(io_error("list", segment::DIR))?;
         Ok(!segment::is_used(self.disk, &names).map_err(io_error("read", segment::DIR))?)
     }
 
@@ -329,7 +353,9 @@ impl<'a> RecoveryScan<'a> {
         if !self.files.contains_key(&start) {
             return Ok(false);
         }
-        Ok(self.header_at(start)?.is_some_and(|checked| self.header_continues_chain(&checked)))
+        Ok(self
+            .header_at(start)?
+            .is_some_and(|checked| self.header_continues_chain(&checked)))
     }
 
     fn header_continues_chain(&self, checked: &CheckedHeader) -> bool {
@@ -359,8 +385,9 @@ impl<'a> RecoveryScan<'a> {
         if !self.files.contains_key(&self.segment_start(at)) {
             return Ok(None);
         }
-        let Some(checked) =
-            self.header_at(at)?.filter(|checked| self.header_continues_chain(checked))
+        let Some(checked) = self
+            .header_at(at)?
+            .filter(|checked| self.header_continues_chain(checked))
         else {
             return Ok(None);
         };
@@ -401,7 +428,8 @@ impl<'a> RecoveryScan<'a> {
                 && header.lsn != 0
             {
                 let next = self.first_entries.range(header.lsn..).next();
-                self.log.start_at(head, next.map(|(_, first)| first.index), &self.before);
+                self.log
+                    .start_at(head, next.map(|(_, first)| first.index), &self.before);
             }
             self.report.entries += u64::from(matches!(frame, Frame::Entry(_)));
             self.log.replay(frame).map_err(|_| {
@@ -409,7 +437,13 @@ impl<'a> RecoveryScan<'a> {
             })?;
         }
         if let Some(index) = header.first_index {
-            self.log.index_block(ScanStart { index, lsn: header.lsn }, self.config.segment_bytes);
+            self.log.index_block(
+                ScanStart {
+                    index,
+                    lsn: header.lsn,
+                },
+                self.config.segment_bytes,
+            );
         }
         self.report.blocks += 1;
         self.last = Some(block);
@@ -421,7 +455,9 @@ impl<'a> RecoveryScan<'a> {
     }
 
     fn file(&self, start: u64) -> Result<&Arc<dyn File>, OpenError> {
-        self.files.get(&start).ok_or_else(|| quarantine_error(start, "a segment is missing"))
+        self.files
+            .get(&start)
+            .ok_or_else(|| quarantine_error(start, "a segment is missing"))
     }
 
     /// Reads `len` bytes, or fewer at the end of the file.
@@ -433,12 +469,21 @@ impl<'a> RecoveryScan<'a> {
         let start = self.segment_start(at);
         let file = self.file(start)?;
         let path = segment::segment_path(start);
-        let ahead = READ_BYTES.min(start + self.config.segment_bytes - at).max(len);
+        let ahead = READ_BYTES
+            .min(start + self.config.segment_bytes - at)
+            .max(len);
         let mut bytes = vec![0; usize::try_from(ahead).unwrap_or(usize::MAX)];
-        let read = file.read_at(&mut bytes, at - start).map_err(io_error("read", &path))?;
+        let read = file
+            .read_at(&mut bytes, at - start)
+            .map_err(io_error("read", &path))?;
         bytes.truncate(read);
-        *window = ReadWindow { at, bytes: bytes.into() };
-        let len = usize::try_from(len).unwrap_or(usize::MAX).min(window.bytes.len());
+        *window = ReadWindow {
+            at,
+            bytes: bytes.into(),
+        };
+        let len = usize::try_from(len)
+            .unwrap_or(usize::MAX)
+            .min(window.bytes.len());
         Ok(window.bytes.slice(..len))
     }
 
@@ -481,11 +526,16 @@ impl<'a> RecoveryScan<'a> {
         let mut start = oldest;
         while start < from {
             if self.heads.get(&start).copied().flatten().is_none() {
-                return Err(quarantine_error(start, "a segment has no valid first header"));
+                return Err(quarantine_error(
+                    start,
+                    "a segment has no valid first header",
+                ));
             }
             if let Some(&first) = self.first_entries.get(&start) {
                 // After a truncation, a segment can start at a lower index than earlier ones.
-                let kept = before.samples.partition_point(|sample| sample.index < first.index);
+                let kept = before
+                    .samples
+                    .partition_point(|sample| sample.index < first.index);
                 before.samples.truncate(kept);
                 before.samples.push(first);
             }
@@ -538,7 +588,10 @@ impl<'a> RecoveryScan<'a> {
     fn check_oldest(&self) -> Result<(), OpenError> {
         let oldest = self.heads.keys().next().copied().unwrap_or(0);
         let first = self.first_entries.values().map(|first| first.index).min();
-        let next = self.log.purged.map(|purged| purged.upto.index.saturating_add(1));
+        let next = self
+            .log
+            .purged
+            .map(|purged| purged.upto.index.saturating_add(1));
         if oldest == 0 || next.is_some_and(|next| first.is_some_and(|first| first <= next)) {
             return Ok(());
         }
@@ -550,8 +603,14 @@ impl<'a> RecoveryScan<'a> {
         let files = self.files.keys();
         files
             .map(|&start_lsn| {
-                let first = self.first_entries.get(&start_lsn).filter(|first| first.lsn < position);
-                Segment { start_lsn, first_index: first.map(|first| first.index) }
+                let first = self
+                    .first_entries
+                    .get(&start_lsn)
+                    .filter(|first| first.lsn < position);
+                Segment {
+                    start_lsn,
+                    first_index: first.map(|first| first.index),
+                }
             })
             .collect()
     }
@@ -630,11 +689,15 @@ impl<'a> RecoveryScan<'a> {
         self.remove_leftovers(position)?;
         loop {
             let torn_end = torn.map_or(position, |torn| position + torn.truncated_bytes);
-            let written = self.zero_range(position, torn_end).and_then(|()| self.rewrite(last));
+            let written = self
+                .zero_range(position, torn_end)
+                .and_then(|()| self.rewrite(last));
             // Overwrites need free space on copy-on-write file systems.
             let is_full =
                 matches!(&written, Err(OpenError::Io { source, .. }) if disk::is_full(source));
-            let Some(number) = self.spares.pop_if(|_| is_full) else { return written };
+            let Some(number) = self.spares.pop_if(|_| is_full) else {
+                return written;
+            };
             let path = segment::spare_path(number);
             self.disk.remove(&path).map_err(io_error("remove", &path))?;
         }
@@ -666,7 +729,8 @@ impl<'a> RecoveryScan<'a> {
         let mut at = from;
         while at < end {
             let len = usize::try_from(READ_BYTES.min(end - at)).unwrap_or(0);
-            file.write_at(&vec![0; len], at - start).map_err(io_error("write", &path))?;
+            file.write_at(&vec![0; len], at - start)
+                .map_err(io_error("write", &path))?;
             at += READ_BYTES;
         }
         file.sync().map_err(io_error("sync", &path))
@@ -687,14 +751,18 @@ impl<'a> RecoveryScan<'a> {
             }
             let number = self.spares.last().map_or(0, |last| last + 1);
             let spare = segment::spare_path(number);
-            self.disk.rename(&path, &spare).map_err(io_error("rename", &path))?;
+            self.disk
+                .rename(&path, &spare)
+                .map_err(io_error("rename", &path))?;
             self.spares.push(number);
         }
         for path in std::mem::take(&mut self.unfinished_files) {
             self.disk.remove(&path).map_err(io_error("remove", &path))?;
         }
         // This also syncs directory changes that the previous process left pending.
-        self.disk.sync_dir(segment::DIR).map_err(io_error("sync", segment::DIR))
+        self.disk
+            .sync_dir(segment::DIR)
+            .map_err(io_error("sync", segment::DIR))
     }
 }
 
@@ -706,8 +774,15 @@ fn len_without_zeros(bytes: &[u8]) -> Option<u64> {
         let (words, end) = piece.as_chunks::<16>();
         words.iter().all(|word| *word == [0; 16]) && end.iter().all(|byte| *byte == 0)
     };
-    let last = bytes.chunks(block::ALIGN).rposition(|piece| !is_zero(piece))? * block::ALIGN;
-    let within = bytes.get(last..)?.iter().take(block::ALIGN).rposition(|byte| *byte != 0)?;
+    let last = bytes
+        .chunks(block::ALIGN)
+        .rposition(|piece| !is_zero(piece))?
+        * block::ALIGN;
+    let within = bytes
+        .get(last..)?
+        .iter()
+        .take(block::ALIGN)
+        .rposition(|byte| *byte != 0)?;
     u64::try_from(last + within + 1).ok()
 }
 
@@ -727,10 +802,17 @@ impl ReadWindow {
 }
 
 fn quarantine_error(at_lsn: u64, what: impl Into<String>) -> OpenError {
-    OpenError::Quarantined { at_lsn, what: what.into() }
+    OpenError::Quarantined {
+        at_lsn,
+        what: what.into(),
+    }
 }
 
 fn io_error(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
-    move |source| OpenError::Io { action, path, source }
+    move |source| OpenError::Io {
+        action,
+        path,
+        source,
+    }
 }

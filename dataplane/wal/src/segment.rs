@@ -87,9 +87,20 @@ pub fn create_after(
     after: LogId,
 ) -> io::Result<()> {
     // The vote forces the first election, and thus all new entries, into a later term.
-    let vote = Vote { term: after.term, node_id: identity.node_id, committed: false };
-    let purged = PurgeMark { upto: after, complete_at: after.index };
-    let frames = [Frame::Vote(vote), Frame::Committed(after), Frame::Purged(purged)];
+    let vote = Vote {
+        term: after.term,
+        node_id: identity.node_id,
+        committed: false,
+    };
+    let purged = PurgeMark {
+        upto: after,
+        complete_at: after.index,
+    };
+    let frames = [
+        Frame::Vote(vote),
+        Frame::Committed(after),
+        Frame::Purged(purged),
+    ];
     create_with(disk, config, identity, after.term, &frames)
 }
 
@@ -124,11 +135,13 @@ fn create_with(
     let frames = std::iter::once(&head).chain(frames);
     block::encode(placement, block::seed(&identity.wal_id), frames, &mut bytes);
     let unfinished = format!("{DIR}/first.tmp");
-    let written =
-        fill(disk, &unfinished, config.segment_bytes, &mut || FillMode::Urgent).and_then(|file| {
-            file.write_at(&bytes, 0)?;
-            file.sync()
-        });
+    let written = fill(disk, &unfinished, config.segment_bytes, &mut || {
+        FillMode::Urgent
+    })
+    .and_then(|file| {
+        file.write_at(&bytes, 0)?;
+        file.sync()
+    });
     if written.is_err() {
         // Free the space of the partial file, because the volume may be full.
         disk.remove(&unfinished).ok();
@@ -157,11 +170,17 @@ pub(crate) fn create_spare(
             disk.remove(&unfinished).ok();
             disk.remove(&spare_path(number)).ok();
         }
-        FatalError::Io { action, path: path.to_owned(), source: Arc::new(source) }
+        FatalError::Io {
+            action,
+            path: path.to_owned(),
+            source: Arc::new(source),
+        }
     };
     fill(disk, &unfinished, bytes, pause).map_err(|error| clean_up("fill", &unfinished, error))?;
-    disk.rename(&unfinished, &path).map_err(|error| clean_up("rename", &path, error))?;
-    disk.sync_dir(DIR).map_err(|error| clean_up("sync", DIR, error))
+    disk.rename(&unfinished, &path)
+        .map_err(|error| clean_up("rename", &path, error))?;
+    disk.sync_dir(DIR)
+        .map_err(|error| clean_up("sync", DIR, error))
 }
 
 /// Turns a spare into a segment.
@@ -207,7 +226,11 @@ pub(crate) fn io_error(
     path: &str,
 ) -> impl FnOnce(io::Error) -> FatalError + use<> {
     let path = path.to_owned();
-    move |source| FatalError::Io { action, path, source: Arc::new(source) }
+    move |source| FatalError::Io {
+        action,
+        path,
+        source: Arc::new(source),
+    }
 }
 
 fn fill(
@@ -270,12 +293,24 @@ mod tests {
     /// Creates a spare that is allocated after its first piece, and returns the number of syncs.
     fn allocate(disk: &SimDisk) -> Result<usize, FatalError> {
         let mut modes = [FillMode::Throttled].into_iter();
-        create_spare(disk, 1, BYTES, &mut || modes.next().unwrap_or(FillMode::Allocate))?;
-        let spare = disk.after_power_cut(|_| false).contents(&spare_path(1)).unwrap();
-        assert!(spare == vec![0; usize::try_from(BYTES).unwrap()], "the spare is not durable");
+        create_spare(disk, 1, BYTES, &mut || {
+            modes.next().unwrap_or(FillMode::Allocate)
+        })?;
+        let spare = disk
+            .after_power_cut(|_| false)
+            .contents(&spare_path(1))
+            .unwrap();
+        assert!(
+            spare == vec![0; usize::try_from(BYTES).unwrap()],
+            "the spare is not durable"
+        );
         let is_spare_sync =
             |kind, path: &str| kind == OperationKind::Sync && path.contains("spare");
-        Ok(disk.trace().iter().filter(|it| is_spare_sync(it.kind, &it.path)).count())
+        Ok(disk
+            .trace()
+            .iter()
+            .filter(|it| is_spare_sync(it.kind, &it.path))
+            .count())
     }
 
     fn disk() -> SimDisk {

@@ -30,7 +30,12 @@ impl WalIdentity {
         let (mut disk_id, mut wal_id) = ([0; 16], [0; 16]);
         entropy.fill(&mut disk_id);
         entropy.fill(&mut wal_id);
-        Self { cluster_id, node_id, disk_id, wal_id }
+        Self {
+            cluster_id,
+            node_id,
+            disk_id,
+            wal_id,
+        }
     }
 }
 
@@ -144,7 +149,9 @@ pub const WAL_BYTES_MAX: u64 = 32 << 30;
 /// Returns the default budget of a log on `volume`.
 #[must_use]
 pub fn default_bytes_max(volume: Option<Volume>) -> u64 {
-    volume.map_or(WAL_BYTES_MAX, |volume| (volume.total_bytes / 10 * 6).min(WAL_BYTES_MAX))
+    volume.map_or(WAL_BYTES_MAX, |volume| {
+        (volume.total_bytes / 10 * 6).min(WAL_BYTES_MAX)
+    })
 }
 
 /// The number of segments allowed beyond the budget for entries that cannot be refused, such as
@@ -171,12 +178,19 @@ pub enum Error {
 
     /// The entry exceeds the maximum payload size.
     #[error("entry {index} has {len_bytes} bytes; the limit is {len_bytes_max}")]
-    TooLarge { index: u64, len_bytes: u64, len_bytes_max: u64 },
+    TooLarge {
+        index: u64,
+        len_bytes: u64,
+        len_bytes_max: u64,
+    },
 
     /// The truncation would remove committed entries. This violates a Raft invariant, and the
     /// replica must stop.
     #[error("truncating the log after {after:?} would remove committed entries up to {committed}")]
-    TruncatesCommitted { after: Option<LogId>, committed: LogId },
+    TruncatesCommitted {
+        after: Option<LogId>,
+        committed: LogId,
+    },
 
     /// The vote is older than the last one. This violates a Raft invariant, and the replica must
     /// stop.
@@ -200,7 +214,11 @@ impl From<Error> for io::Error {
 pub enum FatalError {
     /// A disk operation failed, and the result of the last write is unknown.
     #[error("{action} {path}")]
-    Io { action: &'static str, path: String, source: Arc<io::Error> },
+    Io {
+        action: &'static str,
+        path: String,
+        source: Arc<io::Error>,
+    },
 
     /// Both the budget and its reserve are exhausted.
     #[error(
@@ -251,7 +269,10 @@ impl WalUsage {
         let memory_bytes = u64::try_from(memory_bytes).unwrap_or(u64::MAX);
         let share = u128::from(memory_bytes) * u128::from(self.max_bytes);
         let share = u64::try_from(share / u128::from(memory_bytes_max.max(1))).unwrap_or(u64::MAX);
-        Self { used_bytes: self.used_bytes.saturating_add(memory_bytes).max(share), ..self }
+        Self {
+            used_bytes: self.used_bytes.saturating_add(memory_bytes).max(share),
+            ..self
+        }
     }
 
     /// Returns whether to seal chunks early and throttle appends.
@@ -277,7 +298,11 @@ impl WalUsage {
     /// They normally yield to appends, until a filling log shows that they are falling behind.
     #[must_use]
     pub fn background_priority(&self) -> Priority {
-        if self.is_disk_full || self.is_half_full() { Priority::Normal } else { Priority::Low }
+        if self.is_disk_full || self.is_half_full() {
+            Priority::Normal
+        } else {
+            Priority::Low
+        }
     }
 
     /// Returns whether the log has used more than half of its budget.
@@ -324,17 +349,29 @@ mod tests {
 
     #[test]
     fn higher_utilization_of_the_two_budgets_applies() {
-        let log =
-            WalUsage { used_bytes: 100, max_bytes: 1_000, is_disk_full: false, is_lowered: false };
+        let log = WalUsage {
+            used_bytes: 100,
+            max_bytes: 1_000,
+            is_disk_full: false,
+            is_lowered: false,
+        };
         let used = [0, 5, 45, 50].map(|memory_bytes| log.with_memory(memory_bytes, 50).used_bytes);
         assert_eq!(used, [100, 105, 900, 1_000]);
     }
 
     #[test]
     fn lowered_budget_hides_no_full_log() {
-        let full =
-            WalUsage { used_bytes: 91, max_bytes: 100, is_disk_full: false, is_lowered: false };
-        let lowered = WalUsage { max_bytes: 10, is_lowered: true, ..full };
+        let full = WalUsage {
+            used_bytes: 91,
+            max_bytes: 100,
+            is_disk_full: false,
+            is_lowered: false,
+        };
+        let lowered = WalUsage {
+            max_bytes: 10,
+            is_lowered: true,
+            ..full
+        };
         assert!(lowered.is_under_pressure() && !lowered.refuses_appends());
         assert!(full.fullness() > lowered.fullness());
     }
@@ -347,13 +384,19 @@ mod tests {
             is_disk_full: false,
             is_lowered: false,
         };
-        assert_eq!([0, 500].map(|used| usage(used).background_priority()), [Priority::Low; 2]);
+        assert_eq!(
+            [0, 500].map(|used| usage(used).background_priority()),
+            [Priority::Low; 2]
+        );
         assert_eq!(
             [501, 2_000].map(|used| usage(used).background_priority()),
             [Priority::Normal; 2]
         );
         assert!(!usage(501).is_under_pressure());
-        let disk_full = WalUsage { is_disk_full: true, ..usage(0) };
+        let disk_full = WalUsage {
+            is_disk_full: true,
+            ..usage(0)
+        };
         assert_eq!(disk_full.background_priority(), Priority::Normal);
     }
 }

@@ -207,7 +207,13 @@ impl ObjectArgs {
     ///
     /// The error names the invalid flag.
     pub fn into_settings(self, url: &str) -> Result<(StoreSettings, String), SettingsError> {
-        let Self { store_prefix, store_endpoint, store_region, store_ca, store_credentials } = self;
+        let Self {
+            store_prefix,
+            store_endpoint,
+            store_region,
+            store_ca,
+            store_credentials,
+        } = self;
         let options = StoreOptions {
             endpoint: store_endpoint,
             region: store_region,
@@ -236,7 +242,11 @@ fn store_prefix(text: &str) -> Result<String, &'static str> {
 /// The error states the rule that the size violates.
 pub fn parse_segment_bytes(text: &str) -> Result<u64, String> {
     let bytes = size::within(16 << 20..=1 << 30)(text)?;
-    if bytes.is_multiple_of(4096) { Ok(bytes) } else { Err("must be a multiple of 4096".into()) }
+    if bytes.is_multiple_of(4096) {
+        Ok(bytes)
+    } else {
+        Err("must be a multiple of 4096".into())
+    }
 }
 
 /// Chunk thresholds, and the disk and memory limits of a replica.
@@ -330,7 +340,11 @@ pub struct ClaimArgs {
     /// Serve the records of this volume and nothing else, even if the replica is fenced or has no
     /// majority. It contacts no other replica and changes no object, unless you run `pyramid replica
     /// continue-from`. The last records may never have been acknowledged.
-    #[arg(long, env = "PYRAMID_READ_ONLY", conflicts_with = "restore_cluster_file")]
+    #[arg(
+        long,
+        env = "PYRAMID_READ_ONLY",
+        conflicts_with = "restore_cluster_file"
+    )]
     pub read_only: bool,
 }
 
@@ -416,9 +430,19 @@ impl ReplicaArgs {
             claim,
             raft,
         } = self;
-        let DeletionArgs { chunk_url_lifetime, recovery_window, orphan_age } = waits;
+        let DeletionArgs {
+            chunk_url_lifetime,
+            recovery_window,
+            orphan_age,
+        } = waits;
         let memory = limits.memory()?;
-        let LimitArgs { chunk_bytes, chunk_age, max_wal_bytes, segment_bytes, .. } = limits;
+        let LimitArgs {
+            chunk_bytes,
+            chunk_age,
+            max_wal_bytes,
+            segment_bytes,
+            ..
+        } = limits;
         let (object_store, store_prefix) = objects.into_settings(&object_store)?;
         Ok(Config {
             data_dir,
@@ -461,18 +485,35 @@ impl Config {
     /// Returns the settings with which a Writer would behave differently depending on its leader, as
     /// command-line flags. A difference is safe, so each can be changed one replica at a time.
     pub(crate) fn shared_settings(&self) -> Vec<String> {
-        let ShipperSettings { chunk_bytes, chunk_age, recovery_window, orphan_age, .. } =
-            self.chunks;
+        let ShipperSettings {
+            chunk_bytes,
+            chunk_age,
+            recovery_window,
+            orphan_age,
+            ..
+        } = self.chunks;
         vec![
             format!("--chunk-bytes={chunk_bytes}"),
             format!("--chunk-age={}", duration::format(chunk_age)),
-            format!("--archive-interval={}", duration::format(self.chunks.archive_interval)),
-            format!("--chunk-url-lifetime={}", duration::format(self.url_lifetime)),
+            format!(
+                "--archive-interval={}",
+                duration::format(self.chunks.archive_interval)
+            ),
+            format!(
+                "--chunk-url-lifetime={}",
+                duration::format(self.url_lifetime)
+            ),
             format!("--recovery-window={}", duration::format(recovery_window)),
             format!("--orphan-age={}", duration::format(orphan_age)),
-            format!("--election-timeout={}", duration::format(self.timing.election_min)),
+            format!(
+                "--election-timeout={}",
+                duration::format(self.timing.election_min)
+            ),
             // The list can be long, and replicas exchange their settings often.
-            format!("--quota (checksum {:08x})", crc32c(format!("{:?}", self.quotas).as_bytes())),
+            format!(
+                "--quota (checksum {:08x})",
+                crc32c(format!("{:?}", self.quotas).as_bytes())
+            ),
         ]
     }
 }
@@ -497,7 +538,9 @@ impl LimitArgs {
 /// `memory_bytes`, unless the default chunk size needs more than half.
 fn chunk_bytes_max(memory_bytes: u64, chunk_bytes: u64) -> u64 {
     let fits_alone = memory_bytes / CHUNK_MEMORY_FACTOR;
-    (fits_alone / 2).max(fits_alone.min(chunk_bytes)).min(CHUNK_BYTES_MAX)
+    (fits_alone / 2)
+        .max(fits_alone.min(chunk_bytes))
+        .min(CHUNK_BYTES_MAX)
 }
 
 #[cfg(test)]
@@ -505,13 +548,21 @@ mod tests {
     use super::*;
 
     fn parse(flags: &[&str]) -> Result<ReplicaArgs, String> {
-        let line = ["pyramid-writer", "--data-dir=d", "--object-store=file:o", "--kek-file=k"];
+        let line = [
+            "pyramid-writer",
+            "--data-dir=d",
+            "--object-store=file:o",
+            "--kek-file=k",
+        ];
         let args = Args::try_parse_from(line.iter().chain(flags));
-        args.map(|args| args.replica).map_err(|error| error.to_string())
+        args.map(|args| args.replica)
+            .map_err(|error| error.to_string())
     }
 
     fn config(flags: &[&str]) -> Result<Config, String> {
-        parse(flags)?.into_config().map_err(|error| error.to_string())
+        parse(flags)?
+            .into_config()
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -522,9 +573,18 @@ mod tests {
 
     #[test]
     fn durations_have_their_documented_defaults() {
-        let ReplicaArgs { limits, waits, raft, .. } = parse(&[]).unwrap();
+        let ReplicaArgs {
+            limits,
+            waits,
+            raft,
+            ..
+        } = parse(&[]).unwrap();
         assert_eq!(raft.election_timeout, RaftArgs::default().election_timeout);
-        let DeletionArgs { chunk_url_lifetime, recovery_window, orphan_age } = waits;
+        let DeletionArgs {
+            chunk_url_lifetime,
+            recovery_window,
+            orphan_age,
+        } = waits;
         let defaults = [
             limits.chunk_age,
             limits.archive_interval,
@@ -532,17 +592,36 @@ mod tests {
             recovery_window,
             orphan_age,
         ];
-        assert_eq!(defaults, [3_600, 2, 300, 3_600, 86_400].map(Duration::from_secs));
+        assert_eq!(
+            defaults,
+            [3_600, 2, 300, 3_600, 86_400].map(Duration::from_secs)
+        );
     }
 
     #[test]
     fn durations_have_a_unit_and_a_range() {
         let cases: [(&str, &[&str], &[&str]); 6] = [
-            ("election-timeout", &["100ms", "1m"], &["500", "99ms", "1m1ms"]),
+            (
+                "election-timeout",
+                &["100ms", "1m"],
+                &["500", "99ms", "1m1ms"],
+            ),
             ("chunk-age", &["1ms", "9999w"], &["1000", "0s"]),
-            ("archive-interval", &["100ms", "10m"], &["2000", "99ms", "10m1ms"]),
-            ("chunk-url-lifetime", &["1s", "1w"], &["300", "999ms", "1w1ms"]),
-            ("recovery-window", &["1s", "30d"], &["3600", "999ms", "30d1ms"]),
+            (
+                "archive-interval",
+                &["100ms", "10m"],
+                &["2000", "99ms", "10m1ms"],
+            ),
+            (
+                "chunk-url-lifetime",
+                &["1s", "1w"],
+                &["300", "999ms", "1w1ms"],
+            ),
+            (
+                "recovery-window",
+                &["1s", "30d"],
+                &["3600", "999ms", "30d1ms"],
+            ),
             ("orphan-age", &["0s", "9999w"], &["86400"]),
         ];
         for (flag, valid, invalid) in cases {
@@ -572,10 +651,18 @@ mod tests {
     fn size_flags_accept_units() {
         let sizes = ["--chunk-bytes=1MB", "--segment-bytes=16MiB"];
         let limits = ["--max-wal-bytes=1GiB", "--max-memory-bytes=512MiB"];
-        let LimitArgs { chunk_bytes, segment_bytes, max_wal_bytes, max_memory_bytes, .. } =
-            parse(&[sizes, limits].concat()).unwrap().limits;
+        let LimitArgs {
+            chunk_bytes,
+            segment_bytes,
+            max_wal_bytes,
+            max_memory_bytes,
+            ..
+        } = parse(&[sizes, limits].concat()).unwrap().limits;
         assert_eq!((chunk_bytes, segment_bytes), (1_000_000, 16 << 20));
-        assert_eq!((max_wal_bytes, max_memory_bytes), (Some(1 << 30), Some(512 << 20)));
+        assert_eq!(
+            (max_wal_bytes, max_memory_bytes),
+            (Some(1 << 30), Some(512 << 20))
+        );
         let error = parse(&["--segment-bytes=20MB"]).unwrap_err();
         assert!(error.contains("must be a multiple of 4096"), "{error}");
     }
@@ -585,9 +672,17 @@ mod tests {
         let repeated = config(&["--quota=share=10", "--quota=tenant=a,share=20"]).unwrap();
         let separated = config(&["--quota=share=10;tenant=a,share=20"]).unwrap();
         assert_eq!(repeated.quotas, separated.quotas);
-        let share = |name| repeated.quotas.of(&pyramid_state::Tenant::named(name)).share_percent;
+        let share = |name| {
+            repeated
+                .quotas
+                .of(&pyramid_state::Tenant::named(name))
+                .share_percent
+        };
         assert_eq!(["a", "b"].map(share), [Some(20), Some(10)]);
-        assert_ne!(repeated.shared_settings(), config(&[]).unwrap().shared_settings());
+        assert_ne!(
+            repeated.shared_settings(),
+            config(&[]).unwrap().shared_settings()
+        );
     }
 
     #[test]
@@ -604,16 +699,33 @@ mod tests {
         assert_eq!(largest_mib(32, 8), 8);
         assert_eq!(largest_mib(60, 8), 10);
         assert_eq!(largest_mib(1 << 20, 8), 64);
-        assert_eq!(largest_mib(30, 64), 10, "the memory must cap the configured size");
+        assert_eq!(
+            largest_mib(30, 64),
+            10,
+            "the memory must cap the configured size"
+        );
     }
 
     #[test]
     fn too_small_memory_limit_reports_the_minimum() {
-        let limits = |bytes: u64| parse(&[&format!("--max-memory-bytes={bytes}")]).unwrap().limits;
+        let limits = |bytes: u64| {
+            parse(&[&format!("--max-memory-bytes={bytes}")])
+                .unwrap()
+                .limits
+        };
         let error = limits(128 << 20).memory().unwrap_err();
-        assert_eq!(error.to_string(), "--max-memory-bytes 134217728: must be at least 201326592");
+        assert_eq!(
+            error.to_string(),
+            "--max-memory-bytes 134217728: must be at least 201326592"
+        );
         assert!(limits(MEMORY_BYTES_MIN).memory().is_ok());
-        let shared = LimitArgs { other_memory_bytes: 1 << 20, ..limits(MEMORY_BYTES_MIN) };
-        assert!(shared.memory().is_err(), "the memory of other components must be subtracted");
+        let shared = LimitArgs {
+            other_memory_bytes: 1 << 20,
+            ..limits(MEMORY_BYTES_MIN)
+        };
+        assert!(
+            shared.memory().is_err(),
+            "the memory of other components must be subtracted"
+        );
     }
 }

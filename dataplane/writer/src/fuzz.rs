@@ -33,7 +33,9 @@ const CLUSTER: [u8; 16] = [7; 16];
 
 /// Fuzzes checkpoint bodies under a valid header and hash. An accepted one must be usable.
 fn checkpoint(bytes: &[u8]) {
-    let applied = stored::Checkpoint::decode(bytes).ok().and_then(|body| body.state);
+    let applied = stored::Checkpoint::decode(bytes)
+        .ok()
+        .and_then(|body| body.state);
     let (term, index) = applied.map_or((1, 1), |state| (state.applied_term, state.applied_index));
     let mut file = Vec::new();
     file.put_slice(b"PYRCKPT1");
@@ -50,7 +52,9 @@ fn checkpoint(bytes: &[u8]) {
     let disk = SimDisk::new();
     disk.create_dir("checkpoint").expect("the disk is empty");
     let created = disk.create(&format!("checkpoint/{index:016x}.ckpt"));
-    created.and_then(|created| created.write_at(&file, 0)).expect("the disk has space");
+    created
+        .and_then(|created| created.write_at(&file, 0))
+        .expect("the disk has space");
     let found = match checkpoint::find(&disk, &CLUSTER) {
         Err(checkpoint::Error::Unsupported { .. }) => return,
         found => found.expect("the disk does not fail"),

@@ -40,24 +40,38 @@ type ExitError = (u8, Box<dyn Error + Send + Sync>);
 
 async fn run(args: Args) -> Result<(), ExitError> {
     let failed = |error: replica::Error| -> ExitError { (error.exit_code(), error.into()) };
-    let config =
-        args.replica.into_config().map_err(|error| -> ExitError { (EX_CONFIG, error.into()) })?;
+    let config = args
+        .replica
+        .into_config()
+        .map_err(|error| -> ExitError { (EX_CONFIG, error.into()) })?;
     if let Some(warning) = config.object_store.warning() {
         tracing::warn!("{warning}");
     }
     let mut terminate = signal(SignalKind::terminate())
         .map_err(|error| -> ExitError { (EX_CONFIG, error.into()) })?;
-    let (environment, addresses) =
-        Environment::open(&config, args.listen, args.admin_listen, Some(args.ops_listen))
-            .await
-            .map_err(failed)?;
+    let (environment, addresses) = Environment::open(
+        &config,
+        args.listen,
+        args.admin_listen,
+        Some(args.ops_listen),
+    )
+    .await
+    .map_err(failed)?;
     let ready = move || {
         let mut out = std::io::stdout().lock();
         // Ignore write errors, because the parent process may have closed stdout.
-        let Addresses { writer, admin, ops, raft } = addresses;
+        let Addresses {
+            writer,
+            admin,
+            ops,
+            raft,
+        } = addresses;
         let raft = raft.map(|raft| format!(" raft={raft}")).unwrap_or_default();
         let ops = ops.map(|ops| format!(" ops={ops}")).unwrap_or_default();
-        drop(writeln!(out, "ready writer={writer} admin={admin}{ops}{raft}"));
+        drop(writeln!(
+            out,
+            "ready writer={writer} admin={admin}{ops}{raft}"
+        ));
         drop(out.flush());
     };
     let shutdown = CancellationToken::new();
@@ -75,6 +89,10 @@ async fn run(args: Args) -> Result<(), ExitError> {
 
 /// Prints the error and its causes on one line, and returns the exit code.
 fn fail(code: u8, error: &(dyn Error + 'static)) -> ExitCode {
-    drop(writeln!(std::io::stderr(), "pyramid-writer: {}", error_chain(error)));
+    drop(writeln!(
+        std::io::stderr(),
+        "pyramid-writer: {}",
+        error_chain(error)
+    ));
     ExitCode::from(code)
 }

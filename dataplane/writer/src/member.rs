@@ -159,7 +159,10 @@ impl Member {
     /// Samples the free space until shutdown. An unresponsive volume only blocks the sampling
     /// thread.
     pub(crate) async fn sample_free_disk(self: Arc<Self>, threads: Threads) {
-        while timeout(FREE_DISK_INTERVAL, self.shutdown.cancelled()).await.is_err() {
+        while timeout(FREE_DISK_INTERVAL, self.shutdown.cancelled())
+            .await
+            .is_err()
+        {
             let disk = Arc::clone(&self.disk);
             let sampling = threads.spawn_blocking(move || free_bytes(&*disk));
             tokio::select! {
@@ -221,19 +224,26 @@ impl Member {
         }
         if let Some(tenant) = self.view.read(|state, _| state.growth_tenant(&command)) {
             self.evict_idle_producers(Some(&tenant), |state| {
-                self.memory.tenant_needs_eviction(state, &tenant, state.growth_bytes(&command))
+                self.memory
+                    .tenant_needs_eviction(state, &tenant, state.growth_bytes(&command))
             })
             .await?;
         }
         self.evict_idle_producers(None, |state| {
-            self.memory.shares.needs_eviction(state.memory_bytes(), state.growth_bytes(&command))
+            self.memory
+                .shares
+                .needs_eviction(state.memory_bytes(), state.growth_bytes(&command))
         })
         .await?;
         // Concurrent commands pass the same check, so they may exceed the limit by their own size.
-        self.view.read(|state, _| self.check_metadata(state, &command))?;
+        self.view
+            .read(|state, _| self.check_metadata(state, &command))?;
         let result = self.appender.command_in_slot(command, slot).await;
         let (_, applied) = result.map_err(|failure| self.refusal(failure))?;
-        Ok(applied.control.clone().expect("a CONTROL entry always has an outcome"))
+        Ok(applied
+            .control
+            .clone()
+            .expect("a CONTROL entry always has an outcome"))
     }
 
     /// Checks that what a command adds to State fits in the share of its tenant. A command that adds
@@ -246,7 +256,9 @@ impl Member {
         if state.revokes(command) && self.memory.fits_revocation(state, &tenant, growth_bytes) {
             return Ok(());
         }
-        self.memory.metadata_share(state, &tenant).check(Pool::Metadata, &tenant, growth_bytes)
+        self.memory
+            .metadata_share(state, &tenant)
+            .check(Pool::Metadata, &tenant, growth_bytes)
     }
 
     /// Returns whether the WAL refuses every tenant that may append. A tenant that is alone never
@@ -259,7 +271,9 @@ impl Member {
         }
         let state = self.view.read(|state, _| state.clone());
         let open = state.streams().filter(|stream| !stream.closed);
-        let mut appenders = open.flat_map(|stream| &stream.permissions.appenders).peekable();
+        let mut appenders = open
+            .flat_map(|stream| &stream.permissions.appenders)
+            .peekable();
         appenders.peek().is_some() && appenders.all(|it| refused.contains(&Tenant::of_grantee(it)))
     }
 
@@ -277,7 +291,10 @@ impl Member {
         }
         shares.sort_by_key(|(pool, _, share)| (*pool, Reverse((share.used_percent(), share.used))));
         let pools = shares.chunk_by(|one, other| one.0 == other.0);
-        pools.flat_map(|pool| pool.iter().take(REPORTED_TENANTS_MAX)).cloned().collect()
+        pools
+            .flat_map(|pool| pool.iter().take(REPORTED_TENANTS_MAX))
+            .cloned()
+            .collect()
     }
 }
 

@@ -143,13 +143,19 @@ impl Memory {
     pub fn new(shares: MemoryShares, quotas: Quotas) -> Self {
         let quotas = Arc::new(quotas);
         let clients = ClientMemory::new(&shares, net::connections_max(), Arc::clone(&quotas));
-        Self { shares, clients, quotas }
+        Self {
+            shares,
+            clients,
+            quotas,
+        }
     }
 
     /// Returns a tenant's share of the memory for metadata.
     pub(crate) fn metadata_share(&self, state: &State, tenant: &Tenant) -> Share {
         let capacity = amount(self.shares.state * STATE_COMMANDS_PERCENT / 100);
-        self.quotas.of(tenant).share(capacity, state.tenant_bytes(tenant), state.memory_bytes())
+        self.quotas
+            .of(tenant)
+            .share(capacity, state.tenant_bytes(tenant), state.memory_bytes())
     }
 
     /// Returns whether a command that revokes a permission may add `growth_bytes`. The tenant may
@@ -196,7 +202,9 @@ pub fn memory_limit() -> u64 {
 
 /// Parses the total memory in bytes from `/proc/meminfo`.
 fn total_memory(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let line = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
 }
@@ -210,15 +218,22 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
         let (controllers, group) = (fields.next()?, fields.next()?);
         let (root, file) = if controllers.is_empty() {
             ("/sys/fs/cgroup", "memory.max")
-        } else if controllers.split(',').any(|controller| controller == "memory") {
+        } else if controllers
+            .split(',')
+            .any(|controller| controller == "memory")
+        {
             ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
         } else {
             return None;
         };
         let group = Path::new(root).join(group.trim_start_matches('/'));
-        let up_to_root = group.ancestors().take_while(|directory| directory.starts_with(root));
+        let up_to_root = group
+            .ancestors()
+            .take_while(|directory| directory.starts_with(root));
         // An unlimited group contains "max", which fails to parse and is skipped.
-        up_to_root.filter_map(|directory| read(&directory.join(file))?.trim().parse().ok()).min()
+        up_to_root
+            .filter_map(|directory| read(&directory.join(file))?.trim().parse().ok())
+            .min()
     });
     limits.min()
 }
@@ -231,8 +246,22 @@ mod tests {
     fn shares_and_base_memory_fit_in_the_limit() {
         for memory_bytes in [MEMORY_BYTES_MIN, 1 << 30, 1 << 40] {
             let shares = MemoryShares::of(memory_bytes);
-            let MemoryShares { calls, reads, responses, in_flight, cache, .. } = shares;
-            let MemoryShares { live_index, uploads, archive, state, pages, .. } = shares;
+            let MemoryShares {
+                calls,
+                reads,
+                responses,
+                in_flight,
+                cache,
+                ..
+            } = shares;
+            let MemoryShares {
+                live_index,
+                uploads,
+                archive,
+                state,
+                pages,
+                ..
+            } = shares;
             let of_clients = calls + reads + responses + in_flight + pages;
             let all = BASE_BYTES + of_clients + cache + live_index + uploads + archive + state;
             assert!(all <= memory_bytes, "{all} of {memory_bytes}");
@@ -278,7 +307,10 @@ mod tests {
 
     #[test]
     fn total_memory_is_parsed_from_meminfo() {
-        assert_eq!(total_memory("MemTotal:        2 kB\nMemFree: 1 kB\n"), Some(2048));
+        assert_eq!(
+            total_memory("MemTotal:        2 kB\nMemFree: 1 kB\n"),
+            Some(2048)
+        );
         assert_eq!(total_memory("MemFree: 1 kB\n"), None);
     }
 }

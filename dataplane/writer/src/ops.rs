@@ -49,34 +49,55 @@ impl Ops {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         if let Some(accept) = accept {
-            let collected = ReplicaCollector { phase, health_sampler: Arc::clone(&health_sampler) };
+            let collected = ReplicaCollector {
+                phase,
+                health_sampler: Arc::clone(&health_sampler),
+            };
             let mut registry = Registry::with_prefix(metrics::PREFIX);
             metrics.register(&mut registry);
             register(&mut registry, collected);
             register(&mut registry, HandshakeCollector(tls.clone()));
-            register_certificate(&mut registry, Arc::new(move || tls.as_ref().map(certificate)));
+            register_certificate(
+                &mut registry,
+                Arc::new(move || tls.as_ref().map(certificate)),
+            );
             let health = Arc::clone(&health_sampler);
             tasks.spawn(Arc::clone(&health_sampler).sample_forever());
             let stop = stop.clone();
             tasks.spawn(ops::serve(accept, health, registry, stop));
         }
-        Self { metrics, health_sampler, tasks, stop }
+        Self {
+            metrics,
+            health_sampler,
+            tasks,
+            stop,
+        }
     }
 
     /// Wraps a disk to record its metrics.
     pub(crate) fn observed_disk(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
-        let (reads, syncs) = (self.health_sampler.reads.clone(), self.metrics.wal_sync.clone());
+        let (reads, syncs) = (
+            self.health_sampler.reads.clone(),
+            self.metrics.wal_sync.clone(),
+        );
         Arc::new(ObservedDisk { disk, reads, syncs })
     }
 
     /// Wraps an object store to record its metrics.
     pub(crate) fn observed_store(&self, store: Arc<dyn ObjectStore>) -> Arc<dyn ObjectStore> {
-        Arc::new(ObservedStore { store, metrics: Arc::clone(&self.metrics) })
+        Arc::new(ObservedStore {
+            store,
+            metrics: Arc::clone(&self.metrics),
+        })
     }
 
     /// Wraps a listener to count its open connections.
     pub(crate) fn count_connections(&self, port: Port, accept: Box<dyn Accept>) -> Box<dyn Accept> {
-        Box::new(CountedAccept { accept, port, open: self.metrics.connections.clone() })
+        Box::new(CountedAccept {
+            accept,
+            port,
+            open: self.metrics.connections.clone(),
+        })
     }
 
     /// Stops monitoring. Call this after everything else has stopped.
@@ -91,8 +112,15 @@ impl Ops {
 }
 
 fn certificate(tls: &Tls) -> Certificate {
-    let TlsStatus { not_after_ms, reload_failures, .. } = tls.status();
-    Certificate { not_after_ms, reload_failures }
+    let TlsStatus {
+        not_after_ms,
+        reload_failures,
+        ..
+    } = tls.status();
+    Certificate {
+        not_after_ms,
+        reload_failures,
+    }
 }
 
 /// Collects the TLS handshake counts of both ports. All counts are 0 without TLS.
@@ -105,12 +133,19 @@ impl Collector for HandshakeCollector {
             || (0, RefusalReason::ALL.map(|reason| (reason, 0)).to_vec()),
             |status| (status.handshakes, status.refused),
         );
-        scrape.counter("handshakes", None, "Number of completed TLS handshakes", done)?;
+        scrape.counter(
+            "handshakes",
+            None,
+            "Number of completed TLS handshakes",
+            done,
+        )?;
         scrape.counters(
             "handshakes_refused",
             None,
             "Number of refused TLS handshakes, by reason",
-            refused.into_iter().map(|(reason, count)| ([("reason", reason.as_str())], count)),
+            refused
+                .into_iter()
+                .map(|(reason, count)| ([("reason", reason.as_str())], count)),
         )
     }
 }

@@ -146,19 +146,30 @@ impl Quota {
         let percent = self.share_percent.unwrap_or(SHARE_PERCENT);
         let left = capacity.saturating_sub(total.saturating_sub(used));
         let dynamic = left.saturating_mul(percent.max(SHARE_PERCENT)) / 100;
-        Share { used, limit: dynamic.min(capacity.saturating_mul(percent) / 100) }
+        Share {
+            used,
+            limit: dynamic.min(capacity.saturating_mul(percent) / 100),
+        }
     }
 
     /// Returns this quota with a share of at least `percent`, or the default if that is lower.
     pub(crate) fn at_least(self, percent: usize) -> Self {
-        let share_percent = self.share_percent.map(|own| own.max(percent.min(SHARE_PERCENT)));
-        Self { share_percent, ..self }
+        let share_percent = self
+            .share_percent
+            .map(|own| own.max(percent.min(SHARE_PERCENT)));
+        Self {
+            share_percent,
+            ..self
+        }
     }
 
     /// Returns this quota with a share that is higher by `percent` of the pool.
     pub(crate) fn raised_by(self, percent: usize) -> Self {
         let raised = self.share_percent.unwrap_or(SHARE_PERCENT) + percent;
-        Self { share_percent: Some(raised.min(100)), ..self }
+        Self {
+            share_percent: Some(raised.min(100)),
+            ..self
+        }
     }
 }
 
@@ -171,7 +182,14 @@ impl FromIterator<(Option<Tenant>, Quota)> for Quotas {
     /// setting replaces an earlier one.
     fn from_iter<I: IntoIterator<Item = (Option<Tenant>, Quota)>>(quotas: I) -> Self {
         let mut merged = BTreeMap::<Option<Tenant>, Quota>::new();
-        for (tenant, Quota { rate, share_percent }) in quotas {
+        for (
+            tenant,
+            Quota {
+                rate,
+                share_percent,
+            },
+        ) in quotas
+        {
             let quota = merged.entry(tenant).or_default();
             quota.rate = rate.or(quota.rate);
             quota.share_percent = share_percent.or(quota.share_percent);
@@ -188,9 +206,15 @@ impl Quotas {
     pub fn of(&self, tenant: &Tenant) -> Quota {
         let get = |key: Option<Tenant>| self.0.get(&key).copied().unwrap_or_default();
         let (own, default) = (get(Some(tenant.clone())), get(None));
-        let share_percent =
-            if tenant.is_local() { Some(100) } else { own.share_percent.or(default.share_percent) };
-        Quota { rate: own.rate.or(default.rate), share_percent }
+        let share_percent = if tenant.is_local() {
+            Some(100)
+        } else {
+            own.share_percent.or(default.share_percent)
+        };
+        Quota {
+            rate: own.rate.or(default.rate),
+            share_percent,
+        }
     }
 }
 
@@ -231,7 +255,11 @@ impl Share {
         if self.fits(amount) {
             return Ok(());
         }
-        Err(ShareExhausted { pool, tenant: tenant.clone(), amount: self.used })
+        Err(ShareExhausted {
+            pool,
+            tenant: tenant.clone(),
+            amount: self.used,
+        })
     }
 }
 
@@ -266,10 +294,21 @@ impl ShareExhausted {
 impl From<ShareExhausted> for Refusal {
     fn from(exhausted: ShareExhausted) -> Self {
         let pool = exhausted.pool;
-        let reason = if pool == Pool::Wal { Reason::WalFull } else { Reason::ResourceExhausted };
-        let resend_wait_ms = if pool == Pool::Rate { RATE_RESEND_WAIT_MS } else { 0 };
-        Self { resend_wait_ms, ..Self::new(reason, exhausted.to_string()) }
-            .with_retry_after_ms(pool.retry_after_ms())
+        let reason = if pool == Pool::Wal {
+            Reason::WalFull
+        } else {
+            Reason::ResourceExhausted
+        };
+        let resend_wait_ms = if pool == Pool::Rate {
+            RATE_RESEND_WAIT_MS
+        } else {
+            0
+        };
+        Self {
+            resend_wait_ms,
+            ..Self::new(reason, exhausted.to_string())
+        }
+        .with_retry_after_ms(pool.retry_after_ms())
     }
 }
 
@@ -283,13 +322,19 @@ mod tests {
     use super::*;
 
     fn quota(rate: u64, share_percent: Option<usize>) -> Quota {
-        Quota { rate: NonZeroU64::new(rate), share_percent }
+        Quota {
+            rate: NonZeroU64::new(rate),
+            share_percent,
+        }
     }
 
     #[test]
     fn tenant_may_use_three_quarters_of_what_others_leave() {
         let limit = |others: usize| Quota::default().share(1_600, 10, others + 10).limit;
-        assert_eq!([0, 1_200, 1_500, 1_600, 2_000].map(limit), [1_200, 300, 75, 0, 0]);
+        assert_eq!(
+            [0, 1_200, 1_500, 1_600, 2_000].map(limit),
+            [1_200, 300, 75, 0, 0]
+        );
         let share = Quota::default().share(1_600, 1_000, 1_000);
         assert_eq!([200, 201].map(|amount| share.fits(amount)), [true, false]);
     }
@@ -299,12 +344,18 @@ mod tests {
         let limits = |percent| {
             [0, 500, 900].map(|others| quota(0, Some(percent)).share(1_000, 0, others).limit)
         };
-        assert_eq!([10, SHARE_PERCENT_MAX].map(limits), [[100, 100, 75], [900, 450, 90]]);
+        assert_eq!(
+            [10, SHARE_PERCENT_MAX].map(limits),
+            [[100, 100, 75], [900, 450, 90]]
+        );
     }
 
     #[test]
     fn congestion_starts_at_a_third_of_the_share() {
-        assert_eq!([25, 26].map(|used| Share { used, limit: 75 }.is_congested()), [false, true]);
+        assert_eq!(
+            [25, 26].map(|used| Share { used, limit: 75 }.is_congested()),
+            [false, true]
+        );
     }
 
     #[test]
@@ -323,7 +374,10 @@ mod tests {
             (of("large"), quota(0, Some(60))),
         ]);
         let found = ["fast", "large", "other"].map(|name| quotas.of(&Tenant::named(name)));
-        assert_eq!(found, [quota(9, Some(20)), quota(5, Some(60)), quota(5, Some(20))]);
+        assert_eq!(
+            found,
+            [quota(9, Some(20)), quota(5, Some(60)), quota(5, Some(20))]
+        );
         assert_eq!(quotas.of(&Tenant::local()), quota(5, Some(100)));
     }
 
@@ -340,7 +394,11 @@ mod tests {
     #[test]
     fn rate_refusal_names_the_quota_and_the_wait_of_a_resend() {
         let tenant = Tenant::named("tiny");
-        let refusal = Refusal::from(ShareExhausted { pool: Pool::Rate, tenant, amount: 10 << 10 });
+        let refusal = Refusal::from(ShareExhausted {
+            pool: Pool::Rate,
+            tenant,
+            amount: 10 << 10,
+        });
         let text =
             "tenant tiny is over its quota of 10 KiB/s; send less, or ask for a higher quota";
         assert_eq!(refusal.message, text);

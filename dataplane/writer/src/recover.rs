@@ -129,7 +129,14 @@ impl Recovery {
         only: Option<&str>,
         progress: watch::Sender<RecoveryProgress>,
     ) -> Result<Self, Error> {
-        let RecoverySource { store, names, keks, entropy, threads, buffer_bytes } = source;
+        let RecoverySource {
+            store,
+            names,
+            keks,
+            entropy,
+            threads,
+            buffer_bytes,
+        } = source;
         let chunks = ChunkStore {
             store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
             names,
@@ -143,9 +150,18 @@ impl Recovery {
         let file = fencer.read_file().await?.map(|(file, _)| file);
         let survey = survey(&scanner, &fencer, options, only, file.as_ref(), None).await?;
         if file.is_none() && !options.take_over {
-            return Err(Error::NoClusterFile { key: scanner.chunks.names.cluster_file() });
+            return Err(Error::NoClusterFile {
+                key: scanner.chunks.names.cluster_file(),
+            });
         }
-        Ok(Self { scanner, fencer, options, buffer_bytes, file, survey })
+        Ok(Self {
+            scanner,
+            fencer,
+            options,
+            buffer_bytes,
+            file,
+            survey,
+        })
     }
 
     /// Returns what a recovery would restore.
@@ -189,7 +205,10 @@ impl Recovery {
         self.check()?;
         self.scanner.start(RecoveryPhase::Claiming, 0);
         let (place, epoch_max) = (self.fencer.generate(), self.report().epoch - 1);
-        let fence = self.fencer.fence(place, epoch_max, self.options.take_over).await?;
+        let fence = self
+            .fencer
+            .fence(place, epoch_max, self.options.take_over)
+            .await?;
         let (scanner, fencer, options) = (&self.scanner, &self.fencer, self.options);
         let report = &self.survey.report;
         let is_newest =
@@ -200,12 +219,19 @@ impl Recovery {
         fencer.check(&fence).await?;
         self.check()?;
 
-        let Survey { listing, mut replay, report } = self.survey;
+        let Survey {
+            listing,
+            mut replay,
+            report,
+        } = self.survey;
         let (chunks, entropy) = (&scanner.chunks, &fencer.entropy);
         let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
         let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
         repair(chunks, &mut replay, shipped.rebuilt, epoch.at, &**entropy).await?;
-        report.streams.iter().for_each(|it| replay.state.add_losses(it.stream_id, &it.missing));
+        report
+            .streams
+            .iter()
+            .for_each(|it| replay.state.add_losses(it.stream_id, &it.missing));
         if options.from_chunks && replay.state.unpaged_chunk_count() > PAGE_CHUNKS_MAX {
             store_pages(scanner, &mut replay.state, epoch.at, &**entropy).await?;
         }
@@ -220,11 +246,16 @@ impl Recovery {
         fencer.check(&fence).await?;
         let (identity, checkpoint) = (epoch.identity, store(chunks, entropy, state).await?);
         let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
-        directory.restore(&identity, checkpoint.base.covers, wal, write).map_err(Error::DataDir)?;
+        directory
+            .restore(&identity, checkpoint.base.covers, wal, write)
+            .map_err(Error::DataDir)?;
         // Check as late as possible, so that a recovery that has taken over since then wins.
         fencer.check(&fence).await?;
         directory.write_identity(identity).map_err(Error::DataDir)?;
-        Ok(RecoveryReport { epoch: fence.epoch, ..report })
+        Ok(RecoveryReport {
+            epoch: fence.epoch,
+            ..report
+        })
     }
 }
 
@@ -248,8 +279,15 @@ async fn survey(
             match Box::pin(replay::run(scanner, &mut listing, file, earlier.take())).await {
                 Ok(newest) => {
                     let until_ms = options.until_ms;
-                    Box::pin(end::choose(scanner, &mut listing, newest, until_ms, only, entropy))
-                        .await
+                    Box::pin(end::choose(
+                        scanner,
+                        &mut listing,
+                        newest,
+                        until_ms,
+                        only,
+                        entropy,
+                    ))
+                    .await
                 }
                 Err(error) => Err(error),
             }
@@ -261,7 +299,11 @@ async fn survey(
             Ok((replay, mut report)) if is_last || report.losses.iter().all(is_requested) => {
                 let epoch_max = listing.epoch_max().max(replay.state.epoch());
                 report.epoch = fencer.successor(file, epoch_max).epoch;
-                return Ok(Survey { listing, replay, report });
+                return Ok(Survey {
+                    listing,
+                    replay,
+                    report,
+                });
             }
             Err(error) if is_last || !matches!(error, Error::NoLog { .. }) => return Err(error),
             Ok(_) | Err(_) => attempts += 1,
@@ -278,8 +320,16 @@ async fn repair(
     at: LogId,
     entropy: &dyn Entropy,
 ) -> Result<(), Error> {
-    for Repair { stream_id, chunks: found, is_page, .. } in std::mem::take(&mut replay.repairs) {
-        let Some(stream) = replay.state.stream(stream_id) else { continue };
+    for Repair {
+        stream_id,
+        chunks: found,
+        is_page,
+        ..
+    } in std::mem::take(&mut replay.repairs)
+    {
+        let Some(stream) = replay.state.stream(stream_id) else {
+            continue;
+        };
         let mut chunks = Vec::new();
         for chunk in found {
             let id = (stream_id, chunk.base_offset);
@@ -288,7 +338,10 @@ async fn repair(
         let command =
             retry(|| store.replacement(stream, (chunks.clone(), is_page), at.index, entropy))
                 .await?;
-        replay.state.chunks_replaced(at, &command).expect("the section is from this State");
+        replay
+            .state
+            .chunks_replaced(at, &command)
+            .expect("the section is from this State");
     }
     Ok(())
 }
@@ -302,14 +355,20 @@ async fn store_pages(
     entropy: &dyn Entropy,
 ) -> Result<(), Error> {
     let streams: Vec<_> = state.streams().cloned().collect();
-    let pages = streams.iter().map(|stream| stream.chunks.len().div_ceil(PAGE_CHUNKS_MAX));
+    let pages = streams
+        .iter()
+        .map(|stream| stream.chunks.len().div_ceil(PAGE_CHUNKS_MAX));
     scanner.start(RecoveryPhase::Writing, pages.sum());
     let mut puts = Vec::new();
     for stream in &streams {
         for section in sections(stream, 0..u64::MAX) {
-            let Section::Chunks(chunks) = section else { continue };
+            let Section::Chunks(chunks) = section else {
+                continue;
+            };
             let put = move || (chunks.clone(), true);
-            puts.push(retry(move || scanner.chunks.replacement(stream, put(), at.index, entropy)));
+            puts.push(retry(move || {
+                scanner.chunks.replacement(stream, put(), at.index, entropy)
+            }));
         }
     }
     let mut commands = stream::iter(puts).buffered(GETS_MAX);
@@ -317,7 +376,9 @@ async fn store_pages(
         let stream = StreamId::new(command.stream_id).and_then(|id| state.stream(id));
         // The earlier pages of the stream have changed its revision, but not these chunks.
         command.index_revision = stream.map_or(0, |stream| stream.index_revision);
-        state.chunks_replaced(at, &command).expect("the section is from this State");
+        state
+            .chunks_replaced(at, &command)
+            .expect("the section is from this State");
         scanner.count_step();
     }
     Ok(())
@@ -349,7 +410,11 @@ async fn store(
     };
     Ok(Checkpoint {
         image,
-        base: wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() },
+        base: wal::CheckpointBase {
+            covers,
+            flushed_lsn: 0,
+            terms: Vec::new(),
+        },
     })
 }
 

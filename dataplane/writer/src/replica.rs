@@ -83,7 +83,14 @@ pub async fn run(
     on_ready: impl FnOnce() + Send,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    run_until(config, environment, on_ready, shutdown, CancellationToken::new()).await
+    run_until(
+        config,
+        environment,
+        on_ready,
+        shutdown,
+        CancellationToken::new(),
+    )
+    .await
 }
 
 /// Works like [`run`], but cancelling `stopping` shuts down without transferring leadership. That
@@ -109,7 +116,9 @@ pub async fn run_until(
         if let Some(member) = member.filter(|_| records_positions) {
             recorder::finish(&member).await;
         }
-        stopping.run_until_cancelled(Box::pin(hand_over(phases))).await;
+        stopping
+            .run_until_cancelled(Box::pin(hand_over(phases)))
+            .await;
     };
     let outcome = tokio::select! {
         biased;
@@ -125,7 +134,9 @@ pub async fn run_until(
 
 /// Transfers leadership if this replica leads others, so that they need not wait for an election.
 async fn hand_over(phases: watch::Receiver<MemberPhase>) {
-    let Ok(member) = phases.borrow().member() else { return };
+    let Ok(member) = phases.borrow().member() else {
+        return;
+    };
     if member.consensus.members().voters.len() < 2 || member.consensus.leader_term().is_none() {
         return;
     }
@@ -142,8 +153,25 @@ async fn serve(
     on_ready: impl FnOnce() + Send,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let Environment { disk, store, keks, clock, entropy, threads, phase, .. } = environment;
-    let Environment { writer, admin, ops, raft, tls, tasks, .. } = environment;
+    let Environment {
+        disk,
+        store,
+        keks,
+        clock,
+        entropy,
+        threads,
+        phase,
+        ..
+    } = environment;
+    let Environment {
+        writer,
+        admin,
+        ops,
+        raft,
+        tls,
+        tasks,
+        ..
+    } = environment;
     let directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
     phase.send_replace(initial_phase(directory.contents()));
     let phases = phase.subscribe();
@@ -169,9 +197,21 @@ async fn serve(
     let (recovery, recoveries) = watch::channel(pb::Recovery::default());
     let (found, found_clusters) = watch::channel(Vec::new());
     let instance_id = parts.config.instance_id.clone();
-    let boot = Bootstrapper { requests, recovery: recoveries, found_clusters, instance_id };
-    let mut servers =
-        ports::serve(phases, boot, &ops, [writer, admin], tls.clone(), &parts.memory, &shutdown);
+    let boot = Bootstrapper {
+        requests,
+        recovery: recoveries,
+        found_clusters,
+        instance_id,
+    };
+    let mut servers = ports::serve(
+        phases,
+        boot,
+        &ops,
+        [writer, admin],
+        tls.clone(),
+        &parts.memory,
+        &shutdown,
+    );
     let mut watches = watch_certificate(tls, &shutdown);
 
     let mut lifecycle = Lifecycle {
@@ -215,7 +255,10 @@ async fn serve(
 
 /// Refuses the calls of other replicas to an empty one. Never completes.
 async fn refuse_peers(parts: &MemberParts) {
-    let accept = parts.raft_port.as_ref().map(|port| Arc::clone(&port.accept));
+    let accept = parts
+        .raft_port
+        .as_ref()
+        .map(|port| Arc::clone(&port.accept));
     if let Some(accept) = accept
         && let Err(error) = Box::pin(raft::serve_empty(accept)).await
     {
@@ -316,7 +359,10 @@ async fn open_store(
         return Ok(store);
     }
     // Other failures are reported, and retried, when the Writer claims the objects.
-    let access = timeout(STORE_RESPONSE_TIMEOUT, check_access(&*store, &config.store_prefix));
+    let access = timeout(
+        STORE_RESPONSE_TIMEOUT,
+        check_access(&*store, &config.store_prefix),
+    );
     if let Ok(Ok(_)) = access.await
         && let Ok(Err(error @ ProbeError::Missing { .. })) =
             timeout(PROBE_TIMEOUT, store.ensure_probed(Occasion::FirstStart)).await
@@ -341,10 +387,15 @@ impl Environment {
     ) -> Result<(Self, Addresses), Error> {
         open_files::raise_limit();
         let keks = SharedKeks::load(&config.kek_file)
-            .map_err(settings(format!("--kek-file {}", config.kek_file.display())))?
+            .map_err(settings(format!(
+                "--kek-file {}",
+                config.kek_file.display()
+            )))?
             .with_confirmation(config.confirm_new_keys);
-        let disk = RealDisk::open(&config.data_dir)
-            .map_err(settings(format!("--data-dir {}", config.data_dir.display())))?;
+        let disk = RealDisk::open(&config.data_dir).map_err(settings(format!(
+            "--data-dir {}",
+            config.data_dir.display()
+        )))?;
         let store = open_store(config)
             .await
             .map_err(settings(format!("--object-store {}", config.object_store)))?;
@@ -367,8 +418,12 @@ impl Environment {
             None => (None, None),
         };
         let listening = ops.as_ref().map(|ops| ops.1);
-        let addresses =
-            Addresses { writer: writer.1, admin: admin.1, ops: listening, raft: raft_address };
+        let addresses = Addresses {
+            writer: writer.1,
+            admin: admin.1,
+            ops: listening,
+            raft: raft_address,
+        };
         let environment = Self {
             disk: Arc::new(disk),
             store,
@@ -395,11 +450,21 @@ async fn raft_port(
 ) -> Result<(RaftPort, SocketAddr), Error> {
     let (accept, address) = bind("--raft-listen", address, tls, TcpAccept::for_probes).await?;
     let connect: Arc<dyn Connect> = match tls {
-        Some(tls) => Arc::new(tls.connect(Arc::new(TcpConnect)).expecting(tls.identity().clone())),
+        Some(tls) => Arc::new(
+            tls.connect(Arc::new(TcpConnect))
+                .expecting(tls.identity().clone()),
+        ),
         None => Arc::new(TcpConnect),
     };
     let identity = tls.map(|tls| tls.identity().clone());
-    Ok((RaftPort { accept: accept.into(), connect, identity }, address))
+    Ok((
+        RaftPort {
+            accept: accept.into(),
+            connect,
+            identity,
+        },
+        address,
+    ))
 }
 
 async fn bind(

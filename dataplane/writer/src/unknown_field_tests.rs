@@ -71,7 +71,11 @@ fn unknown_field_is_refused_and_is_not_damage() {
         ("membership", membership, &[&[], &[2]]),
         ("cursor", cursor, &[&[], &[5]]),
         ("state", state, &[&[], &[12], &[12, 10]]),
-        ("checkpoint", checkpoint_file, &[&[], &[1], &[1, 12, 11], &[2, 2], &[4]]),
+        (
+            "checkpoint",
+            checkpoint_file,
+            &[&[], &[1], &[1, 12, 11], &[2, 2], &[4]],
+        ),
         ("fence", fence_file, &[&[]]),
         ("archive", archive, &[&[], &[3]]),
         ("key object", key_object, &[&[], &[4]]),
@@ -101,26 +105,47 @@ fn read_entry(entry: &Entry, header_len: usize, change: Change) -> bool {
 }
 
 fn command(change: Change) -> bool {
-    let entry = Entry::Control { stamp: Stamp::default(), command: create("orders", ORDERS) };
+    let entry = Entry::Control {
+        stamp: Stamp::default(),
+        command: create("orders", ORDERS),
+    };
     read_entry(&entry, 40, change)
 }
 
 fn membership(change: Change) -> bool {
     let nodes = vec![stored::Node::default()];
-    read_entry(&Entry::Membership(stored::Membership { nodes, ..Default::default() }), 8, change)
+    read_entry(
+        &Entry::Membership(stored::Membership {
+            nodes,
+            ..Default::default()
+        }),
+        8,
+        change,
+    )
 }
 
 fn cursor(change: Change) -> bool {
     let others = vec![stored::CursorValue::default()];
-    let bytes = change.apply(&stored::CursorMove { others, ..Default::default() }.encode_to_vec());
+    let bytes = change.apply(
+        &stored::CursorMove {
+            others,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+    );
     let mut append = op(ORDERS, 1);
     append.cursor_len = u32::try_from(bytes.len()).unwrap();
-    is_refused(append.take_cursor(&mut bytes.into()), entry::Error::is_from_newer_version)
+    is_refused(
+        append.take_cursor(&mut bytes.into()),
+        entry::Error::is_from_newer_version,
+    )
 }
 
 fn state(change: Change) -> bool {
     let image = change.apply(&TestLog::with_orders(1).state.encode());
-    is_refused(State::decode(&image), |it| matches!(it, ImageError::Unsupported { .. }))
+    is_refused(State::decode(&image), |it| {
+        matches!(it, ImageError::Unsupported { .. })
+    })
 }
 
 fn checkpoint_file(change: Change) -> bool {
@@ -134,10 +159,15 @@ fn checkpoint_file(change: Change) -> bool {
     let name = data_dir::checkpoint_file_name(u64::from_le_bytes(file[40..48].try_into().unwrap()));
     let disk = SimDisk::new();
     disk.create_dir("checkpoint").unwrap();
-    disk.create(&format!("checkpoint/{name}")).unwrap().write_at(&file, 0).unwrap();
+    disk.create(&format!("checkpoint/{name}"))
+        .unwrap()
+        .write_at(&file, 0)
+        .unwrap();
     let cluster_id: [u8; 16] = file[16..32].try_into().unwrap();
     let found = checkpoint::find(&disk, &cluster_id).map(|it| it.newest.expect("it is intact"));
-    is_refused(found, |it| matches!(it, checkpoint::Error::Unsupported { .. }))
+    is_refused(found, |it| {
+        matches!(it, checkpoint::Error::Unsupported { .. })
+    })
 }
 
 fn fence_file(change: Change) -> bool {
@@ -145,17 +175,39 @@ fn fence_file(change: Change) -> bool {
     let file = [crc32c(&message).to_le_bytes().to_vec(), message].concat();
     let disk = SimDisk::new();
     disk.create("fence").unwrap().write_at(&file, 0).unwrap();
-    is_refused(data_dir::read_fence(&disk), |it| matches!(it, data_dir::Error::UnknownField { .. }))
+    is_refused(data_dir::read_fence(&disk), |it| {
+        matches!(it, data_dir::Error::UnknownField { .. })
+    })
 }
 
 fn archive(change: Change) -> bool {
     let head = Entry::Blank.encode();
-    let entries = vec![stored::ArchivedEntry { term: 1, head, ..Default::default() }];
-    let index = stored::ArchiveIndex { entries, ..Default::default() };
+    let entries = vec![stored::ArchivedEntry {
+        term: 1,
+        head,
+        ..Default::default()
+    }];
+    let index = stored::ArchiveIndex {
+        entries,
+        ..Default::default()
+    };
     let index = change.apply(&index.encode_to_vec());
-    let content = [u32::try_from(index.len()).unwrap().to_le_bytes().to_vec(), index].concat();
-    let name = ArchiveName { epoch: 0, first: 4, last: 4, term: 1, r: 0 };
-    is_refused(Archive::decode(&name, content.into()), entry::Error::is_from_newer_version)
+    let content = [
+        u32::try_from(index.len()).unwrap().to_le_bytes().to_vec(),
+        index,
+    ]
+    .concat();
+    let name = ArchiveName {
+        epoch: 0,
+        first: 4,
+        last: 4,
+        term: 1,
+        r: 0,
+    };
+    is_refused(
+        Archive::decode(&name, content.into()),
+        entry::Error::is_from_newer_version,
+    )
 }
 
 fn key_object(change: Change) -> bool {
@@ -171,7 +223,10 @@ fn key_object(change: Change) -> bool {
     let bytes = reseal::with_keks(&bytes, &keks(), &entropy, |it| change.apply(it)).unwrap();
     let chunks = store_with(&names().key_object(stream_id, 1), bytes);
     let verified = block_on(key_objects::verify(&chunks, stream_id, 1));
-    assert!(!matches!(verified, Ok(Some(_))), "the object would be replaced");
+    assert!(
+        !matches!(verified, Ok(Some(_))),
+        "the object would be replaced"
+    );
     is_refused(verified, |it| matches!(it, Error::Unsupported { .. }))
 }
 
@@ -180,7 +235,11 @@ fn page(change: Change) -> bool {
     let key = StreamKey::random(&entropy);
     let log = TestLog::with_orders(0)
         .recovered(|image| image.streams[0].wrapped_key = Some(keks().wrap(&key)));
-    let chunk = stored::ChunkRef { next_offset: 1, key_generation: 1, ..Default::default() };
+    let chunk = stored::ChunkRef {
+        next_offset: 1,
+        key_generation: 1,
+        ..Default::default()
+    };
     let (bytes, mut page) =
         index_page::seal(CLUSTER, id(ORDERS), 1, &[chunk], &key, &entropy).unwrap();
     let bytes = reseal::with_stream_key(&bytes, &key, &entropy, |it| change.apply(it)).unwrap();
@@ -213,5 +272,9 @@ fn store_with(key: &ObjectKey, bytes: Bytes) -> ChunkStore {
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap()
+        .block_on(future)
 }

@@ -36,7 +36,11 @@ async fn main() -> ExitCode {
 async fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
     let command = arguments.next().context(USAGE)?;
-    let state = match (arguments.next().as_deref(), arguments.next(), arguments.next()) {
+    let state = match (
+        arguments.next().as_deref(),
+        arguments.next(),
+        arguments.next(),
+    ) {
         (None, None, None) => PathBuf::from(DEFAULT_STATE_DIR),
         (Some("--state"), Some(state), None) => PathBuf::from(state),
         _ => bail!(USAGE),
@@ -55,7 +59,10 @@ async fn run() -> anyhow::Result<()> {
         "status" => {
             let cluster = Cluster::attach(&state)?;
             for (unit, runs) in cluster.status() {
-                print(&format!("{unit:<15}{}", if runs { "running" } else { "stopped" }))?;
+                print(&format!(
+                    "{unit:<15}{}",
+                    if runs { "running" } else { "stopped" }
+                ))?;
             }
             print(&cluster.kubectl(&["get", "nodes", "-o", "wide"]).await?)?;
             print(&cluster.export_command())

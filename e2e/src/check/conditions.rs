@@ -75,7 +75,9 @@ impl Append {
     /// Returns the offset in each acknowledgement.
     fn acknowledgements(&self) -> impl Iterator<Item = u64> {
         self.attempts.iter().filter_map(|attempt| {
-            let Outcome::Appended(offset) = attempt.outcome else { return None };
+            let Outcome::Appended(offset) = attempt.outcome else {
+                return None;
+            };
             Some(offset)
         })
     }
@@ -89,7 +91,9 @@ impl Append {
 
     /// Returns the cursor update, unless it is only a check.
     fn cursor_move(&self) -> Option<&CursorUpdate> {
-        self.cursor.as_ref().filter(|update| update.next != update.base)
+        self.cursor
+            .as_ref()
+            .filter(|update| update.next != update.base)
     }
 }
 
@@ -100,7 +104,12 @@ pub fn check(stream: &str, epochs: &[Epoch]) -> Report {
     for (index, epoch) in epochs.iter().enumerate() {
         let numbered = epoch.end.log.iter().copied().zip(0_u64..);
         let offsets = numbered.skip(epoch.start.log.len()).collect();
-        let mut checker = EpochChecker { stream, epoch, offsets, report: &mut report };
+        let mut checker = EpochChecker {
+            stream,
+            epoch,
+            offsets,
+            report: &mut report,
+        };
         checker.check_log();
         for append in &epoch.appends {
             checker.check_records(append);
@@ -136,17 +145,30 @@ impl<'h> EpochChecker<'h, '_> {
 
     /// Returns the offset of an append's first record at the end of the epoch.
     fn offset_of(&self, append: &Append) -> Option<u64> {
-        append.records.iter().find_map(|number| self.offsets.get(number)).copied()
+        append
+            .records
+            .iter()
+            .find_map(|number| self.offsets.get(number))
+            .copied()
     }
 
     fn moves(&self) -> Vec<CursorMove<'h>> {
         let epoch = self.epoch;
-        epoch.appends.iter().filter_map(|append| Some((append, append.cursor_move()?))).collect()
+        epoch
+            .appends
+            .iter()
+            .filter_map(|append| Some((append, append.cursor_move()?)))
+            .collect()
     }
 
     /// Checks that the epoch has only added records that were sent, and each of them once.
     fn check_log(&mut self) {
-        let Epoch { start, appends, end, .. } = self.epoch;
+        let Epoch {
+            start,
+            appends,
+            end,
+            ..
+        } = self.epoch;
         if !end.log.starts_with(&start.log) {
             self.violate(Rule::Complete, "the records of earlier epochs have changed");
         }
@@ -154,10 +176,16 @@ impl<'h> EpochChecker<'h, '_> {
         let mut written = BTreeSet::new();
         for number in end.log.iter().skip(start.log.len()) {
             if !sent.contains(number) {
-                self.violate(Rule::NoExtraRecords, &format!("record {number} was never sent"));
+                self.violate(
+                    Rule::NoExtraRecords,
+                    &format!("record {number} was never sent"),
+                );
             }
             if !written.insert(number) {
-                self.violate(Rule::Acknowledged, &format!("record {number} was written twice"));
+                self.violate(
+                    Rule::Acknowledged,
+                    &format!("record {number} was written twice"),
+                );
             }
         }
     }
@@ -168,15 +196,29 @@ impl<'h> EpochChecker<'h, '_> {
             return;
         }
         let (offset, count) = (self.offset_of(append), append.records.len() as u64);
-        if append.acknowledgements().any(|acknowledged| Some(acknowledged) != offset) {
+        if append
+            .acknowledgements()
+            .any(|acknowledged| Some(acknowledged) != offset)
+        {
             self.violate(Rule::Acknowledged, &format!("{append:?} is at {offset:?}"));
         }
         let Some(offset) = offset else { return };
-        if append.records.iter().zip(offset..).any(|(it, at)| self.offsets.get(it) != Some(&at)) {
-            self.violate(Rule::Batch, &format!("{append:?} is not contiguous from {offset}"));
+        if append
+            .records
+            .iter()
+            .zip(offset..)
+            .any(|(it, at)| self.offsets.get(it) != Some(&at))
+        {
+            self.violate(
+                Rule::Batch,
+                &format!("{append:?} is not contiguous from {offset}"),
+            );
         }
         if append.is_refused() {
-            self.violate(Rule::NoExtraRecords, &format!("the refused {append:?} is at {offset}"));
+            self.violate(
+                Rule::NoExtraRecords,
+                &format!("the refused {append:?} is at {offset}"),
+            );
         } else if append.acknowledgements().next().is_some() {
             self.report.counts.acknowledged += count;
         } else {
@@ -186,25 +228,45 @@ impl<'h> EpochChecker<'h, '_> {
 
     /// Checks `unchanged_since`. A needless refusal is allowed.
     fn check_condition(&mut self, append: &Append, epochs: &[Epoch]) {
-        let (epoch, Some(since)) = (self.epoch, append.unchanged_since) else { return };
+        let (epoch, Some(since)) = (self.epoch, append.unchanged_since) else {
+            return;
+        };
         for attempt in &append.attempts {
             if let Outcome::KeyChanged(wait_for) = attempt.outcome
                 && (wait_for <= since.offset || wait_for > epoch.end.log.len() as u64)
             {
-                self.violate(Rule::Condition, &format!("{append:?} must wait for {wait_for}"));
+                self.violate(
+                    Rule::Condition,
+                    &format!("{append:?} must wait for {wait_for}"),
+                );
             }
         }
-        let Some(offset) = self.offset_of(append) else { return };
-        let later = epochs.iter().filter(|it| it.number > since.epoch && it.number <= epoch.number);
-        let safe_offset = later.map(|it| it.start.log.len() as u64).fold(offset, u64::min);
+        let Some(offset) = self.offset_of(append) else {
+            return;
+        };
+        let later = epochs
+            .iter()
+            .filter(|it| it.number > since.epoch && it.number <= epoch.number);
+        let safe_offset = later
+            .map(|it| it.start.log.len() as u64)
+            .fold(offset, u64::min);
         if since.offset > safe_offset {
             let detail = format!("{append:?} is written with a position above {safe_offset}");
             self.violate(Rule::Condition, &detail);
         }
-        let keys: BTreeSet<_> = append.records.iter().map(|number| record_key(*number)).collect();
-        let conflict = epoch.end.log.iter().zip(0..offset).find_map(|(number, at)| {
-            (at >= since.offset && keys.contains(record_key(*number))).then_some(at)
-        });
+        let keys: BTreeSet<_> = append
+            .records
+            .iter()
+            .map(|number| record_key(*number))
+            .collect();
+        let conflict = epoch
+            .end
+            .log
+            .iter()
+            .zip(0..offset)
+            .find_map(|(number, at)| {
+                (at >= since.offset && keys.contains(record_key(*number))).then_some(at)
+            });
         if let Some(at) = conflict {
             let detail = format!("{append:?} is at {offset}, but record {at} has one of its keys");
             self.violate(Rule::Condition, &detail);
@@ -216,18 +278,27 @@ impl<'h> EpochChecker<'h, '_> {
         let mut counts = BTreeMap::<_, usize>::new();
         for (append, update) in self.moves() {
             let is_written = self.offset_of(append).is_some();
-            let count = append.acknowledgements().count().max(usize::from(is_written));
+            let count = append
+                .acknowledgements()
+                .count()
+                .max(usize::from(is_written));
             *counts.entry((&update.name, &update.base)).or_default() += count;
         }
         for ((name, base), count) in counts.into_iter().filter(|(_, count)| *count > 1) {
-            self.violate(Rule::Cursor, &format!("{name} was moved {count} times from {base:?}"));
+            self.violate(
+                Rule::Cursor,
+                &format!("{name} was moved {count} times from {base:?}"),
+            );
         }
     }
 
     /// Checks that a recovery has gone back to one moment, with both records and cursors.
     fn check_recovery(&mut self, recovered: &StreamContents) {
         if !self.epoch.end.log.starts_with(&recovered.log) {
-            self.violate(Rule::Prefix, "the recovered records are not a prefix of the log");
+            self.violate(
+                Rule::Prefix,
+                "the recovered records are not a prefix of the log",
+            );
         }
         self.check_cursors(recovered, true);
     }
@@ -240,11 +311,20 @@ impl<'h> EpochChecker<'h, '_> {
         is_recovered: bool,
     ) -> BTreeMap<&'h str, Vec<CursorMove<'h>>> {
         let (epoch, end) = (self.epoch, contents.log.len() as u64);
-        let when = if is_recovered { "after the recovery" } else { "in the end" };
-        let updates = epoch.appends.iter().filter_map(|append| append.cursor.as_ref());
+        let when = if is_recovered {
+            "after the recovery"
+        } else {
+            "in the end"
+        };
+        let updates = epoch
+            .appends
+            .iter()
+            .filter_map(|append| append.cursor.as_ref());
         let names: BTreeSet<_> = updates.map(|update| update.name.as_str()).collect();
-        let chains: BTreeMap<_, _> =
-            names.into_iter().map(|name| (name, self.chain(name, contents))).collect();
+        let chains: BTreeMap<_, _> = names
+            .into_iter()
+            .map(|name| (name, self.chain(name, contents)))
+            .collect();
 
         let (mut expected, mut stored_values) = (epoch.start.cursors.clone(), BTreeSet::new());
         for (_, update) in chains.values().flatten() {
@@ -253,8 +333,10 @@ impl<'h> EpochChecker<'h, '_> {
             stored_values.insert(update.next.clone());
         }
         if contents.cursors != expected {
-            let detail =
-                format!("{when}, the cursors are {:?}, not {expected:?}", contents.cursors);
+            let detail = format!(
+                "{when}, the cursors are {:?}, not {expected:?}",
+                contents.cursors
+            );
             self.violate(Rule::Cursor, &detail);
         }
         for (append, update) in self.moves() {
@@ -263,7 +345,9 @@ impl<'h> EpochChecker<'h, '_> {
             } else if append.records.is_empty() {
                 // A recovery may or may not keep the moves that follow its last record.
                 let offset = append.acknowledgements().next();
-                offset.filter(|it| !is_recovered || *it != end).map(|it| it <= end)
+                offset
+                    .filter(|it| !is_recovered || *it != end)
+                    .map(|it| it <= end)
             } else {
                 Some(self.offset_of(append).is_some_and(|offset| offset < end))
             };
@@ -279,7 +363,10 @@ impl<'h> EpochChecker<'h, '_> {
 
     /// Returns the moves of this epoch that lead to a cursor's value in `contents`, oldest first.
     fn chain(&self, name: &str, contents: &StreamContents) -> Vec<CursorMove<'h>> {
-        let moves = self.moves().into_iter().filter(|(_, update)| update.name == name);
+        let moves = self
+            .moves()
+            .into_iter()
+            .filter(|(_, update)| update.name == name);
         let mut by_next: BTreeMap<_, _> = moves.map(|it| (it.1.next.clone(), it)).collect();
         let (mut value, mut chain) = (cursor_value(contents, name).to_owned(), Vec::new());
         while let Some((append, update)) = by_next.remove(&value) {
@@ -299,7 +386,10 @@ impl<'h> EpochChecker<'h, '_> {
         let epoch = self.epoch;
         let first_value = (cursor_value(&epoch.start, name), 0);
         let later_values = chain.iter().map(|(append, update)| {
-            (update.next.as_str(), append.attempts.first().map_or(u64::MAX, |it| it.sent_at))
+            (
+                update.next.as_str(),
+                append.attempts.first().map_or(u64::MAX, |it| it.sent_at),
+            )
         });
         // Each value in its order, with the earliest time at which it can have been stored.
         let values: Vec<_> = std::iter::once(first_value).chain(later_values).collect();
@@ -325,12 +415,17 @@ impl<'h> EpochChecker<'h, '_> {
                 if let Some(rank) = values.iter().position(is_shown) {
                     responses.push((rank, attempt, append));
                 } else {
-                    self.violate(Rule::Cursor, &format!("{value:?} was not stored: {append:?}"));
+                    self.violate(
+                        Rule::Cursor,
+                        &format!("{value:?} was not stored: {append:?}"),
+                    );
                 }
             }
         }
         for (rank, attempt, append) in &responses {
-            let newer = responses.iter().find(|it| it.0 > *rank && it.1.ended_at < attempt.sent_at);
+            let newer = responses
+                .iter()
+                .find(|it| it.0 > *rank && it.1.ended_at < attempt.sent_at);
             if let Some((_, _, newer)) = newer {
                 let detail = format!("the response to {append:?} is stale after {newer:?}");
                 self.violate(Rule::Cursor, &detail);

@@ -44,7 +44,11 @@ impl AllowedLoss {
                 },
                 HistoryEvent::Fail { op, reason, next } => {
                     let cut = cuts.get(&op).copied().unwrap_or(u64::MAX);
-                    HistoryEvent::Fail { op, reason, next: next.filter(|next| *next <= cut) }
+                    HistoryEvent::Fail {
+                        op,
+                        reason,
+                        next: next.filter(|next| *next <= cut),
+                    }
                 }
                 event @ (HistoryEvent::Invoke { .. }
                 | HistoryEvent::Unknown { .. }
@@ -69,14 +73,36 @@ fn target_stream(call: &Invocation) -> Option<&str> {
 
 fn truncate_call(call: Invocation, cut: u64) -> Invocation {
     match call {
-        Invocation::Read { stream, session, from, path, complete } => {
-            Invocation::Read { stream, session, from: from.min(cut), path, complete }
-        }
-        Invocation::Push { subscription, stream, base, next, mut records } => {
+        Invocation::Read {
+            stream,
+            session,
+            from,
+            path,
+            complete,
+        } => Invocation::Read {
+            stream,
+            session,
+            from: from.min(cut),
+            path,
+            complete,
+        },
+        Invocation::Push {
+            subscription,
+            stream,
+            base,
+            next,
+            mut records,
+        } => {
             let (base, next) = (base.map(|base| base.min(cut)), next.min(cut));
             let count = next.saturating_sub(base.unwrap_or(next));
             records.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-            Invocation::Push { subscription, stream, base, next, records }
+            Invocation::Push {
+                subscription,
+                stream,
+                base,
+                next,
+                records,
+            }
         }
         call @ (Invocation::Append { .. }
         | Invocation::Tail { .. }
@@ -88,19 +114,33 @@ fn truncate_call(call: Invocation, cut: u64) -> Invocation {
 
 fn truncate_outcome(op: u64, result: OperationResult, cut: u64) -> HistoryEvent {
     let result = match result {
-        OperationResult::Appended { next: Some(next), .. } | OperationResult::Tail { next }
+        OperationResult::Appended {
+            next: Some(next), ..
+        }
+        | OperationResult::Tail { next }
             if next > cut =>
         {
-            return HistoryEvent::Unknown { op, reason: "lost by a recovery".to_owned() };
+            return HistoryEvent::Unknown {
+                op,
+                reason: "lost by a recovery".to_owned(),
+            };
         }
         OperationResult::Read { pieces, caught_up } => OperationResult::Read {
-            pieces: pieces.into_iter().filter_map(|piece| truncate_run(piece, cut)).collect(),
+            pieces: pieces
+                .into_iter()
+                .filter_map(|piece| truncate_run(piece, cut))
+                .collect(),
             caught_up: caught_up.filter(|end| *end <= cut),
         },
-        OperationResult::Accepted { next } => OperationResult::Accepted { next: next.min(cut) },
+        OperationResult::Accepted { next } => OperationResult::Accepted {
+            next: next.min(cut),
+        },
         OperationResult::Effects { mut rows, position } => {
             rows.retain(|(offset, _)| *offset < cut);
-            OperationResult::Effects { rows, position: position.map(|position| position.min(cut)) }
+            OperationResult::Effects {
+                rows,
+                position: position.map(|position| position.min(cut)),
+            }
         }
         result @ (OperationResult::Appended { .. }
         | OperationResult::Tail { .. }
@@ -113,6 +153,8 @@ fn truncate_outcome(op: u64, result: OperationResult, cut: u64) -> HistoryEvent 
 /// Returns the records of a run that precede the truncation offset.
 fn truncate_run(mut piece: RecordRun, cut: u64) -> Option<RecordRun> {
     let count = cut.checked_sub(piece.first).filter(|count| *count > 0)?;
-    piece.records.truncate(usize::try_from(count).unwrap_or(usize::MAX));
+    piece
+        .records
+        .truncate(usize::try_from(count).unwrap_or(usize::MAX));
     Some(piece)
 }

@@ -62,7 +62,11 @@ impl<'h> AppendGroup<'h> {
         &self,
     ) -> impl Iterator<Item = (&Operation<'h>, Option<u64>, Option<u64>, bool)> {
         self.attempts.iter().filter_map(|attempt| {
-            let Completion::Ok(OperationResult::Appended { first, next, duplicate }) = attempt.end
+            let Completion::Ok(OperationResult::Appended {
+                first,
+                next,
+                duplicate,
+            }) = attempt.end
             else {
                 return None;
             };
@@ -75,12 +79,18 @@ impl<'h> AppendGroup<'h> {
     }
 
     pub(super) fn is_refused(&self) -> bool {
-        self.attempts.iter().all(|attempt| matches!(attempt.end, Completion::Fail { .. }))
+        self.attempts
+            .iter()
+            .all(|attempt| matches!(attempt.end, Completion::Fail { .. }))
     }
 
     /// Returns the line of the first attempt.
     pub(super) fn first_invoked(&self) -> usize {
-        self.attempts.iter().map(|attempt| attempt.invoked_at).min().unwrap_or(usize::MAX)
+        self.attempts
+            .iter()
+            .map(|attempt| attempt.invoked_at)
+            .min()
+            .unwrap_or(usize::MAX)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -100,7 +110,10 @@ pub(super) struct OperationIndex<'h> {
 
 impl<'h> OperationIndex<'h> {
     pub(super) fn collect(lines: &'h [HistoryLine]) -> Result<Self, MalformedHistory> {
-        let mut operations = Self { all: pair_operations(lines)?, ..Self::default() };
+        let mut operations = Self {
+            all: pair_operations(lines)?,
+            ..Self::default()
+        };
         for operation in operations.all.clone() {
             operations.group_append(operation)?;
         }
@@ -113,11 +126,22 @@ impl<'h> OperationIndex<'h> {
     }
 
     fn group_append(&mut self, operation: Operation<'h>) -> Result<(), MalformedHistory> {
-        let Invocation::Append { stream, records, .. } = operation.call else { return Ok(()) };
-        let Some(first) = records.first() else {
-            return Err(MalformedHistory::EmptyAppend { line: operation.invoked_at });
+        let Invocation::Append {
+            stream, records, ..
+        } = operation.call
+        else {
+            return Ok(());
         };
-        if let Some(append) = self.owner.get(first).and_then(|index| self.appends.get_mut(*index)) {
+        let Some(first) = records.first() else {
+            return Err(MalformedHistory::EmptyAppend {
+                line: operation.invoked_at,
+            });
+        };
+        if let Some(append) = self
+            .owner
+            .get(first)
+            .and_then(|index| self.appends.get_mut(*index))
+        {
             if append.stream != stream || append.records != records.as_slice() {
                 return Err(MalformedHistory::RecordOfTwoAppends { record: *first });
             }
@@ -129,7 +153,11 @@ impl<'h> OperationIndex<'h> {
                 return Err(MalformedHistory::RecordOfTwoAppends { record: *record });
             }
         }
-        self.appends.push(AppendGroup { stream, records, attempts: vec![operation] });
+        self.appends.push(AppendGroup {
+            stream,
+            records,
+            attempts: vec![operation],
+        });
         Ok(())
     }
 }
@@ -139,7 +167,15 @@ fn pair_operations(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, Malforme
     let mut open: HashMap<u64, usize> = HashMap::new();
     let mut known: HashMap<u64, usize> = HashMap::new();
     let mut now = 0;
-    for (line, HistoryLine { t_ns, process, event }) in lines.iter().enumerate() {
+    for (
+        line,
+        HistoryLine {
+            t_ns,
+            process,
+            event,
+        },
+    ) in lines.iter().enumerate()
+    {
         if *t_ns < now {
             return Err(MalformedHistory::ClockWentBack { line });
         }
@@ -215,7 +251,9 @@ impl FinalLog {
 
     /// Returns up to `count` records starting at offset `first`.
     pub(super) fn slice(&self, first: u64, count: usize) -> &[u64] {
-        let start = usize::try_from(first).unwrap_or(usize::MAX).min(self.records.len());
+        let start = usize::try_from(first)
+            .unwrap_or(usize::MAX)
+            .min(self.records.len());
         let end = start.saturating_add(count).min(self.records.len());
         self.records.get(start..end).unwrap_or(&[])
     }
@@ -235,12 +273,21 @@ impl<'h> FinalLogs<'h> {
     pub(super) fn collect(operations: &OperationIndex<'h>, report: &mut Report) -> Self {
         let mut logs = Self::default();
         for operation in &operations.all {
-            let (Invocation::Read { stream, complete: true, path, .. }, Completion::Ok(result)) =
-                (operation.call, operation.end)
+            let (
+                Invocation::Read {
+                    stream,
+                    complete: true,
+                    path,
+                    ..
+                },
+                Completion::Ok(result),
+            ) = (operation.call, operation.end)
             else {
                 continue;
             };
-            let OperationResult::Read { pieces, caught_up } = result else { continue };
+            let OperationResult::Read { pieces, caught_up } = result else {
+                continue;
+            };
             let records = concatenate(stream, pieces, report);
             let end = records.len() as u64;
             if *caught_up != Some(end) {

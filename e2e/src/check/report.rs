@@ -121,7 +121,11 @@ impl Report {
     /// Returns the report as an error if a rule was violated or the run had too little activity.
     pub fn verdict(self) -> Result<Self, Box<Self>> {
         let passes = self.violation_counts.is_empty() && self.activity_shortfalls.is_empty();
-        if passes { Ok(self) } else { Err(Box::new(self)) }
+        if passes {
+            Ok(self)
+        } else {
+            Err(Box::new(self))
+        }
     }
 
     pub(super) fn add_violation(&mut self, rule: Rule, stream: &str, detail: impl Into<String>) {
@@ -172,7 +176,12 @@ impl fmt::Display for Report {
         for (rule, count) in &self.violation_counts {
             writeln!(f, "VIOLATED: {rule}, {count} times")?;
         }
-        for Violation { rule, stream, detail } in &self.violations {
+        for Violation {
+            rule,
+            stream,
+            detail,
+        } in &self.violations
+        {
             writeln!(f, "  {rule}, stream {stream}: {detail}")?;
         }
         Ok(())

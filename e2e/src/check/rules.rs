@@ -13,7 +13,9 @@ pub(super) fn check_appends(
     report: &mut Report,
 ) {
     for append in &operations.appends {
-        let Some(log) = logs.get(append.stream) else { continue };
+        let Some(log) = logs.get(append.stream) else {
+            continue;
+        };
         count_append(append, log, report);
         check_acknowledged(append, log, report);
         check_contiguous(append, log, report);
@@ -108,7 +110,10 @@ fn check_no_extra_records(
         let detail = match operations.find_append(*record) {
             None => format!("record {record} at {offset} was never sent"),
             Some(append) if append.stream != stream => {
-                format!("record {record} at {offset} was sent to stream {}", append.stream)
+                format!(
+                    "record {record} at {offset} was sent to stream {}",
+                    append.stream
+                )
             }
             Some(append) if append.is_refused() => {
                 format!("record {record} at {offset} was refused")
@@ -130,14 +135,20 @@ fn check_no_extra_records(
 
 /// C5: the records of an append are contiguous and in order, or none of them is in the log.
 fn check_contiguous(append: &AppendGroup<'_>, log: &FinalLog, report: &mut Report) {
-    let found = append.records.iter().filter_map(|record| log.offsets_of(*record).first());
+    let found = append
+        .records
+        .iter()
+        .filter_map(|record| log.offsets_of(*record).first());
     let Some(first) = found.min() else { return };
     let actual = log.slice(*first, append.records.len());
     if actual != append.records {
         report.add_violation(
             Rule::Batch,
             append.stream,
-            format!("expected {:?} at offset {first}, found {actual:?}", append.records),
+            format!(
+                "expected {:?} at offset {first}, found {actual:?}",
+                append.records
+            ),
         );
     }
 }
@@ -181,10 +192,15 @@ fn check_read(
         }
         expected_next = piece.first.saturating_add(piece.records.len() as u64);
         report.counts.read += piece.records.len() as u64;
-        let actual =
-            logs.get(stream).map_or(&[][..], |log| log.slice(piece.first, piece.records.len()));
+        let actual = logs
+            .get(stream)
+            .map_or(&[][..], |log| log.slice(piece.first, piece.records.len()));
         if actual != piece.records {
-            let same = actual.iter().zip(&piece.records).take_while(|(a, b)| a == b).count() as u64;
+            let same = actual
+                .iter()
+                .zip(&piece.records)
+                .take_while(|(a, b)| a == b)
+                .count() as u64;
             report.add_violation(
                 Rule::Prefix,
                 stream,
@@ -196,7 +212,9 @@ fn check_read(
             );
         }
         for record in &piece.records {
-            let sent = operations.find_append(*record).map_or(0, |append| append.first_invoked());
+            let sent = operations
+                .find_append(*record)
+                .map_or(0, |append| append.first_invoked());
             if sent > operation.completed_at {
                 report.add_violation(
                     Rule::Prefix,
@@ -268,26 +286,38 @@ pub(super) fn check_real_time(
 ) {
     let mut streams: BTreeMap<&str, Vec<PositionedOperation>> = BTreeMap::new();
     for append in &operations.appends {
-        let Some(log) = logs.get(append.stream) else { continue };
+        let Some(log) = logs.get(append.stream) else {
+            continue;
+        };
         if let Some(positioned) = position_of_append(append, log, report) {
             streams.entry(append.stream).or_default().push(positioned);
         }
     }
     for operation in &operations.all {
-        let Some((stream, end)) = observed_tail(operation) else { continue };
-        let Some(log) = logs.get(stream) else { continue };
+        let Some((stream, end)) = observed_tail(operation) else {
+            continue;
+        };
+        let Some(log) = logs.get(stream) else {
+            continue;
+        };
         report.counts.tails_observed += 1;
         if let Some(wrong) = explain_impossible_tail(operation, end, log, operations) {
             let detail = format!("operation {} observed tail {end}, {wrong}", operation.op);
             report.add_violation(Rule::RealTime, stream, detail);
             continue;
         }
-        streams.entry(stream).or_default().push(PositionedOperation {
-            op: operation.op,
-            position: LinearizationPoint { end, is_observer: true },
-            invoked_at: operation.invoked_at,
-            responded_at: operation.completed_at,
-        });
+        streams
+            .entry(stream)
+            .or_default()
+            .push(PositionedOperation {
+                op: operation.op,
+                position: LinearizationPoint {
+                    end,
+                    is_observer: true,
+                },
+                invoked_at: operation.invoked_at,
+                responded_at: operation.completed_at,
+            });
     }
     for (stream, positioned) in streams {
         check_order(stream, positioned, report);
@@ -306,7 +336,9 @@ fn position_of_append(
     }
     // The attempt that was not acknowledged as a duplicate wrote the records. Without such an
     // attempt, assume the earliest one that could have.
-    let writer = append.acknowledgements().find(|(_, _, _, duplicate)| !duplicate);
+    let writer = append
+        .acknowledgements()
+        .find(|(_, _, _, duplicate)| !duplicate);
     let writer = writer.map(|(attempt, ..)| attempt.op);
     let can_have_written = |attempt: &&Operation<'_>| {
         !matches!(attempt.end, Completion::Fail { .. })
@@ -319,7 +351,9 @@ fn position_of_append(
         report.add_violation(Rule::RealTime, append.stream, detail);
         return None;
     };
-    let responses = append.acknowledgements().map(|(attempt, ..)| attempt.completed_at);
+    let responses = append
+        .acknowledgements()
+        .map(|(attempt, ..)| attempt.completed_at);
     Some(PositionedOperation {
         op: attempt.op,
         position: LinearizationPoint {
@@ -333,7 +367,9 @@ fn position_of_append(
 
 /// Returns the next offset that a conditional append expects.
 fn expected_offset(operation: &Operation<'_>) -> Option<u64> {
-    let Invocation::Append { expected, .. } = operation.call else { return None };
+    let Invocation::Append { expected, .. } = operation.call else {
+        return None;
+    };
     *expected
 }
 
@@ -384,8 +420,11 @@ fn check_order(stream: &str, mut positioned: Vec<PositionedOperation>, report: &
         if let Some(last) = last
             && one.position < last.position
         {
-            let detail =
-                format!("{}, but before it was invoked {}", one.describe(), last.describe());
+            let detail = format!(
+                "{}, but before it was invoked {}",
+                one.describe(),
+                last.describe()
+            );
             report.add_violation(Rule::RealTime, stream, detail);
         }
     }
@@ -394,7 +433,11 @@ fn check_order(stream: &str, mut positioned: Vec<PositionedOperation>, report: &
 impl PositionedOperation {
     fn describe(&self) -> String {
         let LinearizationPoint { end, is_observer } = self.position;
-        let what = if is_observer { "observed tail" } else { "wrote up to" };
+        let what = if is_observer {
+            "observed tail"
+        } else {
+            "wrote up to"
+        };
         format!("operation {} {what} {end}", self.op)
     }
 }
@@ -416,16 +459,29 @@ struct LengthObservation<'h> {
 pub(super) fn check_sessions(operations: &OperationIndex<'_>, report: &mut Report) {
     let mut sessions: BTreeMap<(&str, u64, &str), Vec<LengthObservation<'_>>> = BTreeMap::new();
     for operation in &operations.all {
-        let Completion::Ok(result) = operation.end else { continue };
-        let (Invocation::Append { stream, session, .. }
-        | Invocation::Read { stream, session, .. }
+        let Completion::Ok(result) = operation.end else {
+            continue;
+        };
+        let (Invocation::Append {
+            stream, session, ..
+        }
+        | Invocation::Read {
+            stream, session, ..
+        }
         | Invocation::Tail { stream, session }) = operation.call
         else {
             continue;
         };
         if let Some((reach, end)) = observed_length(operation.call, result) {
-            let observations = LengthObservation { operation: *operation, length_min: reach, end };
-            sessions.entry((operation.process, *session, stream)).or_default().push(observations);
+            let observations = LengthObservation {
+                operation: *operation,
+                length_min: reach,
+                end,
+            };
+            sessions
+                .entry((operation.process, *session, stream))
+                .or_default()
+                .push(observations);
         }
     }
     for ((process, session, stream), observations) in sessions {
@@ -436,14 +492,22 @@ pub(super) fn check_sessions(operations: &OperationIndex<'_>, report: &mut Repor
 /// Returns a lower bound on the stream's length, and the tail if the response reports it.
 fn observed_length(call: &Invocation, result: &OperationResult) -> Option<(u64, Option<u64>)> {
     match (call, result) {
-        (Invocation::Append { .. }, OperationResult::Appended { first, next, duplicate }) => {
+        (
+            Invocation::Append { .. },
+            OperationResult::Appended {
+                first,
+                next,
+                duplicate,
+            },
+        ) => {
             // A duplicate reports an old offset, not the current tail.
             let end = if *duplicate { None } else { *first };
             Some(((*next)?, end))
         }
         (Invocation::Read { from, .. }, OperationResult::Read { pieces, caught_up }) => {
-            let ends =
-                pieces.iter().map(|piece| piece.first.saturating_add(piece.records.len() as u64));
+            let ends = pieces
+                .iter()
+                .map(|piece| piece.first.saturating_add(piece.records.len() as u64));
             let reach = ends.max().unwrap_or(*from);
             Some((caught_up.map_or(reach, |end| end.max(reach)), *caught_up))
         }
@@ -513,7 +577,10 @@ pub(super) fn check_producers(
             continue;
         }
         for (id, _) in &named {
-            producers.entry((append.stream, *id)).or_default().push(append);
+            producers
+                .entry((append.stream, *id))
+                .or_default()
+                .push(append);
         }
     }
     for ((stream, id), appends) in producers {
@@ -525,19 +592,26 @@ pub(super) fn check_producers(
 }
 
 fn producer_of(operation: &Operation<'_>) -> Option<Producer> {
-    let Invocation::Append { producer, .. } = operation.call else { return None };
+    let Invocation::Append { producer, .. } = operation.call else {
+        return None;
+    };
     *producer
 }
 
 /// Checks that a retry returns the offsets of the first attempt.
 fn check_retry_offsets(append: &AppendGroup<'_>, report: &mut Report) {
-    let offsets: BTreeSet<u64> =
-        append.acknowledgements().filter_map(|(_, first, _, _)| first).collect();
+    let offsets: BTreeSet<u64> = append
+        .acknowledgements()
+        .filter_map(|(_, first, _, _)| first)
+        .collect();
     if offsets.len() > 1 {
         report.add_violation(
             Rule::Producer,
             append.stream,
-            format!("record {:?} was acknowledged at {offsets:?}", append.records.first()),
+            format!(
+                "record {:?} was acknowledged at {offsets:?}",
+                append.records.first()
+            ),
         );
     }
 }
@@ -557,12 +631,19 @@ fn check_sequence_order(
             let producers = append.attempts.iter().filter_map(producer_of);
             let epochs: BTreeSet<u32> = producers.clone().map(|producer| producer.epoch).collect();
             let sequence = producers.map(|producer| producer.sequence).min()?;
-            Some(WrittenAppend { append, sequence, first, epochs })
+            Some(WrittenAppend {
+                append,
+                sequence,
+                first,
+                epochs,
+            })
         })
         .collect();
     written.sort_by_key(|written| written.sequence);
     // Only gaps below an acknowledged append count, because any later append may be lost.
-    let acknowledged = written.iter().rposition(|written| written.append.is_acknowledged());
+    let acknowledged = written
+        .iter()
+        .rposition(|written| written.append.is_acknowledged());
     let mut before: Option<&WrittenAppend<'_, '_>> = None;
     let mut expected_next = 0;
     let mut min_epoch = 0;
@@ -571,7 +652,10 @@ fn check_sequence_order(
             report.add_violation(
                 Rule::Producer,
                 stream,
-                format!("producer {id}: expected sequence {expected_next}, found {}", now.sequence),
+                format!(
+                    "producer {id}: expected sequence {expected_next}, found {}",
+                    now.sequence
+                ),
             );
         }
         if let Some(before) = before
@@ -608,7 +692,9 @@ fn check_fencing(operations: &OperationIndex<'_>, report: &mut Report) {
     // An epoch is known once its `InitProducer` or its first append has completed.
     let mut known: BTreeMap<(u64, u32), usize> = BTreeMap::new();
     for operation in &operations.all {
-        let Completion::Ok(result) = operation.end else { continue };
+        let Completion::Ok(result) = operation.end else {
+            continue;
+        };
         let epoch = match (operation.call, result) {
             (Invocation::InitProducer { .. }, OperationResult::InitProducer { id, epoch, .. }) => {
                 (*id, *epoch)
@@ -633,9 +719,13 @@ fn check_fencing(operations: &OperationIndex<'_>, report: &mut Report) {
     }
     for append in &operations.appends {
         for (attempt, _, _, duplicate) in append.acknowledgements() {
-            let Some(producer) = producer_of(attempt) else { continue };
+            let Some(producer) = producer_of(attempt) else {
+                continue;
+            };
             let newer = (producer.id, producer.epoch.saturating_add(1))..=(producer.id, u32::MAX);
-            let Some((_, since)) = known.range(newer).next() else { continue };
+            let Some((_, since)) = known.range(newer).next() else {
+                continue;
+            };
             if !duplicate && *since < attempt.invoked_at {
                 report.add_violation(
                     Rule::Producer,
@@ -668,7 +758,13 @@ pub(super) fn check_pushes(
     ended.sort_by_key(|operation| operation.completed_at);
     for operation in ended {
         let (
-            Invocation::Push { subscription, stream, base, next, records },
+            Invocation::Push {
+                subscription,
+                stream,
+                base,
+                next,
+                records,
+            },
             Completion::Ok(OperationResult::Accepted { next: accepted }),
         ) = (operation.call, operation.end)
         else {
@@ -684,7 +780,10 @@ pub(super) fn check_pushes(
             report.add_violation(Rule::Push, stream, detail);
         }
         if start.checked_add(records.len() as u64) != Some(*next) {
-            let detail = format!("operation {op}: {} records for {start} to {next}", records.len());
+            let detail = format!(
+                "operation {op}: {} records for {start} to {next}",
+                records.len()
+            );
             report.add_violation(Rule::Push, stream, detail);
         }
         if *accepted < start || *accepted > *next {
@@ -692,7 +791,11 @@ pub(super) fn check_pushes(
                 format!("operation {op}: accepted offset {accepted} is outside {start} to {next}");
             report.add_violation(Rule::Push, stream, detail);
         }
-        if logs.get(stream).map_or(&[][..], |log| log.slice(start, records.len())) != records {
+        if logs
+            .get(stream)
+            .map_or(&[][..], |log| log.slice(start, records.len()))
+            != records
+        {
             let detail = format!("operation {op}: records pushed at {start} are not in the log");
             report.add_violation(Rule::Push, stream, detail);
         }
@@ -708,7 +811,11 @@ pub(super) fn check_effects(
     let none = FinalLog::default();
     for operation in &operations.all {
         let (
-            Invocation::Effects { application, stream, complete },
+            Invocation::Effects {
+                application,
+                stream,
+                complete,
+            },
             Completion::Ok(OperationResult::Effects { rows, position }),
         ) = (operation.call, operation.end)
         else {
@@ -740,7 +847,10 @@ fn check_table(
 ) {
     let position = position.unwrap_or(0);
     if position > log.len() {
-        let detail = format!("{application} stored {position}, the log ends at {}", log.len());
+        let detail = format!(
+            "{application} stored {position}, the log ends at {}",
+            log.len()
+        );
         report.add_violation(Rule::Effects, stream, detail);
     }
     let mut records = BTreeSet::new();

@@ -60,24 +60,45 @@ impl ApiServer {
     /// Fails like [`Self::shared`].
     pub async fn start(extra_flags: &[String]) -> anyhow::Result<Self> {
         let programs = api_server_programs()?;
-        let dir = tempfile::Builder::new().prefix("pyramid-api-").tempdir()?.keep();
+        let dir = tempfile::Builder::new()
+            .prefix("pyramid-api-")
+            .tempdir()?
+            .keep();
         let pki = dir.join("pki");
         let ca = ClusterCa::new(&pki)?;
-        ca.issue("apiserver", "kube-apiserver", "", &[], &[Ipv4Addr::LOCALHOST.into()])?;
+        ca.issue(
+            "apiserver",
+            "kube-apiserver",
+            "",
+            &[],
+            &[Ipv4Addr::LOCALHOST.into()],
+        )?;
         ca.issue("admin", "admin", "system:masters", &[], &[])?;
         let account_key = ca.create_account_key()?;
         let address = (Ipv4Addr::LOCALHOST, free_port()?).into();
         ca.kubeconfig(&dir.join("kubeconfig"), "admin", address)?;
         let mut shell = Command::new("setsid")
-            .args(["sh", "-c", &script(&dir, &programs, address.port(), extra_flags)?])
+            .args([
+                "sh",
+                "-c",
+                &script(&dir, &programs, address.port(), extra_flags)?,
+            ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
             .context("start setsid")?;
         let input = shell.stdin.take().context("standard input is not piped")?;
-        let output = shell.stdout.take().context("standard output is not piped")?;
-        let server = Self { dir, address, account_key, _input: input };
+        let output = shell
+            .stdout
+            .take()
+            .context("standard output is not piped")?;
+        let server = Self {
+            dir,
+            address,
+            account_key,
+            _input: input,
+        };
         server.wait_until_listening(output).await?;
         Ok(server)
     }
@@ -86,12 +107,18 @@ impl ApiServer {
     async fn wait_until_listening(&self, output: ChildStdout) -> anyhow::Result<()> {
         let mut ids = String::new();
         BufReader::new(output).read_line(&mut ids)?;
-        let processes = ids.split_whitespace().map(|id| Ok(ProcessIdentity::from_pid(id.parse()?)));
+        let processes = ids
+            .split_whitespace()
+            .map(|id| Ok(ProcessIdentity::from_pid(id.parse()?)));
         let processes: Vec<Option<ProcessIdentity>> = processes.collect::<anyhow::Result<_>>()?;
-        ensure!(processes.len() == 2, "expected two process ids from the shell, got {ids:?}");
+        ensure!(
+            processes.len() == 2,
+            "expected two process ids from the shell, got {ids:?}"
+        );
         let listening = wait_until("the API server listens", DEADLINE, async || {
-            let run =
-                processes.iter().all(|process| process.is_some_and(ProcessIdentity::is_running));
+            let run = processes
+                .iter()
+                .all(|process| process.is_some_and(ProcessIdentity::is_running));
             ensure!(run, "the API server or etcd has exited");
             Ok(TcpStream::connect(self.address).await.is_ok())
         });
@@ -108,7 +135,10 @@ impl ApiServer {
     /// Signs a token with these claims and the server's issuer. Tests use this to forge tokens that
     /// the server would never issue.
     pub fn sign_token(&self, claims: &Value) -> anyhow::Result<String> {
-        let mut claims = claims.as_object().context("claims are not a JSON object")?.clone();
+        let mut claims = claims
+            .as_object()
+            .context("claims are not a JSON object")?
+            .clone();
         claims.insert("iss".to_owned(), ACCOUNT_ISSUER.into());
         let header = json!({"alg": "ES256", "typ": "JWT"});
         let encoded = |value: String| URL_SAFE_NO_PAD.encode(value);
@@ -118,12 +148,18 @@ impl ApiServer {
             encoded(Value::Object(claims).to_string())
         );
         let signature = signature_integers(&self.account_key.sign(signed.as_bytes())?)?;
-        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature.concat())))
+        Ok(format!(
+            "{signed}.{}",
+            URL_SAFE_NO_PAD.encode(signature.concat())
+        ))
     }
 
     /// Returns the end of the named process's log.
     fn log_tail(&self, name: &str) -> String {
-        format!("--- {name}\n{}", log_tail(&self.dir.join(format!("{name}.log"))))
+        format!(
+            "--- {name}\n{}",
+            log_tail(&self.dir.join(format!("{name}.log")))
+        )
     }
 }
 
@@ -134,7 +170,10 @@ fn script(
     port: u16,
     extra_flags: &[String],
 ) -> anyhow::Result<String> {
-    let ports = EtcdPorts { client: free_port()?, peer: free_port()? };
+    let ports = EtcdPorts {
+        client: free_port()?,
+        peer: free_port()?,
+    };
     let mut api = api_server_flags(&dir.join("pki"), ports, port);
     api.extend(flags(&[
         ("bind-address", Ipv4Addr::LOCALHOST.to_string()),
@@ -164,7 +203,9 @@ fn script(
 
 /// Converts a DER-encoded ECDSA signature into the two fixed-length integers that a JWT uses.
 fn signature_integers(der: &[u8]) -> anyhow::Result<[[u8; SIGNATURE_INTEGER_LEN]; 2]> {
-    let [0x30, _len, numbers @ ..] = der else { bail!("signature is not a DER sequence") };
+    let [0x30, _len, numbers @ ..] = der else {
+        bail!("signature is not a DER sequence")
+    };
     let (first, rest) = parse_der_integer(numbers)?;
     let (second, rest) = parse_der_integer(rest)?;
     ensure!(rest.is_empty(), "signature has trailing bytes");
@@ -172,16 +213,22 @@ fn signature_integers(der: &[u8]) -> anyhow::Result<[[u8; SIGNATURE_INTEGER_LEN]
 }
 
 fn parse_der_integer(der: &[u8]) -> anyhow::Result<([u8; SIGNATURE_INTEGER_LEN], &[u8])> {
-    let [0x02, len, rest @ ..] = der else { bail!("expected a DER integer") };
-    let (digits, rest) =
-        rest.split_at_checked(usize::from(*len)).context("truncated DER integer")?;
+    let [0x02, len, rest @ ..] = der else {
+        bail!("expected a DER integer")
+    };
+    let (digits, rest) = rest
+        .split_at_checked(usize::from(*len))
+        .context("truncated DER integer")?;
     // DER may add a sign byte, and it omits leading zeros.
     let zeros = digits.iter().take_while(|digit| **digit == 0).count();
     let digits = digits.get(zeros..).unwrap_or_default();
     let mut padded = [0; SIGNATURE_INTEGER_LEN];
-    let place =
-        SIGNATURE_INTEGER_LEN.checked_sub(digits.len()).and_then(|start| padded.get_mut(start..));
-    place.context("integer is longer than 32 bytes")?.copy_from_slice(digits);
+    let place = SIGNATURE_INTEGER_LEN
+        .checked_sub(digits.len())
+        .and_then(|start| padded.get_mut(start..));
+    place
+        .context("integer is longer than 32 bytes")?
+        .copy_from_slice(digits);
     Ok((padded, rest))
 }
 
@@ -197,7 +244,10 @@ mod tests {
             number
         };
         let der = [0x30, 7, 0x02, 2, 0, 0x80, 0x02, 1, 5];
-        assert_eq!(signature_integers(&der).unwrap(), [padded(&[0x80]), padded(&[5])]);
+        assert_eq!(
+            signature_integers(&der).unwrap(),
+            [padded(&[0x80]), padded(&[5])]
+        );
         for cut in 0..der.len() {
             assert!(signature_integers(&der[..cut]).is_err(), "{cut}");
         }

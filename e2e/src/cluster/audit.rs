@@ -60,7 +60,10 @@ pub(super) fn read_calls(layout: &ClusterLayout) -> anyhow::Result<Vec<ApiCall>>
     for entry in fs::read_dir(dir(layout)).context("read the audit log directory")? {
         files.push(entry?.path());
     }
-    ensure!(files.len() <= FILES_MAX, "audit log is incomplete; restart the cluster");
+    ensure!(
+        files.len() <= FILES_MAX,
+        "audit log is incomplete; restart the cluster"
+    );
     let mut calls = Vec::new();
     for file in files {
         let text = fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
@@ -129,7 +132,10 @@ fn read(text: &str) -> anyhow::Result<Vec<ApiCall>> {
             serde_json::from_str(line).with_context(|| format!("invalid audit event: {line}"))?;
         // A successful watch is logged both when it starts and when it ends.
         if event.verb == "watch" && event.stage == "ResponseComplete" {
-            let begun = event.response_status.as_ref().is_some_and(|status| status.code == 200);
+            let begun = event
+                .response_status
+                .as_ref()
+                .is_some_and(|status| status.code == 200);
             if begun {
                 continue;
             }
@@ -174,9 +180,15 @@ impl RbacGrant {
     #[must_use]
     pub fn covers(&self, call: &ApiCall) -> bool {
         let is_created = call.verb == "patch" && call.code == 201;
-        let resource = self.resource.split_once('/').unwrap_or((&self.resource, ""));
+        let resource = self
+            .resource
+            .split_once('/')
+            .unwrap_or((&self.resource, ""));
         self.user == call.user
-            && self.namespace.as_ref().is_none_or(|namespace| *namespace == call.namespace)
+            && self
+                .namespace
+                .as_ref()
+                .is_none_or(|namespace| *namespace == call.namespace)
             && self.group == call.group
             && resource == (&call.resource, &call.subresource)
             && (self.verb == call.verb || (is_created && self.verb == "create"))
@@ -187,10 +199,22 @@ impl RbacGrant {
     /// it is namespaced.
     #[must_use]
     pub fn text(&self) -> String {
-        let Self { role, group, resource, verb, .. } = self;
+        let Self {
+            role,
+            group,
+            resource,
+            verb,
+            ..
+        } = self;
         let dot = if group.is_empty() { "" } else { "." };
-        let place = self.namespace.as_ref().map(|namespace| format!(" in {namespace}"));
-        format!("{role}: {verb} {resource}{dot}{group}{}", place.unwrap_or_default())
+        let place = self
+            .namespace
+            .as_ref()
+            .map(|namespace| format!(" in {namespace}"));
+        format!(
+            "{role}: {verb} {resource}{dot}{group}{}",
+            place.unwrap_or_default()
+        )
     }
 }
 
@@ -238,13 +262,18 @@ struct RbacSubject {
 pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<RbacGrant> {
     let mut grants = Vec::new();
     for binding in all {
-        let Some(role_ref) = &binding.role_ref else { continue };
+        let Some(role_ref) = &binding.role_ref else {
+            continue;
+        };
         let is_bound_role = |role: &&RbacObject| {
             let is_in_scope =
                 role.kind == "ClusterRole" || role.metadata.namespace == binding.metadata.namespace;
             role.kind == role_ref.kind && role.metadata.name == role_ref.name && is_in_scope
         };
-        let rules = all.iter().find(is_bound_role).and_then(|role| role.rules.as_deref());
+        let rules = all
+            .iter()
+            .find(is_bound_role)
+            .and_then(|role| role.rules.as_deref());
         for subject in &binding.subjects {
             if subject.kind != "ServiceAccount" || subject.namespace.as_deref() != Some(namespace) {
                 continue;
@@ -274,7 +303,12 @@ fn expand_rule(rule: &PolicyRule, template: &RbacGrant) -> Vec<RbacGrant> {
         for resource in &rule.resources {
             for verb in &rule.verbs {
                 let (group, resource, verb) = (group.clone(), resource.clone(), verb.clone());
-                grants.push(RbacGrant { group, resource, verb, ..template.clone() });
+                grants.push(RbacGrant {
+                    group,
+                    resource,
+                    verb,
+                    ..template.clone()
+                });
             }
         }
     }
@@ -317,8 +351,11 @@ mod tests {
             plain.strip_suffix('}').unwrap().to_owned() + &more
         };
         let text = [plain.clone(), decided("allow"), decided("forbid")].join("\n") + "\n";
-        let forbidden: Vec<bool> =
-            read(&text).unwrap().iter().map(|call| call.is_forbidden).collect();
+        let forbidden: Vec<bool> = read(&text)
+            .unwrap()
+            .iter()
+            .map(|call| call.is_forbidden)
+            .collect();
         assert_eq!(forbidden, [false, false, true]);
     }
 
@@ -332,7 +369,10 @@ mod tests {
         ]
         .join("\n")
             + "\n";
-        let expected = vec![call("watch", "", "pods", 200), call("watch", "", "pods", 403)];
+        let expected = vec![
+            call("watch", "", "pods", 200),
+            call("watch", "", "pods", 403),
+        ];
         assert_eq!(read(&text).unwrap(), expected);
     }
 
@@ -340,7 +380,10 @@ mod tests {
     fn incomplete_last_line_is_skipped() {
         let text = line("get", "ResponseComplete", 200, r#"{"resource":"pods"}"#);
         assert_eq!(read(&text).unwrap(), vec![]);
-        assert_eq!(read(&format!("{text}\n")).unwrap(), vec![call("get", "", "pods", 200)]);
+        assert_eq!(
+            read(&format!("{text}\n")).unwrap(),
+            vec![call("get", "", "pods", 200)]
+        );
         assert!(read("{}\n").is_err());
     }
 
@@ -378,8 +421,14 @@ mod tests {
             request("create", "secrets/eviction", "sys", "a", 201),
             request("create", "pods/eviction", "shop", "a", 201),
             request("create", "pods/eviction", "sys", "b", 201),
-            ApiCall { user: "system:serviceaccount:sys:other".into(), ..good.clone() },
-            ApiCall { group: "apps".into(), ..good },
+            ApiCall {
+                user: "system:serviceaccount:sys:other".into(),
+                ..good.clone()
+            },
+            ApiCall {
+                group: "apps".into(),
+                ..good
+            },
         ] {
             assert!(!evict.covers(&bad), "{bad:?}");
         }
@@ -392,7 +441,10 @@ mod tests {
     #[test]
     fn namespaced_grant_names_its_namespace() {
         assert_eq!(grant("get", "pods", None, &[]).text(), "r: get pods");
-        assert_eq!(grant("get", "pods", Some("sys"), &[]).text(), "r: get pods in sys");
+        assert_eq!(
+            grant("get", "pods", Some("sys"), &[]).text(),
+            "r: get pods in sys"
+        );
     }
 
     #[test]
@@ -419,21 +471,38 @@ mod tests {
             collect_grants(&all, "sys")
         };
         let both = |namespace| {
-            ["pods", "secrets"].map(|resource| grant("get", resource, namespace, &[])).to_vec()
+            ["pods", "secrets"]
+                .map(|resource| grant("get", resource, namespace, &[]))
+                .to_vec()
         };
         let cluster = || role("ClusterRole", None);
         let account = "ServiceAccount";
-        assert_eq!(get(vec![cluster(), binding(None, "ClusterRole", account, "sys")]), both(None));
         assert_eq!(
-            get(vec![cluster(), binding(Some("a"), "ClusterRole", account, "sys")]),
+            get(vec![
+                cluster(),
+                binding(None, "ClusterRole", account, "sys")
+            ]),
+            both(None)
+        );
+        assert_eq!(
+            get(vec![
+                cluster(),
+                binding(Some("a"), "ClusterRole", account, "sys")
+            ]),
             both(Some("a"))
         );
         assert_eq!(
-            get(vec![role("Role", Some("a")), binding(Some("a"), "Role", account, "sys")]),
+            get(vec![
+                role("Role", Some("a")),
+                binding(Some("a"), "Role", account, "sys")
+            ]),
             both(Some("a"))
         );
         for (role, binding) in [
-            (role("Role", Some("b")), binding(Some("a"), "Role", account, "sys")),
+            (
+                role("Role", Some("b")),
+                binding(Some("a"), "Role", account, "sys"),
+            ),
             (cluster(), binding(None, "ClusterRole", account, "other")),
             (cluster(), binding(None, "ClusterRole", "User", "sys")),
         ] {

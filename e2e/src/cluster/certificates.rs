@@ -15,7 +15,12 @@ use crate::cluster::layout::{API_PORT, ClusterLayout, NODES, node_name};
 pub(super) fn write(layout: &ClusterLayout) -> anyhow::Result<()> {
     let ca = ClusterCa::new(&layout.path("pki"))?;
 
-    let server = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
+    let server = [
+        "kubernetes",
+        "kubernetes.default",
+        "kubernetes.default.svc",
+        "localhost",
+    ];
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let plane_for_host = IpAddr::V4(layout.control_plane_host_address());
     let mut addresses = vec![loopback, plane_for_host];
@@ -23,14 +28,25 @@ pub(super) fn write(layout: &ClusterLayout) -> anyhow::Result<()> {
         addresses.extend([family.control_plane(), family.kubernetes_service()]);
     }
     ca.issue("apiserver", "kube-apiserver", "", &server, &addresses)?;
-    ca.issue("apiserver-kubelet", "apiserver-kubelet", "system:masters", &[], &[])?;
+    ca.issue(
+        "apiserver-kubelet",
+        "apiserver-kubelet",
+        "system:masters",
+        &[],
+        &[],
+    )?;
 
     ca.create_account_key()?;
 
     let plane = layout.primary_family().control_plane();
     for (file, name, group, server) in [
         ("admin", "admin", "system:masters", plane_for_host),
-        ("controllers", "system:kube-controller-manager", "", loopback),
+        (
+            "controllers",
+            "system:kube-controller-manager",
+            "",
+            loopback,
+        ),
         ("scheduler", "system:kube-scheduler", "", loopback),
         ("coredns", "system:coredns", "", loopback),
         ("proxy", "system:kube-proxy", "", plane),
@@ -42,8 +58,11 @@ pub(super) fn write(layout: &ClusterLayout) -> anyhow::Result<()> {
     for node in 1..=NODES {
         let name = node_name(node);
         let user = format!("system:node:{name}");
-        let addresses: Vec<_> =
-            layout.families().into_iter().map(|family| family.node(node)).collect();
+        let addresses: Vec<_> = layout
+            .families()
+            .into_iter()
+            .map(|family| family.node(node))
+            .collect();
         ca.issue(&name, &user, "system:nodes", &[&name], &addresses)?;
         ca.kubeconfig(&layout.kubeconfig(&name), &name, (plane, API_PORT).into())?;
     }
@@ -62,12 +81,20 @@ impl ClusterCa {
         std::fs::create_dir_all(dir)?;
         let mut params = CertificateParams::new([])?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        params.distinguished_name.push(DnType::CommonName, "test cluster CA");
+        params.key_usages = vec![
+            KeyUsagePurpose::KeyCertSign,
+            KeyUsagePurpose::DigitalSignature,
+        ];
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "test cluster CA");
         let key = KeyPair::generate()?;
         std::fs::write(dir.join("ca.crt"), params.self_signed(&key)?.pem())?;
         std::fs::write(dir.join("ca.key"), key.serialize_pem())?;
-        Ok(Self { dir: dir.to_owned(), issuer: Issuer::new(params, key) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            issuer: Issuer::new(params, key),
+        })
     }
 
     /// Writes the key pair for service account tokens to `accounts.key` and `accounts.pub`.
@@ -94,7 +121,9 @@ impl ClusterCa {
         params.subject_alt_names.extend(addresses);
         params.distinguished_name.push(DnType::CommonName, name);
         if !group.is_empty() {
-            params.distinguished_name.push(DnType::OrganizationName, group);
+            params
+                .distinguished_name
+                .push(DnType::OrganizationName, group);
         }
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?;

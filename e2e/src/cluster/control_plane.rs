@@ -28,7 +28,10 @@ pub(super) struct EtcdPorts {
 }
 
 /// The default ports are always free, because the control plane has its own network namespace.
-const ETCD_PORTS: EtcdPorts = EtcdPorts { client: 2379, peer: 2380 };
+const ETCD_PORTS: EtcdPorts = EtcdPorts {
+    client: 2379,
+    peer: 2380,
+};
 
 /// The issuer of service account tokens.
 pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -37,7 +40,11 @@ pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.
 pub(super) fn unit(layout: &ClusterLayout, tools: &ToolPaths) -> anyhow::Result<ProcessUnit> {
     std::fs::write(layout.path("Corefile"), corefile(layout))?;
     std::fs::write(layout.path(AUDIT_POLICY_FILE), audit::AUDIT_POLICY)?;
-    let part = |name, arguments| UnitProgram { name, program: tools.program(name), arguments };
+    let part = |name, arguments| UnitProgram {
+        name,
+        program: tools.program(name),
+        arguments,
+    };
     Ok(ProcessUnit {
         name: UNIT_NAME.to_owned(),
         network: layout.control_plane_namespace(),
@@ -47,7 +54,10 @@ pub(super) fn unit(layout: &ClusterLayout, tools: &ToolPaths) -> anyhow::Result<
             part("kube-apiserver", api_server_args(layout)),
             part("kube-controller-manager", controller_manager_args(layout)),
             part("kube-scheduler", scheduler_args(layout)),
-            part("coredns", vec![format!("-conf={}", path_string(&layout.path("Corefile")))]),
+            part(
+                "coredns",
+                vec![format!("-conf={}", path_string(&layout.path("Corefile")))],
+            ),
         ],
     })
 }
@@ -57,7 +67,10 @@ fn path_string(path: &Path) -> String {
 }
 
 pub(super) fn flags(flags: &[(&str, String)]) -> Vec<String> {
-    flags.iter().map(|(name, value)| format!("--{name}={value}")).collect()
+    flags
+        .iter()
+        .map(|(name, value)| format!("--{name}={value}"))
+        .collect()
 }
 
 /// Returns the arguments of an etcd that listens on loopback.
@@ -94,14 +107,20 @@ pub(super) fn api_server_flags(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<St
         ("service-account-key-file", pki("accounts.pub")),
         ("service-account-signing-key-file", pki("accounts.key")),
         // kubeadm enables the first plugin, and OpenShift also the second.
-        ("enable-admission-plugins", "NodeRestriction,OwnerReferencesPermissionEnforcement".into()),
+        (
+            "enable-admission-plugins",
+            "NodeRestriction,OwnerReferencesPermissionEnforcement".into(),
+        ),
     ])
 }
 
 fn api_server_args(layout: &ClusterLayout) -> Vec<String> {
     let pki = |file: &str| path_string(&layout.pki(file));
     let own = flags(&[
-        ("advertise-address", layout.primary_family().control_plane().to_string()),
+        (
+            "advertise-address",
+            layout.primary_family().control_plane().to_string(),
+        ),
         ("service-cluster-ip-range", layout.list(IpFamily::services)),
         ("kubelet-certificate-authority", pki("ca.crt")),
         ("kubelet-client-certificate", pki("apiserver-kubelet.crt")),
@@ -113,12 +132,19 @@ fn api_server_args(layout: &ClusterLayout) -> Vec<String> {
         ("allow-privileged", "true".into()),
         // The control plane runs no kube-proxy, so it calls webhooks at their Pod addresses.
         ("enable-aggregator-routing", "true".into()),
-        ("audit-policy-file", path_string(&layout.path(AUDIT_POLICY_FILE))),
+        (
+            "audit-policy-file",
+            path_string(&layout.path(AUDIT_POLICY_FILE)),
+        ),
         ("audit-log-path", path_string(&audit::file(layout))),
         ("audit-log-maxsize", audit::FILE_SIZE_MIB.to_string()),
         ("audit-log-maxbackup", audit::FILES_MAX.to_string()),
     ]);
-    [api_server_flags(&layout.path("pki"), ETCD_PORTS, API_PORT), own].concat()
+    [
+        api_server_flags(&layout.path("pki"), ETCD_PORTS, API_PORT),
+        own,
+    ]
+    .concat()
 }
 
 fn controller_manager_args(layout: &ClusterLayout) -> Vec<String> {
@@ -128,10 +154,19 @@ fn controller_manager_args(layout: &ClusterLayout) -> Vec<String> {
         ("authentication-kubeconfig", config.clone()),
         ("authorization-kubeconfig", config),
         ("use-service-account-credentials", "true".into()),
-        ("service-account-private-key-file", path_string(&layout.pki("accounts.key"))),
+        (
+            "service-account-private-key-file",
+            path_string(&layout.pki("accounts.key")),
+        ),
         ("root-ca-file", path_string(&layout.pki("ca.crt"))),
-        ("cluster-signing-cert-file", path_string(&layout.pki("ca.crt"))),
-        ("cluster-signing-key-file", path_string(&layout.pki("ca.key"))),
+        (
+            "cluster-signing-cert-file",
+            path_string(&layout.pki("ca.crt")),
+        ),
+        (
+            "cluster-signing-key-file",
+            path_string(&layout.pki("ca.key")),
+        ),
         ("leader-elect", "false".into()),
     ])
 }

@@ -12,7 +12,11 @@ use serde_json::{Value, json};
 /// with 0, it can end as `Succeeded`, and only an event shows the eviction.
 pub(super) const SOURCES: [&[&str]; 2] = [
     &["pods", "--all-namespaces"],
-    &["events", "--all-namespaces", "--field-selector=reason=Evicted"],
+    &[
+        "events",
+        "--all-namespaces",
+        "--field-selector=reason=Evicted",
+    ],
 ];
 
 /// The exit code of a container that the kubelet has tried to start in a dead sandbox.
@@ -42,7 +46,10 @@ pub(super) struct DisruptionLog {
 impl DisruptionLog {
     pub(super) fn expect_kill(&mut self, pod: &Value) {
         for container in container_statuses(pod) {
-            let restarts_max = self.restarts_max.entry(container_key(pod, container)).or_default();
+            let restarts_max = self
+                .restarts_max
+                .entry(container_key(pod, container))
+                .or_default();
             // The status may not show the previous kill yet.
             *restarts_max = restart_count(container).max(*restarts_max) + 1;
         }
@@ -77,8 +84,13 @@ impl DisruptionLog {
         for container in container_statuses(pod) {
             let name = text(container, "/name");
             let reasons = ["/state/terminated/reason", "/lastState/terminated/reason"];
-            let exit = container.pointer("/lastState/terminated").unwrap_or(&Value::Null);
-            if reasons.iter().any(|reason| text(container, reason) == "OOMKilled") {
+            let exit = container
+                .pointer("/lastState/terminated")
+                .unwrap_or(&Value::Null);
+            if reasons
+                .iter()
+                .any(|reason| text(container, reason) == "OOMKilled")
+            {
                 self.record(pod, format!("ran out of memory in {name}"), "OOMKilled");
             } else if restart_count(container) > 0 && !self.accept_restart(pod, container, exit) {
                 self.record(pod, format!("restarted {name}"), &exit.to_string());
@@ -90,7 +102,12 @@ impl DisruptionLog {
     fn accept_restart(&mut self, pod: &Value, container: &Value, exit: &Value) -> bool {
         let uid = text(pod, "/metadata/uid");
         let name = full_name(pod);
-        if self.expected.iter().filter_map(Weak::upgrade).any(|prefix| name.starts_with(&*prefix)) {
+        if self
+            .expected
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|prefix| name.starts_with(&*prefix))
+        {
             self.crashing.insert(uid.to_owned());
         }
         let is_kill = self
@@ -104,7 +121,10 @@ impl DisruptionLog {
 
     fn record(&mut self, pod: &Value, summary: String, cause: &str) {
         let line = format!("{} {summary}: {cause}", full_name(pod));
-        if self.observed.insert((text(pod, "/metadata/uid").to_owned(), summary)) {
+        if self
+            .observed
+            .insert((text(pod, "/metadata/uid").to_owned(), summary))
+        {
             self.unreported.push(line);
         }
     }
@@ -115,7 +135,11 @@ fn eviction(pod: &Value) -> Option<&str> {
     if text(pod, "/status/reason") == "Evicted" {
         return Some(text(pod, "/status/message"));
     }
-    let reasons = ["PreemptionByScheduler", "DeletionByTaintManager", "TerminationByKubelet"];
+    let reasons = [
+        "PreemptionByScheduler",
+        "DeletionByTaintManager",
+        "TerminationByKubelet",
+    ];
     let mut conditions = elements(pod, "/status/conditions");
     let condition = conditions.find(|condition| reasons.contains(&text(condition, "/reason")))?;
     Some(text(condition, "/message"))
@@ -134,15 +158,26 @@ fn restart_count(container: &Value) -> u64 {
 }
 
 fn full_name(pod: &Value) -> String {
-    format!("{}/{}", text(pod, "/metadata/namespace"), text(pod, "/metadata/name"))
+    format!(
+        "{}/{}",
+        text(pod, "/metadata/namespace"),
+        text(pod, "/metadata/name")
+    )
 }
 
 fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+    object
+        .pointer(pointer)
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 pub(super) fn elements<'a>(object: &'a Value, pointer: &str) -> std::slice::Iter<'a, Value> {
-    object.pointer(pointer).and_then(Value::as_array).map_or(&[][..], Vec::as_slice).iter()
+    object
+        .pointer(pointer)
+        .and_then(Value::as_array)
+        .map_or(&[][..], Vec::as_slice)
+        .iter()
 }
 
 #[cfg(test)]
@@ -170,10 +205,16 @@ mod tests {
         log.expect_kill(&restarted("a", 0, &Value::Null));
         assert_eq!(observe(log, &killed), "");
         let crashed = restarted("a", 2, &json!({"exitCode": 1}));
-        assert_eq!(observe(log, &crashed), r#"shop/app-0 restarted pusher: {"exitCode":1}"#);
+        assert_eq!(
+            observe(log, &crashed),
+            r#"shop/app-0 restarted pusher: {"exitCode":1}"#
+        );
         assert_eq!(observe(log, &crashed), "");
         let full = restarted("a", 1, &json!({"exitCode": 137, "reason": "OOMKilled"}));
-        assert_eq!(observe(log, &full), "shop/app-0 ran out of memory in pusher: OOMKilled");
+        assert_eq!(
+            observe(log, &full),
+            "shop/app-0 ran out of memory in pusher: OOMKilled"
+        );
     }
 
     #[test]

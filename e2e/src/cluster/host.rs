@@ -54,14 +54,27 @@ fn control_plane_ip_commands(layout: &ClusterLayout) -> anyhow::Result<String> {
         layout.control_plane_host_address()
     );
     for family in layout.families() {
-        writeln!(lines, "addr add {} dev bridge", with_prefix(family.control_plane()))?;
+        writeln!(
+            lines,
+            "addr add {} dev bridge",
+            with_prefix(family.control_plane())
+        )?;
     }
     for node in 1..=NODES {
         let namespace = layout.node_namespace(node);
-        writeln!(lines, "link add {} type veth peer name eth0 netns {namespace}", link_name(node))?;
+        writeln!(
+            lines,
+            "link add {} type veth peer name eth0 netns {namespace}",
+            link_name(node)
+        )?;
         writeln!(lines, "link set {} master bridge up", link_name(node))?;
         for family in layout.families() {
-            writeln!(lines, "route add {} via {}", family.pods(node), family.node(node))?;
+            writeln!(
+                lines,
+                "route add {} via {}",
+                family.pods(node),
+                family.node(node)
+            )?;
         }
     }
     Ok(lines)
@@ -70,12 +83,26 @@ fn control_plane_ip_commands(layout: &ClusterLayout) -> anyhow::Result<String> {
 fn node_ip_commands(layout: &ClusterLayout, node: u8) -> anyhow::Result<String> {
     let mut lines = "link set lo up\nlink set eth0 up\n".to_owned();
     for family in layout.families() {
-        writeln!(lines, "addr add {} dev eth0", with_prefix(family.node(node)))?;
+        writeln!(
+            lines,
+            "addr add {} dev eth0",
+            with_prefix(family.node(node))
+        )?;
         for other in (1..=NODES).filter(|other| *other != node) {
-            writeln!(lines, "route add {} via {}", family.pods(other), family.node(other))?;
+            writeln!(
+                lines,
+                "route add {} via {}",
+                family.pods(other),
+                family.node(other)
+            )?;
         }
         // Processes on a node need a route to Services before kube-proxy rewrites the address.
-        writeln!(lines, "route add {} via {}", family.services(), family.control_plane())?;
+        writeln!(
+            lines,
+            "route add {} via {}",
+            family.services(),
+            family.control_plane()
+        )?;
     }
     Ok(lines)
 }
@@ -118,7 +145,9 @@ pub(super) async fn remove_network(layout: &ClusterLayout) -> anyhow::Result<()>
 /// Returns the names of all network namespaces.
 pub(super) fn namespaces(layout: &ClusterLayout) -> Vec<String> {
     let nodes = (1..=NODES).map(|node| layout.node_namespace(node));
-    std::iter::once(layout.control_plane_namespace()).chain(nodes).collect()
+    std::iter::once(layout.control_plane_namespace())
+        .chain(nodes)
+        .collect()
 }
 
 /// The sysctls that a kubelet changes at startup and does not restore.
@@ -155,7 +184,9 @@ pub(super) fn save_sysctls(layout: &ClusterLayout) -> anyhow::Result<()> {
 pub(super) fn restore_sysctls(layout: &ClusterLayout) -> anyhow::Result<()> {
     for name in KUBELET_SYSCTLS {
         // If the value was never saved, startup failed before any kubelet ran.
-        let Ok(value) = std::fs::read_to_string(sysctl_backup_path(layout, name)) else { continue };
+        let Ok(value) = std::fs::read_to_string(sysctl_backup_path(layout, name)) else {
+            continue;
+        };
         if std::fs::read_to_string(sysctl_path(name))? != value {
             std::fs::write(sysctl_path(name), value).with_context(|| format!("set {name}"))?;
         }
@@ -213,7 +244,11 @@ impl Drop for CleanupProcess {
 fn program() -> anyhow::Result<PathBuf> {
     let this = std::env::current_exe().context("locate the current executable")?;
     // Binaries are in the profile directory, and tests are one level below it.
-    let found = this.ancestors().skip(1).take(2).map(|dir| dir.join("pyramid-cluster"));
+    let found = this
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|dir| dir.join("pyramid-cluster"));
     let program = found.into_iter().find(|program| program.is_file());
     program.context("pyramid-cluster not found; build it with `cargo build --workspace`")
 }

@@ -86,7 +86,11 @@ impl ClusterLayout {
             "{} is neither empty nor a cluster state directory; use another directory",
             self.state.display()
         );
-        let families = if self.ipv6_only { IPV6_ONLY } else { "IPv4 and IPv6" };
+        let families = if self.ipv6_only {
+            IPV6_ONLY
+        } else {
+            "IPv4 and IPv6"
+        };
         Ok(std::fs::write(self.path(CLUSTER_MARKER), families)?)
     }
 
@@ -102,7 +106,11 @@ impl ClusterLayout {
 
     /// Removes the directory and its contents.
     pub(super) fn remove(&self) -> anyhow::Result<()> {
-        ensure!(self.is_marked(), "{} is not a cluster state directory", self.state.display());
+        ensure!(
+            self.is_marked(),
+            "{} is not a cluster state directory",
+            self.state.display()
+        );
         // The marker is removed last, so that a failed removal can be retried.
         for entry in std::fs::read_dir(&self.state)? {
             let entry = entry?;
@@ -175,12 +183,17 @@ impl ClusterLayout {
     /// Returns the IP families of the cluster, primary first.
     pub(super) fn families(&self) -> Vec<IpFamily> {
         let second = (!self.ipv6_only).then_some(IpFamily::Ipv6(self.network_id));
-        std::iter::once(self.primary_family()).chain(second).collect()
+        std::iter::once(self.primary_family())
+            .chain(second)
+            .collect()
     }
 
     /// Formats a comma-separated flag value with one element per IP family.
     pub(super) fn list<T: ToString>(&self, value: impl Fn(IpFamily) -> T) -> String {
-        let values = self.families().into_iter().map(|family| value(family).to_string());
+        let values = self
+            .families()
+            .into_iter()
+            .map(|family| value(family).to_string());
         values.collect::<Vec<_>>().join(",")
     }
 
@@ -195,7 +208,10 @@ impl ClusterLayout {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "tests are configured through the environment"
+)]
 fn is_ipv6_only_requested() -> bool {
     std::env::var("PYRAMID_IPV6_ONLY").is_ok_and(|value| value == "1")
 }
@@ -288,8 +304,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (one, two) = (dir.path().join("one"), dir.path().join("two"));
         let layout = ClusterLayout::from_state_dir(&one).unwrap();
-        assert_eq!(layout, ClusterLayout::from_state_dir(&dir.path().join("./one")).unwrap());
-        assert_ne!(layout.host_link(), ClusterLayout::from_state_dir(&two).unwrap().host_link());
+        assert_eq!(
+            layout,
+            ClusterLayout::from_state_dir(&dir.path().join("./one")).unwrap()
+        );
+        assert_ne!(
+            layout.host_link(),
+            ClusterLayout::from_state_dir(&two).unwrap().host_link()
+        );
         // Interface names are limited to 15 characters.
         assert!(layout.host_link().len() <= 15, "{}", layout.host_link());
     }
@@ -301,9 +323,15 @@ mod tests {
             ipv6_only: false,
             ..ClusterLayout::from_state_dir(dir.path()).unwrap()
         };
-        let ipv6_only = ClusterLayout { ipv6_only: true, ..dual_stack.clone() };
+        let ipv6_only = ClusterLayout {
+            ipv6_only: true,
+            ..dual_stack.clone()
+        };
         let net = dual_stack.network_id;
-        assert_eq!(dual_stack.families(), [IpFamily::Ipv4(net), IpFamily::Ipv6(net)]);
+        assert_eq!(
+            dual_stack.families(),
+            [IpFamily::Ipv4(net), IpFamily::Ipv6(net)]
+        );
         assert_eq!(ipv6_only.families(), [IpFamily::Ipv6(net)]);
         for layout in [dual_stack, ipv6_only] {
             layout.mark().unwrap();
@@ -329,14 +357,23 @@ mod tests {
 
     #[test]
     fn directory_hidden_by_node_mounts_is_rejected() {
-        let error = ClusterLayout::from_state_dir(Path::new("/var/lib")).unwrap_err().to_string();
-        assert!(error.starts_with("/var/lib cannot hold a cluster"), "{error}");
+        let error = ClusterLayout::from_state_dir(Path::new("/var/lib"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("/var/lib cannot hold a cluster"),
+            "{error}"
+        );
     }
 
     #[test]
     fn both_families_have_the_same_subnets() {
         let addresses = |family: IpFamily| {
-            let nodes = [family.control_plane(), family.node(2), family.kubernetes_service()];
+            let nodes = [
+                family.control_plane(),
+                family.node(2),
+                family.kubernetes_service(),
+            ];
             let ranges = [family.cluster(), family.pods(2), family.services()];
             (nodes.map(|address| address.to_string()), ranges)
         };
@@ -352,7 +389,11 @@ mod tests {
             addresses(IpFamily::Ipv6(77)),
             (
                 owned(["fd70:7972:4d::1", "fd70:7972:4d::c", "fd70:7972:4d:c0::1"]),
-                owned(["fd70:7972:4d::/48", "fd70:7972:4d:2::/64", "fd70:7972:4d:c0::/112"])
+                owned([
+                    "fd70:7972:4d::/48",
+                    "fd70:7972:4d:2::/64",
+                    "fd70:7972:4d:c0::/112"
+                ])
             )
         );
     }

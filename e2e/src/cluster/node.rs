@@ -43,16 +43,25 @@ pub(super) fn unit(
     for replaced in PRIVATE_DIRS {
         let own = dir.join(replaced.trim_start_matches('/').replace('/', "-"));
         std::fs::create_dir_all(&own)?;
-        setup += &format!("mount --bind {} {replaced}\n", shell_quote(&own.display().to_string()));
+        setup += &format!(
+            "mount --bind {} {replaced}\n",
+            shell_quote(&own.display().to_string())
+        );
     }
     std::fs::create_dir(memory.join("lock"))?;
     let file = |name: &str| dir.join(name);
     std::fs::create_dir_all(file("net.d"))?;
-    write_json(&file("net.d/10-pods.conflist"), &pod_network(layout, number))?;
+    write_json(
+        &file("net.d/10-pods.conflist"),
+        &pod_network(layout, number),
+    )?;
     std::fs::write(file("resolv.conf"), "")?;
     write_json(&file("kubelet.json"), &kubelet_config(layout, number))?;
     write_json(&file("proxy.json"), &kube_proxy_config(layout, number))?;
-    std::fs::write(file("containerd.toml"), containerd_config(layout, tools, number))?;
+    std::fs::write(
+        file("containerd.toml"),
+        containerd_config(layout, tools, number),
+    )?;
     let flag = |name: &str, value: String| format!("--{name}={value}");
     let text = |path: PathBuf| path.display().to_string();
     Ok(ProcessUnit {
@@ -73,7 +82,10 @@ pub(super) fn unit(
                     flag("kubeconfig", text(layout.kubeconfig(&node_name(number)))),
                     flag("hostname-override", node_name(number)),
                     flag("node-ip", layout.list(|family| family.node(number))),
-                    flag("node-labels", format!("topology.kubernetes.io/zone=zone-{number}")),
+                    flag(
+                        "node-labels",
+                        format!("topology.kubernetes.io/zone=zone-{number}"),
+                    ),
                 ],
             },
             UnitProgram {
@@ -88,7 +100,10 @@ pub(super) fn unit(
                     flag("kubeconfig", text(layout.kubeconfig("router"))),
                     flag("hostname-override", node_name(number)),
                     flag("service-cluster-ip-range", layout.list(IpFamily::services)),
-                    flag("enable-ipv4", layout.primary_family().node(number).is_ipv4().to_string()),
+                    flag(
+                        "enable-ipv4",
+                        layout.primary_family().node(number).is_ipv4().to_string(),
+                    ),
                     flag("enable-ipv6", true.to_string()),
                 ],
             },
@@ -103,7 +118,9 @@ pub(super) fn volume_path(layout: &ClusterLayout, node: u8, volume: u8) -> PathB
 
 /// Returns the path of a node's containerd socket as seen from the host.
 pub(super) fn socket(layout: &ClusterLayout, number: u8) -> PathBuf {
-    layout.node(number).join(CONTAINERD_SOCKET.trim_start_matches('/'))
+    layout
+        .node(number)
+        .join(CONTAINERD_SOCKET.trim_start_matches('/'))
 }
 
 /// Returns the ids of the containers that a node has started and not removed.

@@ -59,7 +59,11 @@ pub(super) fn unit(layout: &ClusterLayout) -> anyhow::Result<ProcessUnit> {
         name: UNIT_NAME.to_owned(),
         network: layout.control_plane_namespace(),
         setup,
-        programs: vec![UnitProgram { name: "weed", program: "/run/weed".into(), arguments }],
+        programs: vec![UnitProgram {
+            name: "weed",
+            program: "/run/weed".into(),
+            arguments,
+        }],
     })
 }
 
@@ -81,7 +85,10 @@ impl S3<'_> {
         if !unit::is_running(layout, UNIT_NAME) {
             unit(layout)?.start(layout).await?;
         }
-        wait_until("SeaweedFS is ready", DEADLINE, async || Ok(self.probe_write().await)).await
+        wait_until("SeaweedFS is ready", DEADLINE, async || {
+            Ok(self.probe_write().await)
+        })
+        .await
     }
 
     /// Creates the bucket and tests a write. The server knows buckets before its volumes are ready.
@@ -117,7 +124,10 @@ impl S3<'_> {
     pub async fn create_bucket(&self, name: &str) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let request = Request::new(Method::PUT, format!("/{name}"));
         let (status, body) = request.send(self.address(), &Credentials::admin()).await?;
-        ensure!(status == StatusCode::OK, "create bucket {name}: {status} {body:?}");
+        ensure!(
+            status == StatusCode::OK,
+            "create bucket {name}: {status} {body:?}"
+        );
         self.open_bucket(name).await
     }
 
@@ -130,7 +140,9 @@ impl S3<'_> {
             ca_file: None,
             credentials_dir: Some(credentials),
         };
-        Ok(Arc::new(S3Store::open(&BucketSettings::s3(name, options)?).await?))
+        Ok(Arc::new(
+            S3Store::open(&BucketSettings::s3(name, options)?).await?,
+        ))
     }
 
     /// Returns the sorted keys of all objects that start with `prefix`.

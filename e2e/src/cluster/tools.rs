@@ -50,7 +50,10 @@ impl ToolPaths {
     pub(super) fn find() -> anyhow::Result<Self> {
         // The /proc directory of a process is owned by its effective user.
         let user = std::fs::metadata("/proc/self")?.uid();
-        ensure!(user == 0, "a cluster creates networks and mounts; run it as root");
+        ensure!(
+            user == 0,
+            "a cluster creates networks and mounts; run it as root"
+        );
         let checkout = checkout()?;
         let plugins = PLUGIN_DIRS.iter().map(PathBuf::from);
         let plugins = plugins.into_iter().find(|dir| dir.join("bridge").is_file());
@@ -92,7 +95,10 @@ impl ToolPaths {
     }
 
     /// Returns the image archives in `PYRAMID_IMAGES`, or the test images if it is not set.
-    #[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "tests are configured through the environment"
+    )]
     pub(super) fn images(&self) -> anyhow::Result<Vec<PathBuf>> {
         let given = std::env::var("PYRAMID_IMAGES").ok().map(PathBuf::from);
         let dir = given.unwrap_or_else(|| self.checkout.join("target/test-images"));
@@ -105,7 +111,11 @@ impl ToolPaths {
         }
         archives.sort_unstable();
         let pause = dir.join("pause.tar");
-        ensure!(archives.contains(&pause), "{} not found; run `make test-images`", pause.display());
+        ensure!(
+            archives.contains(&pause),
+            "{} not found; run `make test-images`",
+            pause.display()
+        );
         Ok(archives)
     }
 }
@@ -122,20 +132,33 @@ pub(super) fn api_server_programs() -> anyhow::Result<[PathBuf; 2]> {
 }
 
 fn checkout() -> anyhow::Result<&'static Path> {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("e2e has no parent directory")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .context("e2e has no parent directory")
 }
 
 fn ensure_installed(dir: &Path, names: &[&str], how: &str) -> anyhow::Result<()> {
     let is_missing = |name: &&str| !dir.join(name).is_file();
     let missing: Vec<&str> = names.iter().copied().filter(is_missing).collect();
-    ensure!(missing.is_empty(), "{} not found; install with {how}", missing.join(", "));
+    ensure!(
+        missing.is_empty(),
+        "{} not found; install with {how}",
+        missing.join(", ")
+    );
     Ok(())
 }
 
 fn is_installed(program: &str) -> bool {
-    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
-        .iter()
-        .any(|dir| Path::new(dir).join(program).is_file())
+    [
+        "/usr/local/sbin",
+        "/usr/local/bin",
+        "/usr/sbin",
+        "/usr/bin",
+        "/sbin",
+        "/bin",
+    ]
+    .iter()
+    .any(|dir| Path::new(dir).join(program).is_file())
 }
 
 #[cfg(test)]

@@ -85,10 +85,14 @@ impl ProcessUnit {
             .spawn()
             .context("start setsid")?;
         let recorded = wait_until("the unit is recorded", DEADLINE, async || {
-            Ok(ProcessIdentity::from_pid_file(&record).is_some_and(|process| process.is_running())
-                || child.try_wait()?.is_some())
+            Ok(
+                ProcessIdentity::from_pid_file(&record).is_some_and(|process| process.is_running())
+                    || child.try_wait()?.is_some(),
+            )
         });
-        recorded.await.with_context(|| format!("start {}", self.name))
+        recorded
+            .await
+            .with_context(|| format!("start {}", self.name))
     }
 
     fn script(&self, logs: &Path) -> String {
@@ -100,7 +104,10 @@ impl ProcessUnit {
         }
         script += &self.setup;
         for (file, part) in LOG_DESCRIPTORS.zip(&self.programs) {
-            script += &format!("part {file} {}", shell_quote(&part.program.display().to_string()));
+            script += &format!(
+                "part {file} {}",
+                shell_quote(&part.program.display().to_string())
+            );
             for word in &part.arguments {
                 script.push(' ');
                 script.push_str(&shell_quote(word));
@@ -132,18 +139,26 @@ pub(super) fn is_running(layout: &ClusterLayout, unit: &str) -> bool {
 pub(super) async fn stop(layout: &ClusterLayout, unit: &str) -> anyhow::Result<()> {
     let record = pid_file(layout, unit);
     if let Some(process) = ProcessIdentity::from_pid_file(&record) {
-        wait_until("all processes of the unit have exited", DEADLINE, async || {
-            if !process.is_running() {
-                return Ok(true);
-            }
-            // The outer process waits for the namespace's init process, which the kernel reaps only
-            // after all others.
-            let first = process.children();
-            for id in if first.is_empty() { vec![process.id] } else { first } {
-                kill_process(id)?;
-            }
-            Ok(false)
-        })
+        wait_until(
+            "all processes of the unit have exited",
+            DEADLINE,
+            async || {
+                if !process.is_running() {
+                    return Ok(true);
+                }
+                // The outer process waits for the namespace's init process, which the kernel reaps only
+                // after all others.
+                let first = process.children();
+                for id in if first.is_empty() {
+                    vec![process.id]
+                } else {
+                    first
+                } {
+                    kill_process(id)?;
+                }
+                Ok(false)
+            },
+        )
         .await
         .with_context(|| format!("stop {unit}"))?;
         std::fs::remove_file(&record)?;
@@ -153,7 +168,9 @@ pub(super) async fn stop(layout: &ClusterLayout, unit: &str) -> anyhow::Result<(
 
 /// Returns the names of all units that were started.
 pub(super) fn started_units(layout: &ClusterLayout) -> anyhow::Result<Vec<String>> {
-    let Ok(entries) = std::fs::read_dir(layout.path("units")) else { return Ok(Vec::new()) };
+    let Ok(entries) = std::fs::read_dir(layout.path("units")) else {
+        return Ok(Vec::new());
+    };
     let mut units = Vec::new();
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -186,7 +203,10 @@ pub(super) fn kill_pod_processes(process: ProcessIdentity) -> anyhow::Result<()>
     let network =
         |id: &str| NetworkNamespace::from_path(&Path::new("/proc").join(id).join("ns/net"));
     let of_pod = network(&process.id.to_string()).context("process has exited")?;
-    ensure!(Some(of_pod) != network("self"), "process is in the host network namespace");
+    ensure!(
+        Some(of_pod) != network("self"),
+        "process is in the host network namespace"
+    );
     for process in of_pod.processes()? {
         kill_process(process.id)?;
     }
@@ -210,14 +230,19 @@ impl NetworkNamespace {
     /// Returns the namespace that this file refers to.
     fn from_path(path: &Path) -> Option<Self> {
         let file = std::fs::metadata(path).ok()?;
-        Some(Self { device: file.dev(), inode: file.ino() })
+        Some(Self {
+            device: file.dev(),
+            inode: file.ino(),
+        })
     }
 
     fn processes(self) -> anyhow::Result<Vec<ProcessIdentity>> {
         let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc")? {
             let entry = entry?;
-            let Ok(id) = entry.file_name().to_string_lossy().parse() else { continue };
+            let Ok(id) = entry.file_name().to_string_lossy().parse() else {
+                continue;
+            };
             // A process that has exited has no namespace.
             if Self::from_path(&entry.path().join("ns/net")) == Some(self) {
                 processes.extend(ProcessIdentity::from_pid(id));
@@ -267,7 +292,11 @@ impl ProcessIdentity {
         let state = fields.next()?.chars().next()?;
         // The start time is field 22, and the state is field 3.
         let start = fields.nth(18)?.parse().ok()?;
-        Some(Self { id: id.parse().ok()?, state, start })
+        Some(Self {
+            id: id.parse().ok()?,
+            state,
+            start,
+        })
     }
 
     /// Returns the process that currently has this id.
@@ -284,7 +313,10 @@ impl ProcessIdentity {
         let id = self.id;
         // A process that has exited has no children.
         let ids = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
-        ids.unwrap_or_default().split_whitespace().filter_map(|id| id.parse().ok()).collect()
+        ids.unwrap_or_default()
+            .split_whitespace()
+            .filter_map(|id| id.parse().ok())
+            .collect()
     }
 }
 
@@ -311,9 +343,15 @@ pub(super) fn prioritize_containers() -> anyhow::Result<()> {
 /// Returns the possible cgroup directories of these containers, for both cgroup v1 and v2.
 pub(super) fn cgroup_dirs(containers: &[String]) -> anyhow::Result<Vec<PathBuf>> {
     let in_hierarchy = |root: &Path| {
-        containers.iter().map(|id| root.join(PARENT_CGROUP).join(id)).collect::<Vec<_>>()
+        containers
+            .iter()
+            .map(|id| root.join(PARENT_CGROUP).join(id))
+            .collect::<Vec<_>>()
     };
-    Ok(hierarchies()?.iter().flat_map(|root| in_hierarchy(root)).collect())
+    Ok(hierarchies()?
+        .iter()
+        .flat_map(|root| in_hierarchy(root))
+        .collect())
 }
 
 fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
@@ -330,7 +368,9 @@ fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
 
 /// Returns the processes of a cgroup and its descendants.
 pub(super) fn cgroup_processes(dir: &Path) -> anyhow::Result<Vec<ProcessIdentity>> {
-    let Ok(entries) = std::fs::read_dir(dir) else { return Ok(Vec::new()) };
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return Ok(Vec::new());
+    };
     // A cgroup that is removed concurrently has no processes.
     let ids = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     let ids = ids.lines().filter_map(|id| id.parse().ok());
@@ -348,7 +388,10 @@ pub(super) fn cgroup_processes(dir: &Path) -> anyhow::Result<Vec<ProcessIdentity
 pub(super) async fn remove_cgroups(containers: &[String]) -> anyhow::Result<()> {
     for dir in cgroup_dirs(containers)? {
         // The kernel needs a moment to notice that the cgroup is empty.
-        wait_until("a control group is empty", DEADLINE, async || Ok(remove_tree(&dir)?)).await?;
+        wait_until("a control group is empty", DEADLINE, async || {
+            Ok(remove_tree(&dir)?)
+        })
+        .await?;
     }
     for root in hierarchies()? {
         // The removal fails if the host has other containers in this cgroup.
@@ -388,7 +431,14 @@ mod tests {
     fn process_is_parsed_from_proc_stat() {
         let rest = "1 2 3 0 -1 4194304 163 0 0 0 0 0 0 0 20 0 1 0 2451652 2654208 358";
         let parsed = ProcessIdentity::parse(&format!("90 (a) (b) S {rest}"));
-        assert_eq!(parsed, Some(ProcessIdentity { id: 90, state: 'S', start: 2_451_652 }));
+        assert_eq!(
+            parsed,
+            Some(ProcessIdentity {
+                id: 90,
+                state: 'S',
+                start: 2_451_652
+            })
+        );
         assert_eq!(ProcessIdentity::parse("90 (sh) S 1 2"), None);
     }
 
@@ -396,7 +446,13 @@ mod tests {
     fn reused_process_id_is_detected() {
         let own = ProcessIdentity::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(own.is_running());
-        assert!(!ProcessIdentity { start: own.start + 1, ..own }.is_running());
+        assert!(
+            !ProcessIdentity {
+                start: own.start + 1,
+                ..own
+            }
+            .is_running()
+        );
     }
 
     #[test]

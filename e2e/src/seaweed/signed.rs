@@ -29,7 +29,10 @@ pub struct Credentials {
 
 impl Credentials {
     pub(super) fn new(access_key: &str, secret_key: &str) -> Self {
-        Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }
+        Self {
+            access_key: access_key.to_owned(),
+            secret_key: secret_key.to_owned(),
+        }
     }
 
     /// Returns a user with all permissions.
@@ -60,9 +63,10 @@ impl Credentials {
     pub fn write_files(&self, dir: &Path) -> anyhow::Result<()> {
         std::fs::create_dir_all(dir)?;
         // Each file is replaced atomically, because the Writer may read it concurrently.
-        for (name, text) in
-            [("accessKeyId", &self.access_key), ("secretAccessKey", &self.secret_key)]
-        {
+        for (name, text) in [
+            ("accessKeyId", &self.access_key),
+            ("secretAccessKey", &self.secret_key),
+        ] {
             let mut file = tempfile::NamedTempFile::new_in(dir)?;
             file.write_all(text.as_bytes())?;
             file.persist(dir.join(name))?;
@@ -85,7 +89,12 @@ impl Request {
     /// Creates a request without a body.
     #[must_use]
     pub fn new(method: Method, path: String) -> Self {
-        Self { method, path, headers: Vec::new(), body: Bytes::new() }
+        Self {
+            method,
+            path,
+            headers: Vec::new(),
+            body: Bytes::new(),
+        }
     }
 
     /// Adds a header. The name must be lowercase.
@@ -118,14 +127,18 @@ impl Request {
         to: SocketAddr,
         credentials: &Credentials,
     ) -> anyhow::Result<http::Request<Full<Bytes>>> {
-        let mut request =
-            http::Request::builder().method(self.method).uri(format!("http://{to}{}", self.path));
+        let mut request = http::Request::builder()
+            .method(self.method)
+            .uri(format!("http://{to}{}", self.path));
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
         let mut request = request.body(Full::new(self.body.clone()))?;
 
-        let Credentials { access_key, secret_key } = credentials;
+        let Credentials {
+            access_key,
+            secret_key,
+        } = credentials;
         let identity =
             aws_credential_types::Credentials::new(access_key, secret_key, None, None, "");
         let identity = identity.into();
@@ -141,7 +154,9 @@ impl Request {
         let signable = SignableRequest::new(
             request.method().as_str(),
             request.uri().to_string(),
-            self.headers.iter().map(|(name, value)| (*name, value.as_str())),
+            self.headers
+                .iter()
+                .map(|(name, value)| (*name, value.as_str())),
             SignableBody::Bytes(&self.body),
         )?;
         let (instructions, _signature) = sign(signable, &params.into())?.into_parts();

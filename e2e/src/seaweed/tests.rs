@@ -6,7 +6,10 @@ async fn put(server: &Seaweed, path: &str, body: &'static str) -> StatusCode {
 }
 
 async fn get(server: &Seaweed, path: &str) -> (StatusCode, Bytes) {
-    server.send(Request::new(Method::GET, path.to_owned())).await.unwrap()
+    server
+        .send(Request::new(Method::GET, path.to_owned()))
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -18,11 +21,17 @@ async fn objects_survive_a_kill_and_drop_cleans_up() {
     let result = server.send(Request::new(Method::GET, object.clone())).await;
     assert!(result.is_err(), "{result:?}");
     server.restart().await.unwrap();
-    assert_eq!(get(&server, &object).await, (StatusCode::OK, Bytes::from_static(b"content")));
+    assert_eq!(
+        get(&server, &object).await,
+        (StatusCode::OK, Bytes::from_static(b"content"))
+    );
 
     let (dir, address) = (server.dir.clone(), server.address());
     assert!(dir.is_dir());
     drop(server);
     assert!(!dir.exists());
-    assert!(std::net::TcpListener::bind(address).is_ok(), "the port is still in use");
+    assert!(
+        std::net::TcpListener::bind(address).is_ok(),
+        "the port is still in use"
+    );
 }

@@ -1,6 +1,10 @@
 //! Tests on a real Kubernetes cluster, driven through kubectl and helm.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "all of this is test code")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "all of this is test code"
+)]
 
 mod quickstart;
 mod scenarios;

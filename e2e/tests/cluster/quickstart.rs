@@ -55,30 +55,55 @@ pub(crate) fn shell_blocks(page: &str) -> Vec<ShellBlock<'_>> {
 #[test]
 fn shell_blocks_are_extracted_with_their_headings() {
     let page = "## A\n\n```sh\none\ntwo\n```\ntext\n## B\n```text\nx\n```\n```sh\nthree\n```\n";
-    let step = |heading, lines: &str| ShellBlock { heading, lines: lines.to_owned() };
-    assert_eq!(shell_blocks(page), [step("A", "one\ntwo\n"), step("B", "three\n")]);
+    let step = |heading, lines: &str| ShellBlock {
+        heading,
+        lines: lines.to_owned(),
+    };
+    assert_eq!(
+        shell_blocks(page),
+        [step("A", "one\ntwo\n"), step("B", "three\n")]
+    );
 }
 
 pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Result<()> {
-    let shop = Shop { cluster, namespace: "shop" };
+    let shop = Shop {
+        cluster,
+        namespace: "shop",
+    };
     let mut complete = None;
     // The page promises that the installation can be repeated after the removal.
-    let again = shell_blocks(QUICKSTART_DOC).into_iter().find(|block| block.heading == "Install");
+    let again = shell_blocks(QUICKSTART_DOC)
+        .into_iter()
+        .find(|block| block.heading == "Install");
     for ShellBlock { heading, lines } in shell_blocks(QUICKSTART_DOC).into_iter().chain(again) {
         if heading == "Remove" {
             check_raft_port_is_closed(cluster).await?;
             check_pods_stay_up(cluster).await?;
             let pyramid = program("pyramid")?;
-            cluster.shell(&format!("{} install-check --namespace shop", pyramid.display())).await?;
+            cluster
+                .shell(&format!(
+                    "{} install-check --namespace shop",
+                    pyramid.display()
+                ))
+                .await?;
             // Every acknowledged order must be stored once and in sequence.
-            complete = Some(ReplicatedWriter::default_in(cluster).finish(&shop, JOB_ORDERS).await?);
+            complete = Some(
+                ReplicatedWriter::default_in(cluster)
+                    .finish(&shop, JOB_ORDERS)
+                    .await?,
+            );
         }
         let script = format!("PATH=$PWD/e2e/cluster/kind-stand-ins:$PATH\n{lines}");
-        let output =
-            cluster.shell(&script).await.with_context(|| format!("section {heading:?}"))?;
+        let output = cluster
+            .shell(&script)
+            .await
+            .with_context(|| format!("section {heading:?}"))?;
         log_line(&format!("## {heading}\n{output}"));
         if heading == "Install" {
-            ensure!(shop.orders().await? > 0, "the installation has delivered no order");
+            ensure!(
+                shop.orders().await? > 0,
+                "the installation has delivered no order"
+            );
         }
     }
     let orders = complete.context("the page has no Remove section")?;
@@ -90,21 +115,34 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
 async fn check_raft_port_is_closed(cluster: &Cluster) -> anyhow::Result<()> {
     let get = async |port: u16| {
         let path = format!("/api/v1/namespaces/pyramid-system/pods/default-writer-0:{port}/proxy");
-        cluster.try_kubectl(&["get", "--raw", &format!("{path}/readyz")], None).await
+        cluster
+            .try_kubectl(&["get", "--raw", &format!("{path}/readyz")], None)
+            .await
     };
     let is_closed = async || {
         let is_serving = get(7403).await?.success;
         Ok(is_serving && get(7401).await?.stderr.contains("connection refused"))
     };
-    cluster.wait_for("the NetworkPolicy closes the Raft port", DEADLINE, is_closed).await
+    cluster
+        .wait_for(
+            "the NetworkPolicy closes the Raft port",
+            DEADLINE,
+            is_closed,
+        )
+        .await
 }
 
 async fn check_pods_stay_up(cluster: &Cluster) -> anyhow::Result<()> {
-    ReplicatedWriter::default_in(cluster).wait_healthy(3).await?;
+    ReplicatedWriter::default_in(cluster)
+        .wait_healthy(3)
+        .await?;
     let running = "--field-selector=status.phase=Running";
     let columns = "--output=custom-columns=NAME:.metadata.name,UID:.metadata.uid";
-    let pods =
-        async || cluster.kubectl(&["get", "pods", "--all-namespaces", running, columns]).await;
+    let pods = async || {
+        cluster
+            .kubectl(&["get", "pods", "--all-namespaces", running, columns])
+            .await
+    };
     let before = pods().await?;
     IDLE.notify_one();
     let start = Instant::now();
@@ -114,6 +152,8 @@ async fn check_pods_stay_up(cluster: &Cluster) -> anyhow::Result<()> {
     }
     let after = pods().await?;
     ensure!(after == before, "Pods were replaced:\n{before}\n{after}");
-    log_line(&format!("these Pods stayed up for {UPTIME_MIN:?}:\n{after}"));
+    log_line(&format!(
+        "these Pods stayed up for {UPTIME_MIN:?}:\n{after}"
+    ));
     Ok(())
 }

@@ -239,7 +239,10 @@ const SCENARIOS: &[Scenario] = scenarios! {
     }
 };
 
-#[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "tests are configured through the environment"
+)]
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
@@ -252,7 +255,11 @@ fn selected(stage: Stage) -> Vec<&'static Scenario> {
     let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
     for word in &words {
         let is_known = SCENARIOS.iter().any(|scenario| scenario.matches(word));
-        assert!(is_known, "no scenario matches {word:?}; choose from:\n{}", names.join("\n"));
+        assert!(
+            is_known,
+            "no scenario matches {word:?}; choose from:\n{}",
+            names.join("\n")
+        );
     }
     SCENARIOS
         .iter()
@@ -293,11 +300,22 @@ async fn undisrupted(
 /// # Errors
 /// Lists the failed scenarios. Each one's error has already been printed.
 async fn run(cluster: &Cluster, stage: Stage) -> anyhow::Result<()> {
-    let concurrency = if stage == Stage::Concurrent { CONCURRENCY } else { 1 };
+    let concurrency = if stage == Stage::Concurrent {
+        CONCURRENCY
+    } else {
+        1
+    };
     let runs = selected(stage).into_iter().map(|scenario| async move {
-        scenario.run_on(cluster).await.is_err().then_some(scenario.name)
+        scenario
+            .run_on(cluster)
+            .await
+            .is_err()
+            .then_some(scenario.name)
     });
-    let failed: Vec<_> = stream::iter(runs).buffer_unordered(concurrency).collect().await;
+    let failed: Vec<_> = stream::iter(runs)
+        .buffer_unordered(concurrency)
+        .collect()
+        .await;
     let failed: Vec<_> = failed.into_iter().flatten().collect();
     ensure!(failed.is_empty(), "failed: {failed:?}");
     Ok(())
@@ -305,8 +323,12 @@ async fn run(cluster: &Cluster, stage: Stage) -> anyhow::Result<()> {
 
 pub(crate) async fn start_cluster(dir: &TestDir) -> Cluster {
     let mut states = (0..100).map(|number| dir.join(format!("cluster-{number}")));
-    let state = states.find(|state| Cluster::has_free_addresses(state).unwrap()).unwrap();
-    timed("start the cluster", Cluster::start(&state)).await.unwrap()
+    let state = states
+        .find(|state| Cluster::has_free_addresses(state).unwrap())
+        .unwrap();
+    timed("start the cluster", Cluster::start(&state))
+        .await
+        .unwrap()
 }
 
 /// Returns the cluster in `PYRAMID_CLUSTER`, or a new one.
@@ -324,10 +346,17 @@ async fn open_or_start_cluster(dir: &TestDir) -> Cluster {
 
 /// Installs the chart with these commands, unless an earlier run has installed it.
 async fn ensure_installed(cluster: &Cluster, install: &str) {
-    if cluster.shell(&format!("helm status pyramid --namespace {SYSTEM_NAMESPACE}")).await.is_err()
+    if cluster
+        .shell(&format!(
+            "helm status pyramid --namespace {SYSTEM_NAMESPACE}"
+        ))
+        .await
+        .is_err()
     {
         let script = format!("{PREPARE_SCRIPT}{install}");
-        timed("install the chart", cluster.shell(&script)).await.unwrap();
+        timed("install the chart", cluster.shell(&script))
+            .await
+            .unwrap();
     }
 }
 
@@ -350,8 +379,9 @@ async fn nothing_is_lost_duplicated_or_reordered() {
     let dir = TestDir::new().unwrap();
     let cluster = open_or_start_cluster(&dir).await;
     // Each stage runs even if another one fails.
-    let quickstart =
-        AssertUnwindSafe(quickstart).catch_unwind().inspect(|_| quickstart::IDLE.notify_one());
+    let quickstart = AssertUnwindSafe(quickstart)
+        .catch_unwind()
+        .inspect(|_| quickstart::IDLE.notify_one());
     let (quickstart, concurrent) = tokio::join!(quickstart, async {
         quickstart::IDLE.notified().await;
         ensure_installed(&cluster, &install()).await;
@@ -381,7 +411,9 @@ async fn planned_handovers_are_short() {
     let cluster = open_or_start_cluster(&dir).await;
     ensure_installed(&cluster, INSTALL_COMMAND).await;
     let handovers = replicas::measure_handovers(&cluster).boxed_local();
-    timed("planned handovers", undisrupted(&cluster, handovers)).await.unwrap();
+    timed("planned handovers", undisrupted(&cluster, handovers))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -393,7 +425,9 @@ async fn earlier_revision_is_upgraded() {
     let dir = TestDir::new().unwrap();
     let cluster = start_cluster(&dir).await;
     let phases = compatibility::upgrade_from(&cluster, Path::new(&revision)).boxed_local();
-    timed("the upgrade test", undisrupted(&cluster, phases)).await.unwrap();
+    timed("the upgrade test", undisrupted(&cluster, phases))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -69,21 +69,36 @@ async fn limits_are_enforced_and_disruptions_are_noticed() {
     shop.apply(DISRUPTED_PODS).await.unwrap();
     for (pod, state) in [
         ("disk", "{.status.containerStatuses[0].state.terminated}"),
-        ("memory", "{.status.containerStatuses[0].lastState.terminated.reason}=OOMKilled"),
-        ("crash", "{.status.containerStatuses[0].state.waiting.reason}=CrashLoopBackOff"),
+        (
+            "memory",
+            "{.status.containerStatuses[0].lastState.terminated.reason}=OOMKilled",
+        ),
+        (
+            "crash",
+            "{.status.containerStatuses[0].state.waiting.reason}=CrashLoopBackOff",
+        ),
     ] {
-        shop.wait(&["pod", pod, &format!("--for=jsonpath={state}")]).await.unwrap();
+        shop.wait(&["pod", pod, &format!("--for=jsonpath={state}")])
+            .await
+            .unwrap();
     }
     shop.kubectl(&["delete", "pods", "--all"]).await.unwrap();
     let error = cluster.ensure_undisrupted().await.unwrap_err().to_string();
-    for words in ["disk was evicted", "memory ran out of memory", "crash restarted"] {
+    for words in [
+        "disk was evicted",
+        "memory ran out of memory",
+        "crash restarted",
+    ] {
         assert!(error.contains(words), "{error}");
     }
 }
 
 async fn pod_has_state(cluster: &Cluster, ready: &str) -> anyhow::Result<bool> {
     let path = "jsonpath={.status.conditions[?(@.type=='Ready')].status}";
-    Ok(cluster.kubectl(&["get", "pod", "pause-0", "-o", path]).await? == ready)
+    Ok(cluster
+        .kubectl(&["get", "pod", "pause-0", "-o", path])
+        .await?
+        == ready)
 }
 
 /// Starts a cluster in a child process, with which it should be torn down.
@@ -98,14 +113,23 @@ async fn owner_of_a_cluster(state: &Path) -> Child {
         .spawn()
         .unwrap();
     let mut line = String::new();
-    BufReader::new(owner.stdout.take().unwrap()).read_line(&mut line).await.unwrap();
+    BufReader::new(owner.stdout.take().unwrap())
+        .read_line(&mut line)
+        .await
+        .unwrap();
     assert!(line.contains("KUBECONFIG"), "{line:?}");
     owner
 }
 
 fn kernel_limits() -> Vec<String> {
     let read = |name| std::fs::read_to_string(PathBuf::from("/proc/sys").join(name)).unwrap();
-    ["vm/overcommit_memory", "kernel/panic", "kernel/panic_on_oops"].map(read).into()
+    [
+        "vm/overcommit_memory",
+        "kernel/panic",
+        "kernel/panic_on_oops",
+    ]
+    .map(read)
+    .into()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,13 +144,29 @@ async fn cluster_is_cleaned_up_when_its_owner_is_killed() {
 
     cluster.apply(POD_MANIFEST).await.unwrap();
     let ready = async || pod_has_state(&cluster, "True").await;
-    cluster.wait_for("the pod is ready", DEADLINE, ready).await.unwrap();
+    cluster
+        .wait_for("the pod is ready", DEADLINE, ready)
+        .await
+        .unwrap();
     let footprint = cluster.footprint().unwrap();
     // Processes start and exit while the cluster settles.
     let same = async || Ok(footprint.remaining() == cluster.footprint()?.remaining());
-    wait_until("two snapshots agree", DEADLINE, same).await.unwrap();
-    let is_there = |word: &str| footprint.remaining().iter().any(|trace| trace.contains(word));
-    for word in ["process", "/run/netns/", "/sys/class/net/", "/sys/fs/cgroup/", "/cluster"] {
+    wait_until("two snapshots agree", DEADLINE, same)
+        .await
+        .unwrap();
+    let is_there = |word: &str| {
+        footprint
+            .remaining()
+            .iter()
+            .any(|trace| trace.contains(word))
+    };
+    for word in [
+        "process",
+        "/run/netns/",
+        "/sys/class/net/",
+        "/sys/fs/cgroup/",
+        "/cluster",
+    ] {
         assert!(is_there(word), "{word}: {:?}", footprint.remaining());
     }
 

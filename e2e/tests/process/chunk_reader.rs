@@ -15,8 +15,10 @@ use crate::test_env::{TestEnv, TestEnvOptions};
 
 const STREAM: &str = "orders";
 
-const READER: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/chunk-reader/read_chunk.py");
+const READER: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../docs/examples/chunk-reader/read_chunk.py"
+);
 
 /// A chunk size that holds all records of one [`append`], so that a chunk has several frames.
 const CHUNK_BYTES: u64 = 4 << 20;
@@ -24,7 +26,10 @@ const CHUNK_BYTES: u64 = 4 << 20;
 #[tokio::test]
 async fn python_reader_prints_the_same_records_as_the_cli() {
     let flags = vec![("--chunk-bytes", CHUNK_BYTES.to_string())];
-    let options = TestEnvOptions { flags, ..TestEnvOptions::default() };
+    let options = TestEnvOptions {
+        flags,
+        ..TestEnvOptions::default()
+    };
     let mut env = TestEnv::bootstrap(options, &[STREAM]).await.unwrap();
     let mut next_offset = 0;
     // The digest of the second chunk continues that of the first one.
@@ -34,7 +39,10 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     }
     env.running.writer.take().unwrap().kill().await.unwrap();
 
-    let (python, pyramid) = (example("python/bin/python").unwrap(), program("pyramid").unwrap());
+    let (python, pyramid) = (
+        example("python/bin/python").unwrap(),
+        program("pyramid").unwrap(),
+    );
     let kek_file = env.dir.join("kek").display().to_string();
     let stored = read_files_recursively(&env.dir.join("objects"));
     let mut record_count = 0;
@@ -48,7 +56,10 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
             .args(arguments);
         let found = run_for_json(&mut of_reader).await.unwrap();
         // `assert_eq` would print records of several hundred kilobytes.
-        assert!(found == run_for_json(&mut of_command).await.unwrap(), "records of {path} differ");
+        assert!(
+            found == run_for_json(&mut of_command).await.unwrap(),
+            "records of {path} differ"
+        );
         record_count += found.len() as u64;
     }
     assert_eq!(record_count, next_offset);
@@ -57,13 +68,25 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
 /// The golden chunk uses the second generation of its stream key.
 #[tokio::test]
 async fn python_reader_opens_the_golden_chunk() {
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/../dataplane/storage/tests/golden");
+    let golden = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../dataplane/storage/tests/golden"
+    );
     let kek_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&kek_file, format!("golden-1 = {}", "5a".repeat(32))).unwrap();
     let mut reader = Command::new(example("python/bin/python").unwrap());
-    reader.current_dir(golden).args([READER, "chunk_v1.pyc", "--key-object", "key_object_v1.pyk"]);
-    let records = run_for_json(reader.arg("--kek-file").arg(kek_file.path())).await.unwrap();
-    assert!(records.iter().map(|record| record["offset"].as_u64().unwrap()).eq(1_000..1_042));
+    reader
+        .current_dir(golden)
+        .args([READER, "chunk_v1.pyc", "--key-object", "key_object_v1.pyk"]);
+    let records = run_for_json(reader.arg("--kek-file").arg(kek_file.path()))
+        .await
+        .unwrap();
+    assert!(
+        records
+            .iter()
+            .map(|record| record["offset"].as_u64().unwrap())
+            .eq(1_000..1_042)
+    );
 }
 
 /// Appends records that cover every case that a reader must handle.
@@ -72,15 +95,27 @@ async fn append(env: &TestEnv) -> anyhow::Result<()> {
         name: "source".to_owned(),
         value: Bytes::from_static(value),
     };
-    let record = |value: Vec<u8>| Record { value: value.into(), ..Record::default() };
+    let record = |value: Vec<u8>| Record {
+        value: value.into(),
+        ..Record::default()
+    };
     let mut noise = vec![0; 200 << 10];
     SystemEntropy.fill(&mut noise);
     let appends = [
         vec![
-            Record { headers: vec![header(b"shop"), header(b"\xff")], ..record("tea €".into()) },
+            Record {
+                headers: vec![header(b"shop"), header(b"\xff")],
+                ..record("tea €".into())
+            },
             record(vec![]),
-            Record { key: "Zürich".into(), ..record(vec![]) },
-            Record { key: Bytes::from_static(b"\xff\0"), ..record(b"jam".to_vec()) },
+            Record {
+                key: "Zürich".into(),
+                ..record(vec![])
+            },
+            Record {
+                key: Bytes::from_static(b"\xff\0"),
+                ..record(b"jam".to_vec())
+            },
         ],
         // These produce an uncompressed frame and an oversized one that the client compresses.
         vec![record(noise)],

@@ -76,16 +76,33 @@ async fn acknowledged_records_survive_every_crash_point() {
         *faults.entry(crash_point).or_default() += 1;
     }
     // This many records alone fill more than five chunks.
-    let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 5, faults };
+    let minimum = MinActivity {
+        acknowledged_records: 1_000,
+        sealed_chunks: 5,
+        faults,
+    };
     let mut suite = SuiteConfig::new("crash points", minimum);
-    let flags =
-        vec![("--chunk-age", CHUNK_AGE.to_owned()), ("--chunk-bytes", CHUNK_BYTES.to_string())];
-    suite.options = TestEnvOptions { has_bucket: true, flags, ..TestEnvOptions::default() };
+    let flags = vec![
+        ("--chunk-age", CHUNK_AGE.to_owned()),
+        ("--chunk-bytes", CHUNK_BYTES.to_string()),
+    ];
+    suite.options = TestEnvOptions {
+        has_bucket: true,
+        flags,
+        ..TestEnvOptions::default()
+    };
     suite.value_bytes = VALUE_BYTES;
     let kill_all = async |run: &mut TestRun| {
-        run.env.api.put_streams((0..EXTRA_STREAMS).map(|number| format!("other-{number}"))).await?;
+        run.env
+            .api
+            .put_streams((0..EXTRA_STREAMS).map(|number| format!("other-{number}")))
+            .await?;
         for (number, crash_point) in crash_points().enumerate() {
-            let side = if number.is_multiple_of(2) { HoldPoint::Before } else { HoldPoint::After };
+            let side = if number.is_multiple_of(2) {
+                HoldPoint::Before
+            } else {
+                HoldPoint::After
+            };
             let killed = kill_at(run, crash_point, side).await;
             killed.with_context(|| format!("kill {number}, {crash_point:?}, {side:?}"))?;
             run.check_tasks()?;
@@ -106,7 +123,12 @@ async fn kill_at(run: &mut TestRun, crash_point: Fault, side: HoldPoint) -> anyh
         reached = wait_for_crash_point(&run.env, crash_point, side) => reached?,
         ended = keep_appending(run) => { ended?; bail!("the crash point was not reached") }
     };
-    let writer = run.env.running.writer.take().context("the Writer is not running")?;
+    let writer = run
+        .env
+        .running
+        .writer
+        .take()
+        .context("the Writer is not running")?;
     let fault = run.recorder.fault_start(crash_point);
     writer.kill().await?;
     drop(gate);
@@ -122,7 +144,9 @@ async fn kill_at(run: &mut TestRun, crash_point: Fault, side: HoldPoint) -> anyh
 async fn keep_appending(run: &TestRun) -> anyhow::Result<()> {
     for _ in 0..ROUNDS_MAX {
         run.load.record_permits.add_permits(RECORDS_PER_ROUND);
-        run.load.wait_acknowledged(RECORDS_PER_ROUND as u64 / 2).await?;
+        run.load
+            .wait_acknowledged(RECORDS_PER_ROUND as u64 / 2)
+            .await?;
         wait_until("chunks are uploaded", PROGRESS_TIMEOUT, async || {
             let stream = run.env.api.stream(ORDERS).await;
             Ok(stream.is_ok_and(|info| info.next_offset - info.shipped_offset < UNSHIPPED_MAX))
@@ -139,26 +163,39 @@ async fn wait_for_crash_point(
     side: HoldPoint,
 ) -> anyhow::Result<Option<FileOpenBarrier>> {
     if crash_point == Fault::KillInUpload {
-        env.proxy.as_ref().context("the run has no bucket")?.wait_until_held().await;
+        env.proxy
+            .as_ref()
+            .context("the run has no bucket")?
+            .wait_until_held()
+            .await;
         return Ok(None);
     }
     if crash_point == Fault::KillInPurge {
         return Ok(Some(hold_at_purge(&env.data().join("wal")).await?));
     }
-    Ok(Some(hold_at_checkpoint(&env.data().join(CHECKPOINT_DIR), side).await?))
+    Ok(Some(
+        hold_at_checkpoint(&env.data().join(CHECKPOINT_DIR), side).await?,
+    ))
 }
 
 /// Holds the Writer before it writes a new checkpoint file, or between the rename and the directory
 /// sync, for which it opens the directory.
 async fn hold_at_checkpoint(dir: &Path, side: HoldPoint) -> anyhow::Result<FileOpenBarrier> {
     // The directory is created with the first checkpoint.
-    wait_until("a checkpoint is written", PROGRESS_TIMEOUT, async || Ok(dir.exists())).await?;
+    wait_until("a checkpoint is written", PROGRESS_TIMEOUT, async || {
+        Ok(dir.exists())
+    })
+    .await?;
     let gate = FileOpenBarrier::new(dir)?;
     let has_started = Cell::new(false);
     gate.hold(|name| {
         let starts = name.ends_with(TEMP_EXTENSION);
         has_started.set(has_started.get() || starts);
-        if side == HoldPoint::Before { starts } else { has_started.get() && name == CHECKPOINT_DIR }
+        if side == HoldPoint::Before {
+            starts
+        } else {
+            has_started.get() && name == CHECKPOINT_DIR
+        }
     })
     .await?;
     Ok(gate)
@@ -238,5 +275,9 @@ impl FileOpenBarrier {
 fn name(event: &FanotifyEvent) -> anyhow::Result<String> {
     let file = event.fd().context("the fanotify queue overflowed")?;
     let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    Ok(path.file_name().context("the path has no file name")?.to_string_lossy().into_owned())
+    Ok(path
+        .file_name()
+        .context("the path has no file name")?
+        .to_string_lossy()
+        .into_owned())
 }

@@ -28,8 +28,10 @@ const RECORDS_PER_ROUND: usize = 400;
 async fn full_disk_refuses_appends_and_recovers() {
     let minimum = min_activity(FILL_COUNT, [Fault::FullDisk, Fault::KillWriter]);
     let mut suite = SuiteConfig::new("full disk", minimum);
-    suite.options =
-        TestEnvOptions { disk_bytes: Some(SMALL_DISK_BYTES), ..TestEnvOptions::default() };
+    suite.options = TestEnvOptions {
+        disk_bytes: Some(SMALL_DISK_BYTES),
+        ..TestEnvOptions::default()
+    };
     suite.value_bytes = VALUE_BYTES;
     let fill_all = async |run: &mut TestRun| {
         for time in 0..FILL_COUNT {
@@ -46,14 +48,19 @@ async fn full_disk_refuses_appends_and_recovers() {
 async fn first_start_without_space_fails_cleanly() {
     let dir = TestDir::new().unwrap();
     let place = dir.join("disk");
-    let disk = Volume::new(&dir.join("image"), &place, TINY_DISK_BYTES).await.unwrap();
+    let disk = Volume::new(&dir.join("image"), &place, TINY_DISK_BYTES)
+        .await
+        .unwrap();
     let entries = || std::fs::read_dir(disk.join("")).unwrap().count();
     let before = entries();
     for directory in [place.join("data"), place.clone()] {
         let spec = ProcessSpec::new("dev", program("pyramid").unwrap(), "Pyramid is ready", &dir);
         let spec = spec.args(["dev", "--data-dir", directory.to_str().unwrap()]);
         let error = disk.spec(spec).start().await.unwrap_err().to_string();
-        for expected in ["exit status: 74", "not enough space: the log needs 128 MiB, "] {
+        for expected in [
+            "exit status: 74",
+            "not enough space: the log needs 128 MiB, ",
+        ] {
             assert!(error.contains(expected), "{error}");
         }
         assert_eq!(entries(), before, "{}", directory.display());
@@ -71,7 +78,9 @@ async fn fill(run: &mut TestRun) -> anyhow::Result<()> {
     fill_until_refused(run).await?;
     disk(run)?.free_space()?;
     run.load.record_permits.add_permits(RECORDS_PER_ROUND);
-    run.load.wait_acknowledged(RECORDS_PER_ROUND as u64 / 2).await?;
+    run.load
+        .wait_acknowledged(RECORDS_PER_ROUND as u64 / 2)
+        .await?;
     run.recorder.fault_end(fault, Fault::FullDisk);
     Ok(())
 }
@@ -101,7 +110,10 @@ async fn read(run: &TestRun) -> anyhow::Result<()> {
 }
 
 fn disk(run: &TestRun) -> anyhow::Result<&Volume> {
-    run.env.disk.as_ref().context("the Writer has no private disk")
+    run.env
+        .disk
+        .as_ref()
+        .context("the Writer has no private disk")
 }
 
 /// The default number of power cuts per run.
@@ -118,13 +130,18 @@ async fn acknowledged_records_survive_power_loss() {
     let cuts = count_from_env(CUTS_VARIABLE, DEFAULT_POWER_CUTS);
     let mut suite = SuiteConfig::new("power suite", min_activity(cuts, [Fault::PowerLoss]));
     let flags = vec![("--chunk-age", CHUNK_AGE.to_owned())];
-    suite.options =
-        TestEnvOptions { disk_bytes: Some(DISK_BYTES), flags, ..TestEnvOptions::default() };
+    suite.options = TestEnvOptions {
+        disk_bytes: Some(DISK_BYTES),
+        flags,
+        ..TestEnvOptions::default()
+    };
     let cut_all = async |run: &mut TestRun| {
         let mut number = 0;
         while run.needs_round(number, cuts)? {
             run.wait_for_load().await?;
-            cut_power(run).await.with_context(|| format!("cut {number}"))?;
+            cut_power(run)
+                .await
+                .with_context(|| format!("cut {number}"))?;
             run.check_tasks()?;
             number += 1;
         }
@@ -136,13 +153,23 @@ async fn acknowledged_records_survive_power_loss() {
 /// Cuts the power once. The fault counts only if unsynced data was actually lost.
 async fn cut_power(run: &mut TestRun) -> anyhow::Result<()> {
     let (env, recorder) = (&mut run.env, &run.recorder);
-    let disk = env.disk.as_ref().context("the Writer has no private disk")?;
-    let writer = env.running.writer.take().context("the Writer is not running")?;
+    let disk = env
+        .disk
+        .as_ref()
+        .context("the Writer has no private disk")?;
+    let writer = env
+        .running
+        .writer
+        .take()
+        .context("the Writer is not running")?;
     let fault = recorder.fault_start(Fault::PowerLoss);
     writer.pause().await?;
     disk.cut_power().await?;
     writer.kill().await?;
-    ensure!(disk.restore_power().await?, "unsynced data survived the power cut");
+    ensure!(
+        disk.restore_power().await?,
+        "unsynced data survived the power cut"
+    );
     recorder.fault_confirmed(fault, Fault::PowerLoss);
     env.start_writer().await?;
     recorder.fault_end(fault, Fault::PowerLoss);

@@ -60,7 +60,9 @@ grep tea history
 
 /// Returns the shell blocks of a page.
 pub(crate) fn blocks(page: &str) -> impl Iterator<Item = &str> {
-    page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next())
+    page.split("```sh\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next())
 }
 
 /// Runs a script, which must succeed, and returns its standard output.
@@ -70,14 +72,29 @@ pub(crate) async fn run_script(script: &str) -> String {
     let dir = TestDir::new().unwrap();
     // The processes of the script end with its namespace.
     let mut shell = Command::new("unshare");
-    shell.args(["--pid", "--kill-child", "--mount-proc", "bash", "-euxc", &script]);
-    shell.current_dir(dir.join("")).stdin(Stdio::null()).kill_on_drop(true);
+    shell.args([
+        "--pid",
+        "--kill-child",
+        "--mount-proc",
+        "bash",
+        "-euxc",
+        &script,
+    ]);
+    shell
+        .current_dir(dir.join(""))
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     // Files show how far the script got if it hangs.
     let files = ["stdout", "stderr"].map(|name| dir.join(name));
-    shell.stdout(File::create(&files[0]).unwrap()).stderr(File::create(&files[1]).unwrap());
+    shell
+        .stdout(File::create(&files[0]).unwrap())
+        .stderr(File::create(&files[1]).unwrap());
     let status = timeout(SCRIPT_TIMEOUT, shell.status()).await;
     let [stdout, stderr] = files.map(|file| fs::read_to_string(file).unwrap());
-    assert!(matches!(&status, Ok(Ok(status)) if status.success()), "{status:?}: {stderr}");
+    assert!(
+        matches!(&status, Ok(Ok(status)) if status.success()),
+        "{status:?}: {stderr}"
+    );
     stdout
 }
 
@@ -95,7 +112,14 @@ async fn replication_guide_works_as_documented() {
     }
     let stdout = run_script(&blocks(GUIDE).collect::<String>()).await;
     assert_eq!(stdout.matches("has 3 replicas").count(), 4, "{stdout}");
-    for expected in ["has 5 replicas", "replica 1 is the only voter of epoch 1", "\ntea\n"] {
-        assert!(stdout.contains(expected), "{expected:?} is missing from {stdout}");
+    for expected in [
+        "has 5 replicas",
+        "replica 1 is the only voter of epoch 1",
+        "\ntea\n",
+    ] {
+        assert!(
+            stdout.contains(expected),
+            "{expected:?} is missing from {stdout}"
+        );
     }
 }

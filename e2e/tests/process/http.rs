@@ -20,14 +20,30 @@ async fn run_python(module: &str, database_url: &str) {
     );
     // All processes of the tests end with their namespace.
     let mut shell = Command::new("unshare");
-    shell.args(["--pid", "--kill-child", "--mount-proc", "bash", "-c", &script]);
+    shell.args([
+        "--pid",
+        "--kill-child",
+        "--mount-proc",
+        "bash",
+        "-c",
+        &script,
+    ]);
     shell
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/http"))
         .env("DATABASE_URL", database_url);
-    let output = shell.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
+    let output = shell
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output()
+        .await
+        .unwrap();
     // This shows measurements, which `network::isolate` would discard on standard output.
     stderr().write_all(&output.stdout).unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,8 +17,13 @@ const DATABASE_LOSS_ROUNDS: [u32; 2] = [2, 5];
 async fn acknowledged_records_survive_sigkill() {
     let rounds = count_from_env(ROUNDS_VARIABLE, ROUNDS);
     let suite = SuiteConfig::new("kill suite", min_activity(rounds, Fault::KILLS));
-    let report = suite.run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await).await;
-    assert!(report.counts.pushed > 0, "nothing was pushed to the audit: {report}");
+    let report = suite
+        .run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await)
+        .await;
+    assert!(
+        report.counts.pushed > 0,
+        "nothing was pushed to the audit: {report}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +32,9 @@ async fn http_consumer_is_exactly_once_across_sigkill() {
     let rounds = count_from_env(ROUNDS_VARIABLE, 3);
     let mut suite = SuiteConfig::new("kill suite over HTTP", min_activity(rounds, Fault::KILLS));
     suite.options.pushes_over_http = true;
-    suite.run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await).await;
+    suite
+        .run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await)
+        .await;
 }
 
 async fn kill_all(run: &mut TestRun, rounds: u32) -> anyhow::Result<()> {
@@ -38,7 +45,9 @@ async fn kill_all(run: &mut TestRun, rounds: u32) -> anyhow::Result<()> {
         let loses = DATABASE_LOSS_ROUNDS.contains(&round);
         for fault in faults {
             run.wait_for_load().await?;
-            kill(run, fault, loses).await.with_context(|| format!("{fault:?} in round {round}"))?;
+            kill(run, fault, loses)
+                .await
+                .with_context(|| format!("{fault:?} in round {round}"))?;
         }
         run.check_tasks()?;
         round += 1;
@@ -65,7 +74,10 @@ pub(crate) async fn kill(
     let mut faults = Vec::new();
     for process in victims {
         let id = run.recorder.fault_start(fault);
-        process.context("the process is not running")?.kill().await?;
+        process
+            .context("the process is not running")?
+            .kill()
+            .await?;
         run.recorder.fault_confirmed(id, fault);
         faults.push(id);
     }

@@ -37,7 +37,10 @@ const DATABASE_LOSS_KILL: u32 = 1;
 const LINES: usize = 2_000;
 
 fn python_command() -> anyhow::Result<Vec<String>> {
-    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/orders-python/orders.py");
+    let program = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/examples/orders-python/orders.py"
+    );
     Ok(vec![example("python/bin/python")?, program.to_owned()])
 }
 
@@ -48,7 +51,10 @@ fn go_command() -> anyhow::Result<Vec<String>> {
 /// Returns the path of a program that `make examples` builds.
 pub(crate) fn example(name: &str) -> anyhow::Result<String> {
     let path = format!("{}/../.tools/{name}", env!("CARGO_MANIFEST_DIR"));
-    ensure!(Path::new(&path).is_file(), "{name} not found; build it with `make examples`");
+    ensure!(
+        Path::new(&path).is_file(),
+        "{name} not found; build it with `make examples`"
+    );
     Ok(path)
 }
 
@@ -80,7 +86,12 @@ async fn run_and_check(name: &'static str, command: Vec<String>) {
 async fn sample_consumers_pass_the_conformance_test() {
     let rust = program("orders").unwrap().display().to_string();
     let over_http = vec![rust.clone(), "--http".to_owned()];
-    for command in [vec![rust], over_http, python_command().unwrap(), go_command().unwrap()] {
+    for command in [
+        vec![rust],
+        over_http,
+        python_command().unwrap(),
+        go_command().unwrap(),
+    ] {
         let dir = TestDir::new().unwrap();
         let database = dir.join("orders.db");
         let count = format!(
@@ -88,7 +99,9 @@ async fn sample_consumers_pass_the_conformance_test() {
             program("orders").unwrap().display(),
             database.display()
         );
-        run_test_app(&command, &database, &count, &dir).await.unwrap();
+        run_test_app(&command, &database, &count, &dir)
+            .await
+            .unwrap();
     }
 }
 
@@ -97,9 +110,15 @@ async fn postgresql_consumers_pass_the_conformance_test() {
     let dir = TestDir::new().unwrap();
     let server = Postgresql::start(&dir).await.unwrap();
     let psql = server.programs.join("psql");
-    let count = format!("{} -XAtc 'SELECT count(*) FROM orders' {}", psql.display(), server.url);
+    let count = format!(
+        "{} -XAtc 'SELECT count(*) FROM orders' {}",
+        psql.display(),
+        server.url
+    );
     for command in [python_command().unwrap(), go_command().unwrap()] {
-        run_test_app(&command, Path::new(&server.url), &count, &dir).await.unwrap();
+        run_test_app(&command, Path::new(&server.url), &count, &dir)
+            .await
+            .unwrap();
     }
     let bodies = "SELECT DISTINCT encode(body, 'escape') FROM orders ORDER BY 1";
     assert_eq!(server.query(bodies).await.unwrap(), "\ntea\n");
@@ -113,10 +132,21 @@ async fn run_test_app(
     dir: &TestDir,
 ) -> anyhow::Result<()> {
     let port = free_port()?;
-    let _application = application_spec(command, port, database, dir)?.start().await?;
-    let scheme = if command.iter().any(|word| word == "--http") { "http://" } else { "" };
+    let _application = application_spec(command, port, database, dir)?
+        .start()
+        .await?;
+    let scheme = if command.iter().any(|word| word == "--http") {
+        "http://"
+    } else {
+        ""
+    };
     let mut test = Command::new(program("pyramid")?);
-    test.args(["test-app", &format!("{scheme}127.0.0.1:{port}"), "--count-command", count]);
+    test.args([
+        "test-app",
+        &format!("{scheme}127.0.0.1:{port}"),
+        "--count-command",
+        count,
+    ]);
     let report = capture_output(test.args(["--record", "tea", "--record", ""]), None).await?;
     // The rule about web pages applies only to HTTP.
     let passes = if scheme.is_empty() { 13 } else { 14 };
@@ -133,13 +163,18 @@ async fn python_producer_is_exactly_once_across_kills() {
 }
 
 fn python_producer() -> anyhow::Result<[String; 2]> {
-    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/orders-python/produce.py");
+    let program = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/examples/orders-python/produce.py"
+    );
     Ok([example("python/bin/python")?, program.to_owned()])
 }
 
 #[tokio::test]
 async fn go_producer_is_exactly_once_across_kills() {
-    check_producer(&[example("orders-go-produce").unwrap()]).await.unwrap();
+    check_producer(&[example("orders-go-produce").unwrap()])
+        .await
+        .unwrap();
 }
 
 /// Kills a producer that appends through the pusher. A second producer of the same name continues
@@ -147,14 +182,19 @@ async fn go_producer_is_exactly_once_across_kills() {
 async fn check_producer(command: &[String]) -> anyhow::Result<()> {
     let mut env = TestEnv::bootstrap(TestEnvOptions::default(), &[ORDERS]).await?;
     env.subscribe(ORDERS, &[ORDERS]).await?;
-    let lines: Vec<String> = (0..LINES).map(|number| format!("order {number}\n")).collect();
+    let lines: Vec<String> = (0..LINES)
+        .map(|number| format!("order {number}\n"))
+        .collect();
     let (first, second) = lines.split_at(LINES / 2);
     let first_len = u64::try_from(first.len())?;
 
     let pusher = format!("127.0.0.1:{}", env.ports.local);
     let mut producer = start_producer(command, &["--address", pusher.as_str()], &env.dir)?;
     // The pipe stays open, so the producer waits for more lines until it is killed.
-    let mut input = producer.stdin.take().context("standard input is not piped")?;
+    let mut input = producer
+        .stdin
+        .take()
+        .context("standard input is not piped")?;
     input.write_all(first.concat().as_bytes()).await?;
     wait_for_end(&env, 1).await?;
     producer.kill().await?;
@@ -163,15 +203,24 @@ async fn check_producer(command: &[String]) -> anyhow::Result<()> {
     let certificate = env.identities.pusher.display().to_string();
     let flags = ["--address", writer.as_str(), "--tls", certificate.as_str()];
     let mut producer = start_producer(command, &flags, &env.dir)?;
-    let mut input = producer.stdin.take().context("standard input is not piped")?;
+    let mut input = producer
+        .stdin
+        .take()
+        .context("standard input is not piped")?;
     input.write_all(first.concat().as_bytes()).await?;
     wait_for_end(&env, first_len).await?;
-    env.running.writer.take().context("the Writer is not running")?.kill().await?;
+    env.running
+        .writer
+        .take()
+        .context("the Writer is not running")?
+        .kill()
+        .await?;
     input.write_all(second.concat().as_bytes()).await?;
     env.start_writer().await?;
     drop(input);
-    let status =
-        timeout(DEADLINE, producer.wait()).await.context("the producer did not exit")??;
+    let status = timeout(DEADLINE, producer.wait())
+        .await
+        .context("the producer did not exit")??;
     ensure!(status.success(), "the producer: {status}");
     check_table(&env, &lines).await
 }
@@ -200,16 +249,30 @@ async fn go_producer_follows_the_leader_and_python_stops() {
 
 async fn check_producers_with_replicas() -> anyhow::Result<()> {
     let disk_bytes = Some(256 << 20);
-    let options = TestEnvOptions { disk_bytes, is_replicated: true, ..TestEnvOptions::default() };
+    let options = TestEnvOptions {
+        disk_bytes,
+        is_replicated: true,
+        ..TestEnvOptions::default()
+    };
     let mut env = TestEnv::bootstrap(options, &[ORDERS]).await?;
     env.subscribe(ORDERS, &[ORDERS]).await?;
     let mut cluster = env.cluster.take().context("the Writer has one replica")?;
     let certificate = env.identities.pusher.display().to_string();
-    let lines: Vec<String> = (0..LINES).map(|number| format!("order {number}\n")).collect();
+    let lines: Vec<String> = (0..LINES)
+        .map(|number| format!("order {number}\n"))
+        .collect();
 
-    let flags = ["--address", &addresses(WRITER_PORT).join(","), "--tls", &certificate];
+    let flags = [
+        "--address",
+        &addresses(WRITER_PORT).join(","),
+        "--tls",
+        &certificate,
+    ];
     let mut producer = start_producer(&[example("orders-go-produce")?], &flags, &env.dir)?;
-    let mut input = producer.stdin.take().context("standard input is not piped")?;
+    let mut input = producer
+        .stdin
+        .take()
+        .context("standard input is not piped")?;
     let mut written = 0;
     for (step, part) in lines.chunks(LINES / 4).enumerate() {
         match step {
@@ -233,17 +296,26 @@ async fn check_producers_with_replicas() -> anyhow::Result<()> {
         wait_for_end(&env, written).await?;
     }
     drop(input);
-    let status = timeout(DEADLINE, producer.wait()).await.context("Go did not exit")??;
+    let status = timeout(DEADLINE, producer.wait())
+        .await
+        .context("Go did not exit")??;
     ensure!(status.success(), "the Go producer: {status}");
     check_table(&env, &lines).await?;
 
     // The input is empty, so the program succeeds if an election has made this replica the leader.
     wait_until("Python stops at a follower", PROGRESS_TIMEOUT, async || {
         let [follower, _] = cluster.leader().await?.others();
-        let flags =
-            ["--address", &format!("{}:{WRITER_PORT}", follower.ip()), "--tls", &certificate];
+        let flags = [
+            "--address",
+            &format!("{}:{WRITER_PORT}", follower.ip()),
+            "--tls",
+            &certificate,
+        ];
         let mut producer = start_producer(&python_producer()?, &flags, &env.dir)?;
-        Ok(!timeout(DEADLINE, producer.wait()).await.context("Python did not exit")??.success())
+        Ok(!timeout(DEADLINE, producer.wait())
+            .await
+            .context("Python did not exit")??
+            .success())
     })
     .await?;
     let log = fs::read_to_string(env.dir.join("producer.log"))?;
@@ -253,10 +325,20 @@ async fn check_producers_with_replicas() -> anyhow::Result<()> {
 
 fn start_producer(command: &[String], flags: &[&str], dir: &TestDir) -> anyhow::Result<Child> {
     let (program, arguments) = command.split_first().context("the command is empty")?;
-    let log = File::options().create(true).append(true).open(dir.join("producer.log"))?;
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(dir.join("producer.log"))?;
     let mut command = Command::new(program);
-    command.args(arguments).args(flags).args(["--producer", "day-7", ORDERS]);
-    command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
+    command
+        .args(arguments)
+        .args(flags)
+        .args(["--producer", "day-7", ORDERS]);
+    command
+        .stdin(Stdio::piped())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .kill_on_drop(true);
     command.spawn().with_context(|| format!("start {program}"))
 }
 
@@ -273,7 +355,12 @@ const POSTGRESQL_DIR: &str = "/usr/lib/postgresql";
 
 /// The uid of the unprivileged system user, because the server refuses to run as root.
 const POSTGRESQL_UID: u32 = 65_534;
-const DROP_PRIVILEGES: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+const DROP_PRIVILEGES: [&str; 4] = [
+    "setpriv",
+    "--reuid=65534",
+    "--regid=65534",
+    "--clear-groups",
+];
 
 /// A PostgreSQL server with an empty database, which is killed when it is dropped.
 pub(crate) struct Postgresql {
@@ -293,9 +380,14 @@ impl Postgresql {
         // The directory belongs to root, but the server must be able to traverse it.
         fs::set_permissions(dir.join(""), Permissions::from_mode(0o711))?;
 
-        let (program, first) = DROP_PRIVILEGES.split_first().context("the command is empty")?;
+        let (program, first) = DROP_PRIVILEGES
+            .split_first()
+            .context("the command is empty")?;
         let mut initdb = Command::new(program);
-        initdb.args(first).arg(programs.join("initdb")).current_dir("/");
+        initdb
+            .args(first)
+            .arg(programs.join("initdb"))
+            .current_dir("/");
         initdb.args([
             "--auth=trust",
             "--username=orders",
@@ -313,20 +405,34 @@ impl Postgresql {
              -c unix_socket_directories= -c log_line_prefix= 2>&1"
         );
         let data = data.display().to_string();
-        let spec = ProcessSpec::new("postgresql", "/bin/sh", "LOG:  database system is ready", dir);
-        let spec = spec.args(["-c", &script, "sh"]).args(DROP_PRIVILEGES).args([
-            server.as_str(),
-            "-D",
-            &data,
-        ]);
+        let spec = ProcessSpec::new(
+            "postgresql",
+            "/bin/sh",
+            "LOG:  database system is ready",
+            dir,
+        );
+        let spec = spec
+            .args(["-c", &script, "sh"])
+            .args(DROP_PRIVILEGES)
+            .args([server.as_str(), "-D", &data]);
         let url = format!("postgresql://orders@127.0.0.1:{port}/postgres");
-        Ok(Self { url, programs, _server: spec.start().await? })
+        Ok(Self {
+            url,
+            programs,
+            _server: spec.start().await?,
+        })
     }
 
     /// Runs a query and returns one row per line, with `|` between the columns.
     pub(crate) async fn query(&self, sql: &str) -> anyhow::Result<String> {
         let mut psql = Command::new(self.programs.join("psql"));
-        psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--command", sql]);
+        psql.args([
+            "--no-psqlrc",
+            "--no-align",
+            "--tuples-only",
+            "--command",
+            sql,
+        ]);
         psql.arg(&self.url);
         capture_stdout(&mut psql, None).await
     }

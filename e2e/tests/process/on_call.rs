@@ -10,7 +10,14 @@ use crate::guide::{blocks, run_script};
 const GUIDE: &str = include_str!("../../../docs/guides/fix-a-halted-subscription.md");
 
 /// The blocks of the guide become shell functions with these names.
-const STEPS: [&str; 6] = ["find_problem", "show_record", "retry", "skip", "read_parked", "pause"];
+const STEPS: [&str; 6] = [
+    "find_problem",
+    "show_record",
+    "retry",
+    "skip",
+    "read_parked",
+    "pause",
+];
 
 const SCRIPT: &str = r#"
 wait_for() { until "$@"; do sleep 0.2; done; }

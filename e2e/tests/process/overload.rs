@@ -67,13 +67,21 @@ struct ResponseCounts {
 #[tokio::test(flavor = "multi_thread")]
 async fn overload_stays_within_all_limits() {
     let minimum = min_activity(1, [Fault::Overload]);
-    let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 1, ..minimum };
+    let minimum = MinActivity {
+        acknowledged_records: 1_000,
+        sealed_chunks: 1,
+        ..minimum
+    };
     let mut suite = SuiteConfig::new("overload", minimum);
     let flags = vec![
         ("--max-memory-bytes", MEMORY_BYTES.to_string()),
         ("--max-wal-bytes", WAL_BYTES.to_string()),
     ];
-    suite.options = TestEnvOptions { flags, has_many_cores: true, ..TestEnvOptions::default() };
+    suite.options = TestEnvOptions {
+        flags,
+        has_many_cores: true,
+        ..TestEnvOptions::default()
+    };
     let overload = async |run: &mut TestRun| {
         for process in [&run.env.running.writer, &run.env.running.pusher] {
             many_cores::check_threads(process.as_ref().context("a process is not running")?.id()?)?;
@@ -88,16 +96,32 @@ async fn overload_stays_within_all_limits() {
 
 async fn overload(run: &TestRun) -> anyhow::Result<()> {
     let running = &run.env.running;
-    let writer = running.writer.as_ref().context("the Writer is not running")?;
-    let pusher = running.pusher.as_ref().context("the pusher is not running")?;
-    let application = running.application.as_ref().context("the application is not running")?;
+    let writer = running
+        .writer
+        .as_ref()
+        .context("the Writer is not running")?;
+    let pusher = running
+        .pusher
+        .as_ref()
+        .context("the pusher is not running")?;
+    let application = running
+        .application
+        .as_ref()
+        .context("the application is not running")?;
     let ops = writer.value("ops")?;
     let log = run.env.data().join("wal");
     let fault = run.recorder.fault_start(Fault::Overload);
 
     let mut stalled = Vec::new();
     for _ in 0..CONNECTIONS {
-        stalled.push(run.env.api.calls()?.read(follow_request(0)).await?.into_inner());
+        stalled.push(
+            run.env
+                .api
+                .calls()?
+                .read(follow_request(0))
+                .await?
+                .into_inner(),
+        );
     }
     application.pause().await?;
     let mut peaks = ResourcePeaks::default();
@@ -113,8 +137,18 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
     wait_until("the Writer is overloaded", PROGRESS_TIMEOUT, async || {
         peaks.sample(ops).await?;
         // Only anonymous memory counts, because a debug binary is far larger than a release one.
-        peaks.add("memory of the Writer", writer.memory_bytes("RssAnon")?, MEMORY_BYTES, MIB);
-        peaks.add("memory of the pusher", pusher.memory_bytes("RssAnon")?, PUSHER_BYTES, MIB);
+        peaks.add(
+            "memory of the Writer",
+            writer.memory_bytes("RssAnon")?,
+            MEMORY_BYTES,
+            MIB,
+        );
+        peaks.add(
+            "memory of the pusher",
+            pusher.memory_bytes("RssAnon")?,
+            PUSHER_BYTES,
+            MIB,
+        );
         let (open, open_max) = open_files(writer)?;
         peaks.add("open files of the Writer", open, open_max, FILES);
         peaks.add("write-ahead log on disk", disk_bytes(&log)?, WAL_BYTES, MIB);
@@ -145,7 +179,12 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
 
 fn follow_request(offset: u64) -> ReadRequest {
     let start = Some(read_request::Start::Offset(offset));
-    ReadRequest { stream: FLOOD_STREAM.to_owned(), start, follow: true, ..ReadRequest::default() }
+    ReadRequest {
+        stream: FLOOD_STREAM.to_owned(),
+        start,
+        follow: true,
+        ..ReadRequest::default()
+    }
 }
 
 /// Returns the number of open files of a process and its soft limit.
@@ -153,7 +192,9 @@ fn open_files(process: &Process) -> anyhow::Result<(u64, u64)> {
     let id = process.id()?;
     let open = std::fs::read_dir(format!("/proc/{id}/fd"))?.count();
     let limits = std::fs::read_to_string(format!("/proc/{id}/limits"))?;
-    let limit = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
+    let limit = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"));
     let soft_limit = limit
         .and_then(|limit| limit.split_whitespace().next())
         .context("no limit on open files")?;
@@ -186,7 +227,9 @@ async fn send_flood(
         let requests = stream::iter(vec![request.clone(); appends]);
         let requests = requests.take_until(call.clone().cancelled_owned());
         let _ends_with_the_call = call.drop_guard();
-        let Ok(responses) = writer.append(requests).await else { continue };
+        let Ok(responses) = writer.append(requests).await else {
+            continue;
+        };
         let mut responses = responses.into_inner();
         while let Ok(Some(response)) = responses.message().await {
             if matches!(response.result, Some(AppendResult::Refused(_))) {
@@ -212,10 +255,18 @@ async fn catch_up(
             Refusal::from_status(&lost).retry,
             "the reader was refused at {next_offset}: {lost}"
         );
-        log_line(&format!("the reader resumes at {next_offset}: {}", lost.message()));
+        log_line(&format!(
+            "the reader resumes at {next_offset}: {}",
+            lost.message()
+        ));
         sleep(RETRY_DELAY).await;
-        responses =
-            run.env.api.calls()?.read(follow_request(next_offset)).await.map(Response::into_inner);
+        responses = run
+            .env
+            .api
+            .calls()?
+            .read(follow_request(next_offset))
+            .await
+            .map(Response::into_inner);
     }
     Ok(())
 }
@@ -228,7 +279,10 @@ async fn read_until(
 ) -> anyhow::Result<()> {
     let mut responses = responses?;
     while *next_offset < end {
-        let response = responses.message().await?.and_then(|response| response.item);
+        let response = responses
+            .message()
+            .await?
+            .and_then(|response| response.item);
         let batches = match response.context("the read ended unexpectedly")? {
             Item::Batches(batches) => batches.batches,
             Item::Refused(refusal) => return Err(Status::from(refusal).into()),
@@ -278,7 +332,9 @@ impl ResourcePeaks {
             .map(|sample| (sample.name, sample.value as u64))
             .collect();
         for (name, max) in &values {
-            let Some(name) = name.strip_suffix("_max_bytes") else { continue };
+            let Some(name) = name.strip_suffix("_max_bytes") else {
+                continue;
+            };
             // A tenant's limit can fall below its usage.
             if name == "pyramid_writer_tenant" {
                 continue;
@@ -293,7 +349,10 @@ impl ResourcePeaks {
     }
 
     fn add(&mut self, name: &str, used: u64, max: u64, unit: DisplayUnit) {
-        let peak = self.0.entry(name.to_owned()).or_insert(PeakUsage { used, max, unit });
+        let peak = self
+            .0
+            .entry(name.to_owned())
+            .or_insert(PeakUsage { used, max, unit });
         peak.used = peak.used.max(used);
     }
 
@@ -302,10 +361,26 @@ impl ResourcePeaks {
     }
 
     fn check(&self) -> anyhow::Result<()> {
-        for (name, PeakUsage { used, max, unit: (size, unit) }) in &self.0 {
-            log_line(&format!("{name}: at most {} of {} {unit}", used / size, max / size));
+        for (
+            name,
+            PeakUsage {
+                used,
+                max,
+                unit: (size, unit),
+            },
+        ) in &self.0
+        {
+            log_line(&format!(
+                "{name}: at most {} of {} {unit}",
+                used / size,
+                max / size
+            ));
         }
-        let above: Vec<_> = self.0.iter().filter(|(_, peak)| peak.used > peak.max).collect();
+        let above: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(_, peak)| peak.used > peak.max)
+            .collect();
         ensure!(above.is_empty(), "limits exceeded: {above:?}");
         Ok(())
     }

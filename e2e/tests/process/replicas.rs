@@ -90,7 +90,10 @@ async fn three_replicas_survive_every_fault() {
     };
     let inject_all = async |run: &mut TestRun| {
         let mut injector = FaultInjector::start(run).await?;
-        injector.check_raft_port().await.context("call the Raft port")?;
+        injector
+            .check_raft_port()
+            .await
+            .context("call the Raft port")?;
         for round in 0..rounds {
             faults.shuffle(&mut injector.run.rng);
             for &fault in &faults {
@@ -99,8 +102,13 @@ async fn three_replicas_survive_every_fault() {
             }
         }
         // These come last, because node ids are no longer the numbers of their hosts afterwards.
-        injector.inject(Fault::DamagedReplica).await.context("DamagedReplica")?;
-        Box::pin(injector.change_members()).await.context("change the members")?;
+        injector
+            .inject(Fault::DamagedReplica)
+            .await
+            .context("DamagedReplica")?;
+        Box::pin(injector.change_members())
+            .await
+            .context("change the members")?;
         injector.check_logs()
     };
     Box::pin(suite.run_and_check(inject_all)).await;
@@ -108,8 +116,14 @@ async fn three_replicas_survive_every_fault() {
 
 #[expect(clippy::disallowed_methods, reason = "a developer selects the faults")]
 fn selected_faults() -> Vec<Fault> {
-    let Ok(names) = std::env::var(FAULTS_VARIABLE) else { return FAULTS.into() };
-    let find = |name| FAULTS.into_iter().find(|fault| format!("{fault:?}") == name);
+    let Ok(names) = std::env::var(FAULTS_VARIABLE) else {
+        return FAULTS.into();
+    };
+    let find = |name| {
+        FAULTS
+            .into_iter()
+            .find(|fault| format!("{fault:?}") == name)
+    };
     let faults: Option<_> = names.split_whitespace().map(find).collect();
     faults.unwrap_or_else(|| panic!("{FAULTS_VARIABLE}={names}: choose from {FAULTS:?}"))
 }
@@ -127,8 +141,13 @@ impl<'a> FaultInjector<'a> {
         run.env.api.put_streams([SCRATCH_STREAM]).await?;
         let producer = Arc::new(SteadyProducer::default());
         let (client, load) = (run.env.api.client.clone(), Arc::clone(&run.load));
-        run.tasks.spawn(Arc::clone(&producer).run(client, ORDERS, load, run.rng.random()));
-        Ok(Self { run, producer, spares: Vec::new() })
+        run.tasks
+            .spawn(Arc::clone(&producer).run(client, ORDERS, load, run.rng.random()));
+        Ok(Self {
+            run,
+            producer,
+            spares: Vec::new(),
+        })
     }
 
     fn cluster(&self) -> &Cluster {
@@ -173,7 +192,10 @@ impl<'a> FaultInjector<'a> {
 
     /// Injects a fault and heals it, but restarts no replica. Returns whether the fault had its
     /// intended effect.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "other suites inject the other faults")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other suites inject the other faults"
+    )]
     async fn apply(&mut self, fault: Fault, leader: Host) -> anyhow::Result<bool> {
         let follower = leader.others()[self.run.rng.random_range(0..2)];
         match fault {
@@ -229,7 +251,11 @@ impl<'a> FaultInjector<'a> {
     async fn stop_leader(&mut self, leader: Host) -> anyhow::Result<bool> {
         const TRANSFER_MESSAGE: &str = "transferred leadership before shutting down";
         let before = self.count_log_lines(leader, TRANSFER_MESSAGE)?;
-        let status = self.cluster_mut().take(leader)?.terminate(PROGRESS_TIMEOUT).await?;
+        let status = self
+            .cluster_mut()
+            .take(leader)?
+            .terminate(PROGRESS_TIMEOUT)
+            .await?;
         ensure!(status.success(), "{status}");
         self.wait_for_failover(leader).await?;
         Ok(self.count_log_lines(leader, TRANSFER_MESSAGE)? > before)
@@ -239,7 +265,10 @@ impl<'a> FaultInjector<'a> {
     async fn pause_leader(&mut self, leader: Host) -> anyhow::Result<()> {
         self.cluster().replica(leader).process()?.pause().await?;
         self.wait_for_failover(leader).await?;
-        sleep(Duration::from_secs(count_from_env(PAUSE_VARIABLE, 0).into())).await;
+        sleep(Duration::from_secs(
+            count_from_env(PAUSE_VARIABLE, 0).into(),
+        ))
+        .await;
         self.cluster().replica(leader).process()?.resume()
     }
 
@@ -248,12 +277,18 @@ impl<'a> FaultInjector<'a> {
     async fn drop_packets(&mut self, leader: Host, follower: Host) -> anyhow::Result<()> {
         follower.set_loss_to(leader, true).await?;
         let leader_id = u64::from(leader.number());
-        self.cluster().replica(follower).wait_for(|info| info.leader_id != leader_id).await?;
+        self.cluster()
+            .replica(follower)
+            .wait_for(|info| info.leader_id != leader_id)
+            .await?;
         self.wait_for_append().await?;
         for host in leader.others() {
             host.set_loss_to(leader, true).await?;
         }
-        self.cluster().replica(leader).wait_for(|info| !info.leader).await?;
+        self.cluster()
+            .replica(leader)
+            .wait_for(|info| !info.leader)
+            .await?;
         self.wait_for_failover(leader).await?;
         for host in leader.others() {
             host.set_loss_to(leader, false).await?;
@@ -296,44 +331,78 @@ impl<'a> FaultInjector<'a> {
     async fn fill_follower_disk(&mut self, follower: Host) -> anyhow::Result<()> {
         let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
         let mut filled_index = 0;
-        wait_until("the follower refuses entries", PROGRESS_TIMEOUT, async || {
-            cluster.replica(follower).disk.fill()?;
-            let (_, info) = cluster.leader_among(&Host::ALL).await?;
-            let node_id = u64::from(follower.number());
-            let peer = info.peers.iter().find(|peer| peer.node_id == node_id);
-            // Appending faster than the follower accepts would leave it too far behind.
-            if peer.is_none_or(|peer| peer.matched_index >= Some(filled_index)) {
-                append_filler(&mut filler).await?;
-                filled_index = info.committed_index;
-            }
-            Ok(peer.is_some_and(|peer| peer.error.contains("log is full")))
-        })
+        wait_until(
+            "the follower refuses entries",
+            PROGRESS_TIMEOUT,
+            async || {
+                cluster.replica(follower).disk.fill()?;
+                let (_, info) = cluster.leader_among(&Host::ALL).await?;
+                let node_id = u64::from(follower.number());
+                let peer = info.peers.iter().find(|peer| peer.node_id == node_id);
+                // Appending faster than the follower accepts would leave it too far behind.
+                if peer.is_none_or(|peer| peer.matched_index >= Some(filled_index)) {
+                    append_filler(&mut filler).await?;
+                    filled_index = info.committed_index;
+                }
+                Ok(peer.is_some_and(|peer| peer.error.contains("log is full")))
+            },
+        )
         .await?;
         self.wait_for_append().await?;
         self.cluster().replica(follower).disk.free_space()
     }
 
     async fn filler_producer(&self) -> anyhow::Result<Producer> {
-        let options = append::Options { timeout: PROGRESS_TIMEOUT, ..append::Options::default() };
+        let options = append::Options {
+            timeout: PROGRESS_TIMEOUT,
+            ..append::Options::default()
+        };
         let client = &self.run.env.api.client;
-        Ok(Producer::open(client, SCRATCH_STREAM.parse()?, "filler", ResumeState::New, options)
-            .await?)
+        Ok(Producer::open(
+            client,
+            SCRATCH_STREAM.parse()?,
+            "filler",
+            ResumeState::New,
+            options,
+        )
+        .await?)
     }
 
     /// Kills the leader during an outage of the object store. Its successor must accept appends
     /// without the store, and ship them afterwards.
     async fn fail_over_without_store(&mut self, leader: Host) -> anyhow::Result<()> {
-        self.run.env.proxy.as_ref().unwrap().refuse_connections().await;
+        self.run
+            .env
+            .proxy
+            .as_ref()
+            .unwrap()
+            .refuse_connections()
+            .await;
         self.cluster_mut().take(leader)?.kill().await?;
         self.wait_for_failover(leader).await?;
         let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
         append_filler(&mut filler).await?;
-        wait_until("the leader reports the outage", PROGRESS_TIMEOUT, async || {
-            Ok(!cluster.leader_among(&Host::ALL).await?.1.shipping_error.is_empty())
-        })
+        wait_until(
+            "the leader reports the outage",
+            PROGRESS_TIMEOUT,
+            async || {
+                Ok(!cluster
+                    .leader_among(&Host::ALL)
+                    .await?
+                    .1
+                    .shipping_error
+                    .is_empty())
+            },
+        )
         .await?;
         self.wait_for_append().await?;
-        self.run.env.proxy.as_ref().unwrap().accept_connections().await?;
+        self.run
+            .env
+            .proxy
+            .as_ref()
+            .unwrap()
+            .accept_connections()
+            .await?;
         self.run.env.api.ship(SCRATCH_STREAM).await.map(drop)
     }
 
@@ -346,21 +415,39 @@ impl<'a> FaultInjector<'a> {
             Ok(shipped > 0)
         })
         .await?;
-        let applied = self.cluster().leader_among(&Host::ALL).await?.1.applied_index;
-        self.cluster().replica(survivor).wait_for(|info| info.applied_index >= applied).await?;
+        let applied = self
+            .cluster()
+            .leader_among(&Host::ALL)
+            .await?
+            .1
+            .applied_index;
+        self.cluster()
+            .replica(survivor)
+            .wait_for(|info| info.applied_index >= applied)
+            .await?;
         for host in survivor.others() {
             self.cluster_mut().take(host)?.kill().await?;
         }
         let (killed_at, mut refusal) = (Instant::now(), Refusal::default());
-        let refused = wait_until("the refusal names both replicas", PROGRESS_TIMEOUT, async || {
-            refusal = self.expect_refusal(survivor).await?;
-            ensure!(refusal.retry || refusal.effect() == Effect::Unknown, "not retryable");
-            let is_named = |host: &Host| refusal.message.contains(&host.ip().to_string());
-            Ok(survivor.others().iter().all(is_named) && refusal.effect() == Effect::NoEffect)
-        });
+        let refused = wait_until(
+            "the refusal names both replicas",
+            PROGRESS_TIMEOUT,
+            async || {
+                refusal = self.expect_refusal(survivor).await?;
+                ensure!(
+                    refusal.retry || refusal.effect() == Effect::Unknown,
+                    "not retryable"
+                );
+                let is_named = |host: &Host| refusal.message.contains(&host.ip().to_string());
+                Ok(survivor.others().iter().all(is_named) && refusal.effect() == Effect::NoEffect)
+            },
+        );
         refused.await.with_context(|| format!("{refusal:?}"))?;
         let after = killed_at.elapsed();
-        log_line(&format!("three replicas: refused after {after:.1?}: {}", refusal.message));
+        log_line(&format!(
+            "three replicas: refused after {after:.1?}: {}",
+            refusal.message
+        ));
         self.run.source(ORDERS).read_history(shipped).await
     }
 
@@ -370,9 +457,17 @@ impl<'a> FaultInjector<'a> {
         let request = Records::from_values([""])?.request(SCRATCH_STREAM);
         let call = async {
             let requests = tokio_stream::iter([request]);
-            WriterClient::new(channel).append(requests).await?.into_inner().message().await
+            WriterClient::new(channel)
+                .append(requests)
+                .await?
+                .into_inner()
+                .message()
+                .await
         };
-        match call.await.map(|response| response.and_then(|response| response.result)) {
+        match call
+            .await
+            .map(|response| response.and_then(|response| response.result))
+        {
             Ok(Some(AppendResult::Refused(refusal))) => Ok(refusal),
             Ok(result) => bail!("a replica without a majority responded with {result:?}"),
             Err(status) => Ok(Refusal::from_status(&status)),
@@ -384,10 +479,16 @@ impl<'a> FaultInjector<'a> {
         self.cluster_mut().take(host)?.kill().await?;
         let replica = self.cluster().replica(host);
         for entry in std::fs::read_dir(replica.wal())? {
-            let segment = std::fs::OpenOptions::new().write(true).open(entry?.path())?;
+            let segment = std::fs::OpenOptions::new()
+                .write(true)
+                .open(entry?.path())?;
             segment.write_all_at(&[0xFF; 4096], 0)?;
         }
-        let status = replica.spec.spawn()?.wait_for_exit(PROGRESS_TIMEOUT).await?;
+        let status = replica
+            .spec
+            .spawn()?
+            .wait_for_exit(PROGRESS_TIMEOUT)
+            .await?;
         let log = replica.log()?;
         let message = log.lines().next_back().unwrap_or_default();
         ensure!(status.code() == Some(81), "{status}: {message}");
@@ -405,16 +506,25 @@ impl<'a> FaultInjector<'a> {
         let callers = [
             (Identities::connector(&identities.pusher)?, REFUSAL_MESSAGE),
             (identities.operator(), REFUSAL_MESSAGE),
-            (Identities::connector(&identities.other_writer)?, REFUSAL_MESSAGE),
+            (
+                Identities::connector(&identities.other_writer)?,
+                REFUSAL_MESSAGE,
+            ),
             // The Writer's identity passes, and the empty request is refused for its content.
-            (Identities::connector(&identities.writer)?, "the replica belongs to another cluster"),
+            (
+                Identities::connector(&identities.writer)?,
+                "the replica belongs to another cluster",
+            ),
         ];
         for (connect, expected) in callers {
             let mut raft = RaftClient::new(channel(connect, &address(Host::ALL[0], RAFT_PORT))?);
             wait_until("the Raft port responds", PROGRESS_TIMEOUT, async || {
                 let statuses = call_raft(&mut raft).await?;
                 // A TLS handshake can time out on a busy machine.
-                if statuses.iter().any(|status| status.code() == Code::Unavailable) {
+                if statuses
+                    .iter()
+                    .any(|status| status.code() == Code::Unavailable)
+                {
                     return Ok(false);
                 }
                 for status in statuses {
@@ -460,7 +570,16 @@ async fn call_raft(
 ) -> anyhow::Result<[Status; 2]> {
     let vote = raft.vote(VoteRequest::default()).await.err();
     let requests = tokio_stream::iter([AppendEntriesRequest::default()]);
-    let append = async { raft.append_entries(requests).await?.into_inner().message().await };
+    let append = async {
+        raft.append_entries(requests)
+            .await?
+            .into_inner()
+            .message()
+            .await
+    };
     let append = append.await.err();
-    Ok([vote.context("a vote was served")?, append.context("an append was served")?])
+    Ok([
+        vote.context("a vote was served")?,
+        append.context("an append was served")?,
+    ])
 }

@@ -61,7 +61,12 @@ pub(crate) struct SuiteConfig {
 impl SuiteConfig {
     /// Creates a suite with small records and no private disk.
     pub(crate) fn new(name: &'static str, minimum: MinActivity) -> Self {
-        Self { name, options: TestEnvOptions::default(), value_bytes: 64..800, minimum }
+        Self {
+            name,
+            options: TestEnvOptions::default(),
+            value_bytes: 64..800,
+            minimum,
+        }
     }
 
     /// Runs `faults` under load and checks the history.
@@ -70,14 +75,18 @@ impl SuiteConfig {
         faults: impl AsyncFnOnce(&mut TestRun) -> anyhow::Result<()>,
     ) -> Report {
         let (name, seed) = (self.name, SystemEntropy.u64());
-        log_line(&format!("{name}: seed {seed} (determines the load but not the timing)"));
+        log_line(&format!(
+            "{name}: seed {seed} (determines the load but not the timing)"
+        ));
         let started = Instant::now();
         let report = match self.run(seed, faults).await {
             Ok(report) => report,
             Err(error) => panic!("{name}, seed {seed}: {error:#}"),
         };
         log_line(&format!("{name}: {:.0?}\n{report}", started.elapsed()));
-        report.verdict().unwrap_or_else(|report| panic!("{name}, seed {seed}:\n{report}"))
+        report
+            .verdict()
+            .unwrap_or_else(|report| panic!("{name}, seed {seed}:\n{report}"))
     }
 
     async fn run(
@@ -89,7 +98,9 @@ impl SuiteConfig {
         let mut run = TestRun::start(self.options, self.value_bytes, seed).await?;
         let through = async {
             faults(&mut run).await?;
-            run.load.wait_acknowledged_total(minimum.acknowledged_records).await?;
+            run.load
+                .wait_acknowledged_total(minimum.acknowledged_records)
+                .await?;
             run.end().await
         };
         if let Err(error) = through.await {
@@ -103,17 +114,27 @@ impl SuiteConfig {
         }
         let report = check(&run.recorder.lines(), &minimum)?;
         if report.clone().verdict().is_err() {
-            log_line(&format!("logs, data and history are kept in {}", run.save_history()?));
+            log_line(&format!(
+                "logs, data and history are kept in {}",
+                run.save_history()?
+            ));
         }
         Ok(report)
     }
 }
 
 /// Returns the number of faults from an environment variable, or the default.
-#[expect(clippy::disallowed_methods, reason = "`make torture` raises the counts")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "`make torture` raises the counts"
+)]
 pub(crate) fn count_from_env(variable: &str, usual: u32) -> u32 {
     let given = std::env::var(variable);
-    given.map_or(usual, |count| count.parse().unwrap_or_else(|_| panic!("{variable}={count}")))
+    given.map_or(usual, |count| {
+        count
+            .parse()
+            .unwrap_or_else(|_| panic!("{variable}={count}"))
+    })
 }
 
 /// Returns the minimum activity for `rounds` rounds that each inject all of these faults once.
@@ -150,14 +171,27 @@ impl TestRun {
         let recorder = Arc::new(HistoryRecorder::start());
         let load = LoadGenerator::new(
             Arc::clone(&recorder),
-            AppendSizes { value_bytes, ..AppendSizes::default() },
+            AppendSizes {
+                value_bytes,
+                ..AppendSizes::default()
+            },
         );
         let (tasks, readers) = (JoinSet::new(), JoinSet::new());
         let mut rng = StdRng::seed_from_u64(seed);
         let audit = AuditConsumer::new(&recorder, rng.random());
         let reader_config = env.reader_config()?;
-        let mut run = Self { env, load, recorder, rng, reader_config, audit, tasks, readers };
-        run.readers.spawn(Arc::clone(&run.audit).serve(run.env.ports.audit));
+        let mut run = Self {
+            env,
+            load,
+            recorder,
+            rng,
+            reader_config,
+            audit,
+            tasks,
+            readers,
+        };
+        run.readers
+            .spawn(Arc::clone(&run.audit).serve(run.env.ports.audit));
         run.start_appenders();
         run.start_readers();
         Ok(run)
@@ -172,8 +206,12 @@ impl TestRun {
 
     fn start_appenders(&mut self) {
         let (writer, local) = (self.env.writer_endpoint(), self.env.local_endpoint());
-        let lasting = AppenderKind::Producer { sessions_per_epoch: u32::MAX };
-        let fencing = AppenderKind::Producer { sessions_per_epoch: 4 };
+        let lasting = AppenderKind::Producer {
+            sessions_per_epoch: u32::MAX,
+        };
+        let fencing = AppenderKind::Producer {
+            sessions_per_epoch: 4,
+        };
         let appenders = [
             ("producer", ORDERS, &writer, lasting),
             ("fencing-producer", ORDERS, &writer, fencing),
@@ -181,8 +219,18 @@ impl TestRun {
             ("plain", ORDERS, &writer, AppenderKind::Plain),
             ("local-plain", ORDERS, &local, AppenderKind::Plain),
             ("conditional", ORDERS, &writer, AppenderKind::Conditional),
-            ("ledger-conditional-1", LEDGER, &writer, AppenderKind::Conditional),
-            ("ledger-conditional-2", LEDGER, &local, AppenderKind::Conditional),
+            (
+                "ledger-conditional-1",
+                LEDGER,
+                &writer,
+                AppenderKind::Conditional,
+            ),
+            (
+                "ledger-conditional-2",
+                LEDGER,
+                &local,
+                AppenderKind::Conditional,
+            ),
             ("ledger-producer", LEDGER, &writer, fencing),
         ];
         for (name, stream, endpoint, kind) in appenders {
@@ -211,9 +259,11 @@ impl TestRun {
         let position = self.env.position(ORDERS).ok().flatten();
         self.load.record_permits.add_permits(RECORDS_PER_FAULT / 2);
         let env = &self.env;
-        wait_until("the application makes progress", PROGRESS_TIMEOUT, async || {
-            Ok(env.position(ORDERS).ok().flatten() > position)
-        })
+        wait_until(
+            "the application makes progress",
+            PROGRESS_TIMEOUT,
+            async || Ok(env.position(ORDERS).ok().flatten() > position),
+        )
         .await?;
         // This comes last, so that many records are still in flight when the fault is injected.
         self.load.record_permits.add_permits(RECORDS_PER_FAULT);
@@ -224,7 +274,13 @@ impl TestRun {
     /// Kills and restarts the Writer, and records that as `fault`.
     pub(crate) async fn kill_writer(&mut self, fault: Fault) -> anyhow::Result<()> {
         let id = self.recorder.fault_start(fault);
-        self.env.running.writer.take().context("the Writer is not running")?.kill().await?;
+        self.env
+            .running
+            .writer
+            .take()
+            .context("the Writer is not running")?
+            .kill()
+            .await?;
         self.recorder.fault_confirmed(id, fault);
         self.env.start_writer().await?;
         self.recorder.fault_end(id, fault);
@@ -236,7 +292,10 @@ impl TestRun {
     pub(crate) fn needs_round(&self, done: u32, planned: u32) -> anyhow::Result<bool> {
         let is_enough = done >= planned && self.load.responses_lost.load(Ordering::Relaxed) > 0;
         let has_tried = done >= planned + EXTRA_ROUNDS_MAX;
-        ensure!(is_enough || !has_tried, "no append lost its response in {done} rounds of faults");
+        ensure!(
+            is_enough || !has_tried,
+            "no append lost its response in {done} rounds of faults"
+        );
         Ok(!is_enough)
     }
 
@@ -269,7 +328,9 @@ impl TestRun {
             }
             anyhow::Ok(())
         };
-        timeout(PROGRESS_TIMEOUT, ended).await.context("the appenders did not stop")??;
+        timeout(PROGRESS_TIMEOUT, ended)
+            .await
+            .context("the appenders did not stop")??;
         self.check_tasks()
     }
 
@@ -293,18 +354,25 @@ impl TestRun {
     }
 
     pub(crate) fn record_effects(&self, complete: bool) -> anyhow::Result<()> {
-        let call =
-            Invocation::Effects { application: "till".into(), stream: ORDERS.into(), complete };
+        let call = Invocation::Effects {
+            application: "till".into(),
+            stream: ORDERS.into(),
+            complete,
+        };
         let op = self.recorder.invoke("checker", call);
         let (rows, position) = self.env.table(ORDERS)?;
         let rows = rows
             .iter()
             .map(|(offset, body)| {
                 let number = record_number(body);
-                Ok((*offset, number.with_context(|| format!("row {offset} is corrupt"))?))
+                Ok((
+                    *offset,
+                    number.with_context(|| format!("row {offset} is corrupt"))?,
+                ))
             })
             .collect::<anyhow::Result<_>>()?;
-        self.recorder.ok("checker", op, OperationResult::Effects { rows, position });
+        self.recorder
+            .ok("checker", op, OperationResult::Effects { rows, position });
         Ok(())
     }
 
@@ -325,9 +393,17 @@ impl TestRun {
         }
         for stream in STREAMS {
             let info = self.env.api.ship(stream).await?;
-            let call = Invocation::Chunks { stream: stream.to_owned() };
+            let call = Invocation::Chunks {
+                stream: stream.to_owned(),
+            };
             let op = self.recorder.invoke("checker", call);
-            self.recorder.ok("checker", op, OperationResult::Chunks { count: info.chunk_count });
+            self.recorder.ok(
+                "checker",
+                op,
+                OperationResult::Chunks {
+                    count: info.chunk_count,
+                },
+            );
             for path in [ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher] {
                 // The pusher serves only the streams of its subscription.
                 if path != ReadPath::Pusher || stream == ORDERS {
@@ -365,15 +441,25 @@ struct AuditState {
 impl AuditConsumer {
     pub(crate) fn new(recorder: &Arc<HistoryRecorder>, seed: u64) -> Arc<Self> {
         let rng = StdRng::seed_from_u64(seed);
-        let inner = Mutex::new(AuditState { positions: HashMap::new(), rng, error: None });
-        Arc::new(Self { recorder: Arc::clone(recorder), inner })
+        let inner = Mutex::new(AuditState {
+            positions: HashMap::new(),
+            rng,
+            error: None,
+        });
+        Arc::new(Self {
+            recorder: Arc::clone(recorder),
+            inner,
+        })
     }
 
     /// Serves until dropped.
     pub(crate) async fn serve(self: Arc<Self>, port: u16) -> anyhow::Result<()> {
         let accept = TcpAccept::bind(([127, 0, 0, 1], port).into()).await?;
         let service = ConsumerServer::from_arc(self);
-        server().add_service(service).serve_with_incoming(incoming(accept)).await?;
+        server()
+            .add_service(service)
+            .serve_with_incoming(incoming(accept))
+            .await?;
         Ok(())
     }
 
@@ -405,27 +491,41 @@ impl AuditConsumer {
         let stored = inner.positions.get(&push.cursor).copied();
         // A push without a base matches only while no position is stored.
         if stored != push.base {
-            self.recorder.fail("audit", op, format!("stored {stored:?}"));
+            self.recorder
+                .fail("audit", op, format!("stored {stored:?}"));
             return Ok(PushResult::WrongOffset(WrongOffset { stored }));
         }
         let odd = inner.rng.random_range(0..IRREGULAR_PUSH_ODDS);
         if odd == 0 {
             self.recorder.fail("audit", op, "not ready");
-            return Ok(PushResult::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
+            return Ok(PushResult::NotReady(NotReady {
+                retry_after_ms: RETRY_AFTER_MS,
+            }));
         }
         let left = if odd == 1 && !records.is_empty() {
             inner.rng.random_range(0..records.len() as u64)
         } else {
             0
         };
-        let accepted = Position { offset: next.offset.saturating_sub(left), ..next };
+        let accepted = Position {
+            offset: next.offset.saturating_sub(left),
+            ..next
+        };
         if left == 0 {
             inner.positions.extend(push.positions);
         } else {
             inner.positions.insert(push.cursor, accepted);
         }
-        self.recorder.ok("audit", op, OperationResult::Accepted { next: accepted.offset });
-        Ok(PushResult::Accepted(Accepted { next: Some(accepted) }))
+        self.recorder.ok(
+            "audit",
+            op,
+            OperationResult::Accepted {
+                next: accepted.offset,
+            },
+        );
+        Ok(PushResult::Accepted(Accepted {
+            next: Some(accepted),
+        }))
     }
 }
 
@@ -434,7 +534,9 @@ impl Consumer for AuditConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let mut inner = self.inner.lock();
         match self.handle_push(&mut inner, request.into_inner()) {
-            Ok(response) => Ok(Response::new(PushResponse { result: Some(response) })),
+            Ok(response) => Ok(Response::new(PushResponse {
+                result: Some(response),
+            })),
             Err(error) => {
                 let text = format!("{error:#}");
                 inner.error = Some(text.clone());

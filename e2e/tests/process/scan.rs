@@ -51,14 +51,20 @@ struct ForbiddenPatterns(HashMap<[u8; PREFIX_BYTES], Vec<(String, Vec<u8>)>>);
 impl ForbiddenPatterns {
     fn add(&mut self, name: &str, bytes: &[u8]) {
         let prefix = *bytes.first_chunk().expect("a needle has at least 8 bytes");
-        self.0.entry(prefix).or_default().push((name.to_owned(), bytes.to_vec()));
+        self.0
+            .entry(prefix)
+            .or_default()
+            .push((name.to_owned(), bytes.to_vec()));
     }
 
     /// Adds a needle in raw, hexadecimal and base64 form.
     fn add_encoded(&mut self, name: &str, bytes: &[u8]) {
         self.add(name, bytes);
         self.add(&format!("{name} in hex"), hex::encode(bytes).as_bytes());
-        self.add(&format!("{name} in HEX"), hex::encode(bytes).to_uppercase().as_bytes());
+        self.add(
+            &format!("{name} in HEX"),
+            hex::encode(bytes).to_uppercase().as_bytes(),
+        );
         self.add(&format!("{name} in base64"), base64(bytes).as_bytes());
     }
 
@@ -107,7 +113,9 @@ fn find_checksums(chunk: &[u8], checksums: &BTreeSet<u32>) -> Vec<u32> {
 
 fn unwrap_key(by: &[u8; 32], wrapped: &[u8]) -> Option<[u8; 32]> {
     let mut key = [0; 32];
-    KwAes256::new(by.into()).unwrap_key(wrapped, &mut key).ok()?;
+    KwAes256::new(by.into())
+        .unwrap_key(wrapped, &mut key)
+        .ok()?;
     Some(key)
 }
 
@@ -135,7 +143,10 @@ pub(crate) fn read_files_recursively(dir: &Path) -> BTreeMap<String, Vec<u8>> {
             files.extend(read_files_recursively(&path));
         } else {
             let mut bytes = std::fs::read(&path).unwrap();
-            let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+            let end = bytes
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |last| last + 1);
             bytes.truncate(end);
             files.insert(path.display().to_string(), bytes);
         }
@@ -195,7 +206,9 @@ fn forbidden_patterns(batches: &[Batch]) -> (ForbiddenPatterns, BTreeSet<u32>) {
 
 #[tokio::test]
 async fn the_object_store_reveals_nothing() {
-    let mut env = TestEnv::bootstrap(TestEnvOptions::default(), &[STREAM]).await.unwrap();
+    let mut env = TestEnv::bootstrap(TestEnvOptions::default(), &[STREAM])
+        .await
+        .unwrap();
     for _ in 0..APPENDS {
         env.api.append(STREAM, &generate_records()).await.unwrap();
     }
@@ -210,15 +223,26 @@ async fn the_object_store_reveals_nothing() {
     // bytes.
     let log = read_files_recursively(&env.data());
     let in_log: BTreeSet<&str> = log.values().flat_map(|bytes| needles.find(bytes)).collect();
-    assert!(in_log.contains("the marker") && in_log.contains("a value"), "{in_log:?}");
+    assert!(
+        in_log.contains("the marker") && in_log.contains("a value"),
+        "{in_log:?}"
+    );
 
     let stored = read_files_recursively(&env.dir.join("objects"));
     let chunks: Vec<&Vec<u8>> = filter_by_extension(&stored, ".pyc");
-    let content = ChunkContent { batches: batches.iter().map(Batch::encode).collect() };
-    needles.add_encoded("SHA-256 of everything", &Sha256::digest(content.encode_to_vec()));
+    let content = ChunkContent {
+        batches: batches.iter().map(Batch::encode).collect(),
+    };
+    needles.add_encoded(
+        "SHA-256 of everything",
+        &Sha256::digest(content.encode_to_vec()),
+    );
     needles.add_encoded("the KEK", &env.kek);
     let stream_keys = stream_keys(&log, &env.kek);
-    assert!(!stream_keys.is_empty(), "no stream key was found in the log");
+    assert!(
+        !stream_keys.is_empty(),
+        "no stream key was found in the log"
+    );
     let mut chunk_keys = 0;
     for key in &stream_keys {
         needles.add_encoded("a stream key", key);
@@ -229,14 +253,23 @@ async fn the_object_store_reveals_nothing() {
             }
         }
     }
-    assert_eq!(chunk_keys, chunks.len(), "not every chunk key was unwrapped");
+    assert_eq!(
+        chunk_keys,
+        chunks.len(),
+        "not every chunk key was unwrapped"
+    );
     for location in &locations {
         needles.add_encoded("an encryption key", &location.encryption_key);
         needles.add_encoded("a MAC key", &location.mac_key);
     }
     assert_eq!(locations.len(), chunks.len());
     assert!(chunks.len() > 1, "{:?}", stored.keys());
-    assert_eq!(filter_by_extension(&stored, ".pyk").len(), 1, "{:?}", stored.keys());
+    assert_eq!(
+        filter_by_extension(&stored, ".pyk").len(),
+        1,
+        "{:?}",
+        stored.keys()
+    );
 
     let bytes: usize = stored.values().map(Vec::len).sum();
     for (path, object) in &stored {
@@ -258,7 +291,11 @@ fn filter_by_extension<'a>(
     files: &'a BTreeMap<String, Vec<u8>>,
     extension: &str,
 ) -> Vec<&'a Vec<u8>> {
-    files.iter().filter(|(path, _)| path.ends_with(extension)).map(|(_, bytes)| bytes).collect()
+    files
+        .iter()
+        .filter(|(path, _)| path.ends_with(extension))
+        .map(|(_, bytes)| bytes)
+        .collect()
 }
 
 #[test]
@@ -270,7 +307,10 @@ fn planted_secret_is_found_in_every_encoding() {
     let forms = [
         ("the secret", secret.to_vec()),
         ("the secret in hex", hex::encode(secret).into_bytes()),
-        ("the secret in HEX", hex::encode(secret).to_uppercase().into_bytes()),
+        (
+            "the secret in HEX",
+            hex::encode(secret).to_uppercase().into_bytes(),
+        ),
         ("the secret in base64", base64(&secret).into_bytes()),
     ];
     for (name, form) in forms {

@@ -127,7 +127,11 @@ impl TestEnv {
         let (own_ip, writers, admins) = if is_replicated {
             (TEST_IP, addresses(WRITER_PORT), addresses(ADMIN_PORT))
         } else {
-            (Ipv4Addr::LOCALHOST, vec![loopback(ports.writer)], vec![loopback(ports.admin)])
+            (
+                Ipv4Addr::LOCALHOST,
+                vec![loopback(ports.writer)],
+                vec![loopback(ports.admin)],
+            )
         };
         let mut writer = writer_spec(&dir, ports, &identities)?.flags(flags);
         let (mut proxy, mut disk, mut cluster) = (None, None, None);
@@ -148,8 +152,16 @@ impl TestEnv {
         let pusher = |name, subscription: &str, application: String, local| {
             let subscription = format!("{subscription}={application}");
             let spec = ProcessSpec::new(name, program("pyramid-pusher")?, "ready ", &dir)
-                .args(["--writer", &writers.join(","), "--subscriptions", &subscription])
-                .flags([("--local-listen", loopback(local)), ("--ops-listen", loopback(0))])
+                .args([
+                    "--writer",
+                    &writers.join(","),
+                    "--subscriptions",
+                    &subscription,
+                ])
+                .flags([
+                    ("--local-listen", loopback(local)),
+                    ("--ops-listen", loopback(0)),
+                ])
                 .flags([("--store-dir", dir.join("objects").display())])
                 .flags([("--tls", identities.pusher.display())])
                 .args(["--store-http"]);
@@ -182,7 +194,9 @@ impl TestEnv {
     /// Returns the Writer's data directory as seen from this process.
     pub(crate) fn data(&self) -> PathBuf {
         let shared = || self.dir.join(DATA_DIR);
-        self.disk.as_ref().map_or_else(shared, |disk| disk.join("data"))
+        self.disk
+            .as_ref()
+            .map_or_else(shared, |disk| disk.join("data"))
     }
 
     /// Subscribes the application to one stream and the audit to several, from offset 0, and starts
@@ -199,7 +213,10 @@ impl TestEnv {
         let writer = self.writer.start().await?;
         for (key, port) in [("writer", self.ports.writer), ("admin", self.ports.admin)] {
             let address = writer.value(key)?;
-            ensure!(address == format!("127.0.0.1:{port}"), "{key} listens on {address}");
+            ensure!(
+                address == format!("127.0.0.1:{port}"),
+                "{key} listens on {address}"
+            );
         }
         self.running.writer = Some(writer);
         Ok(())
@@ -223,22 +240,35 @@ impl TestEnv {
     /// Returns the Writer's endpoint for appenders and readers.
     pub(crate) fn writer_endpoint(&self) -> Endpoint {
         let addresses = self.api.addresses.clone();
-        Endpoint { service: TargetService::Writer, connect: self.identities.user(), addresses }
+        Endpoint {
+            service: TargetService::Writer,
+            connect: self.identities.user(),
+            addresses,
+        }
     }
 
     /// Returns the local endpoint of the application's pusher.
     pub(crate) fn local_endpoint(&self) -> Endpoint {
         let addresses = vec![loopback(self.ports.local)];
-        Endpoint { service: TargetService::Local, connect: Arc::new(TcpConnect), addresses }
+        Endpoint {
+            service: TargetService::Local,
+            connect: Arc::new(TcpConnect),
+            addresses,
+        }
     }
 
     /// Returns the configuration for readers.
     pub(crate) fn reader_config(&self) -> anyhow::Result<ReaderConfig> {
-        let plain = HttpSettings { allows_plain_http: true, ..HttpSettings::default() };
+        let plain = HttpSettings {
+            allows_plain_http: true,
+            ..HttpSettings::default()
+        };
         Ok(ReaderConfig {
             writer: self.writer_endpoint(),
             local: self.local_endpoint(),
-            fetcher: Fetcher::new().with_directory(self.dir.join("objects")).with_http(plain)?,
+            fetcher: Fetcher::new()
+                .with_directory(self.dir.join("objects"))
+                .with_http(plain)?,
             entropy: Arc::new(SystemEntropy),
             store_is_faulty: false,
         })
@@ -265,7 +295,9 @@ impl TestEnv {
         let database =
             Connection::open_with_flags(self.database(), OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         let query = "SELECT offset FROM positions WHERE cursor = ?1";
-        Ok(database.query_row(query, [stream], |row| row.get(0)).optional()?)
+        Ok(database
+            .query_row(query, [stream], |row| row.get(0))
+            .optional()?)
     }
 
     /// Returns the application's rows and position from one transaction.
@@ -280,7 +312,9 @@ impl TestEnv {
             rows.collect::<Result<_, _>>()?
         };
         let query = "SELECT offset FROM positions WHERE cursor = ?1";
-        let position = transaction.query_row(query, [stream], |row| row.get(0)).optional()?;
+        let position = transaction
+            .query_row(query, [stream], |row| row.get(0))
+            .optional()?;
         Ok((rows, position))
     }
 }
@@ -327,8 +361,14 @@ impl Ports {
 /// Describes a Writer with TLS on fixed ports.
 fn writer_spec(dir: &TestDir, ports: Ports, tls: &Identities) -> anyhow::Result<ProcessSpec> {
     Ok(writer::spec(program("pyramid-writer")?, dir)?
-        .flags([("--data-dir", dir.join(DATA_DIR).display()), ("--tls", tls.writer.display())])
-        .flags([("--listen", loopback(ports.writer)), ("--admin-listen", loopback(ports.admin))])
+        .flags([
+            ("--data-dir", dir.join(DATA_DIR).display()),
+            ("--tls", tls.writer.display()),
+        ])
+        .flags([
+            ("--listen", loopback(ports.writer)),
+            ("--admin-listen", loopback(ports.admin)),
+        ])
         .flags([SMALL_SEGMENTS, ("--chunk-bytes", CHUNK_BYTES)])
         .through("env", ALLOCATOR_ENV))
 }
@@ -343,7 +383,10 @@ pub(crate) fn application_spec(
 ) -> anyhow::Result<ProcessSpec> {
     let (program, first) = command.split_first().context("the command is empty")?;
     let spec = ProcessSpec::new("application", program, "listening on ", dir).args(first);
-    Ok(spec.flags([("--listen", loopback(port)), ("--database", database.display().to_string())]))
+    Ok(spec.flags([
+        ("--listen", loopback(port)),
+        ("--database", database.display().to_string()),
+    ]))
 }
 
 /// Returns the command that starts the application, and the target at which it receives pushes.

@@ -48,7 +48,10 @@ async fn pushers_stay_attached_and_idle_during_trims() {
 async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     // The Watch calls of 300 pushers reserve 300 MiB.
     let spec = writer::spec(program("pyramid-writer")?, dir)?.flags([SMALL_SEGMENTS]);
-    let writer = spec.flags([("--max-memory-bytes", 4_u64 << 30)]).start().await?;
+    let writer = spec
+        .flags([("--max-memory-bytes", 4_u64 << 30)])
+        .start()
+        .await?;
     let api = WriterApi::of(&writer)?;
     api.bootstrap().await?;
     let others = (1..count * 10 / 3).map(|number| format!("stream-{number}"));
@@ -59,7 +62,10 @@ async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     let mut load = TrimWorkload::start(&writer, api.calls()?, count).await?;
     let end = load.session.append(TRIM_STREAM, 2 * count).await?;
 
-    log_line(&format!("trims: {count} pushers, {} streams", streams.len()));
+    log_line(&format!(
+        "trims: {count} pushers, {} streams",
+        streams.len()
+    ));
     load.measure("no pushers").await?;
     let mut pushers = Vec::new();
     for number in 0..count {
@@ -72,18 +78,26 @@ async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     load.session.append(TRIM_STREAM, 1).await?;
     for pusher in &mut pushers {
         let watched = next(&mut pusher.watch).await?.streams;
-        let offsets: Vec<_> = watched.iter().map(|one| one.next.map(|at| at.offset)).collect();
+        let offsets: Vec<_> = watched
+            .iter()
+            .map(|one| one.next.map(|at| at.offset))
+            .collect();
         ensure!(offsets == [Some(end + 1)], "{watched:?}");
         let item = next(&mut pusher.read).await?.item;
         ensure!(matches!(item, Some(Item::Batches(_))), "{item:?}");
         let message = pusher.attach.message().now_or_never();
-        ensure!(message.is_none(), "the attachment has changed or ended: {message:?}");
+        ensure!(
+            message.is_none(),
+            "the attachment has changed or ended: {message:?}"
+        );
     }
     writer.kill().await
 }
 
 async fn next<T>(responses: &mut Streaming<T>) -> anyhow::Result<T> {
-    timeout(DEADLINE, responses.message()).await??.context("the call has ended")
+    timeout(DEADLINE, responses.message())
+        .await??
+        .context("the call has ended")
 }
 
 /// Returns the user and system time of all threads of a process.
@@ -106,7 +120,9 @@ impl RawAppendSession {
         let records = Records::from_values((0..count).map(|_| [7; 100]))?;
         self.requests.send(records.request(stream)).await?;
         let result = next(&mut self.responses).await?.result;
-        let Some(AppendResult::Appended(appended)) = result else { anyhow::bail!("{result:?}") };
+        let Some(AppendResult::Appended(appended)) = result else {
+            anyhow::bail!("{result:?}")
+        };
         Ok(appended.next_offset())
     }
 }
@@ -127,9 +143,21 @@ impl<'a> TrimWorkload<'a> {
         rounds: u32,
     ) -> anyhow::Result<Self> {
         let (requests, receiver) = mpsc::channel(1);
-        let responses = client.append(ReceiverStream::new(receiver)).await?.into_inner();
-        let session = RawAppendSession { requests, responses };
-        Ok(Self { writer, client, session, rounds, first_offset: 0 })
+        let responses = client
+            .append(ReceiverStream::new(receiver))
+            .await?
+            .into_inner();
+        let session = RawAppendSession {
+            requests,
+            responses,
+        };
+        Ok(Self {
+            writer,
+            client,
+            session,
+            rounds,
+            first_offset: 0,
+        })
     }
 
     /// Prints the latency of appends, and the Writer's CPU time per append including the trims.
@@ -148,7 +176,9 @@ impl<'a> TrimWorkload<'a> {
             let [p50, p99] = [50, 99].map(|percent| latencies[latencies.len() * percent / 100]);
             let cpu = cpu / (self.rounds * APPENDS_PER_TRIM);
             let name = format!("{name}, {}", if with_trim { "trims" } else { "no trims" });
-            log_line(&format!("{name:>20}: append p50 {p50:.2?}, p99 {p99:.2?}, CPU {cpu:.2?}"));
+            log_line(&format!(
+                "{name:>20}: append p50 {p50:.2?}, p99 {p99:.2?}, CPU {cpu:.2?}"
+            ));
         }
         Ok(())
     }
@@ -162,7 +192,13 @@ impl<'a> TrimWorkload<'a> {
             if with_trim {
                 self.first_offset += 1;
                 let (stream, first_offset) = (TRIM_STREAM.to_owned(), self.first_offset);
-                self.client.trim(pb::TrimRequest { stream, stream_id: None, first_offset }).await?;
+                self.client
+                    .trim(pb::TrimRequest {
+                        stream,
+                        stream_id: None,
+                        first_offset,
+                    })
+                    .await?;
             }
             anyhow::Ok(())
         };
@@ -194,24 +230,50 @@ impl SimulatedPusher {
         end: u64,
     ) -> anyhow::Result<Self> {
         let (subscription, pod) = (SUBSCRIPTION.to_owned(), format!("pod-{number}"));
-        let hello = pb::AttachHello { subscription, pod, ..Default::default() };
+        let hello = pb::AttachHello {
+            subscription,
+            pod,
+            ..Default::default()
+        };
         let reports = stream::repeat(()).then(|()| sleep(REPORT_INTERVAL));
         let reports = reports.map(|()| attach_request::Message::Report(Default::default()));
         let messages = stream::iter([attach_request::Message::Hello(hello)]).chain(reports);
-        let requests = messages.map(|message| pb::AttachRequest { message: Some(message) });
-        let (stream, start) = (TRIM_STREAM.to_owned(), Some(pb::read_request::Start::Offset(end)));
-        let read = pb::ReadRequest { stream, start, follow: true, ..Default::default() };
+        let requests = messages.map(|message| pb::AttachRequest {
+            message: Some(message),
+        });
+        let (stream, start) = (
+            TRIM_STREAM.to_owned(),
+            Some(pb::read_request::Start::Offset(end)),
+        );
+        let read = pb::ReadRequest {
+            stream,
+            start,
+            follow: true,
+            ..Default::default()
+        };
         let mut pusher = Self {
             attach: client.attach(requests).await?.into_inner(),
-            watch: client.watch(pb::WatchRequest { streams: streams.to_vec() }).await?.into_inner(),
+            watch: client
+                .watch(pb::WatchRequest {
+                    streams: streams.to_vec(),
+                })
+                .await?
+                .into_inner(),
             read: client.read(read).await?.into_inner(),
         };
         let message = next(&mut pusher.attach).await?.message;
         let Some(attach_response::Message::Assignment(assigned)) = message else {
             anyhow::bail!("{message:?}");
         };
-        let existing = assigned.streams.iter().filter(|one| one.stream_id.is_some()).count();
-        ensure!(existing == streams.len(), "only {existing} streams are assigned");
+        let existing = assigned
+            .streams
+            .iter()
+            .filter(|one| one.stream_id.is_some())
+            .count();
+        ensure!(
+            existing == streams.len(),
+            "only {existing} streams are assigned"
+        );
         next(&mut pusher.watch).await?;
         while !matches!(next(&mut pusher.read).await?.item, Some(Item::CaughtUp(_))) {}
         Ok(pusher)

@@ -15,8 +15,14 @@ const E2E_CRATE: &str = "pyramid-e2e";
 const TEST_ONLY_FEATURES: [&str; 2] = ["canary", "fuzz"];
 
 /// Packages that the CLI needs only with its default features.
-const OPTIONAL_IN_CLI: [&str; 6] =
-    ["aws-sdk-s3", "aws-config", "object_store", "kube", "k8s-openapi", "schemars"];
+const OPTIONAL_IN_CLI: [&str; 6] = [
+    "aws-sdk-s3",
+    "aws-config",
+    "object_store",
+    "kube",
+    "k8s-openapi",
+    "schemars",
+];
 
 /// The only places that may name openraft's types, so that an upgrade touches few files.
 const OPENRAFT_PATHS: [&str; 3] = [
@@ -33,15 +39,26 @@ fn metadata() -> Value {
         .current_dir(root())
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// Returns the target triple of this machine.
 fn host_triple() -> String {
-    let output = Command::new("rustc").arg("-vV").current_dir(root()).output().unwrap();
+    let output = Command::new("rustc")
+        .arg("-vV")
+        .current_dir(root())
+        .output()
+        .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    text.lines().find_map(|line| line.strip_prefix("host: ")).unwrap().to_owned()
+    text.lines()
+        .find_map(|line| line.strip_prefix("host: "))
+        .unwrap()
+        .to_owned()
 }
 
 /// Returns the packages that link the end-to-end crate outside of tests.
@@ -51,7 +68,10 @@ fn e2e_crate_dependents(metadata: &Value) -> Vec<String> {
         let mut dependencies = package["dependencies"].as_array().unwrap().iter();
         dependencies.any(|it| it["name"] == E2E_CRATE && it["kind"] != "dev")
     };
-    packages.filter(links_e2e).map(|package| package["name"].as_str().unwrap().to_owned()).collect()
+    packages
+        .filter(links_e2e)
+        .map(|package| package["name"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Returns the packages that enable a test-only feature by default.
@@ -59,28 +79,52 @@ fn test_feature_violations(metadata: &Value) -> Vec<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().unwrap().iter();
     let is_special = |node: &&Value| {
         let features = node["features"].as_array().unwrap();
-        TEST_ONLY_FEATURES.iter().any(|special| features.contains(&(*special).into()))
+        TEST_ONLY_FEATURES
+            .iter()
+            .any(|special| features.contains(&(*special).into()))
     };
-    nodes.filter(is_special).map(|node| node["id"].as_str().unwrap()).collect()
+    nodes
+        .filter(is_special)
+        .map(|node| node["id"].as_str().unwrap())
+        .collect()
 }
 
 /// Returns the lines of `cargo tree` for a build without tests.
 fn build_tree(arguments: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--edges", "normal,build", "--prefix", "none"])
+        .args([
+            "tree",
+            "--locked",
+            "--edges",
+            "normal,build",
+            "--prefix",
+            "none",
+        ])
         .args(arguments)
         .current_dir(root())
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 fn openraft_violations(files: &[RepoFile]) -> Vec<String> {
     files
         .iter()
         .filter(|file| file.has_extension(&["rs"]))
-        .filter(|file| !OPENRAFT_PATHS.iter().any(|place| file.path.starts_with(place)))
+        .filter(|file| {
+            !OPENRAFT_PATHS
+                .iter()
+                .any(|place| file.path.starts_with(place))
+        })
         .filter(|file| {
             let path = ["openraft", "::"].concat();
             let import = ["use ", "openraft", ";"].concat();
@@ -95,8 +139,13 @@ fn e2e_crate_is_only_a_dev_dependency() {
     let metadata = metadata();
     assert_no_problems(&e2e_crate_dependents(&metadata));
     let packages = metadata["packages"].as_array().unwrap();
-    let mut dependencies = packages.iter().flat_map(|it| it["dependencies"].as_array().unwrap());
-    assert!(dependencies.any(|it| it["name"] == E2E_CRATE), "{E2E_CRATE} is unused");
+    let mut dependencies = packages
+        .iter()
+        .flat_map(|it| it["dependencies"].as_array().unwrap());
+    assert!(
+        dependencies.any(|it| it["name"] == E2E_CRATE),
+        "{E2E_CRATE} is unused"
+    );
 }
 
 #[test]
@@ -106,17 +155,26 @@ fn testing_features_are_off_by_default() {
     let packages = metadata["packages"].as_array().unwrap();
     for special in TEST_ONLY_FEATURES {
         let has_it = |package: &Value| !package["features"][special].is_null();
-        assert!(packages.iter().any(has_it), "no package has the feature {special}");
+        assert!(
+            packages.iter().any(has_it),
+            "no package has the feature {special}"
+        );
     }
 }
 
 #[test]
 fn cli_builds_without_s3_and_kubernetes() {
     let tree = build_tree(&["--package", "pyramid", "--no-default-features"]);
-    let packages: BTreeSet<&str> = tree.iter().filter_map(|line| line.split(' ').next()).collect();
+    let packages: BTreeSet<&str> = tree
+        .iter()
+        .filter_map(|line| line.split(' ').next())
+        .collect();
     assert!(packages.contains("pyramid-writer"), "{packages:?}");
     for name in OPTIONAL_IN_CLI {
-        assert!(!packages.contains(name), "the CLI needs {name} without its default features");
+        assert!(
+            !packages.contains(name),
+            "the CLI needs {name} without its default features"
+        );
     }
 }
 

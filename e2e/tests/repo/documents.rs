@@ -42,11 +42,17 @@ fn file_references(line: &str) -> impl Iterator<Item = &str> {
     let comment = if is_comment { line } else { "" };
     let words = comment.split(|c: char| !c.is_ascii_alphanumeric() && !"_-./".contains(c));
     // The rest of a URL starts with two slashes.
-    words.filter(|word| !word.starts_with("//")).filter_map(|word| {
-        let name = word.rsplit("./").next()?.trim_matches('/').trim_end_matches('.');
-        let extension = Path::new(name).extension()?.to_str()?;
-        SOURCE_EXTENSIONS.contains(&extension).then_some(name)
-    })
+    words
+        .filter(|word| !word.starts_with("//"))
+        .filter_map(|word| {
+            let name = word
+                .rsplit("./")
+                .next()?
+                .trim_matches('/')
+                .trim_end_matches('.');
+            let extension = Path::new(name).extension()?.to_str()?;
+            SOURCE_EXTENSIONS.contains(&extension).then_some(name)
+        })
 }
 
 /// Returns the number of embedded files, and those that differ from their source.
@@ -67,7 +73,10 @@ fn stale_embedded_files(files: &[RepoFile]) -> (usize, Vec<String>) {
                 .skip(1)
                 .take_while(|line| *line != "```")
                 .collect();
-            let code = files.iter().find(|file| file.path == source).map(RepoFile::text);
+            let code = files
+                .iter()
+                .find(|file| file.path == source)
+                .map(RepoFile::text);
             if code.map(|code| code.lines().collect()) != Some(block) {
                 problems.push(format!("{}: the block is not {source}", file.path));
             }
@@ -88,7 +97,10 @@ fn embedded_code_matches_its_source() {
     let files = checkout();
     let (printed, problems) = stale_embedded_files(&files);
     assert_no_problems(&problems);
-    assert_eq!(printed, 5, "the number of files that documents print after {EMBED_MARKER:?}");
+    assert_eq!(
+        printed, 5,
+        "the number of files that documents print after {EMBED_MARKER:?}"
+    );
 }
 
 const ERRORS_PAGE: &str = "docs/reference/errors.md";
@@ -117,7 +129,10 @@ fn string_literal_lines(files: &[RepoFile]) -> String {
     for file in sources {
         let (mut text, mut joined) = (String::new(), false);
         let is_comment = |line: &&str| line.trim_start().starts_with("//");
-        for line in strip_tests(file.text()).lines().filter(|line| !is_comment(line)) {
+        for line in strip_tests(file.text())
+            .lines()
+            .filter(|line| !is_comment(line))
+        {
             let line = if joined { line.trim_start() } else { line };
             joined = line.ends_with('\\');
             text.push_str(line.strip_suffix('\\').unwrap_or(line));
@@ -136,13 +151,18 @@ fn string_literal_lines(files: &[RepoFile]) -> String {
 
 /// Strips the test module from the end of a source file.
 fn strip_tests(source: &str) -> &str {
-    source.split_once("#[cfg(test)]\nmod tests {").map_or(source, |(program, _tests)| program)
+    source
+        .split_once("#[cfg(test)]\nmod tests {")
+        .map_or(source, |(program, _tests)| program)
 }
 
 /// Returns the number of quoted messages, and those that no program prints.
 fn unknown_messages(files: &[RepoFile]) -> (usize, Vec<String>) {
     let texts = string_literal_lines(files);
-    let document = files.iter().find(|file| file.path == ERRORS_PAGE).map_or("", RepoFile::text);
+    let document = files
+        .iter()
+        .find(|file| file.path == ERRORS_PAGE)
+        .map_or("", RepoFile::text);
     let mut count = 0;
     let mut problems = Vec::new();
     for (number, message) in quoted_messages(document) {
@@ -150,7 +170,9 @@ fn unknown_messages(files: &[RepoFile]) -> (usize, Vec<String>) {
         let mut parts: Vec<&str> = message.split(PLACEHOLDER).map(str::trim).collect();
         parts.retain(|part| part.len() >= FRAGMENT_LEN_MIN);
         if parts.is_empty() || parts.iter().any(|part| !texts.contains(part)) {
-            problems.push(format!("{ERRORS_PAGE}:{number}: nothing prints `{message}`"));
+            problems.push(format!(
+                "{ERRORS_PAGE}:{number}: nothing prints `{message}`"
+            ));
         }
     }
     (count, problems)
@@ -158,14 +180,31 @@ fn unknown_messages(files: &[RepoFile]) -> (usize, Vec<String>) {
 
 /// Returns the number of refusal reasons, and those that the document does not mention.
 fn undocumented_reasons(files: &[RepoFile]) -> (usize, Vec<String>) {
-    let text = |path| files.iter().find(|file| file.path == path).map_or("", RepoFile::text);
-    let (_, reasons) = text(REASONS_PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
+    let text = |path| {
+        files
+            .iter()
+            .find(|file| file.path == path)
+            .map_or("", RepoFile::text)
+    };
+    let (_, reasons) = text(REASONS_PROTO)
+        .split_once("\nenum Reason {\n")
+        .unwrap_or_default();
     let (reasons, _) = reasons.split_once("\n}\n").unwrap_or_default();
-    let names = reasons.lines().filter_map(|line| line.trim().split_once(" = "));
-    let names = names.map(|(name, _)| name).filter(|name| *name != "REASON_UNSPECIFIED");
+    let names = reasons
+        .lines()
+        .filter_map(|line| line.trim().split_once(" = "));
+    let names = names
+        .map(|(name, _)| name)
+        .filter(|name| *name != "REASON_UNSPECIFIED");
     let is_explained = |name: &str| text(ERRORS_PAGE).contains(&format!("`{name}`"));
     let count = names.clone().count();
-    (count, names.filter(|name| !is_explained(name)).map(ToOwned::to_owned).collect())
+    (
+        count,
+        names
+            .filter(|name| !is_explained(name))
+            .map(ToOwned::to_owned)
+            .collect(),
+    )
 }
 
 #[test]
@@ -198,11 +237,18 @@ fn metric_names(text: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the number of metric names that are mentioned, and those that do not exist.
 fn unknown_metrics(files: &[RepoFile]) -> (usize, Vec<String>) {
-    let document = files.iter().find(|file| file.path == METRICS_PAGE).map_or("", RepoFile::text);
-    let names = document.lines().filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'));
+    let document = files
+        .iter()
+        .find(|file| file.path == METRICS_PAGE)
+        .map_or("", RepoFile::text);
+    let names = document
+        .lines()
+        .filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'));
     let known: BTreeSet<&str> = names.collect();
     let is_known = |name: &str| {
-        let of_histogram = HISTOGRAM_SUFFIXES.iter().find_map(|end| name.strip_suffix(end));
+        let of_histogram = HISTOGRAM_SUFFIXES
+            .iter()
+            .find_map(|end| name.strip_suffix(end));
         known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))
     };
     let mentions_metrics = |file: &&RepoFile| {
@@ -231,15 +277,31 @@ fn mentioned_metrics_exist() {
 #[test]
 fn chart_and_keda_example_use_only_stable_metrics() {
     let files = checkout();
-    let page = files.iter().find(|file| file.path == METRICS_PAGE).unwrap().text();
-    let entries = page.split("\n### `").filter_map(|entry| entry.split_once("`\n\n"));
-    let stable: BTreeSet<&str> =
-        entries.filter(|(_, text)| text.contains(". Stable.\n")).map(|(name, _)| name).collect();
+    let page = files
+        .iter()
+        .find(|file| file.path == METRICS_PAGE)
+        .unwrap()
+        .text();
+    let entries = page
+        .split("\n### `")
+        .filter_map(|entry| entry.split_once("`\n\n"));
+    let stable: BTreeSet<&str> = entries
+        .filter(|(_, text)| text.contains(". Stable.\n"))
+        .map(|(name, _)| name)
+        .collect();
     let is_user = |file: &&RepoFile| {
         file.path.starts_with("helm/") || file.path.starts_with("docs/examples/keda/")
     };
-    let used = files.iter().filter(is_user).flat_map(|file| metric_names(file.text()));
-    let used: BTreeSet<&str> = used.map(|it| it.strip_suffix("_bucket").unwrap_or(it)).collect();
+    let used = files
+        .iter()
+        .filter(is_user)
+        .flat_map(|file| metric_names(file.text()));
+    let used: BTreeSet<&str> = used
+        .map(|it| it.strip_suffix("_bucket").unwrap_or(it))
+        .collect();
     let diagnostic: Vec<_> = used.difference(&stable).collect();
-    assert!(diagnostic.is_empty(), "end the help texts of {diagnostic:?} with `. Stable`");
+    assert!(
+        diagnostic.is_empty(),
+        "end the help texts of {diagnostic:?} with `. Stable`"
+    );
 }

@@ -11,7 +11,11 @@ fn machine_paths(files: &[RepoFile]) -> Vec<String> {
     for file in files.iter().filter(|file| file.path != "Cargo.lock") {
         for (number, line) in file.text().lines().enumerate() {
             if MACHINE_DIRS.iter().any(|dir| mentions_dir(line, dir)) {
-                problems.push(format!("{}:{} has a machine-specific path", file.path, number + 1));
+                problems.push(format!(
+                    "{}:{} has a machine-specific path",
+                    file.path,
+                    number + 1
+                ));
             }
         }
     }
@@ -37,7 +41,9 @@ const TEMPLATES_DIR: &str = "helm/pyramid/templates/";
 const LABELS_INCLUDE: &str = "include \"pyramid.labels\"";
 
 fn templates(files: &[RepoFile]) -> impl Iterator<Item = &RepoFile> {
-    files.iter().filter(|file| file.path.starts_with(TEMPLATES_DIR))
+    files
+        .iter()
+        .filter(|file| file.path.starts_with(TEMPLATES_DIR))
 }
 
 /// Returns the roles that can create tokens for any service account. An API server token carries
@@ -48,13 +54,16 @@ fn unrestricted_token_roles(files: &[RepoFile]) -> Vec<String> {
         rules.map(move |rule| (&file.path, rule))
     });
     // The test's Pod only requests tokens for the account that it already has.
-    let accounts =
-        ["resourceNames: [\"default\"]", "\"resourceNames\" (list \"pyramid-self-test\")"];
+    let accounts = [
+        "resourceNames: [\"default\"]",
+        "\"resourceNames\" (list \"pyramid-self-test\")",
+    ];
     let is_open = |rule: &str| {
         rule.contains("\"serviceaccounts/token\"") && !accounts.iter().any(|it| rule.contains(it))
     };
     let open = rules.filter(|(_, rule)| is_open(rule));
-    open.map(|(path, _)| format!("{path}: a role allows tokens for all service accounts")).collect()
+    open.map(|(path, _)| format!("{path}: a role allows tokens for all service accounts"))
+        .collect()
 }
 
 /// Returns labels that are written next to the common ones. A chart value could repeat the key, and
@@ -63,7 +72,9 @@ fn conflicting_labels(files: &[RepoFile]) -> Vec<String> {
     let indentation = |line: &str| line.len() - line.trim_start().len();
     let lines = templates(files).flat_map(|file| {
         let text = file.text();
-        text.lines().zip(text.lines().skip(1)).map(move |lines| (&file.path, lines))
+        text.lines()
+            .zip(text.lines().skip(1))
+            .map(move |lines| (&file.path, lines))
     });
     let beside = lines.filter(|(_, (line, next))| {
         line.contains(LABELS_INCLUDE) && indentation(line) == indentation(next)

@@ -14,7 +14,10 @@ const CONDITION_SOURCE: &str = "crds/src/condition.rs";
 const OPERATOR_SOURCES: &str = "operator/src/";
 
 fn file_text<'a>(files: &'a [RepoFile], path: &str) -> &'a str {
-    files.iter().find(|file| file.path == path).map_or("", RepoFile::text)
+    files
+        .iter()
+        .find(|file| file.path == path)
+        .map_or("", RepoFile::text)
 }
 
 /// Returns the spans between backticks in a line.
@@ -36,7 +39,11 @@ fn quoted_tests(document: &str) -> impl Iterator<Item = (usize, &str)> {
 fn functions(files: &[RepoFile]) -> BTreeMap<&str, Vec<&RepoFile>> {
     let mut functions: BTreeMap<&str, Vec<&RepoFile>> = BTreeMap::new();
     for file in files.iter().filter(|file| file.has_extension(&["rs"])) {
-        let found = file.text().split("fn ").skip(1).filter_map(|rest| rest.split_once('('));
+        let found = file
+            .text()
+            .split("fn ")
+            .skip(1)
+            .filter_map(|rest| rest.split_once('('));
         for (name, _) in found {
             functions.entry(name).or_default().push(file);
         }
@@ -84,25 +91,41 @@ fn first_column<'a>(document: &'a str, heading: &str) -> BTreeSet<&'a str> {
 
 /// Returns all condition reasons.
 fn reasons(files: &[RepoFile]) -> BTreeSet<&str> {
-    let (_, rest) =
-        file_text(files, CONDITION_SOURCE).split_once("pub mod reasons {\n").unwrap_or_default();
+    let (_, rest) = file_text(files, CONDITION_SOURCE)
+        .split_once("pub mod reasons {\n")
+        .unwrap_or_default();
     let (module, _) = rest.split_once("\n}\n").unwrap_or_default();
-    let constants = module.lines().filter_map(|line| line.split_once(": &str = \""));
-    constants.filter_map(|(_, value)| value.strip_suffix("\";")).collect()
+    let constants = module
+        .lines()
+        .filter_map(|line| line.split_once(": &str = \""));
+    constants
+        .filter_map(|(_, value)| value.strip_suffix("\";"))
+        .collect()
 }
 
 /// Returns undocumented reasons, and documented ones that do not exist.
 fn reason_mismatches(files: &[RepoFile]) -> Vec<String> {
     let reasons = reasons(files);
     let explained = first_column(file_text(files, CONDITIONS_DOC), "## Conditions");
-    let missing = reasons.difference(&explained).map(|name| format!("{name} is not explained"));
-    let stale = explained.difference(&reasons).map(|name| format!("{name} is not a reason"));
-    missing.chain(stale).map(|problem| format!("{CONDITIONS_DOC}: {problem}")).collect()
+    let missing = reasons
+        .difference(&explained)
+        .map(|name| format!("{name} is not explained"));
+    let stale = explained
+        .difference(&reasons)
+        .map(|name| format!("{name} is not a reason"));
+    missing
+        .chain(stale)
+        .map(|problem| format!("{CONDITIONS_DOC}: {problem}"))
+        .collect()
 }
 
 /// Returns undocumented events, and documented ones that the operator never emits.
 fn event_mismatches(files: &[RepoFile]) -> Vec<String> {
-    let sources = || files.iter().filter(|file| file.path.starts_with(OPERATOR_SOURCES));
+    let sources = || {
+        files
+            .iter()
+            .filter(|file| file.path.starts_with(OPERATOR_SOURCES))
+    };
     let mut sent = BTreeSet::new();
     for source in sources() {
         for kind in ["EventType::Normal, \"", "EventType::Warning, \""] {
@@ -116,12 +139,17 @@ fn event_mismatches(files: &[RepoFile]) -> Vec<String> {
         let literal = format!("\"{name}\"");
         reasons.contains(name) || sources().any(|source| source.text().contains(&literal))
     };
-    let missing = sent.difference(&explained).map(|name| format!("{name} is not explained"));
+    let missing = sent
+        .difference(&explained)
+        .map(|name| format!("{name} is not explained"));
     let stale = explained
         .iter()
         .filter(|name| !is_emitted(name))
         .map(|name| format!("{name} is not an event"));
-    missing.chain(stale).map(|problem| format!("{CONDITIONS_DOC}: {problem}")).collect()
+    missing
+        .chain(stale)
+        .map(|problem| format!("{CONDITIONS_DOC}: {problem}"))
+        .collect()
 }
 
 #[test]

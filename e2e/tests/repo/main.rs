@@ -24,8 +24,18 @@ use std::sync::{Arc, LazyLock};
 
 /// The directories that contain source. Users and tools may add anything else to the checkout, such
 /// as `.pyramid` or the settings of an editor.
-const SOURCE_DIRS: [&str; 10] =
-    [".cargo", ".ci", ".github", "crds", "dataplane", "docs", "e2e", "helm", "operator", "sidecar"];
+const SOURCE_DIRS: [&str; 10] = [
+    ".cargo",
+    ".ci",
+    ".github",
+    "crds",
+    "dataplane",
+    "docs",
+    "e2e",
+    "helm",
+    "operator",
+    "sidecar",
+];
 
 /// The source files at the root.
 const ROOT_FILES: [&str; 11] = [
@@ -55,7 +65,10 @@ struct RepoFile {
 
 impl RepoFile {
     fn new(path: &str, text: &str) -> Self {
-        Self { path: path.to_owned(), text: Some(text.to_owned()) }
+        Self {
+            path: path.to_owned(),
+            text: Some(text.to_owned()),
+        }
     }
 
     fn text(&self) -> &str {
@@ -63,13 +76,18 @@ impl RepoFile {
     }
 
     fn has_extension(&self, extensions: &[&str]) -> bool {
-        let extension = Path::new(&self.path).extension().and_then(|extension| extension.to_str());
+        let extension = Path::new(&self.path)
+            .extension()
+            .and_then(|extension| extension.to_str());
         extension.is_some_and(|extension| extensions.contains(&extension))
     }
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .unwrap()
+        .to_owned()
 }
 
 /// Returns all source files, sorted by path. They are read once for all tests.
@@ -79,8 +97,11 @@ fn checkout() -> Arc<[RepoFile]> {
 }
 
 fn read_sources(root: &Path) -> Vec<RepoFile> {
-    let mut pending: Vec<String> =
-        SOURCE_DIRS.into_iter().chain(ROOT_FILES).map(str::to_owned).collect();
+    let mut pending: Vec<String> = SOURCE_DIRS
+        .into_iter()
+        .chain(ROOT_FILES)
+        .map(str::to_owned)
+        .collect();
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         let file_type = fs::symlink_metadata(root.join(&path)).unwrap().file_type();

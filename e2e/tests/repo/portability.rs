@@ -41,7 +41,14 @@ const LINUX_TOOLS: &[&str] = &[
     "flock",
     "sha256sum",
 ];
-const NEWER_MAKE: &[&str] = &[".ONESHELL", ".SHELLFLAGS", "::=", "&:", "$(file ", "undefine "];
+const NEWER_MAKE: &[&str] = &[
+    ".ONESHELL",
+    ".SHELLFLAGS",
+    "::=",
+    "&:",
+    "$(file ",
+    "undefine ",
+];
 
 /// The Rust files that `make check` compiles may name `/proc` only if their paths start like this.
 const PROC_USERS: &[&str] = &[
@@ -61,8 +68,9 @@ const PROC_USERS: &[&str] = &[
 /// Returns what this file must not contain outside of comments.
 fn forbidden_texts(file: &RepoFile) -> Vec<&'static str> {
     let is_among = |starts: &[&str]| starts.iter().any(|start| file.path.starts_with(start));
-    let is_checked =
-        ["/src/", "/tests/it/", "/tests/repo/"].iter().any(|it| file.path.contains(it));
+    let is_checked = ["/src/", "/tests/it/", "/tests/repo/"]
+        .iter()
+        .any(|it| file.path.contains(it));
     if is_among(&SCRIPTS) {
         [NEWER_BASH, LINUX_TOOLS].concat()
     } else if file.path == "Makefile" || file.has_extension(&["mk"]) {
@@ -76,11 +84,22 @@ fn forbidden_texts(file: &RepoFile) -> Vec<&'static str> {
 
 fn unportable_lines(file: &RepoFile) -> Vec<String> {
     let forbidden = forbidden_texts(file);
-    let is_comment = |line: &str| ["#", "//"].iter().any(|it| line.trim_start().starts_with(it));
-    let code = file.text().lines().zip(1..).filter(|(line, _)| !is_comment(line));
+    let is_comment = |line: &str| {
+        ["#", "//"]
+            .iter()
+            .any(|it| line.trim_start().starts_with(it))
+    };
+    let code = file
+        .text()
+        .lines()
+        .zip(1..)
+        .filter(|(line, _)| !is_comment(line));
     let problems = code.filter_map(|(line, number)| {
         let text = forbidden.iter().find(|text| line.contains(*text))?;
-        Some(format!("{}:{number} uses `{text}`, which macOS lacks", file.path))
+        Some(format!(
+            "{}:{number} uses `{text}`, which macOS lacks",
+            file.path
+        ))
     });
     problems.collect()
 }
@@ -90,13 +109,21 @@ fn readme_commands_use_nothing_that_macos_lacks() {
     let files = checkout();
     assert_no_problems(&files.iter().flat_map(unportable_lines).collect::<Vec<_>>());
     for start in SCRIPTS.iter().chain(PROC_USERS) {
-        assert!(files.iter().any(|file| file.path.starts_with(start)), "{start} does not exist");
+        assert!(
+            files.iter().any(|file| file.path.starts_with(start)),
+            "{start} does not exist"
+        );
     }
-    for (path, text) in
-        [(SCRIPTS[1], "mapfile"), ("Makefile", ".ONESHELL"), ("sidecar/tests/it/a.rs", "/proc/")]
-    {
+    for (path, text) in [
+        (SCRIPTS[1], "mapfile"),
+        ("Makefile", ".ONESHELL"),
+        ("sidecar/tests/it/a.rs", "/proc/"),
+    ] {
         let problems = unportable_lines(&RepoFile::new(path, &format!("# {text}\n{text}")));
-        assert_eq!(problems, [format!("{path}:2 uses `{text}`, which macOS lacks")]);
+        assert_eq!(
+            problems,
+            [format!("{path}:2 uses `{text}`, which macOS lacks")]
+        );
     }
 }
 
@@ -104,6 +131,10 @@ fn readme_commands_use_nothing_that_macos_lacks() {
 fn paths_differ_in_more_than_case() {
     let mut paths = BTreeSet::new();
     for file in checkout().iter() {
-        assert!(paths.insert(file.path.to_lowercase()), "{} collides on macOS", file.path);
+        assert!(
+            paths.insert(file.path.to_lowercase()),
+            "{} collides on macOS",
+            file.path
+        );
     }
 }

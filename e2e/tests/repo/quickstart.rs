@@ -26,11 +26,19 @@ fn dockerfile_compiles_with_the_pinned_toolchain() {
 #[test]
 fn docker_context_has_the_crates_and_cargo_config() {
     let rules = read(".dockerignore");
-    let included: Vec<&str> = rules.lines().filter_map(|line| line.strip_prefix('!')).collect();
+    let included: Vec<&str> = rules
+        .lines()
+        .filter_map(|line| line.strip_prefix('!'))
+        .collect();
     let manifest = read("Cargo.toml");
-    let members = between(&manifest, "members = [", ']').split('"').skip(1).step_by(2);
+    let members = between(&manifest, "members = [", ']')
+        .split('"')
+        .skip(1)
+        .step_by(2);
     for path in members.chain([".cargo/config.toml"]) {
-        let is_included = included.iter().any(|prefix| Path::new(path).starts_with(prefix));
+        let is_included = included
+            .iter()
+            .any(|prefix| Path::new(path).starts_with(prefix));
         assert!(is_included, "add !{path} to .dockerignore");
     }
 }
@@ -39,7 +47,9 @@ fn docker_context_has_the_crates_and_cargo_config() {
 fn every_image_disables_transparent_huge_pages() {
     let dockerfile = read("Dockerfile");
     let stages = || dockerfile.split("\nFROM ");
-    let base = stages().find(|stage| stage.starts_with("scratch AS base\n")).unwrap();
+    let base = stages()
+        .find(|stage| stage.starts_with("scratch AS base\n"))
+        .unwrap();
     assert!(base.contains("\nENV MIMALLOC_ALLOW_THP=0\n"));
     let images = stages().filter(|stage| stage.contains("\nENTRYPOINT "));
     let parents: Vec<&str> = images.filter_map(|stage| stage.split(' ').next()).collect();
@@ -57,5 +67,8 @@ fn examples_let_the_cluster_choose_the_user() {
         .filter(|file| fields.iter().any(|field| file.text().contains(field)))
         .map(|file| file.path.as_str())
         .collect();
-    assert_eq!(with_fixed_user, ["docs/examples/outside-producers/proxy.yaml"]);
+    assert_eq!(
+        with_fixed_user,
+        ["docs/examples/outside-producers/proxy.yaml"]
+    );
 }

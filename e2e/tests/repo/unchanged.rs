@@ -10,7 +10,11 @@ fn passed_test_reruns_after_each_kind_of_change() {
     let at = |path: &str| dir.path().join(path);
     fs::create_dir_all(at("target/deps")).unwrap();
     fs::create_dir(at("e2e")).unwrap();
-    fs::copy(crate::root().join("e2e/run-if-changed.sh"), at("e2e/run-if-changed.sh")).unwrap();
+    fs::copy(
+        crate::root().join("e2e/run-if-changed.sh"),
+        at("e2e/run-if-changed.sh"),
+    )
+    .unwrap();
     // A newly written file can fail with ETXTBSY while another test forks, so link a shell instead.
     for program in ["it-1", "repo-1"] {
         symlink("/bin/sh", at("target/deps").join(program)).unwrap();
@@ -22,7 +26,9 @@ fn passed_test_reruns_after_each_kind_of_change() {
             .arg(at("e2e/run-if-changed.sh"))
             .arg(at("target/deps").join(program))
             .args(["-c", script]);
-        command.env("CARGO_PKG_NAME", "started").envs(code.map(|code| ("PYRAMID_CODE", code)));
+        command
+            .env("CARGO_PKG_NAME", "started")
+            .envs(code.map(|code| ("PYRAMID_CODE", code)));
         command.env("PATH", format!("{}:{}", at("bin").display(), env!("PATH")));
         let output = command.output().unwrap();
         (output.status.code(), output.stdout == b"ran\n")
@@ -56,7 +62,13 @@ fn passed_test_reruns_after_each_kind_of_change() {
     let reader = "#!/bin/sh\n# ../docs/reference/metrics.md\nexec /bin/sh \"$@\"\n";
     fs::write(at("target/reader"), reader).unwrap();
     let install = [at("target/reader"), at("target/deps/it-2")];
-    assert!(Command::new("install").args(install).status().unwrap().success());
+    assert!(
+        Command::new("install")
+            .args(install)
+            .status()
+            .unwrap()
+            .success()
+    );
     fs::create_dir_all(at("docs/reference")).unwrap();
     let ran = [("metrics", "1"), ("other", "1"), ("metrics", "2")].map(|(page, text)| {
         fs::write(at(&format!("docs/reference/{page}.md")), text).unwrap();
@@ -67,5 +79,8 @@ fn passed_test_reruns_after_each_kind_of_change() {
     // Without a fingerprint, the test always runs.
     fs::create_dir(at("bin")).unwrap();
     symlink("/usr/bin/false", at("bin/find")).unwrap();
-    assert_eq!([run("echo ran", None), run("echo ran", None)], [(Some(0), true); 2]);
+    assert_eq!(
+        [run("echo ran", None), run("echo ran", None)],
+        [(Some(0), true); 2]
+    );
 }

@@ -43,8 +43,9 @@ type Check = (&'static str, LocalBoxFuture<'static, ()>);
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a bucket; run `make stores-test STORE=s3://BUCKET/PREFIX`"]
 async fn bucket_works_with_pyramid() -> anyhow::Result<()> {
-    let (url, parent) =
-        variable("PYRAMID_TEST_STORE").and_then(|it| split_url(&it)).context(USAGE)?;
+    let (url, parent) = variable("PYRAMID_TEST_STORE")
+        .and_then(|it| split_url(&it))
+        .context(USAGE)?;
     // The programs inherit these variables, so they and the test reach the same server.
     let options = StoreOptions {
         endpoint: variable("PYRAMID_STORE_ENDPOINT"),
@@ -53,11 +54,16 @@ async fn bucket_works_with_pyramid() -> anyhow::Result<()> {
         credentials_dir: variable("PYRAMID_STORE_CREDENTIALS").map(PathBuf::from),
     };
     let settings = StoreSettings::parse(&url, options.clone())?;
-    let bucket: Arc<dyn ObjectStore> =
-        Arc::new(RetryingStore::new(Box::pin(settings.open()).await?, TRIES_MAX));
+    let bucket: Arc<dyn ObjectStore> = Arc::new(RetryingStore::new(
+        Box::pin(settings.open()).await?,
+        TRIES_MAX,
+    ));
     let prefix = format!("{parent}pyramid-test-{:016x}", rand::random::<u64>());
     log_line(&format!("Testing {settings}, only below {prefix}/"));
-    ensure!(check_access(&*bucket, &prefix).await?, "{prefix}/ is not empty; run the test again");
+    ensure!(
+        check_access(&*bucket, &prefix).await?,
+        "{prefix}/ is not empty; run the test again"
+    );
 
     let root = PrefixedStore::below(&bucket, &prefix);
     let installation =
@@ -65,24 +71,35 @@ async fn bucket_works_with_pyramid() -> anyhow::Result<()> {
     let mut failed = Vec::new();
     for (name, check) in required_checks(&root, installation) {
         let is_passed = passes(check).await;
-        log_line(&format!("{:<8}{name}", if is_passed { "ok" } else { "FAILED" }));
+        log_line(&format!(
+            "{:<8}{name}",
+            if is_passed { "ok" } else { "FAILED" }
+        ));
         if !is_passed {
             failed.push(name);
         }
     }
     // A Writer works without this property, which MinIO lacks.
     let store = PrefixedStore::below(&root, "missing");
-    log_line(if passes(contract::check_conditions_on_missing_object(store).boxed_local()).await {
-        "ok      conditional writes to a missing object"
-    } else {
-        "warning conditional writes to a missing object failed; never delete cluster.json while \
+    log_line(
+        if passes(contract::check_conditions_on_missing_object(store).boxed_local()).await {
+            "ok      conditional writes to a missing object"
+        } else {
+            "warning conditional writes to a missing object failed; never delete cluster.json while \
          a Writer runs"
-    });
+        },
+    );
 
     let deleted = delete_all(&*root).await;
     deleted.with_context(|| format!("the cleanup failed; delete {prefix}/ yourself"))?;
-    log_line(&format!("ok      cleanup: no object is left below {prefix}/"));
-    ensure!(failed.is_empty(), "the bucket failed these checks: {}", failed.join("; "));
+    log_line(&format!(
+        "ok      cleanup: no object is left below {prefix}/"
+    ));
+    ensure!(
+        failed.is_empty(),
+        "the bucket failed these checks: {}",
+        failed.join("; ")
+    );
     log_line("The bucket works with Pyramid.");
     Ok(())
 }
@@ -97,9 +114,18 @@ fn required_checks(root: &Arc<dyn ObjectStore>, mut installation: Installation) 
         installation.lose_data_directory().await;
     };
     vec![
-        ("put, get and delete", contract::check_round_trip(dir("objects")).boxed_local()),
-        ("byte ranges", contract::check_ranges(dir("ranges")).boxed_local()),
-        ("an object as large as a chunk", check_large_object(dir("large")).boxed_local()),
+        (
+            "put, get and delete",
+            contract::check_round_trip(dir("objects")).boxed_local(),
+        ),
+        (
+            "byte ranges",
+            contract::check_ranges(dir("ranges")).boxed_local(),
+        ),
+        (
+            "an object as large as a chunk",
+            check_large_object(dir("large")).boxed_local(),
+        ),
         (
             "conditional writes",
             contract::check_conditions_on_existing_object(dir("conditions")).boxed_local(),
@@ -113,15 +139,28 @@ fn required_checks(root: &Arc<dyn ObjectStore>, mut installation: Installation) 
             contract::check_listing(dir("listings"), &LISTING_KEYS, &LISTING_PREFIXES)
                 .boxed_local(),
         ),
-        ("listings of several pages", check_pagination(dir("pages")).boxed_local()),
-        ("signed URLs", check_signed_url(dir("signed"), ca_file).boxed_local()),
-        ("a Writer: probe, append, ship, replay by a pusher, recover", life_cycle.boxed_local()),
+        (
+            "listings of several pages",
+            check_pagination(dir("pages")).boxed_local(),
+        ),
+        (
+            "signed URLs",
+            check_signed_url(dir("signed"), ca_file).boxed_local(),
+        ),
+        (
+            "a Writer: probe, append, ship, replay by a pusher, recover",
+            life_cycle.boxed_local(),
+        ),
     ]
 }
 
 /// Runs a check. The test harness prints its panic message if the test fails.
 async fn passes(check: LocalBoxFuture<'_, ()>) -> bool {
-    let limited = async { timeout(CHECK_TIMEOUT, check).await.expect("the check has timed out") };
+    let limited = async {
+        timeout(CHECK_TIMEOUT, check)
+            .await
+            .expect("the check has timed out")
+    };
     AssertUnwindSafe(limited).catch_unwind().await.is_ok()
 }
 
@@ -135,7 +174,10 @@ async fn delete_all(store: &dyn ObjectStore) -> anyhow::Result<()> {
         }
         ensure!(objects != deleted, "deleted objects are still listed");
         let deletions = stream::iter(objects.iter().map(|object| store.delete(&object.key)));
-        let results: Vec<_> = deletions.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
+        let results: Vec<_> = deletions
+            .buffer_unordered(CONCURRENT_REQUESTS)
+            .collect()
+            .await;
         results.into_iter().collect::<Result<(), Error>>()?;
         deleted = objects;
     }
@@ -169,7 +211,10 @@ struct PrefixedStore {
 
 impl PrefixedStore {
     fn below(inner: &Arc<dyn ObjectStore>, prefix: &str) -> Arc<dyn ObjectStore> {
-        Arc::new(Self { inner: Arc::clone(inner), directory: format!("{prefix}/") })
+        Arc::new(Self {
+            inner: Arc::clone(inner),
+            directory: format!("{prefix}/"),
+        })
     }
 
     fn full_key(&self, key: &ObjectKey) -> ObjectKey {
@@ -177,7 +222,8 @@ impl PrefixedStore {
     }
 
     fn strip<'k>(&self, key: &'k str) -> &'k str {
-        key.strip_prefix(self.directory.as_str()).expect("the store has returned a foreign key")
+        key.strip_prefix(self.directory.as_str())
+            .expect("the store has returned a foreign key")
     }
 
     /// The contract compares the keys in these two errors.
@@ -197,7 +243,10 @@ impl ObjectStore for PrefixedStore {
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        self.inner.get(&self.full_key(key), range).await.map_err(|error| self.strip_error(error))
+        self.inner
+            .get(&self.full_key(key), range)
+            .await
+            .map_err(|error| self.strip_error(error))
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
@@ -220,7 +269,9 @@ impl ObjectStore for PrefixedStore {
         range: Range<u64>,
         lifetime: Duration,
     ) -> Result<String, Error> {
-        self.inner.locate(&self.full_key(key), range, lifetime).await
+        self.inner
+            .locate(&self.full_key(key), range, lifetime)
+            .await
     }
 }
 
@@ -244,7 +295,10 @@ fn url_is_split_into_bucket_and_path() {
 async fn cleanup_keeps_objects_outside_the_prefix() {
     let bucket: Arc<dyn ObjectStore> = Arc::new(MemoryStore::new());
     for name in ["a/test", "a/test/b", "a/test/c/d", "a/test0/b", "b"] {
-        bucket.put(&contract::key(name), Bytes::new(), Condition::None).await.unwrap();
+        bucket
+            .put(&contract::key(name), Bytes::new(), Condition::None)
+            .await
+            .unwrap();
     }
     let root = PrefixedStore::below(&bucket, "a/test");
     contract::check_round_trip(PrefixedStore::below(&root, "objects")).await;

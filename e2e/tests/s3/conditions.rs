@@ -17,14 +17,22 @@ pub(crate) async fn check_first_start_is_refused(config: StoreConfig) {
     assert!(error.contains(MISSING_PROPERTY), "{error}");
     log_line(error.lines().last().unwrap());
     let objects = list_all(&*config.open().await, "").await;
-    assert!(objects.iter().all(|object| object.key.as_str().starts_with("probe-")), "{objects:?}");
+    assert!(
+        objects
+            .iter()
+            .all(|object| object.key.as_str().starts_with("probe-")),
+        "{objects:?}"
+    );
 }
 
 /// Copies the objects of a lost Writer into the store, and tries to recover from there.
 pub(crate) async fn check_recovery_is_refused(config: StoreConfig) {
     let dir = TestDir::new().unwrap();
     let url = format!("file:{}", dir.join("objects").display());
-    let original = StoreConfig { url, options: StoreOptions::default() };
+    let original = StoreConfig {
+        url,
+        options: StoreOptions::default(),
+    };
     let mut installation = Installation::new(original.clone(), Vec::new());
     installation.bootstrap().await;
     installation.ship_chunk().await;

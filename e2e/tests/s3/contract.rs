@@ -28,7 +28,10 @@ async fn chunk_sized_object_is_read_whole_and_in_parts() {
         .into();
     for bucket in Bucket::http_and_https().await {
         let store = bucket.open().await;
-        store.put(&key("a"), content.clone(), Condition::Absent).await.unwrap();
+        store
+            .put(&key("a"), content.clone(), Condition::Absent)
+            .await
+            .unwrap();
         assert_eq!(get_whole_object(&*store, "a").await.unwrap(), content);
         // This range crosses a boundary between the server's internal chunks.
         let range = (4 << 20) - 5..(4 << 20) + 7;
@@ -60,9 +63,20 @@ async fn exactly_one_concurrent_conditional_put_wins() {
 async fn list_is_ordered_and_filtered_by_prefix() {
     let bucket = Bucket::http().await;
     // As in Pyramid's own layout, no name with "-" or "." extends the name of a directory.
-    let keys =
-        ["a/b", "a/b-c", "a/b.c", "a/b0/x", "a/b0/y-1.pyc", "a/b0/y-10.pyc", "a0", "ab/c", "b"];
-    let prefixes = ["", "a", "a/", "a/b", "a/b-", "a0", "b", "b/", "c", "a/b0/", "a/b0/y-1", "/"];
+    let keys = [
+        "a/b",
+        "a/b-c",
+        "a/b.c",
+        "a/b0/x",
+        "a/b0/y-1.pyc",
+        "a/b0/y-10.pyc",
+        "a0",
+        "ab/c",
+        "b",
+    ];
+    let prefixes = [
+        "", "a", "a/", "a/b", "a/b-", "a0", "b", "b/", "c", "a/b0/", "a/b0/y-1", "/",
+    ];
     contract::check_listing(bucket.open().await, &keys, &prefixes).await;
 }
 
@@ -72,14 +86,26 @@ async fn unsorted_listing_is_an_error() {
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
     for text in ["a/b", "a-b"] {
-        store.put(&key(text), bytes("12345"), Condition::None).await.unwrap();
+        store
+            .put(&key(text), bytes("12345"), Condition::None)
+            .await
+            .unwrap();
     }
     let error = store.list("", None).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    assert!(error.to_string().contains("does not list the keys of"), "{error}");
+    assert!(
+        error.to_string().contains("does not list the keys of"),
+        "{error}"
+    );
     // A listing with a single key cannot be out of order.
     for (prefix, text) in [("a/", "a/b"), ("a-", "a-b")] {
-        assert_eq!(list_all(&*store, prefix).await, [ListedObject { key: key(text), len: 5 }]);
+        assert_eq!(
+            list_all(&*store, prefix).await,
+            [ListedObject {
+                key: key(text),
+                len: 5
+            }]
+        );
     }
 }
 
@@ -98,18 +124,26 @@ async fn pagination_neither_skips_nor_repeats_keys() {
         puts.spawn(bucket.server.send(put));
         // Limit the concurrency, because the server has a single disk.
         if puts.len() == 16 {
-            assert_eq!(puts.join_next().await.unwrap().unwrap().unwrap().0, StatusCode::OK);
+            assert_eq!(
+                puts.join_next().await.unwrap().unwrap().unwrap().0,
+                StatusCode::OK
+            );
         }
     }
     for put in puts.join_all().await {
         assert_eq!(put.unwrap().0, StatusCode::OK);
     }
-    let expected: Vec<ListedObject> =
-        expected.into_iter().map(|(key, len)| ListedObject { key, len }).collect();
+    let expected: Vec<ListedObject> = expected
+        .into_iter()
+        .map(|(key, len)| ListedObject { key, len })
+        .collect();
     assert_eq!(list_all(&*store, "p/").await, expected);
 
     // A listing of exactly one page does not set `more`.
     store.delete(&expected[LISTING_LEN_MAX].key).await.unwrap();
     let listing = store.list("p/", None).await.unwrap();
-    assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, false));
+    assert_eq!(
+        (listing.objects.len(), listing.more),
+        (LISTING_LEN_MAX, false)
+    );
 }

@@ -31,7 +31,11 @@ pub(crate) struct DevProcess {
 impl DevProcess {
     pub(crate) async fn start(bucket: &Bucket) -> Self {
         let (dir, store) = (TestDir::new().unwrap(), bucket.flags().collect());
-        let mut dev = Self { dir, store, process: None };
+        let mut dev = Self {
+            dir,
+            store,
+            process: None,
+        };
         dev.restart().await;
         dev
     }
@@ -43,30 +47,47 @@ impl DevProcess {
 
     /// Stops `pyramid dev` gracefully.
     pub(crate) async fn stop(&mut self) {
-        let ended = self.process.take().unwrap().terminate(DEADLINE).await.unwrap();
+        let ended = self
+            .process
+            .take()
+            .unwrap()
+            .terminate(DEADLINE)
+            .await
+            .unwrap();
         assert!(ended.success(), "{ended}");
     }
 
     /// Describes a `pyramid dev` with this data directory and the same bucket.
     pub(crate) fn spec(&self, dir: &str) -> ProcessSpec {
-        ProcessSpec::new(dir, program("pyramid").unwrap(), "Pyramid is ready.", &self.dir)
-            .args(["dev", "--chunk-bytes", CHUNK_BYTES, "--store-prefix", "dev"])
-            .flags([("--data-dir", self.dir.join(dir).display())])
-            .flags(["--listen", "--admin-listen", "--local-listen"].map(|it| (it, "127.0.0.1:0")))
-            .flags(self.store.clone())
+        ProcessSpec::new(
+            dir,
+            program("pyramid").unwrap(),
+            "Pyramid is ready.",
+            &self.dir,
+        )
+        .args(["dev", "--chunk-bytes", CHUNK_BYTES, "--store-prefix", "dev"])
+        .flags([("--data-dir", self.dir.join(dir).display())])
+        .flags(["--listen", "--admin-listen", "--local-listen"].map(|it| (it, "127.0.0.1:0")))
+        .flags(self.store.clone())
     }
 
     /// Runs a CLI command and returns its exit code and standard output.
     async fn run(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let mut command = Command::new(program("pyramid").unwrap());
-        command.args(arguments).arg("--data-dir").arg(self.dir.join("data"));
+        command
+            .args(arguments)
+            .arg("--data-dir")
+            .arg(self.dir.join("data"));
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
         let output = timeout(DEADLINE, output).await.unwrap().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         let reads = arguments.starts_with(&["stream", "read"]);
         let is_expected = |line: &str| reads && line.starts_with(INTERRUPTION_NOTICE);
         assert!(stderr.lines().all(is_expected), "{arguments:?}: {stderr}");
-        (output.status.code(), String::from_utf8(output.stdout).unwrap())
+        (
+            output.status.code(),
+            String::from_utf8(output.stdout).unwrap(),
+        )
     }
 
     pub(crate) async fn run_ok(&self, arguments: &[&str]) -> String {
@@ -93,7 +114,14 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
     let (input, file) = (input(), dev.dir.join("input"));
     std::fs::write(&file, &input).unwrap();
     dev.run_ok(&["stream", "create", "orders"]).await;
-    dev.run_ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
+    dev.run_ok(&[
+        "stream",
+        "append",
+        "orders",
+        "--file",
+        file.to_str().unwrap(),
+    ])
+    .await;
     dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
     assert!(
         dev.run_ok(&["stream", "read", "orders"]).await == input,
@@ -114,19 +142,33 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
     let store = bucket.open().await;
     let objects = store.list("dev", None).await.unwrap().objects;
     let is_chunk = |key: &&ObjectKey| key.to_string().ends_with(".pyc");
-    let chunks: Vec<&ObjectKey> =
-        objects.iter().map(|object| &object.key).filter(is_chunk).collect();
+    let chunks: Vec<&ObjectKey> = objects
+        .iter()
+        .map(|object| &object.key)
+        .filter(is_chunk)
+        .collect();
     assert!(chunks.len() > 10, "{} chunks", chunks.len());
     assert_eq!(report["read_chunk_count"], json!(chunks.len()));
     for gone in [chunks[chunks.len() / 2], chunks[chunks.len() - 1]] {
-        let len = objects.iter().find(|object| object.key == *gone).unwrap().len;
+        let len = objects
+            .iter()
+            .find(|object| object.key == *gone)
+            .unwrap()
+            .len;
         let bytes = store.get(gone, 0..len).await.unwrap().bytes;
         store.delete(gone).await.unwrap();
         let (code, output) = dev.run(&["verify"]).await;
         assert_eq!(code, Some(3), "{output}");
         let missing = format!("finding: {gone} is missing or damaged");
         assert!(output.contains(&missing), "{output} lacks {missing}");
-        store.put(gone, bytes, pyramid_storage::object_store::Condition::Absent).await.unwrap();
+        store
+            .put(
+                gone,
+                bytes,
+                pyramid_storage::object_store::Condition::Absent,
+            )
+            .await
+            .unwrap();
         dev.run_ok(&["verify"]).await;
     }
 }
@@ -138,17 +180,32 @@ async fn copied_data_directory_refuses_to_start() {
     dev.run_ok(&["stream", "create", "orders"]).await;
     dev.stop().await;
     let [data, copy] = ["data", "copy"].map(|name| dev.dir.join(name));
-    let copied = Command::new("cp").arg("-r").args([&data, &copy]).status().await.unwrap();
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([&data, &copy])
+        .status()
+        .await
+        .unwrap();
     assert!(copied.success(), "{copied}");
 
     dev.restart().await;
     let refused = format!("{:#}", dev.spec("copy").start().await.unwrap_err());
-    assert!(refused.contains("another Writer uses these objects, according to dev/"), "{refused}");
+    assert!(
+        refused.contains("another Writer uses these objects, according to dev/"),
+        "{refused}"
+    );
 
     let input: String = (0..50).map(|number| format!("order {number}\n")).collect();
     let file = dev.dir.join("input");
     std::fs::write(&file, &input).unwrap();
-    dev.run_ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
+    dev.run_ok(&[
+        "stream",
+        "append",
+        "orders",
+        "--file",
+        file.to_str().unwrap(),
+    ])
+    .await;
     dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
     assert_eq!(dev.run_ok(&["stream", "read", "orders"]).await, input);
     dev.run_ok(&["drain"]).await;
@@ -169,8 +226,17 @@ async fn versioned_bucket_is_reported_once_and_at_removal() {
     };
     assert_eq!(ship_and_count_warnings().await, 0);
     bucket.server.enable_versioning(&bucket.name).await.unwrap();
-    assert_eq!([ship_and_count_warnings().await, ship_and_count_warnings().await], [1, 1]);
+    assert_eq!(
+        [
+            ship_and_count_warnings().await,
+            ship_and_count_warnings().await
+        ],
+        [1, 1]
+    );
     let removed = dev.run_ok(&["stream", "rm", "orders", "--yes"]).await;
-    assert!(removed.contains("A versioned bucket keeps old versions"), "{removed}");
+    assert!(
+        removed.contains("A versioned bucket keeps old versions"),
+        "{removed}"
+    );
     dev.stop().await;
 }

@@ -51,7 +51,12 @@ impl<'a> RecordingAppender<'a> {
         let mut noise = vec![0; NOISE_BYTES];
         StdRng::seed_from_u64(seed).fill(&mut noise[..]);
         let values = vec![Vec::new(); STREAMS.len()];
-        Self { env, record_bytes, noise, values }
+        Self {
+            env,
+            record_bytes,
+            noise,
+            values,
+        }
     }
 
     /// Appends once to each stream and stops at the first refusal.
@@ -106,12 +111,17 @@ async fn start_env(
 /// Counts the Writer's requests to the bucket.
 fn count_requests(env: &TestEnv) -> u64 {
     let requests = env.proxy.requests().into_iter();
-    requests.filter(|(call, _)| *call != S3Operation::Presigned).map(|(_, count)| count).sum()
+    requests
+        .filter(|(call, _)| *call != S3Operation::Presigned)
+        .map(|(_, count)| count)
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_faults_lose_nothing_and_retries_are_bounded() {
-    let env = start_env(Bucket::http().await, 11, CHUNK_BYTES, &[]).await.unwrap();
+    let env = start_env(Bucket::http().await, 11, CHUNK_BYTES, &[])
+        .await
+        .unwrap();
     let mut load = RecordingAppender::new(&env, 11, RECORD_BYTES);
     // Inject each fault at least once, regardless of the random draws.
     for fault in Fault::ALL {
@@ -142,15 +152,24 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
     let chunks = load.check().await.unwrap();
     let injected = env.proxy.injected_faults();
     for fault in Fault::ALL {
-        assert!(injected.contains_key(&fault), "{fault:?} was not injected: {injected:?}");
+        assert!(
+            injected.contains_key(&fault),
+            "{fault:?} was not injected: {injected:?}"
+        );
     }
     let streams = u64::try_from(STREAMS.len()).unwrap();
     let needed = chunks * CALLS_PER_CHUNK + streams * CALLS_PER_STREAM + 1;
     log_line(&format!(
         "faulty store: {chunks} chunks in {request_count} requests, {needed} without faults; injected {injected:?}"
     ));
-    assert!(chunks >= CHUNKS_PER_STREAM * 6, "too quiet: {chunks} chunks");
-    assert!(request_count <= needed * 3, "{request_count} requests instead of {needed}");
+    assert!(
+        chunks >= CHUNKS_PER_STREAM * 6,
+        "too quiet: {chunks} chunks"
+    );
+    assert!(
+        request_count <= needed * 3,
+        "{request_count} requests instead of {needed}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,14 +223,18 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     const ROUNDS: u64 = 8;
 
     let flags = ["--max-wal-bytes", &WAL_BYTES_MAX.to_string()];
-    let env = start_env(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
+    let env = start_env(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags)
+        .await
+        .unwrap();
     let mut load = RecordingAppender::new(&env, 13, LARGE_RECORD_BYTES);
     load.append().await.unwrap();
 
     // First, the store accepts requests and never responds.
     env.proxy.hold_at(1, HoldPoint::Before);
     env.api.seal(STREAMS[0]).await.unwrap();
-    timeout(DEADLINE, env.proxy.wait_until_held()).await.expect("the Writer calls the store");
+    timeout(DEADLINE, env.proxy.wait_until_held())
+        .await
+        .expect("the Writer calls the store");
     let before = count_requests(&env);
     for _ in 0..ROUNDS {
         load.append().await.unwrap();
@@ -219,7 +242,10 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     // If appends waited for the store, there would be at least one request per append.
     let appends = ROUNDS * u64::try_from(STREAMS.len()).unwrap();
     let request_count = count_requests(&env) - before;
-    assert!(request_count < appends, "{request_count} requests during {appends} appends");
+    assert!(
+        request_count < appends,
+        "{request_count} requests during {appends} appends"
+    );
 
     // Next, the store refuses connections.
     env.proxy.refuse_connections().await;
@@ -238,7 +264,10 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     let appended = u64::try_from(appended).unwrap();
     // An append of 64 KiB takes 68 KiB in the WAL. On a slow machine, an idle block of 4 KiB
     // follows it.
-    assert!(appended > WAL_BYTES_MAX / 2, "refused after {appended} bytes of {WAL_BYTES_MAX}");
+    assert!(
+        appended > WAL_BYTES_MAX / 2,
+        "refused after {appended} bytes of {WAL_BYTES_MAX}"
+    );
 
     // Once the store is back, everything is shipped without intervention.
     env.proxy.accept_connections().await.unwrap();
@@ -247,5 +276,8 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
         "full log: {appended} bytes, {chunks} chunks; {request_count} requests to a silent store during \
          {appends} appends"
     ));
-    assert!(chunks >= appended / LARGE_CHUNK_BYTES, "too quiet: {chunks} chunks");
+    assert!(
+        chunks >= appended / LARGE_CHUNK_BYTES,
+        "too quiet: {chunks} chunks"
+    );
 }

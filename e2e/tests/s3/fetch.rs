@@ -26,7 +26,10 @@ pub(crate) async fn fetch(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Re
 
 /// Stores ten digits as object `a` and returns its presigned URL.
 async fn put_and_presign(store: &dyn ObjectStore) -> String {
-    store.put(&key("a"), bytes("0123456789"), Condition::None).await.unwrap();
+    store
+        .put(&key("a"), bytes("0123456789"), Condition::None)
+        .await
+        .unwrap();
     store.locate(&key("a"), 0..10, URL_LIFETIME).await.unwrap()
 }
 
@@ -37,7 +40,11 @@ async fn range_is_read_without_credentials() {
         let fetcher = fetcher(bucket.options.ca_file.clone());
         let url = put_and_presign(&*store).await;
         for (range, expected) in [(0..10, "0123456789"), (3..7, "3456"), (8..100, "89")] {
-            assert_eq!(fetch(&fetcher, &url, range).await, Ok(bytes(expected)), "{url}");
+            assert_eq!(
+                fetch(&fetcher, &url, range).await,
+                Ok(bytes(expected)),
+                "{url}"
+            );
         }
         // Positions are relative to the URL's own range.
         let url = store.locate(&key("a"), 4..8, URL_LIFETIME).await.unwrap();
@@ -50,21 +57,33 @@ async fn tampered_or_unauthorized_url_is_refused() {
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
     let url = put_and_presign(&*store).await;
-    store.put(&key("b"), bytes("other"), Condition::None).await.unwrap();
+    store
+        .put(&key("b"), bytes("other"), Condition::None)
+        .await
+        .unwrap();
     let reader = fetcher(None);
     let other_object = url.replacen("/a?", "/b?", 1);
     assert_ne!(other_object, url);
     let result = fetch(&reader, &other_object, 0..10).await.unwrap_err();
-    assert!(matches!(result, Error::Expired { .. } | Error::Refused { .. }), "{result:?}");
+    assert!(
+        matches!(result, Error::Expired { .. } | Error::Refused { .. }),
+        "{result:?}"
+    );
     assert!(!result.to_string().contains("X-Amz"), "{result}");
 
     let dir = bucket.credentials("stranger", &Credentials::unprivileged());
     let mut options = bucket.options.clone();
     options.credentials_dir = Some(dir);
     let stranger = bucket.open_with(options).await;
-    let url_of_stranger = stranger.locate(&key("a"), 0..10, URL_LIFETIME).await.unwrap();
+    let url_of_stranger = stranger
+        .locate(&key("a"), 0..10, URL_LIFETIME)
+        .await
+        .unwrap();
     let result = fetch(&reader, &url_of_stranger, 0..10).await.unwrap_err();
-    assert!(matches!(result, Error::Expired { .. } | Error::Refused { .. }), "{result:?}");
+    assert!(
+        matches!(result, Error::Expired { .. } | Error::Refused { .. }),
+        "{result:?}"
+    );
     assert_eq!(fetch(&reader, &url, 0..10).await, Ok(bytes("0123456789")));
 }
 
@@ -73,14 +92,19 @@ async fn expired_url_is_distinguished_from_refusal() {
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
     put_and_presign(&*store).await;
-    let url = store.locate(&key("a"), 0..10, Duration::from_secs(1)).await.unwrap();
+    let url = store
+        .locate(&key("a"), 0..10, Duration::from_secs(1))
+        .await
+        .unwrap();
     let reader = fetcher(None);
     let expired = async || match fetch(&reader, &url, 0..10).await {
         Ok(_) => Ok(false),
         Err(Error::Expired { .. }) => Ok(true),
         Err(error) => Err(error.into()),
     };
-    wait_until("the URL has expired", DEADLINE, expired).await.unwrap();
+    wait_until("the URL has expired", DEADLINE, expired)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -102,7 +126,10 @@ async fn read_faults_yield_errors_and_never_wrong_bytes() {
     ] {
         proxy.fail_next(S3Operation::Presigned, fault);
         let result = fetch(&reader, &url, 0..10).await;
-        assert!(matches!(result, Err(Error::Unavailable { .. })), "{fault:?}: {result:?}");
+        assert!(
+            matches!(result, Err(Error::Unavailable { .. })),
+            "{fault:?}: {result:?}"
+        );
         assert_eq!(proxy.injected_faults().get(&fault), Some(&1), "{fault:?}");
     }
     proxy.fail_next(S3Operation::Presigned, Fault::Expired);
@@ -138,7 +165,9 @@ async fn put_faults_are_classified_by_remedy() {
         let expected = if is_done {
             Ok(bytes("0123456789"))
         } else {
-            Err(Error::NotFound { key: of.to_string() })
+            Err(Error::NotFound {
+                key: of.to_string(),
+            })
         };
         assert_eq!(there, expected, "{fault:?}");
     }

@@ -14,8 +14,11 @@ use crate::test_env::{Bucket, DEADLINE, TestEnv, values};
 
 /// The requests of an upload: put the stream key, put the chunk, and read the chunk's header back.
 /// The first request of each process reads `cluster.json`.
-const UPLOAD_CALLS: [(S3Operation, PathFilter); 3] =
-    [(S3Operation::Put, is_key), (S3Operation::Put, is_chunk), (S3Operation::Get, is_chunk)];
+const UPLOAD_CALLS: [(S3Operation, PathFilter); 3] = [
+    (S3Operation::Put, is_key),
+    (S3Operation::Put, is_chunk),
+    (S3Operation::Get, is_chunk),
+];
 
 type PathFilter = fn(&str) -> bool;
 
@@ -31,8 +34,15 @@ fn is_chunk(path: &str) -> bool {
 async fn referenced_chunks(env: &TestEnv, stream: &str) -> anyhow::Result<Vec<String>> {
     let bucket = format!("/{}/", env.bucket.name);
     let key = |location: &ChunkLocation| {
-        let (path, _) = location.url.split_once('?').context("the URL is not signed")?;
-        Ok(path.split_once(&bucket).context("the URL names another bucket")?.1.to_owned())
+        let (path, _) = location
+            .url
+            .split_once('?')
+            .context("the URL is not signed")?;
+        Ok(path
+            .split_once(&bucket)
+            .context("the URL names another bucket")?
+            .1
+            .to_owned())
     };
     env.api.locations(stream).await?.iter().map(key).collect()
 }
@@ -42,9 +52,12 @@ async fn kill_at_every_call(side: HoldPoint) {
     let store = env.bucket.open().await;
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER_ID)).unwrap();
     // After the probe of the store, the first object of a new cluster is `cluster.json`.
-    env.proxy.hold_next(S3Operation::Put, |path| path.contains("cluster.json"), side);
+    env.proxy
+        .hold_next(S3Operation::Put, |path| path.contains("cluster.json"), side);
     env.start().await.unwrap();
-    timeout(DEADLINE, env.proxy.wait_until_held()).await.expect("the Writer puts cluster.json");
+    timeout(DEADLINE, env.proxy.wait_until_held())
+        .await
+        .expect("the Writer puts cluster.json");
     let is_there = cluster_file::read(&*store, &names).await.is_ok();
     assert_eq!(is_there, side == HoldPoint::After);
     env.kill_writer().await.unwrap();
@@ -62,7 +75,11 @@ async fn kill_at_every_call(side: HoldPoint) {
             .await
             .expect("the upload reaches this request");
         let info = env.api.stream(&stream).await.unwrap();
-        assert_eq!((info.shipped_offset, info.chunk_count), (0, 0), "round {round}");
+        assert_eq!(
+            (info.shipped_offset, info.chunk_count),
+            (0, 0),
+            "round {round}"
+        );
         env.kill_writer().await.unwrap();
         // Drop the dead process's connections, so its requests are not attributed to the next one.
         env.proxy.refuse_connections().await;
@@ -77,7 +94,9 @@ async fn kill_at_every_call(side: HoldPoint) {
         env.proxy.release();
         env.start_writer().await.unwrap();
         env.api.wait_until_shipped(&stream).await.unwrap();
-        env.assert_values(&stream, &values(round), false).await.unwrap();
+        env.assert_values(&stream, &values(round), false)
+            .await
+            .unwrap();
         streams.push((round, stream));
     }
 
@@ -97,14 +116,19 @@ async fn kill_at_every_call(side: HoldPoint) {
     }
     let mut live = BTreeSet::new();
     for (round, stream) in &streams {
-        env.assert_values(stream, &values(*round), true).await.unwrap();
+        env.assert_values(stream, &values(*round), true)
+            .await
+            .unwrap();
         let keys = referenced_chunks(&env, stream).await.unwrap();
         assert_eq!(keys.len(), 1, "{stream}");
         live.extend(keys);
     }
     assert!(live.is_subset(&chunks), "{live:?} {chunks:?}");
     let orphans = chunks.len() - live.len();
-    log_line(&format!("killed {side:?} each call: {} chunks, {orphans} orphans", live.len()));
+    log_line(&format!(
+        "killed {side:?} each call: {} chunks, {orphans} orphans",
+        live.len()
+    ));
     // The store has unreferenced objects: chunks from the put and the header read, and a key. There
     // are more if a request times out on a busy machine and is retried.
     let (orphans_min, keys_twice) = match side {
@@ -112,7 +136,10 @@ async fn kill_at_every_call(side: HoldPoint) {
         HoldPoint::After => (2, 1),
     };
     assert!(orphans >= orphans_min, "{orphans} orphans");
-    assert!(keys_stored >= streams.len() + keys_twice, "{keys_stored} keys");
+    assert!(
+        keys_stored >= streams.len() + keys_twice,
+        "{keys_stored} keys"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -48,12 +48,23 @@ impl Installation {
     pub(crate) fn new(store: StoreConfig, variables: Vec<String>) -> Self {
         let unset = UNSET_PROXY_VARIABLES.split(' ').map(str::to_owned);
         let (environment, dir) = (unset.chain(variables).collect(), TestDir::new().unwrap());
-        Self { writer: None, store, prefix: None, environment, values: Vec::new(), dir }
+        Self {
+            writer: None,
+            store,
+            prefix: None,
+            environment,
+            values: Vec::new(),
+            dir,
+        }
     }
 
     /// Prepares an installation below a prefix of a user's bucket. It uses the machine's proxy.
     pub(crate) fn below(store: StoreConfig, prefix: String) -> Self {
-        Self { prefix: Some(prefix), environment: Vec::new(), ..Self::new(store, Vec::new()) }
+        Self {
+            prefix: Some(prefix),
+            environment: Vec::new(),
+            ..Self::new(store, Vec::new())
+        }
     }
 
     fn with_environment(&self, spec: ProcessSpec) -> ProcessSpec {
@@ -61,7 +72,9 @@ impl Installation {
     }
 
     fn store_flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
-        self.store.flags().chain(self.prefix.clone().map(|prefix| ("--store-prefix", prefix)))
+        self.store
+            .flags()
+            .chain(self.prefix.clone().map(|prefix| ("--store-prefix", prefix)))
     }
 
     pub(crate) fn writer_spec(&self) -> ProcessSpec {
@@ -84,7 +97,10 @@ impl Installation {
         self.start().await;
         self.api().bootstrap().await.unwrap();
         self.api().put_streams([STREAM]).await.unwrap();
-        self.api().put_subscription(SUBSCRIPTION, &[STREAM]).await.unwrap();
+        self.api()
+            .put_subscription(SUBSCRIPTION, &[STREAM])
+            .await
+            .unwrap();
     }
 
     /// Appends incompressible records.
@@ -93,7 +109,10 @@ impl Installation {
         for value in &mut values {
             rand::rng().fill(&mut value[..]);
         }
-        self.api().append(STREAM, &Records::from_values(&values).unwrap()).await.unwrap();
+        self.api()
+            .append(STREAM, &Records::from_values(&values).unwrap())
+            .await
+            .unwrap();
         self.values.extend(values);
     }
 
@@ -112,30 +131,68 @@ impl Installation {
         let service =
             ConsumerServer::from_arc(Arc::clone(&application)).max_decoding_message_size(8 << 20);
         let mut serving = JoinSet::new();
-        serving.spawn(server().add_service(service).serve_with_incoming(incoming(accept)));
+        serving.spawn(
+            server()
+                .add_service(service)
+                .serve_with_incoming(incoming(accept)),
+        );
 
-        let writer = CountingProxy::start(self.api().addresses[0].parse().unwrap()).await.unwrap();
-        let spec =
-            ProcessSpec::new("pusher", program("pyramid-pusher").unwrap(), "ready ", &self.dir)
-                .args(["--writer", &writer.address().to_string(), "--subscriptions", SUBSCRIPTION])
-                .args(["--ops-listen", "127.0.0.1:0", "--app-port", &port.to_string()])
-                .flags([("--local-listen", format!("127.0.0.1:{}", free_port().unwrap()))]);
+        let writer = CountingProxy::start(self.api().addresses[0].parse().unwrap())
+            .await
+            .unwrap();
+        let spec = ProcessSpec::new(
+            "pusher",
+            program("pyramid-pusher").unwrap(),
+            "ready ",
+            &self.dir,
+        )
+        .args([
+            "--writer",
+            &writer.address().to_string(),
+            "--subscriptions",
+            SUBSCRIPTION,
+        ])
+        .args([
+            "--ops-listen",
+            "127.0.0.1:0",
+            "--app-port",
+            &port.to_string(),
+        ])
+        .flags([(
+            "--local-listen",
+            format!("127.0.0.1:{}", free_port().unwrap()),
+        )]);
         let spec = match &self.store.options.ca_file {
             Some(ca) => spec.flags([("--store-ca", ca.display())]),
             None => spec.args(["--store-http"]),
         };
         let pusher = self.with_environment(spec).start().await.unwrap();
         let has_all = async || Ok(application.stored.lock().1.len() >= self.values.len());
-        wait_until("the application has every record", DEADLINE, has_all).await.unwrap();
+        wait_until("the application has every record", DEADLINE, has_all)
+            .await
+            .unwrap();
         pusher.kill().await.unwrap();
-        assert!(application.stored.lock().1 == self.values, "the replayed records differ");
+        assert!(
+            application.stored.lock().1 == self.values,
+            "the replayed records differ"
+        );
         let sent = usize::try_from(writer.sent_by_server()).unwrap();
-        assert!(sent < RECORD_BYTES, "the Writer sent {sent} bytes, and not only locations");
+        assert!(
+            sent < RECORD_BYTES,
+            "the Writer sent {sent} bytes, and not only locations"
+        );
     }
 
     /// Stops the Writer and removes its data directory.
     pub(crate) async fn lose_data_directory(&mut self) {
-        let ended = self.writer.take().unwrap().0.terminate(DEADLINE).await.unwrap();
+        let ended = self
+            .writer
+            .take()
+            .unwrap()
+            .0
+            .terminate(DEADLINE)
+            .await
+            .unwrap();
         assert!(ended.success(), "{ended}");
         std::fs::remove_dir_all(self.dir.join("data")).unwrap();
     }
@@ -196,6 +253,8 @@ impl Consumer for CollectingConsumer {
         } else {
             PushResult::WrongOffset(WrongOffset { stored: position })
         };
-        Ok(Response::new(PushResponse { result: Some(result) }))
+        Ok(Response::new(PushResponse {
+            result: Some(result),
+        }))
     }
 }

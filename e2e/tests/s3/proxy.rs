@@ -32,7 +32,11 @@ impl ForwardProxy {
                 connections.spawn(forward(client, server, Arc::clone(&recorded)));
             }
         });
-        Self { url, requests, _serving: serving }
+        Self {
+            url,
+            requests,
+            _serving: serving,
+        }
     }
 }
 
@@ -87,7 +91,10 @@ async fn http_store_is_reached_through_the_proxy() {
     bucket.options.endpoint = Some(format!("http://{address}"));
     ship_and_replay(&bucket, vec![format!("HTTP_PROXY={}", proxy.url)]).await;
     let requests = proxy.requests.lock().clone();
-    assert!(requests.iter().all(|line| line.contains(&address)), "{requests:?}");
+    assert!(
+        requests.iter().all(|line| line.contains(&address)),
+        "{requests:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,7 +105,10 @@ async fn no_proxy_bypasses_the_proxy() {
         ("HTTPS_PROXY", secure.server.https_address(), secure),
     ] {
         let proxy = ForwardProxy::start(server).await;
-        let variables = [format!("{name}={}", proxy.url), "NO_PROXY=a.test,127.0.0.1".to_owned()];
+        let variables = [
+            format!("{name}={}", proxy.url),
+            "NO_PROXY=a.test,127.0.0.1".to_owned(),
+        ];
         ship_and_replay(&bucket, variables.into()).await;
         assert_eq!(*proxy.requests.lock(), Vec::<String>::new(), "{name}");
     }

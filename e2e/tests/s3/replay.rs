@@ -85,7 +85,10 @@ impl VerifyingConsumer {
             batch.verify()?;
             for record in batch.iter() {
                 let (offset, record) = record?;
-                anyhow::ensure!(offset.get() == u64::try_from(*next)?, "{offset} after {next}");
+                anyhow::ensure!(
+                    offset.get() == u64::try_from(*next)?,
+                    "{offset} after {next}"
+                );
                 anyhow::ensure!(
                     record.value == value(&self.noise, *next),
                     "record {offset} is corrupt"
@@ -102,9 +105,13 @@ impl VerifyingConsumer {
 impl Consumer for VerifyingConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         match self.handle_push(request.into_inner()) {
-            Ok(response) => Ok(Response::new(PushResponse { result: Some(response) })),
+            Ok(response) => Ok(Response::new(PushResponse {
+                result: Some(response),
+            })),
             Err(error) => {
-                log_line(&format!("the application received an invalid push: {error:#}"));
+                log_line(&format!(
+                    "the application received an invalid push: {error:#}"
+                ));
                 Err(Status::internal(error.to_string()))
             }
         }
@@ -124,7 +131,10 @@ async fn write_history(env: &TestEnv, noise: &[u8], record_count: usize) {
         }
         try_join_all(pending).await.unwrap();
         let info = env.api.ship("history").await.unwrap();
-        assert_eq!(info.next_offset, u64::try_from(part + RECORDS_PER_PART).unwrap());
+        assert_eq!(
+            info.next_offset,
+            u64::try_from(part + RECORDS_PER_PART).unwrap()
+        );
     }
 }
 
@@ -133,9 +143,12 @@ async fn replay_bypasses_the_writer() {
     let record_count = records_to_replay();
     let start = Instant::now();
     let bucket = Bucket::https().await;
-    let store = CountingProxy::start(bucket.server.https_address()).await.unwrap();
+    let store = CountingProxy::start(bucket.server.https_address())
+        .await
+        .unwrap();
     let mut env = TestEnv::prepare(bucket, 31).await.unwrap();
-    env.spec.set("--store-endpoint", format!("https://{}", store.address()));
+    env.spec
+        .set("--store-endpoint", format!("https://{}", store.address()));
     let identities = env.enable_tls().unwrap();
     env.start().await.unwrap();
     let mut noise = vec![0; NOISE_BYTES];
@@ -143,29 +156,64 @@ async fn replay_bypasses_the_writer() {
     write_history(&env, &noise, record_count).await;
     let written = start.elapsed();
 
-    env.api.put_subscription("replay", &["history"]).await.unwrap();
+    env.api
+        .put_subscription("replay", &["history"])
+        .await
+        .unwrap();
 
-    let application = Arc::new(VerifyingConsumer { noise, ..VerifyingConsumer::default() });
+    let application = Arc::new(VerifyingConsumer {
+        noise,
+        ..VerifyingConsumer::default()
+    });
     let accept = TcpAccept::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
     let port = accept.local_address().unwrap().port();
     let mut serving = JoinSet::new();
     let service =
         ConsumerServer::from_arc(Arc::clone(&application)).max_decoding_message_size(8 << 20);
-    serving.spawn(server().add_service(service).serve_with_incoming(incoming(accept)));
+    serving.spawn(
+        server()
+            .add_service(service)
+            .serve_with_incoming(incoming(accept)),
+    );
 
-    let between = CountingProxy::start(env.api.addresses[0].parse().unwrap()).await.unwrap();
+    let between = CountingProxy::start(env.api.addresses[0].parse().unwrap())
+        .await
+        .unwrap();
     let ca = env.bucket.server.ca();
-    let pusher = ProcessSpec::new("pusher", program("pyramid-pusher").unwrap(), "ready ", &env.dir)
-        .args(["--writer", &between.address().to_string(), "--subscriptions", "replay"])
-        .args(["--ops-listen", "127.0.0.1:0", "--app-port", &port.to_string()])
-        .flags([("--local-listen", format!("127.0.0.1:{}", free_port().unwrap()))])
-        .flags([("--tls", identities.pusher.display()), ("--store-ca", ca.display())]);
+    let pusher = ProcessSpec::new(
+        "pusher",
+        program("pyramid-pusher").unwrap(),
+        "ready ",
+        &env.dir,
+    )
+    .args([
+        "--writer",
+        &between.address().to_string(),
+        "--subscriptions",
+        "replay",
+    ])
+    .args([
+        "--ops-listen",
+        "127.0.0.1:0",
+        "--app-port",
+        &port.to_string(),
+    ])
+    .flags([(
+        "--local-listen",
+        format!("127.0.0.1:{}", free_port().unwrap()),
+    )])
+    .flags([
+        ("--tls", identities.pusher.display()),
+        ("--store-ca", ca.display()),
+    ]);
     let stored = store.sent_by_server();
     let start = Instant::now();
     let pusher = pusher.start().await.unwrap();
     for part in (RECORDS_PER_PART..=record_count).step_by(RECORDS_PER_PART) {
         let has_part = async || Ok(application.records() >= part);
-        wait_until("the application has the next part", DEADLINE, has_part).await.unwrap();
+        wait_until("the application has the next part", DEADLINE, has_part)
+            .await
+            .unwrap();
     }
     let replayed = start.elapsed();
     pusher.kill().await.unwrap();
@@ -179,6 +227,9 @@ async fn replay_bypasses_the_writer() {
          from the Writer, {fetched} bytes from the store"
     ));
     assert!(fetched >= history, "{fetched} bytes from the store");
-    assert!(sent * 1000 <= history * WRITER_TRAFFIC_PER_MILLE_MAX, "the Writer sent {sent} bytes");
+    assert!(
+        sent * 1000 <= history * WRITER_TRAFFIC_PER_MILLE_MAX,
+        "the Writer sent {sent} bytes"
+    );
     assert!(sent > 0, "nothing went through the proxy");
 }

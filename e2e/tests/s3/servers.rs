@@ -56,15 +56,26 @@ impl Server {
             process.check_running()?;
             Ok(TcpStream::connect(address).await.is_ok())
         };
-        wait_until("the server listens", DEADLINE, is_listening).await.unwrap();
+        wait_until("the server listens", DEADLINE, is_listening)
+            .await
+            .unwrap();
         if kind == ServerKind::Garage {
             configure_garage(&dir, &secret).await;
         }
         write_credentials(kind, &secret, &dir.join("credentials")).await;
         let buckets = AtomicU32::new(0);
-        let server = Self { _process: process, kind, address, secret, buckets, dir };
+        let server = Self {
+            _process: process,
+            kind,
+            address,
+            secret,
+            buckets,
+            dir,
+        };
         let is_ready = async || Ok(!server.create_bucket("ready").await?.is_server_error());
-        wait_until("the server is ready", DEADLINE, is_ready).await.unwrap();
+        wait_until("the server is ready", DEADLINE, is_ready)
+            .await
+            .unwrap();
         server
     }
 
@@ -103,7 +114,10 @@ impl Server {
         let request = match self.kind {
             ServerKind::Minio | ServerKind::Garage => {
                 let request = Request::new(Method::PUT, format!("/{name}"));
-                return Ok(request.send(self.address, &s3_credentials(&self.secret)).await?.0);
+                return Ok(request
+                    .send(self.address, &s3_credentials(&self.secret))
+                    .await?
+                    .0);
             }
             ServerKind::Azurite => self.create_container_request(name)?,
             ServerKind::FakeGcs => {
@@ -126,16 +140,21 @@ impl Server {
         // This function is a plain HMAC-SHA256.
         let signature = hex::decode(calculate_signature(self.secret, text.as_bytes()))?;
         let authorization = format!("SharedKey {AZURE_ACCOUNT}:{}", BASE64.encode(signature));
-        Ok(http::Request::put(format!("http://{}{path}?restype=container", self.address))
-            .header("x-ms-version", AZURE_API_VERSION)
-            .header("authorization", authorization)
-            .body(Full::default())?)
+        Ok(
+            http::Request::put(format!("http://{}{path}?restype=container", self.address))
+                .header("x-ms-version", AZURE_API_VERSION)
+                .header("authorization", authorization)
+                .body(Full::default())?,
+        )
     }
 }
 
 fn tool(name: &str) -> PathBuf {
     let program = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.tools")).join(name);
-    assert!(program.is_file(), "{name} not found; install it with `make stores-tools`");
+    assert!(
+        program.is_file(),
+        "{name} not found; install it with `make stores-tools`"
+    );
     program
 }
 
@@ -168,14 +187,19 @@ fn spec(kind: ServerKind, address: SocketAddr, secret: &[u8; 32], dir: &TestDir)
                 rpc = free_port().unwrap(),
             );
             std::fs::write(dir.join("garage.toml"), config).unwrap();
-            spec("garage").flags([("--config", dir.join("garage.toml").display())]).args(["server"])
+            spec("garage")
+                .flags([("--config", dir.join("garage.toml").display())])
+                .args(["server"])
         }
         ServerKind::Azurite => spec("azurite-blob")
             .flags([("--blobHost", host), ("--blobPort", port)])
             .args(["--inMemoryPersistence", "--disableTelemetry"])
             .through(
                 "env",
-                [format!("AZURITE_ACCOUNTS={AZURE_ACCOUNT}:{}", BASE64.encode(secret))],
+                [format!(
+                    "AZURITE_ACCOUNTS={AZURE_ACCOUNT}:{}",
+                    BASE64.encode(secret)
+                )],
             ),
         // The server accepts signed URLs only for its public host.
         ServerKind::FakeGcs => spec("fake-gcs-server")
@@ -188,21 +212,37 @@ fn spec(kind: ServerKind, address: SocketAddr, secret: &[u8; 32], dir: &TestDir)
 async fn configure_garage(dir: &TestDir, secret: &[u8; 32]) {
     let garage = async |arguments: &[&str]| {
         let mut command = Command::new(tool("garage"));
-        command.arg("--config").arg(dir.join("garage.toml")).args(arguments);
+        command
+            .arg("--config")
+            .arg(dir.join("garage.toml"))
+            .args(arguments);
         capture_stdout(&mut command, None).await
     };
     let responds = async || Ok(garage(&["status"]).await.is_ok());
-    wait_until("Garage responds", DEADLINE, responds).await.unwrap();
+    wait_until("Garage responds", DEADLINE, responds)
+        .await
+        .unwrap();
     let node = garage(&["node", "id", "--quiet"]).await.unwrap();
     let (node, _) = node.split_once('@').unwrap();
-    garage(&["layout", "assign", "--zone", "a", "--capacity", "1G", node]).await.unwrap();
-    garage(&["layout", "apply", "--version", "1"]).await.unwrap();
-    garage(&["key", "import", "--yes", ACCESS_KEY, &hex::encode(secret)]).await.unwrap();
-    garage(&["key", "allow", "--create-bucket", ACCESS_KEY]).await.unwrap();
+    garage(&["layout", "assign", "--zone", "a", "--capacity", "1G", node])
+        .await
+        .unwrap();
+    garage(&["layout", "apply", "--version", "1"])
+        .await
+        .unwrap();
+    garage(&["key", "import", "--yes", ACCESS_KEY, &hex::encode(secret)])
+        .await
+        .unwrap();
+    garage(&["key", "allow", "--create-bucket", ACCESS_KEY])
+        .await
+        .unwrap();
 }
 
 fn s3_credentials(secret: &[u8; 32]) -> Credentials {
-    Credentials { access_key: ACCESS_KEY.to_owned(), secret_key: hex::encode(secret) }
+    Credentials {
+        access_key: ACCESS_KEY.to_owned(),
+        secret_key: hex::encode(secret),
+    }
 }
 
 /// Writes the files for `--store-credentials`.
@@ -215,7 +255,13 @@ async fn write_credentials(kind: ServerKind, secret: &[u8; 32], dir: &Path) {
         }
         ServerKind::FakeGcs => {
             let mut openssl = Command::new("openssl");
-            openssl.args(["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"]);
+            openssl.args([
+                "genpkey",
+                "-algorithm",
+                "RSA",
+                "-pkeyopt",
+                "rsa_keygen_bits:2048",
+            ]);
             let key = json!({
                 "type": "service_account",
                 "client_email": "writer@pyramid.iam.gserviceaccount.com",

@@ -22,10 +22,20 @@ use crate::test_env::{StoreConfig, fetcher};
 
 pub(crate) const CONCURRENT_REQUESTS: usize = 16;
 
-pub(crate) const LISTING_KEYS: [&str; 9] =
-    ["a/b", "a/b-c", "a/b.c", "a/b0/x", "a/b0/y-1.pyc", "a/b0/y-10.pyc", "a0", "ab/c", "b"];
-pub(crate) const LISTING_PREFIXES: [&str; 11] =
-    ["", "a", "a/", "a/b", "a/b-", "a0", "b", "b/", "c", "a/b0/", "a/b0/y-1"];
+pub(crate) const LISTING_KEYS: [&str; 9] = [
+    "a/b",
+    "a/b-c",
+    "a/b.c",
+    "a/b0/x",
+    "a/b0/y-1.pyc",
+    "a/b0/y-10.pyc",
+    "a0",
+    "ab/c",
+    "b",
+];
+pub(crate) const LISTING_PREFIXES: [&str; 11] = [
+    "", "a", "a/", "a/b", "a/b-", "a0", "b", "b/", "c", "a/b0/", "a/b0/y-1",
+];
 
 macro_rules! store_tests {
     ($module:ident, $kind:expr, [$($test:ident),+ $(,)?]) => {
@@ -84,7 +94,11 @@ store_tests!(
     ]
 );
 
-store_tests!(garage, ServerKind::Garage, [first_start_and_recovery_are_refused]);
+store_tests!(
+    garage,
+    ServerKind::Garage,
+    [first_start_and_recovery_are_refused]
+);
 
 async fn objects_meet_the_contract(server: &Server) {
     contract::check_round_trip(server.new_bucket().await.open().await).await;
@@ -94,8 +108,14 @@ async fn objects_meet_the_contract(server: &Server) {
 
 pub(crate) async fn check_large_object(store: Arc<dyn ObjectStore>) {
     let chunk: Bytes = (0..=250).cycle().take(9 << 20).collect();
-    store.put(&key("a"), chunk.clone(), Condition::Absent).await.unwrap();
-    assert!(get_whole_object(&*store, "a").await.unwrap() == chunk, "the object has changed");
+    store
+        .put(&key("a"), chunk.clone(), Condition::Absent)
+        .await
+        .unwrap();
+    assert!(
+        get_whole_object(&*store, "a").await.unwrap() == chunk,
+        "the object has changed"
+    );
 }
 
 async fn conditions_meet_the_contract(server: &Server) {
@@ -106,25 +126,49 @@ async fn conditions_meet_the_contract(server: &Server) {
 /// The pinned `MinIO` deviates from the contract: it ignores `If-Match` if the object is missing.
 async fn only_existing_objects_have_conditions(server: &Server) {
     // After a refused put, the server may close a connection that the next request has taken.
-    let retrying = async || Arc::new(RetryingStore::new(server.new_bucket().await.open().await, 8));
+    let retrying = async || {
+        Arc::new(RetryingStore::new(
+            server.new_bucket().await.open().await,
+            8,
+        ))
+    };
     contract::check_conditions_on_existing_object(retrying().await).await;
     contract::check_concurrent_puts(retrying().await, true).await;
 
     let store = server.new_bucket().await.open().await;
-    let put = store.put(&key("a"), bytes("x"), Condition::Unchanged(Version::new("\"1\""))).await;
-    assert!(put.is_ok(), "{put:?}: this version may meet the whole contract");
+    let put = store
+        .put(
+            &key("a"),
+            bytes("x"),
+            Condition::Unchanged(Version::new("\"1\"")),
+        )
+        .await;
+    assert!(
+        put.is_ok(),
+        "{put:?}: this version may meet the whole contract"
+    );
 }
 
 async fn listings_meet_the_contract(server: &Server) {
     let prefixes: Vec<&str> = LISTING_PREFIXES.into_iter().chain(["/"]).collect();
-    contract::check_listing(server.new_bucket().await.open().await, &LISTING_KEYS, &prefixes).await;
+    contract::check_listing(
+        server.new_bucket().await.open().await,
+        &LISTING_KEYS,
+        &prefixes,
+    )
+    .await;
     check_pagination(server.new_bucket().await.open().await).await;
 }
 
 pub(crate) async fn check_pagination(store: Arc<dyn ObjectStore>) {
-    let object = |number| ListedObject { key: key(&format!("p/{number:05}.pyc")), len: 1 };
+    let object = |number| ListedObject {
+        key: key(&format!("p/{number:05}.pyc")),
+        len: 1,
+    };
     let objects: Vec<ListedObject> = (0..=LISTING_LEN_MAX).map(object).collect();
-    let puts = objects.iter().map(|object| store.put(&object.key, bytes("x"), Condition::None));
+    let puts = objects
+        .iter()
+        .map(|object| store.put(&object.key, bytes("x"), Condition::None));
     let mut puts = stream::iter(puts).buffer_unordered(CONCURRENT_REQUESTS);
     while let Some(put) = puts.next().await {
         put.unwrap();
@@ -132,7 +176,10 @@ pub(crate) async fn check_pagination(store: Arc<dyn ObjectStore>) {
     assert_eq!(list_all(&*store, "p/").await, objects);
     // A listing of exactly one page does not set `more`.
     let listing = store.list("p/", Some(&objects[0].key)).await.unwrap();
-    assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, false));
+    assert_eq!(
+        (listing.objects.len(), listing.more),
+        (LISTING_LEN_MAX, false)
+    );
 }
 
 async fn signed_url_reads_only_its_object(server: &Server) {
@@ -142,16 +189,31 @@ async fn signed_url_reads_only_its_object(server: &Server) {
 pub(crate) async fn check_signed_url(store: Arc<dyn ObjectStore>, ca_file: Option<PathBuf>) {
     let reader = fetcher(ca_file);
     for name in ["a", "b"] {
-        store.put(&key(name), bytes("0123456789"), Condition::None).await.unwrap();
+        store
+            .put(&key(name), bytes("0123456789"), Condition::None)
+            .await
+            .unwrap();
     }
-    let url = store.locate(&key("a"), 4..8, Duration::from_secs(3600)).await.unwrap();
+    let url = store
+        .locate(&key("a"), 4..8, Duration::from_secs(3600))
+        .await
+        .unwrap();
     assert_eq!(fetch(&reader, &url, 1..100).await, Ok(bytes("567")));
-    let error = fetch(&reader, &url.replacen("a?", "b?", 1), 0..4).await.unwrap_err();
-    assert!(matches!(error, Error::Expired { .. } | Error::Refused { .. }), "{error:?}");
+    let error = fetch(&reader, &url.replacen("a?", "b?", 1), 0..4)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, Error::Expired { .. } | Error::Refused { .. }),
+        "{error:?}"
+    );
 }
 
 async fn records_survive_the_life_cycle(server: &Server) {
-    check_life_cycle(&mut Installation::new(server.new_bucket().await, Vec::new())).await;
+    check_life_cycle(&mut Installation::new(
+        server.new_bucket().await,
+        Vec::new(),
+    ))
+    .await;
 }
 
 /// Returns the errors of a put and a listing. A get cannot always tell a missing bucket from a
@@ -170,7 +232,10 @@ async fn missing_bucket_and_closed_port_are_named(server: &Server) {
     for error in [put].into_iter().chain(list) {
         let text = error.to_string();
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-        assert!(text.contains("never-created") && text.contains("does not exist"), "{text}");
+        assert!(
+            text.contains("never-created") && text.contains("does not exist"),
+            "{text}"
+        );
     }
 
     let mut config = server.new_bucket().await;
@@ -179,7 +244,10 @@ async fn missing_bucket_and_closed_port_are_named(server: &Server) {
     for error in put_and_list_errors(&config).await {
         let text = error.to_string();
         assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-        assert!(text.contains(&address) && text.contains("refused"), "{text}");
+        assert!(
+            text.contains(&address) && text.contains("refused"),
+            "{text}"
+        );
     }
 }
 

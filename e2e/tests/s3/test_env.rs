@@ -41,7 +41,9 @@ impl TestEnv {
         flags: &[&str],
     ) -> anyhow::Result<Self> {
         let mut env = Self::prepare(bucket, seed).await?;
-        env.spec.arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        env.spec
+            .arguments
+            .extend(flags.iter().map(|flag| (*flag).to_owned()));
         env.start().await?;
         Ok(env)
     }
@@ -56,17 +58,30 @@ impl TestEnv {
             .flags([("--listen", &address), ("--admin-listen", &admin_address)])
             .flags([SMALL_SEGMENTS])
             .flags(bucket.flags())
-            .flags([("--store-prefix", "some/where"), ("--store-endpoint", &proxy.url())]);
+            .flags([
+                ("--store-prefix", "some/where"),
+                ("--store-endpoint", &proxy.url()),
+            ]);
         let api = WriterApi::new(vec![address], slice::from_ref(&admin_address), None)?;
-        Ok(Self { bucket, proxy, api, admin_address, dir, spec, writer: None })
+        Ok(Self {
+            bucket,
+            proxy,
+            api,
+            admin_address,
+            dir,
+            spec,
+            writer: None,
+        })
     }
 
     /// Enables TLS and access control, and returns the certificates.
     pub(crate) fn enable_tls(&mut self) -> anyhow::Result<Identities> {
         let identities = Identities::generate(&self.dir.join("tls"))?;
         self.spec.set("--tls", identities.writer.display());
-        let (addresses, admins) =
-            (self.api.addresses.clone(), slice::from_ref(&self.admin_address));
+        let (addresses, admins) = (
+            self.api.addresses.clone(),
+            slice::from_ref(&self.admin_address),
+        );
         self.api = WriterApi::new(addresses, admins, Some(identities.clone()))?;
         Ok(identities)
     }
@@ -95,18 +110,28 @@ impl TestEnv {
 
     /// Kills the Writer with SIGKILL.
     pub(crate) async fn kill_writer(&mut self) -> anyhow::Result<()> {
-        self.writer.take().context("the Writer is not running")?.kill().await
+        self.writer
+            .take()
+            .context("the Writer is not running")?
+            .kill()
+            .await
     }
 
     /// Declares a stream with this chunk size.
     pub(crate) async fn put_stream(&self, name: &str, chunk_bytes: u64) -> anyhow::Result<()> {
-        let settings = pb::StreamSettings { chunk_bytes, chunk_age_ms: 0, ..Default::default() };
+        let settings = pb::StreamSettings {
+            chunk_bytes,
+            chunk_age_ms: 0,
+            ..Default::default()
+        };
         self.api.put_streams_with([name], Some(settings)).await
     }
 
     /// Sends the values as one append and expects an acknowledgement.
     pub(crate) async fn append(&self, stream: &str, values: &[Vec<u8>]) -> anyhow::Result<()> {
-        self.api.append(stream, &Records::from_values(values)?).await
+        self.api
+            .append(stream, &Records::from_values(values)?)
+            .await
     }
 
     /// Reads a whole stream through the Writer or, with `from_chunks`, directly from its chunks.
@@ -128,12 +153,17 @@ impl TestEnv {
         while let Some(item) = reader.next().await {
             // A fallback to the Writer would hide a fault of the direct path.
             if options.fetcher.as_ref().is_some_and(Fetcher::is_suspended) {
-                ensure!(started.elapsed() < DEADLINE, "the chunks of {stream} cannot be fetched");
+                ensure!(
+                    started.elapsed() < DEADLINE,
+                    "the chunks of {stream} cannot be fetched"
+                );
                 options = options_from(rows.len() as u64);
                 reader = Reader::new(self.api.client.clone(), options.clone());
                 continue;
             }
-            let ReadEvent::Batches(batches) = item? else { continue };
+            let ReadEvent::Batches(batches) = item? else {
+                continue;
+            };
             for batch in &batches.batches {
                 batch.verify()?;
                 for record in batch.iter() {
@@ -153,7 +183,12 @@ impl TestEnv {
         from_chunks: bool,
     ) -> anyhow::Result<()> {
         let rows = self.read(stream, from_chunks).await?;
-        ensure!(rows.len() == values.len(), "{} of {} in {stream}", rows.len(), values.len());
+        ensure!(
+            rows.len() == values.len(),
+            "{} of {} in {stream}",
+            rows.len(),
+            values.len()
+        );
         for ((offset, value), (index, expected)) in rows.iter().zip((0..).zip(values)) {
             if *offset != index || value != expected {
                 bail!("{stream} has a wrong record at {index}: offset {offset}");
@@ -165,12 +200,17 @@ impl TestEnv {
 
 /// Returns twenty record values that are unique to this round.
 pub(crate) fn values(round: u64) -> Vec<Vec<u8>> {
-    (0..20).map(|number| format!("record {number} of round {round}").into_bytes()).collect()
+    (0..20)
+        .map(|number| format!("record {number} of round {round}").into_bytes())
+        .collect()
 }
 
 /// Returns a fetcher for plain HTTP and for HTTPS with this CA.
 pub(crate) fn fetcher(ca_file: Option<PathBuf>) -> Fetcher {
-    let settings = HttpSettings { ca_file, allows_plain_http: true };
+    let settings = HttpSettings {
+        ca_file,
+        allows_plain_http: true,
+    };
     Fetcher::new().with_http(settings).unwrap()
 }
 
@@ -184,7 +224,12 @@ pub(crate) struct StoreConfig {
 impl StoreConfig {
     /// Returns the flags with which a program reaches the bucket.
     pub(crate) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
-        let StoreOptions { endpoint, region, ca_file, credentials_dir } = self.options.clone();
+        let StoreOptions {
+            endpoint,
+            region,
+            ca_file,
+            credentials_dir,
+        } = self.options.clone();
         let text = |path: PathBuf| path.display().to_string();
         let flags = [
             ("--object-store", Some(self.url.clone())),
@@ -193,11 +238,17 @@ impl StoreConfig {
             ("--store-ca", ca_file.map(text)),
             ("--store-credentials", credentials_dir.map(text)),
         ];
-        flags.into_iter().filter_map(|(flag, value)| Some((flag, value?)))
+        flags
+            .into_iter()
+            .filter_map(|(flag, value)| Some((flag, value?)))
     }
 
     pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {
-        StoreSettings::parse(&self.url, self.options.clone()).unwrap().open().await.unwrap()
+        StoreSettings::parse(&self.url, self.options.clone())
+            .unwrap()
+            .open()
+            .await
+            .unwrap()
     }
 }
 
@@ -225,7 +276,12 @@ impl Bucket {
     async fn on_server(server: &'static Seaweed) -> Self {
         let name = server.new_bucket().await.unwrap();
         let dir = TestDir::new().unwrap();
-        let mut bucket = Self { server, name, options: StoreOptions::default(), dir };
+        let mut bucket = Self {
+            server,
+            name,
+            options: StoreOptions::default(),
+            dir,
+        };
         bucket.options = StoreOptions {
             endpoint: Some(server.http()),
             region: Some(REGION.to_owned()),
@@ -261,7 +317,10 @@ impl Bucket {
     }
 
     pub(crate) fn config(&self) -> StoreConfig {
-        StoreConfig { url: format!("s3://{}", self.name), options: self.options.clone() }
+        StoreConfig {
+            url: format!("s3://{}", self.name),
+            options: self.options.clone(),
+        }
     }
 
     pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {
@@ -270,6 +329,11 @@ impl Bucket {
 
     /// Opens the bucket with different options.
     pub(crate) async fn open_with(&self, options: StoreOptions) -> Arc<dyn ObjectStore> {
-        StoreConfig { options, ..self.config() }.open().await
+        StoreConfig {
+            options,
+            ..self.config()
+        }
+        .open()
+        .await
     }
 }

@@ -48,7 +48,10 @@ const CONDITION_SEEDS: u64 = 4;
 
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+    )
 }
 
 /// The totals over all runs.
@@ -116,8 +119,10 @@ impl RunTotals {
 
 /// Runs `SEEDS` seeds from `FROM`, each with the number of replicas that `replicas_of` returns.
 fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> RunTotals {
-    let (from, seeds) =
-        (env_number("FROM").unwrap_or(1), env_number("SEEDS").unwrap_or(seeds_default));
+    let (from, seeds) = (
+        env_number("FROM").unwrap_or(1),
+        env_number("SEEDS").unwrap_or(seeds_default),
+    );
     if seeds == 1 {
         print_logs();
     }
@@ -143,13 +148,19 @@ fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> Run
         for _ in 0..thread::available_parallelism().unwrap().get() {
             scope.spawn(|| {
                 let claimed = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                claimed.take_while(|seed| *seed < from + seeds).for_each(run_seed);
+                claimed
+                    .take_while(|seed| *seed < from + seeds)
+                    .for_each(run_seed);
             });
         }
     });
     let total = total.into_inner().unwrap();
     log_line(&format!("simulation: {total:#?}"));
-    assert!(total.failed.is_empty(), "{} of {seeds} seeds failed", total.failed.len());
+    assert!(
+        total.failed.is_empty(),
+        "{} of {seeds} seeds failed",
+        total.failed.len()
+    );
     total
 }
 
@@ -157,7 +168,11 @@ fn print_logs() {
     static LOG_INIT: Once = Once::new();
     LOG_INIT.call_once(|| {
         let filter = std::env::var_os("PYRAMID_LOG").map(|text| text.into_string().unwrap());
-        logs::init(filter.as_deref().unwrap_or("info,openraft=warn"), LogFormat::Text).unwrap();
+        logs::init(
+            filter.as_deref().unwrap_or("info,openraft=warn"),
+            LogFormat::Text,
+        )
+        .unwrap();
     });
 }
 
@@ -166,20 +181,32 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     let seeds = total.runs;
     for fault in faults {
         let count = total.faults.get(fault).copied().unwrap_or(0);
-        assert!(count >= (seeds / 20).max(1), "too quiet: {fault:?} occurred {count} times");
+        assert!(
+            count >= (seeds / 20).max(1),
+            "too quiet: {fault:?} occurred {count} times"
+        );
     }
     assert!(total.acknowledged >= 100 * seeds, "too quiet: {total:?}");
     assert!(total.compressed_appends >= seeds, "too quiet: {total:?}");
     assert!(total.chunks >= seeds, "too quiet: {total:?}");
     let minimum = usize::try_from(seeds / 2).unwrap();
     assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
-    assert!(total.pages.min(total.merged_chunks) >= minimum, "too quiet: {total:?}");
+    assert!(
+        total.pages.min(total.merged_chunks) >= minimum,
+        "too quiet: {total:?}"
+    );
     assert!(total.reader_stalls >= minimum / 2, "too quiet: {total:?}");
     assert!(total.freed_files > 0, "too quiet: {total:?}");
     assert!(total.snapshots >= minimum, "too quiet: {total:?}");
-    assert!(total.compared_offsets >= total.acknowledged, "too quiet: {total:?}");
+    assert!(
+        total.compared_offsets >= total.acknowledged,
+        "too quiet: {total:?}"
+    );
     // Appends wait for the archive interval of 2 s, so a lower value means that none was tracked.
-    assert!(total.recovery_point_max >= Duration::from_secs(1), "too quiet: {total:?}");
+    assert!(
+        total.recovery_point_max >= Duration::from_secs(1),
+        "too quiet: {total:?}"
+    );
     assert!(total.incidents.refused_volumes > 0, "too quiet: {total:?}");
 }
 
@@ -193,10 +220,16 @@ fn every_seed_upholds_all_guarantees() {
         assert_coverage(&total, &Fault::SINGLE_REPLICA);
         for scenario in Scenario::SINGLE_REPLICA {
             let count = total.scenarios.get(&scenario).copied().unwrap_or(0);
-            assert!(count >= total.runs / 20, "too quiet: {scenario:?} occurred {count} times");
+            assert!(
+                count >= total.runs / 20,
+                "too quiet: {scenario:?} occurred {count} times"
+            );
         }
         assert!(total.takeovers >= total.runs / 5, "too quiet: {total:?}");
-        assert!(total.dead_applications >= total.runs / 20, "too quiet: {total:?}");
+        assert!(
+            total.dead_applications >= total.runs / 20,
+            "too quiet: {total:?}"
+        );
     }
 }
 
@@ -207,22 +240,53 @@ fn every_seed_upholds_all_guarantees_with_replicas() {
         return;
     }
     let by_seed = |seed: u64| if seed.is_multiple_of(4) { 5 } else { 3 };
-    let total = run_seeds(REPLICATED_SEEDS, |seed| replicas.unwrap_or_else(|| by_seed(seed)));
+    let total = run_seeds(REPLICATED_SEEDS, |seed| {
+        replicas.unwrap_or_else(|| by_seed(seed))
+    });
     if total.runs >= REPLICATED_SEEDS {
         // A few seeds do not draw every one of so many faults.
         let is_long = total.runs >= PROGRESS_SEEDS;
         assert_coverage(
             &total,
-            if is_long { &Fault::REPLICATED } else { &[Fault::Resize, Fault::LostDisk] },
+            if is_long {
+                &Fault::REPLICATED
+            } else {
+                &[Fault::Resize, Fault::LostDisk]
+            },
         );
-        assert!(total.faults.len() >= Fault::REPLICATED.len() * 3 / 4, "too quiet: {total:?}");
-        assert!(total.installs as u64 >= total.runs / 4, "too quiet: {total:?}");
+        assert!(
+            total.faults.len() >= Fault::REPLICATED.len() * 3 / 4,
+            "too quiet: {total:?}"
+        );
+        assert!(
+            total.installs as u64 >= total.runs / 4,
+            "too quiet: {total:?}"
+        );
         let runs_of = |scenario: Scenario| total.scenarios.get(&scenario).copied().unwrap_or(0);
-        assert!(Scenario::REPLICATED.into_iter().all(|it| runs_of(it) > 0), "too quiet: {total:?}");
-        let IncidentCounts { short_pauses, small_log_purges, called_drills, .. } = total.incidents;
-        assert!(short_pauses >= 2 * runs_of(Scenario::ShortPauses), "too quiet: {total:?}");
-        assert_eq!(small_log_purges, runs_of(Scenario::SmallBudget), "too quiet: {total:?}");
-        assert_eq!(called_drills, runs_of(Scenario::RestoreDrill), "too quiet: {total:?}");
+        assert!(
+            Scenario::REPLICATED.into_iter().all(|it| runs_of(it) > 0),
+            "too quiet: {total:?}"
+        );
+        let IncidentCounts {
+            short_pauses,
+            small_log_purges,
+            called_drills,
+            ..
+        } = total.incidents;
+        assert!(
+            short_pauses >= 2 * runs_of(Scenario::ShortPauses),
+            "too quiet: {total:?}"
+        );
+        assert_eq!(
+            small_log_purges,
+            runs_of(Scenario::SmallBudget),
+            "too quiet: {total:?}"
+        );
+        assert_eq!(
+            called_drills,
+            runs_of(Scenario::RestoreDrill),
+            "too quiet: {total:?}"
+        );
     }
 }
 
@@ -243,16 +307,23 @@ fn lost_volumes_are_recovered_to_a_prefix_of_the_log() {
                 total.add(&run);
             }
             Err(error) => {
-                log_line(&format!("{error:#}\nreproduce with: make sim LOSSES=1 FROM={seed}"));
+                log_line(&format!(
+                    "{error:#}\nreproduce with: make sim LOSSES=1 FROM={seed}"
+                ));
                 total.failed.push(seed);
             }
         }
     }
-    log_line(&format!("lost volumes: {gone} records were lost, {total:?}"));
+    log_line(&format!(
+        "lost volumes: {gone} records were lost, {total:?}"
+    ));
     assert_eq!(total.failed, [0_u64; 0]);
     let is_lively = gone > 0 && total.disasters as u64 >= seeds && !total.copies.contains(&0);
     assert!(is_lively || seeds < VOLUME_LOSS_SEEDS, "too quiet");
-    assert!(total.unfinished_uploads > 0 || seeds < VOLUME_LOSS_SEEDS, "too quiet");
+    assert!(
+        total.unfinished_uploads > 0 || seeds < VOLUME_LOSS_SEEDS,
+        "too quiet"
+    );
 }
 
 /// `FAILOVERS` sets the number of seeds.
@@ -267,11 +338,17 @@ fn lagging_copies_and_earlier_times_leave_no_hole() {
     for seed in from..from + seeds {
         let stats = failover(seed).unwrap();
         log_line(&format!("failover, seed {seed}: {stats:?}"));
-        assert!(stats.deleted_objects > 50 && stats.records > 1_000, "too quiet");
+        assert!(
+            stats.deleted_objects > 50 && stats.records > 1_000,
+            "too quiet"
+        );
         early_ends += stats.early_ends;
         rebuilt_objects += stats.rebuilt_objects;
     }
-    assert!(early_ends.min(rebuilt_objects) > 0 || seeds < FAILOVER_SEEDS, "too quiet");
+    assert!(
+        early_ends.min(rebuilt_objects) > 0 || seeds < FAILOVER_SEEDS,
+        "too quiet"
+    );
 }
 
 /// `ROTATIONS` sets the number of seeds. Odd ones have three replicas.
@@ -283,7 +360,10 @@ fn leaked_keys_open_nothing_after_rotations_under_load() {
         total.add(&simulate_with(seed, replicas, Some(Scenario::Rotations)).unwrap());
     }
     log_line(&format!("rotations: {total:?}"));
-    assert!(total.protected_chunks as u64 >= 10 * total.runs, "too quiet: {total:?}");
+    assert!(
+        total.protected_chunks as u64 >= 10 * total.runs,
+        "too quiet: {total:?}"
+    );
 }
 
 /// `STALLS` sets the number of seeds.
@@ -295,8 +375,14 @@ fn stalled_consumers_and_readers_delay_nothing_else() {
         log_line(&format!("stalls, seed {seed}: {stats:?}"));
         // The backlog exceeds the pusher's read-ahead by more than a connection's window.
         assert!(stats.unshipped_bytes > 48 << 20, "too quiet");
-        assert!(stats.stopped_readers >= 20 && stats.unread_bytes > 64 << 20, "too quiet");
-        assert!(stats.handler_appends >= 20 && stats.probes >= 10, "too quiet");
+        assert!(
+            stats.stopped_readers >= 20 && stats.unread_bytes > 64 << 20,
+            "too quiet"
+        );
+        assert!(
+            stats.handler_appends >= 20 && stats.probes >= 10,
+            "too quiet"
+        );
     }
 }
 
@@ -310,7 +396,10 @@ fn leases_follow_health_and_load() {
     }
     for seed in from..from + seeds {
         let report = handovers(seed).unwrap();
-        log_line(&format!("handovers, seed {seed}: the longest pauses are {:.1?}", report.pauses));
+        log_line(&format!(
+            "handovers, seed {seed}: the longest pauses are {:.1?}",
+            report.pauses
+        ));
         assert!(report.moves >= 8, "too quiet: {} moves", report.moves);
     }
 }
@@ -329,7 +418,10 @@ fn shards_apply_each_key_once_and_in_order() {
         log_line(&format!("shards, seed {seed}: {events:?}"));
         missing.retain(|event| events.get(event).is_none_or(|count| *count == 0));
     }
-    assert!(missing.is_empty() || seeds < SHARD_SEEDS, "too quiet: no {missing:?}");
+    assert!(
+        missing.is_empty() || seeds < SHARD_SEEDS,
+        "too quiet: no {missing:?}"
+    );
 }
 
 /// `CONDITIONS` sets the number of seeds. Odd ones have three replicas.
@@ -346,7 +438,10 @@ fn conditions_hold_across_failovers_and_recoveries() {
         log_line(&format!("conditions, seed {seed}: {events:?}"));
         missing.retain(|event| !events.contains_key(event));
     }
-    assert!(missing.is_empty() || seeds < CONDITION_SEEDS, "too quiet: no {missing:?}");
+    assert!(
+        missing.is_empty() || seeds < CONDITION_SEEDS,
+        "too quiet: no {missing:?}"
+    );
 }
 
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
@@ -379,15 +474,24 @@ fn idle_writer_only_archives_heartbeats() {
         // Each sweep also reads the index pages, of which each stream has at most one here.
         // A heartbeat is uploaded and read back, and then cluster.json is read.
         let most = 2 * (6 + 2) + 12 * 73 + 3 * 18;
-        assert!(calls <= most, "seed {seed}: {calls} calls of the object store");
+        assert!(
+            calls <= most,
+            "seed {seed}: {calls} calls of the object store"
+        );
     }
 }
 
 #[test]
 fn cold_stream_does_not_block_snapshots() {
     let used = cold_stream(1).unwrap();
-    assert!(used >= 25, "the cold stream blocked nothing: {used} % of the WAL budget");
-    assert!(used < 70, "{used} % of the WAL budget was used before a snapshot was published");
+    assert!(
+        used >= 25,
+        "the cold stream blocked nothing: {used} % of the WAL budget"
+    );
+    assert!(
+        used < 70,
+        "{used} % of the WAL budget was used before a snapshot was published"
+    );
 }
 
 /// h2 forgets a reset stream after one second of real time, and then responds to its late frames.
@@ -398,22 +502,46 @@ fn same_seed_gives_the_same_trace() {
         let output = Command::new("faketime")
             .args(["-m", "-f", "2027-01-01 00:00:00"])
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "same_seed_gives_the_same_trace", "--test-threads=1"])
+            .args([
+                "--exact",
+                "same_seed_gives_the_same_trace",
+                "--test-threads=1",
+            ])
             .output()
             .expect("faketime is installed (on Debian: apt-get install faketime)");
         let printed = String::from_utf8_lossy(&output.stdout);
-        assert!(printed.contains("test result: ok. 1 passed"), "{printed}{:?}", output.status);
+        assert!(
+            printed.contains("test result: ok. 1 passed"),
+            "{printed}{:?}",
+            output.status
+        );
         return;
     }
     let [one, other, _] = [(1, 1), (2, 1), (3, 3)].map(|(seed, replicas)| {
         let [first, second] = [(); 2].map(|()| simulate(seed, replicas).unwrap().trace);
-        let differs = first.history.iter().zip(&second.history).find(|(a, b)| a != b);
+        let differs = first
+            .history
+            .iter()
+            .zip(&second.history)
+            .find(|(a, b)| a != b);
         assert_eq!(differs, None, "seed {seed}");
-        assert!(first == second, "seed {seed}: the disk or the object store differs");
+        assert!(
+            first == second,
+            "seed {seed}: the disk or the object store differs"
+        );
         first
     });
     assert!(one != other, "different seeds give the same trace");
-    assert!(stalls(2).unwrap() == stalls(2).unwrap(), "the runs with stalls differ");
-    assert!(handovers(3).unwrap() == handovers(3).unwrap(), "the runs with handovers differ");
-    assert!(shards(4).unwrap() == shards(4).unwrap(), "the runs with shards differ");
+    assert!(
+        stalls(2).unwrap() == stalls(2).unwrap(),
+        "the runs with stalls differ"
+    );
+    assert!(
+        handovers(3).unwrap() == handovers(3).unwrap(),
+        "the runs with handovers differ"
+    );
+    assert!(
+        shards(4).unwrap() == shards(4).unwrap(),
+        "the runs with shards differ"
+    );
 }

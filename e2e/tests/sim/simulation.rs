@@ -113,29 +113,43 @@ impl RunTrace {
     pub(crate) fn freed_files(&self) -> usize {
         // A spare is either a new file or a recycled segment.
         let created = self.operations(OperationKind::Create, "wal/spare-");
-        let reused = self.operations(OperationKind::Rename, "wal/spare-").saturating_sub(created);
+        let reused = self
+            .operations(OperationKind::Rename, "wal/spare-")
+            .saturating_sub(created);
         reused + self.operations(OperationKind::Remove, "wal/0")
     }
 
     /// Returns the numbers of index pages and of merged chunks that remain.
     #[must_use]
     pub(crate) fn compacted(&self) -> [usize; 2] {
-        let pages = self.objects.iter().filter(|(key, _)| key.as_str().ends_with(".pyi"));
+        let pages = self
+            .objects
+            .iter()
+            .filter(|(key, _)| key.as_str().ends_with(".pyi"));
         let heads = self
             .objects
             .iter()
             .filter_map(|(_, bytes)| pyramid_storage::chunk::outline("", bytes).ok());
-        [pages.count(), heads.filter(|head| head.header.generation > 0).count()]
+        [
+            pages.count(),
+            heads.filter(|head| head.header.generation > 0).count(),
+        ]
     }
 
     /// Returns the number of retained snapshots.
     #[must_use]
     pub(crate) fn snapshots(&self) -> usize {
-        self.objects.iter().filter(|(key, _)| key.as_str().ends_with(".pys")).count()
+        self.objects
+            .iter()
+            .filter(|(key, _)| key.as_str().ends_with(".pys"))
+            .count()
     }
 
     fn operations(&self, kind: OperationKind, path: &str) -> usize {
-        self.disk.iter().filter(|one| one.kind == kind && one.path.starts_with(path)).count()
+        self.disk
+            .iter()
+            .filter(|one| one.kind == kind && one.path.starts_with(path))
+            .count()
     }
 }
 

@@ -69,7 +69,10 @@ struct CachedCa {
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
-    let (queue, store) = (Arc::clone(&cache.queues.namespaces), cache.stores.namespaces.clone());
+    let (queue, store) = (
+        Arc::clone(&cache.queues.namespaces),
+        cache.stores.namespaces.clone(),
+    );
     let reconciler = Arc::new(BootstrapReconciler {
         cache: Arc::clone(&cache),
         object_store_cas: Mutex::default(),
@@ -108,8 +111,13 @@ impl BootstrapReconciler {
         let all_streams = cache.stream_index.visible_in(namespace);
         let mut streams: Vec<&Stream> = Vec::new();
         for guarded in &all_streams {
-            let full_name =
-                || format!("{}/{}", guarded.namespace().unwrap_or_default(), guarded.name_any());
+            let full_name = || {
+                format!(
+                    "{}/{}",
+                    guarded.namespace().unwrap_or_default(),
+                    guarded.name_any()
+                )
+            };
             let Ok(stream) = &guarded.0 else {
                 unresolved.streams.insert(full_name());
                 continue;
@@ -128,13 +136,19 @@ impl BootstrapReconciler {
             if guarded.namespace().as_deref() != Some(namespace) {
                 continue;
             }
-            let resolution = guarded.0.as_ref().ok().map(|found| (found, resolve(found, &**cache)));
-            let is_ambiguous =
-                resolution.as_ref().is_none_or(|(_, resolution)| resolution.is_ambiguous());
+            let resolution = guarded
+                .0
+                .as_ref()
+                .ok()
+                .map(|found| (found, resolve(found, &**cache)));
+            let is_ambiguous = resolution
+                .as_ref()
+                .is_none_or(|(_, resolution)| resolution.is_ambiguous());
             let writer = resolution
                 .and_then(|(found, resolution)| Some((found, resolution.writer()?.clone())));
-            let writer_exists =
-                writer.as_ref().is_some_and(|(_, name)| cache.writer(name).is_some());
+            let writer_exists = writer
+                .as_ref()
+                .is_some_and(|(_, name)| cache.writer(name).is_some());
             if is_ambiguous || writer_exists {
                 unresolved.subscriptions.insert(guarded.name_any());
             }
@@ -152,13 +166,19 @@ impl BootstrapReconciler {
         carry_over(&mut bootstrap, &before, &unresolved);
         let bundle = cache.context.trust.borrow().bundle_pem.clone();
         // Space for the trust bundle is always reserved, because no pusher can work without it.
-        let bootstrap =
-            truncate_to_capacity(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
+        let bootstrap = truncate_to_capacity(
+            bootstrap,
+            namespace,
+            DATA_BYTES_MAX.saturating_sub(bundle.len()),
+        );
         if bootstrap.omitted > before.omitted {
             let omitted = bootstrap.omitted;
             tracing::warn!(namespace, omitted, "ConfigMap {CONFIG_MAP} is full");
         }
-        let data = [(TRUST_BUNDLE_KEY, bundle), (BOOTSTRAP_KEY, bootstrap.to_json())];
+        let data = [
+            (TRUST_BUNDLE_KEY, bundle),
+            (BOOTSTRAP_KEY, bootstrap.to_json()),
+        ];
         let data = data.map(|(key, text)| (key.to_owned(), text)).into();
         if existing.as_ref().and_then(|map| map.data.as_ref()) != Some(&data) {
             self.apply(namespace, &data).await?;
@@ -175,18 +195,34 @@ impl BootstrapReconciler {
     ) -> Result<Bootstrap, Error> {
         let all = self.cache.stores.writers.state();
         let readable = || all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-        let mut used: BTreeSet<WriterName> =
-            subscriptions.iter().map(|(_, writer)| writer.clone()).collect();
+        let mut used: BTreeSet<WriterName> = subscriptions
+            .iter()
+            .map(|(_, writer)| writer.clone())
+            .collect();
         used.extend(streams.iter().copied().filter_map(WriterName::from_stream));
         let mut writers = BTreeMap::new();
         for writer in readable().filter(|writer| used.contains(&WriterName::from_writer(writer))) {
             let object_store_ca = self.object_store_ca(writer).await?;
-            writers.insert(WriterName::from_writer(writer), WriterInfo { writer, object_store_ca });
+            writers.insert(
+                WriterName::from_writer(writer),
+                WriterInfo {
+                    writer,
+                    object_store_ca,
+                },
+            );
         }
         let trust_domain = self.cache.trust_domain();
-        let Context { namespace, settings, .. } = &*self.cache.context;
+        let Context {
+            namespace,
+            settings,
+            ..
+        } = &*self.cache.context;
         let cluster_domain = &settings.cluster_domain;
-        let issuer = IssuerLocation { trust_domain: &trust_domain, namespace, cluster_domain };
+        let issuer = IssuerLocation {
+            trust_domain: &trust_domain,
+            namespace,
+            cluster_domain,
+        };
         Ok(render(streams, subscriptions, &writers, issuer))
     }
 
@@ -229,7 +265,9 @@ impl BootstrapReconciler {
         let client = self.cache.context.client.clone();
         let api = Api::<ConfigMap>::namespaced(client, &name.namespace);
         let map = api.get_opt(&reference.name).await;
-        let map = map.map_err(Error::kube(format!("read the object store CA of Writer {name}")))?;
+        let map = map.map_err(Error::kube(format!(
+            "read the object store CA of Writer {name}"
+        )))?;
         let pem = map.and_then(ca_bundle);
         let cached = CachedCa {
             read_at: Instant::now(),
@@ -245,7 +283,9 @@ impl BootstrapReconciler {
 
 /// Returns the CA bundle in a ConfigMap, unless it exceeds [`CA_BUNDLE_BYTES_MAX`].
 pub(crate) fn ca_bundle(map: ConfigMap) -> Option<String> {
-    map.data?.remove(CA_KEY).filter(|pem| pem.len() <= CA_BUNDLE_BYTES_MAX)
+    map.data?
+        .remove(CA_KEY)
+        .filter(|pem| pem.len() <= CA_BUNDLE_BYTES_MAX)
 }
 
 /// Returns the reference to the object store's CA ConfigMap if the operator may read it.
@@ -255,7 +295,9 @@ pub(crate) fn ca_bundle(map: ConfigMap) -> Option<String> {
 /// updates.
 fn readable_ca_ref<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a LocalRef> {
     let reference = writer.spec.object_store.ca_config_map_ref.as_ref()?;
-    settings.allows_writers_in(writer.namespace().as_deref()?).then_some(reference)
+    settings
+        .allows_writers_in(writer.namespace().as_deref()?)
+        .then_some(reference)
 }
 
 /// Returns the `Ready` condition of an object that has no entry in the ConfigMap, so that the
@@ -299,7 +341,11 @@ impl NamespaceThrottle {
 
     /// Returns how long the next reconciliation of the namespace has to wait.
     pub(super) fn wait(&self, namespace: &str) -> Option<Duration> {
-        let wait = self.0.lock().get(namespace)?.saturating_duration_since(Instant::now());
+        let wait = self
+            .0
+            .lock()
+            .get(namespace)?
+            .saturating_duration_since(Instant::now());
         (!wait.is_zero()).then_some(wait)
     }
 }
@@ -346,7 +392,11 @@ spec: {{objectStore: {{bucket: abc {storage}}}}}"
     fn oversized_ca_bundle_is_not_copied() {
         let copied = |len| {
             let data = Some([(CA_KEY.to_owned(), "x".repeat(len))].into());
-            ca_bundle(ConfigMap { data, ..ConfigMap::default() }).map(|pem| pem.len())
+            ca_bundle(ConfigMap {
+                data,
+                ..ConfigMap::default()
+            })
+            .map(|pem| pem.len())
         };
         assert_eq!(copied(CA_BUNDLE_BYTES_MAX), Some(CA_BUNDLE_BYTES_MAX));
         assert_eq!(copied(CA_BUNDLE_BYTES_MAX + 1), None);

@@ -142,8 +142,13 @@ impl Cache {
 
     /// Waits until every store has synced. Returns false if `shutdown` comes first.
     pub(crate) async fn wait_for_sync(&self, shutdown: &CancellationToken) -> bool {
-        let ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps } =
-            &self.stores;
+        let ReflectorStores {
+            streams,
+            subscriptions,
+            writers,
+            namespaces,
+            bootstraps,
+        } = &self.stores;
         let synced = async {
             self.stream_index.wait_for_sync().await;
             streams.wait_until_ready().await.is_ok()
@@ -160,7 +165,9 @@ impl Cache {
         namespace: &str,
         name: &str,
     ) -> Option<Arc<DeserializeGuard<Stream>>> {
-        self.stores.streams.get(&ObjectRef::new(name).within(namespace))
+        self.stores
+            .streams
+            .get(&ObjectRef::new(name).within(namespace))
     }
 
     pub(crate) fn subscription(
@@ -168,11 +175,15 @@ impl Cache {
         namespace: &str,
         name: &str,
     ) -> Option<Arc<DeserializeGuard<Subscription>>> {
-        self.stores.subscriptions.get(&ObjectRef::new(name).within(namespace))
+        self.stores
+            .subscriptions
+            .get(&ObjectRef::new(name).within(namespace))
     }
 
     pub(crate) fn writer(&self, name: &WriterName) -> Option<Arc<DeserializeGuard<Writer>>> {
-        self.stores.writers.get(&ObjectRef::new(&name.name).within(&name.namespace))
+        self.stores
+            .writers
+            .get(&ObjectRef::new(&name.name).within(&name.namespace))
     }
 
     /// Returns whether the Writer accepts appends. A missing Writer is reported by another
@@ -189,7 +200,9 @@ impl Cache {
     /// namespace arrives, all objects in it are reconciled again.
     pub(crate) fn namespace_uid(&self, namespace: &str) -> String {
         let found = self.stores.namespaces.get(&ObjectRef::new(namespace));
-        found.and_then(|found| found.metadata.uid.clone()).unwrap_or_default()
+        found
+            .and_then(|found| found.metadata.uid.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the current contents of the namespace's `pyramid-bootstrap`.
@@ -236,7 +249,13 @@ impl Cache {
         note: &str,
     ) {
         self.context
-            .publish_event(&object.object_ref(&()), None, type_, reason, note.to_owned())
+            .publish_event(
+                &object.object_ref(&()),
+                None,
+                type_,
+                reason,
+                note.to_owned(),
+            )
             .await;
     }
 }
@@ -248,7 +267,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn deletions_of_one_namespace_do_not_delay_others() {
         let deleted = DeletedObjects::default();
-        let many: Vec<_> = (10..25).map(|name| ObjectKey::stream("a", &name.to_string())).collect();
+        let many: Vec<_> = (10..25)
+            .map(|name| ObjectKey::stream("a", &name.to_string()))
+            .collect();
         let other = [ObjectKey::stream("b", "orders")];
         for name in many.iter().chain(&other) {
             deleted.add(name.clone());

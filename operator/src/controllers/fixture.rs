@@ -45,7 +45,10 @@ pub(super) fn writer_object(namespace: &str) -> Value {
 /// Records that the Writer holds the stream `name` of its own namespace.
 pub(super) fn declare(cache: &Cache, writer: &WriterTarget, name: &str) -> ObjectKey {
     let put = pb::PutStream {
-        object: Some(pb::ObjectRef { uid: name.to_owned(), ..pb::ObjectRef::default() }),
+        object: Some(pb::ObjectRef {
+            uid: name.to_owned(),
+            ..pb::ObjectRef::default()
+        }),
         ..pb::PutStream::default()
     };
     let wanted = DesiredState::stream(&put);

@@ -86,12 +86,16 @@ async fn clean_up_all(
     backoffs.retain(&bootstrapped);
     let mut by_writer: Vec<BoxFuture<'_, Vec<(ObjectKey, Duration)>>> = Vec::new();
     for writer in &bootstrapped {
-        let held = names.iter().filter(|name| cache.declarations.has_declaration(writer, name));
+        let held = names
+            .iter()
+            .filter(|name| cache.declarations.has_declaration(writer, name));
         let clean_up = move |name| clean_up_declaration(cache, backoffs, writer, name).boxed();
         by_writer.push(clean_up_sequentially(held.cloned().collect(), clean_up).boxed());
     }
-    let pending: Vec<_> =
-        futures::stream::iter(by_writer).buffer_unordered(CONCURRENCY).collect().await;
+    let pending: Vec<_> = futures::stream::iter(by_writer)
+        .buffer_unordered(CONCURRENCY)
+        .collect()
+        .await;
     let mut pending: BTreeMap<ObjectKey, Duration> = pending.into_iter().flatten().collect();
     for name in names {
         match pending.remove(&name) {
@@ -134,7 +138,9 @@ async fn clean_up_sequentially<'a>(
     let mut pending = Vec::new();
     let mut names = names.into_iter();
     while let Some(name) = names.next() {
-        let Err((failure, wait)) = clean_up(name.clone()).await else { continue };
+        let Err((failure, wait)) = clean_up(name.clone()).await else {
+            continue;
+        };
         pending.push((name, wait));
         if failure == FailureClass::Transient {
             pending.extend(names.map(|name| (name, wait)));
@@ -152,7 +158,10 @@ fn cleanup_key(name: &ObjectKey) -> String {
 #[derive(Clone, Debug, PartialEq)]
 enum LiveObject {
     Absent,
-    Present { uid: String, writer: Option<WriterName> },
+    Present {
+        uid: String,
+        writer: Option<WriterName>,
+    },
 }
 
 /// Returns whether the declaration in `writer` has lost its object.
@@ -160,9 +169,13 @@ fn is_orphan(kind: ObjectKind, live: &LiveObject, declared_by: &str, writer: &Wr
     match (kind, live) {
         (_, LiveObject::Absent) => true,
         // A new Stream with the same name is permanently bound to another Writer.
-        (ObjectKind::Stream, LiveObject::Present { uid, writer: Some(bound) }) => {
-            uid != declared_by && bound != writer
-        }
+        (
+            ObjectKind::Stream,
+            LiveObject::Present {
+                uid,
+                writer: Some(bound),
+            },
+        ) => uid != declared_by && bound != writer,
         // An unbound Stream is about to be bound, and a Subscription removes its old declaration
         // itself.
         (ObjectKind::Stream, LiveObject::Present { writer: None, .. })
@@ -223,7 +236,9 @@ async fn clean_up_if_orphaned(
     writer: &WriterTarget,
     name: &ObjectKey,
 ) -> Result<(), Error> {
-    let Some(declared) = cache.declarations.declaration(writer, name) else { return Ok(()) };
+    let Some(declared) = cache.declarations.declaration(writer, name) else {
+        return Ok(());
+    };
     let live = match name.kind {
         ObjectKind::Stream => fetch_live_object::<Stream>(cache, name).await,
         ObjectKind::Subscription => fetch_live_object::<Subscription>(cache, name).await,
@@ -241,7 +256,9 @@ async fn clean_up_if_orphaned(
     let (done, reason, note) = match name.kind {
         ObjectKind::Stream if is_purged => {
             let id = declared.stream_id;
-            let done = replica.delete_stream(writer.cluster_id, &full_name, id).await;
+            let done = replica
+                .delete_stream(writer.cluster_id, &full_name, id)
+                .await;
             let note = format!("Purged stream {full_name} ({id}) as requested by annotation");
             (done, "StreamPurged", note)
         }
@@ -253,7 +270,9 @@ async fn clean_up_if_orphaned(
                 return Ok(());
             }
             let id = declared.stream_id;
-            let done = replica.set_closed(writer.cluster_id, &full_name, id, true, for_good).await;
+            let done = replica
+                .set_closed(writer.cluster_id, &full_name, id, true, for_good)
+                .await;
             let note = format!(
                 "Closed stream {full_name} because its Stream was deleted; the records are \
                  retained"
@@ -262,7 +281,9 @@ async fn clean_up_if_orphaned(
         }
         ObjectKind::Subscription => {
             let object = declared.object.clone();
-            let done = replica.delete_subscription(writer.cluster_id, &full_name, object).await;
+            let done = replica
+                .delete_subscription(writer.cluster_id, &full_name, object)
+                .await;
             let note =
                 format!("Removed subscription {full_name} because its Subscription was deleted");
             (done, "SubscriptionRemoved", note)
@@ -282,7 +303,10 @@ async fn clean_up_if_orphaned(
                 cache.declarations.set_closed(writer, name, true);
             }
             // A newly created Stream may have been declared just before the stream was closed.
-            cache.queues.streams.push(ObjectRef::new(&name.name).within(&name.namespace));
+            cache
+                .queues
+                .streams
+                .push(ObjectRef::new(&name.name).within(&name.namespace));
         }
         ObjectKind::Subscription => cache.declarations.record_removal(writer, name),
     }
@@ -312,17 +336,31 @@ async fn report_cleanup(
         let deleted = Some(object_reference(name));
         cache
             .context
-            .publish_event(&object.object_ref(&()), deleted, EventType::Normal, reason, note)
+            .publish_event(
+                &object.object_ref(&()),
+                deleted,
+                EventType::Normal,
+                reason,
+                note,
+            )
             .await;
     }
 }
 
 /// Returns a reference to the deleted object. Events about later objects with the same name are
 /// aggregated with its events.
-fn object_reference(ObjectKey { kind, namespace, name }: &ObjectKey) -> ObjectReference {
+fn object_reference(
+    ObjectKey {
+        kind,
+        namespace,
+        name,
+    }: &ObjectKey,
+) -> ObjectReference {
     match kind {
         ObjectKind::Stream => ObjectRef::<Stream>::new(name).within(namespace).into(),
-        ObjectKind::Subscription => ObjectRef::<Subscription>::new(name).within(namespace).into(),
+        ObjectKind::Subscription => ObjectRef::<Subscription>::new(name)
+            .within(namespace)
+            .into(),
     }
 }
 
@@ -332,11 +370,17 @@ async fn fetch_live_object<K: Resource<DynamicType = ()>>(
 ) -> Result<LiveObject, kube::Error> {
     let api = status::api::<K>(&cache.context.client, &name.namespace);
     let found = api.get_opt(&name.name).await?;
-    Ok(found.map_or(LiveObject::Absent, |found| to_live_object(&found, &name.namespace)))
+    Ok(found.map_or(LiveObject::Absent, |found| {
+        to_live_object(&found, &name.namespace)
+    }))
 }
 
 fn to_live_object(found: &DynamicObject, namespace: &str) -> LiveObject {
-    let reference = found.data.pointer("/spec/writerRef").cloned().unwrap_or(Value::Null);
+    let reference = found
+        .data
+        .pointer("/spec/writerRef")
+        .cloned()
+        .unwrap_or(Value::Null);
     let reference: Option<WriterRef> = serde_json::from_value(reference).unwrap_or_default();
     LiveObject::Present {
         uid: found.metadata.uid.clone().unwrap_or_default(),
@@ -360,7 +404,9 @@ impl WriterBackoffs {
     /// Starts the Writer's next backoff and returns its length.
     fn record_failure(&self, writer: &WriterTarget) -> Duration {
         let mut backoffs = self.0.lock();
-        let failures = backoffs.get(writer).map_or(1, |(failures, _)| failures.saturating_add(1));
+        let failures = backoffs
+            .get(writer)
+            .map_or(1, |(failures, _)| failures.saturating_add(1));
         let wait = backoff(failures, FailureClass::Transient);
         backoffs.insert(writer.clone(), (failures, Instant::now() + wait));
         wait
@@ -396,7 +442,10 @@ impl RetryQueue {
         };
         sleep_until(first).await;
         let now = Instant::now();
-        self.0.extract_if(.., |_, at| *at <= now).map(|(name, _)| name).collect()
+        self.0
+            .extract_if(.., |_, at| *at <= now)
+            .map(|(name, _)| name)
+            .collect()
     }
 
     /// Removes and returns all entries.
@@ -430,11 +479,17 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn writer(name: &str) -> WriterName {
-        WriterName { namespace: "a".into(), name: name.into() }
+        WriterName {
+            namespace: "a".into(),
+            name: name.into(),
+        }
     }
 
     fn live_object(uid: &str, bound: Option<&str>) -> LiveObject {
-        LiveObject::Present { uid: uid.into(), writer: bound.map(writer) }
+        LiveObject::Present {
+            uid: uid.into(),
+            writer: bound.map(writer),
+        }
     }
 
     #[test]
@@ -448,7 +503,10 @@ mod tests {
         }
         assert!(is(ObjectKind::Stream, &live_object("other", Some("v"))));
         assert!(!is(ObjectKind::Stream, &live_object("mine", Some("v"))));
-        assert!(!is(ObjectKind::Subscription, &live_object("other", Some("v"))));
+        assert!(!is(
+            ObjectKind::Subscription,
+            &live_object("other", Some("v"))
+        ));
     }
 
     #[test]
@@ -459,14 +517,19 @@ mod tests {
             live_object("other", None),
             live_object("mine", None),
         ];
-        assert_eq!(all.map(|live| is_replaced(&live, "mine")), [true, true, true, false]);
+        assert_eq!(
+            all.map(|live| is_replaced(&live, "mine")),
+            [true, true, true, false]
+        );
     }
 
     #[test]
     fn event_references_the_deleted_object() {
-        let [stream, subscription] =
-            [ObjectKey::stream("shop", "a"), ObjectKey::subscription("shop", "a")]
-                .map(|name| json!(object_reference(&name)));
+        let [stream, subscription] = [
+            ObjectKey::stream("shop", "a"),
+            ObjectKey::subscription("shop", "a"),
+        ]
+        .map(|name| json!(object_reference(&name)));
         let expected = |kind: &str| {
             json!({"apiVersion": "pyramid.dev/v1", "kind": kind,
                 "namespace": "shop", "name": "a"})
@@ -482,10 +545,16 @@ mod tests {
                 "metadata": {"name": "s", "uid": "u"}, "spec": spec});
             to_live_object(&serde_json::from_value(object).unwrap(), "shop")
         };
-        let here = WriterName { namespace: "shop".into(), name: "w".into() };
+        let here = WriterName {
+            namespace: "shop".into(),
+            name: "w".into(),
+        };
         assert_eq!(
             found(json!({"writerRef": {"name": "w"}})),
-            LiveObject::Present { uid: "u".into(), writer: Some(here) }
+            LiveObject::Present {
+                uid: "u".into(),
+                writer: Some(here)
+            }
         );
         assert_eq!(
             found(json!({"writerRef": {"name": "w", "namespace": "a"}})),
@@ -520,12 +589,17 @@ mod tests {
             namespaces: store(vec![json!({"metadata": {"name": "shop", "uid": "u"}})]),
             bootstraps: store(Vec::new()),
         };
-        let context = Context { writers, ..Context::for_tests(client, Settings::for_tests()) };
+        let context = Context {
+            writers,
+            ..Context::for_tests(client, Settings::for_tests())
+        };
         let cache = Cache::new(Arc::new(context), stores, Arc::default());
         for writer in cache.bootstrapped_writers() {
             for index in 0..100 {
                 let name = declare(&cache, &writer, &format!("s{index}"));
-                cache.declarations.set_closed(&writer, &name, writer.name.namespace == "bank");
+                cache
+                    .declarations
+                    .set_closed(&writer, &name, writer.name.namespace == "bank");
                 cache.deleted.add(name);
             }
         }
@@ -537,9 +611,14 @@ mod tests {
         let is_namespace = request.uri().path().starts_with("/api/v1/namespaces/");
         let (code, body): (u16, _) = match namespace.filter(|_| is_namespace) {
             Some(metadata) => (200, json!({"metadata": metadata})),
-            None => (404, json!({"status": "Failure", "reason": "NotFound", "code": 404})),
+            None => (
+                404,
+                json!({"status": "Failure", "reason": "NotFound", "code": 404}),
+            ),
         };
-        Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
+        Response::builder()
+            .status(code)
+            .body(Body::from(body.to_string().into_bytes()))
     }
 
     #[tokio::test(start_paused = true)]
@@ -571,28 +650,52 @@ mod tests {
         let service = tower::service_fn(|request: Request<Body>| ready(respond(&request, None)));
         let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
         let writers = cache.bootstrapped_writers();
-        let writer = writers.iter().find(|it| it.name.namespace == "bank").unwrap();
+        let writer = writers
+            .iter()
+            .find(|it| it.name.namespace == "bank")
+            .unwrap();
         for (namespace, name, uid, producer_count) in [
             ("gone", "leftover", "u", 1),
             ("gone", "freed", "u", 0),
             ("gone", "recovered", RECOVERED_UID, 1),
             ("shop", "retained", "u", 1),
         ] {
-            let object = Some(pb::ObjectRef { uid: uid.to_owned(), ..pb::ObjectRef::default() });
-            let wanted =
-                DesiredState::stream(&pb::PutStream { object, ..pb::PutStream::default() });
-            let info = pb::StreamInfo { closed: true, producer_count, ..pb::StreamInfo::default() };
+            let object = Some(pb::ObjectRef {
+                uid: uid.to_owned(),
+                ..pb::ObjectRef::default()
+            });
+            let wanted = DesiredState::stream(&pb::PutStream {
+                object,
+                ..pb::PutStream::default()
+            });
+            let info = pb::StreamInfo {
+                closed: true,
+                producer_count,
+                ..pb::StreamInfo::default()
+            };
             let declared = wanted.to_declaration(1, Some(StreamStats::from(&info)));
-            cache.declarations.put(writer, &ObjectKey::stream(namespace, name), wanted, declared);
+            cache.declarations.put(
+                writer,
+                &ObjectKey::stream(namespace, name),
+                wanted,
+                declared,
+            );
         }
-        assert_eq!(orphan_candidates(&cache, writer), [ObjectKey::stream("gone", "leftover")]);
+        assert_eq!(
+            orphan_candidates(&cache, writer),
+            [ObjectKey::stream("gone", "leftover")]
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn deleted_namespace_queues_its_closed_streams() {
         let service = tower::service_fn(|request: Request<Body>| ready(respond(&request, None)));
         let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
-        let take_all = || iter::from_fn(|| cache.deleted.take().now_or_never()).flatten().count();
+        let take_all = || {
+            iter::from_fn(|| cache.deleted.take().now_or_never())
+                .flatten()
+                .count()
+        };
         assert_eq!(take_all(), 200);
         for (namespace, count) in [("shop", 0), ("bank", 100)] {
             cache.on_namespace_deleted(namespace);
@@ -637,7 +740,11 @@ mod tests {
         let tried = async |failure: FailureClass| {
             let tried = Mutex::new(Vec::new());
             let pending = clean_up_sequentially(names.to_vec(), |name| {
-                let response = if name == names[1] { Err((failure, RETRY_DELAY)) } else { Ok(()) };
+                let response = if name == names[1] {
+                    Err((failure, RETRY_DELAY))
+                } else {
+                    Ok(())
+                };
                 tried.lock().push(name);
                 ready(response).boxed()
             })
@@ -645,10 +752,20 @@ mod tests {
             (tried.into_inner(), pending)
         };
         let [_, b, c] = &names;
-        let waits =
-            |names: &[&ObjectKey]| names.iter().map(|&name| (name.clone(), RETRY_DELAY)).collect();
-        assert_eq!(tried(FailureClass::Transient).await, (names[..2].to_vec(), waits(&[b, c])));
-        assert_eq!(tried(FailureClass::Permanent).await, (names.to_vec(), waits(&[b])));
+        let waits = |names: &[&ObjectKey]| {
+            names
+                .iter()
+                .map(|&name| (name.clone(), RETRY_DELAY))
+                .collect()
+        };
+        assert_eq!(
+            tried(FailureClass::Transient).await,
+            (names[..2].to_vec(), waits(&[b, c]))
+        );
+        assert_eq!(
+            tried(FailureClass::Permanent).await,
+            (names.to_vec(), waits(&[b]))
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,7 +10,10 @@ pub(super) const MESSAGE: &str =
 /// Returns whether the Writer is paused. A deletion ends the pause, because a finalizer would
 /// otherwise block the deletion of the namespace.
 pub(super) fn is_paused(writer: &Writer) -> bool {
-    writer.annotations().get(annotation::PAUSED).is_some_and(|value| value == annotation::TRUE)
+    writer
+        .annotations()
+        .get(annotation::PAUSED)
+        .is_some_and(|value| value == annotation::TRUE)
         && writer.metadata.deletion_timestamp.is_none()
 }
 

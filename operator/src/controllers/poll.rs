@@ -59,8 +59,14 @@ struct PollState {
 
 impl PollState {
     fn lane(&self) -> PollLane {
-        let is_slow = self.last_slow_at.is_some_and(|at| at.elapsed() < SLOW_LANE_PERIOD);
-        if is_slow { PollLane::Slow } else { PollLane::Quick }
+        let is_slow = self
+            .last_slow_at
+            .is_some_and(|at| at.elapsed() < SLOW_LANE_PERIOD);
+        if is_slow {
+            PollLane::Slow
+        } else {
+            PollLane::Quick
+        }
     }
 }
 
@@ -133,7 +139,11 @@ async fn poll_writers(
         sender.send_modify(|reports| {
             let reports = Arc::make_mut(reports);
             reports.retain(|name, _| bootstrapped.iter().any(|writer| writer.name == *name));
-            reports.extend(responses.into_iter().map(|(writer, response)| (writer.name, response)));
+            reports.extend(
+                responses
+                    .into_iter()
+                    .map(|(writer, response)| (writer.name, response)),
+            );
         });
     }
 }
@@ -160,12 +170,17 @@ async fn poll_with_timeout(
 fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_responded: bool) {
     let drift = Duration::from_secs(cache.context.settings.waits.drift_seconds.into());
     let (is_due, has_recovered) = states.change(writer, |state| {
-        let is_due =
-            has_responded && state.last_orphan_check_at.is_none_or(|at| at.elapsed() >= drift);
+        let is_due = has_responded
+            && state
+                .last_orphan_check_at
+                .is_none_or(|at| at.elapsed() >= drift);
         if is_due {
             state.last_orphan_check_at = Some(Instant::now());
         }
-        (is_due, std::mem::replace(&mut state.is_unreachable, !has_responded) && has_responded)
+        (
+            is_due,
+            std::mem::replace(&mut state.is_unreachable, !has_responded) && has_responded,
+        )
     });
     if is_due {
         for name in orphans::orphan_candidates(cache, writer) {
@@ -196,7 +211,10 @@ async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Arc<WriterR
         WriterReport::fetch(cache, &writer.leader(writers)?).await
     };
     let polled = polled.await;
-    cache.context.metrics.record_reconcile(Controller::Stats, polled.is_ok(), start.elapsed());
+    cache
+        .context
+        .metrics
+        .record_reconcile(Controller::Stats, polled.is_ok(), start.elapsed());
     match polled {
         Ok(report) => Some(Arc::new(report)),
         Err(error) => {
@@ -208,11 +226,21 @@ async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Arc<WriterR
 }
 
 fn enqueue(cache: &Cache, name: &ObjectKey) {
-    let ObjectKey { kind, namespace, name } = name;
+    let ObjectKey {
+        kind,
+        namespace,
+        name,
+    } = name;
     match kind {
-        ObjectKind::Stream => cache.queues.streams.push(ObjectRef::new(name).within(namespace)),
+        ObjectKind::Stream => cache
+            .queues
+            .streams
+            .push(ObjectRef::new(name).within(namespace)),
         ObjectKind::Subscription => {
-            cache.queues.subscriptions.push(ObjectRef::new(name).within(namespace));
+            cache
+                .queues
+                .subscriptions
+                .push(ObjectRef::new(name).within(namespace));
         }
     }
 }
@@ -227,12 +255,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_writer_moves_to_the_slow_lane() {
         let writer = |name: &str| WriterTarget {
-            name: WriterName { namespace: "shop".to_owned(), name: name.to_owned() },
+            name: WriterName {
+                namespace: "shop".to_owned(),
+                name: name.to_owned(),
+            },
             cluster_id: [7; 16],
         };
         let states = PollStates::default();
         let all = || vec![writer("quick"), writer("slow")];
-        states.change(&writer("slow"), |state| state.last_slow_at = Some(Instant::now()));
+        states.change(&writer("slow"), |state| {
+            state.last_slow_at = Some(Instant::now())
+        });
         let lanes =
             || [PollLane::Quick, PollLane::Slow].map(|lane| states.writers_in_lane(lane, all()));
         assert_eq!(lanes(), [vec![writer("quick")], vec![writer("slow")]]);

@@ -46,14 +46,20 @@ const STALLED_REASONS: &[&str] = &[
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("{action}")]
-    Kube { action: Cow<'static, str>, source: Box<kube::Error> },
+    Kube {
+        action: Cow<'static, str>,
+        source: Box<kube::Error>,
+    },
     #[error("call the Writer")]
     Writer(#[from] AdminError),
 }
 
 impl Error {
     pub(super) fn kube(action: impl Into<Cow<'static, str>>) -> impl FnOnce(kube::Error) -> Self {
-        move |source| Self::Kube { action: action.into(), source: Box::new(source) }
+        move |source| Self::Kube {
+            action: action.into(),
+            source: Box::new(source),
+        }
     }
 
     pub(super) fn failure_class(&self) -> FailureClass {
@@ -95,7 +101,12 @@ pub(super) async fn run<K>(
 fn back_off(cache: &Cache, object: &impl Resource<DynamicType = ()>, error: &Error) -> Requeue {
     let name = retry_key(object);
     let wait = cache.retries.record_failure(&name, error.failure_class());
-    tracing::warn!(name, ?wait, error = error_chain(error), "reconciliation failed, retrying");
+    tracing::warn!(
+        name,
+        ?wait,
+        error = error_chain(error),
+        "reconciliation failed, retrying"
+    );
     Requeue::After(wait)
 }
 
@@ -108,7 +119,10 @@ pub(super) async fn run_instrumented(
 ) -> Result<Requeue, Error> {
     let start = Instant::now();
     let result = reconciliation.await;
-    cache.context.metrics.record_reconcile(controller, result.is_ok(), start.elapsed());
+    cache
+        .context
+        .metrics
+        .record_reconcile(controller, result.is_ok(), start.elapsed());
     if result.is_ok() {
         cache.retries.reset(&retry_key(object));
     }
@@ -139,13 +153,19 @@ pub(super) async fn look_up(
     writer: &WriterTarget,
     name: &ObjectKey,
 ) -> DeclarationLookup {
-    cache.declarations.lookup(&cache.context.writers, writer, name).await.into()
+    cache
+        .declarations
+        .lookup(&cache.context.writers, writer, name)
+        .await
+        .into()
 }
 
 pub(super) async fn report_drift(cache: &Cache, object: &impl Resource<DynamicType = ()>) {
     cache.context.metrics.drift_corrected.inc();
     let note = "Restored the configuration in the Writer, which had drifted from the spec";
-    cache.publish_event(object, EventType::Warning, "DriftCorrected", note).await;
+    cache
+        .publish_event(object, EventType::Warning, "DriftCorrected", note)
+        .await;
 }
 
 /// Reports in the status of `object` that its spec cannot be decoded. `accepted_type` is the
@@ -161,18 +181,37 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
     let accepted = DesiredCondition::new(accepted_type, False, reasons::INVALID_SPEC, text);
     let desired = [
         accepted.with_type(types::READY),
-        DesiredCondition { status: True, ..accepted.with_type(types::STALLED) },
-        DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, "The spec is invalid"),
+        DesiredCondition {
+            status: True,
+            ..accepted.with_type(types::STALLED)
+        },
+        DesiredCondition::new(
+            types::PROGRAMMED,
+            Unknown,
+            reasons::PENDING,
+            "The spec is invalid",
+        ),
         accepted,
     ];
     let client = &cache.context.client;
     let namespace = object.namespace().unwrap_or_default();
     let current = status::read::<K>(client, &namespace, &object.name_any()).await;
     let (status, conditions) = current.map_err(Error::kube("read status"))?;
-    let current = CurrentStatus { object, status, conditions: &conditions };
+    let current = CurrentStatus {
+        object,
+        status,
+        conditions: &conditions,
+    };
     let fields = vec![("observedGeneration", json!(object.meta().generation))];
-    let update = StatusUpdate { manager: FIELD_MANAGER, fields, types: owned, desired: &desired };
-    status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
+    let update = StatusUpdate {
+        manager: FIELD_MANAGER,
+        fields,
+        types: owned,
+        desired: &desired,
+    };
+    status::write(client, &current, &update)
+        .await
+        .map_err(Error::kube("update status"))?;
     Ok(Requeue::After(cache.context.settings.waits.resync()))
 }
 
@@ -193,12 +232,22 @@ pub(super) fn summarize_conditions(
     programmed: DesiredCondition,
     ready: DesiredCondition,
 ) -> Vec<DesiredCondition> {
-    let failing = [&accepted, &programmed].into_iter().find(|c| c.status != True);
-    let ready = availability.ready_blocker(&accepted, &programmed).unwrap_or(ready);
+    let failing = [&accepted, &programmed]
+        .into_iter()
+        .find(|c| c.status != True);
+    let ready = availability
+        .ready_blocker(&accepted, &programmed)
+        .unwrap_or(ready);
     let stalled = Some(failing.unwrap_or(&ready))
         .filter(|condition| {
             condition.status == False && STALLED_REASONS.contains(&condition.reason)
         })
-        .map(|c| DesiredCondition { status: True, ..c.with_type(types::STALLED) });
-    [ready, accepted, programmed].into_iter().chain(stalled).collect()
+        .map(|c| DesiredCondition {
+            status: True,
+            ..c.with_type(types::STALLED)
+        });
+    [ready, accepted, programmed]
+        .into_iter()
+        .chain(stalled)
+        .collect()
 }

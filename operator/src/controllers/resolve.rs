@@ -47,7 +47,10 @@ pub(crate) struct StreamResolution {
 impl StreamResolution {
     /// Returns the Writers that hold the Streams.
     pub(crate) fn writers(&self) -> BTreeSet<&WriterName> {
-        self.streams.values().filter_map(|stream| stream.writer.as_ref()).collect()
+        self.streams
+            .values()
+            .filter_map(|stream| stream.writer.as_ref())
+            .collect()
     }
 
     /// Returns whether the set of Streams or their Writer cannot be determined. The existing
@@ -73,7 +76,12 @@ pub(crate) fn resolve(
     let mut resolution = StreamResolution::default();
     let named = subscription.spec.streams.iter().flatten();
     let named: BTreeSet<(String, String)> = named
-        .map(|reference| (reference.namespace_or(&own).to_owned(), reference.name.clone()))
+        .map(|reference| {
+            (
+                reference.namespace_or(&own).to_owned(),
+                reference.name.clone(),
+            )
+        })
         .collect();
     for (namespace, name) in named {
         match streams.find(&namespace, &name) {
@@ -84,21 +92,35 @@ pub(crate) fn resolve(
                 resolution.forbidden.insert(format!("{namespace}/{name}"));
             }
             Some(stream) => {
-                resolution.streams.insert((namespace, name), resolve_stream(&stream, streams));
+                resolution
+                    .streams
+                    .insert((namespace, name), resolve_stream(&stream, streams));
             }
         }
     }
     let target = parking_target(subscription);
-    let found = target.as_ref().and_then(|(namespace, name)| streams.find(namespace, name));
+    let found = target
+        .as_ref()
+        .and_then(|(namespace, name)| streams.find(namespace, name));
     resolution.parking_target = found.map(|stream| resolve_stream(&stream, streams));
-    let Some(selector) = subscription.spec.stream_selector.clone() else { return resolution };
+    let Some(selector) = subscription.spec.stream_selector.clone() else {
+        return resolution;
+    };
     match Selector::try_from(selector) {
         Ok(selector) => {
             let all = streams.list_in_namespace(&own);
-            let selected = all.iter().filter(|stream| selector.matches(stream.labels()));
-            let selected = selected
-                .map(|stream| ((own.clone(), stream.name_any()), resolve_stream(stream, streams)));
-            resolution.streams.extend(selected.filter(|(key, _)| Some(key) != target.as_ref()));
+            let selected = all
+                .iter()
+                .filter(|stream| selector.matches(stream.labels()));
+            let selected = selected.map(|stream| {
+                (
+                    (own.clone(), stream.name_any()),
+                    resolve_stream(stream, streams),
+                )
+            });
+            resolution
+                .streams
+                .extend(selected.filter(|(key, _)| Some(key) != target.as_ref()));
         }
         Err(error) => resolution.bad_selector = Some(error.to_string()),
     }
@@ -108,7 +130,11 @@ pub(crate) fn resolve(
 /// Returns the namespace and name in `onReject.parkTo`.
 pub(crate) fn parking_target(subscription: &Subscription) -> Option<(String, String)> {
     let target = &subscription.spec.on_reject.as_ref()?.park_to;
-    let own = subscription.metadata.namespace.as_deref().unwrap_or_default();
+    let own = subscription
+        .metadata
+        .namespace
+        .as_deref()
+        .unwrap_or_default();
     Some((target.namespace_or(own).to_owned(), target.name.clone()))
 }
 
@@ -120,11 +146,21 @@ fn resolve_stream(
     let Ok(stream) = &guarded.0 else {
         let namespace = guarded.namespace().unwrap_or_default();
         let writer = streams.last_writer(&namespace, &guarded.name_any());
-        return ResolvedStream { writer, is_programmed: false };
+        return ResolvedStream {
+            writer,
+            is_programmed: false,
+        };
     };
     let writer = WriterName::from_stream(stream);
-    let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
-    ResolvedStream { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
+    let conditions = stream
+        .status
+        .as_ref()
+        .map(|status| &*status.conditions)
+        .unwrap_or_default();
+    ResolvedStream {
+        writer,
+        is_programmed: is_true(conditions, types::PROGRAMMED),
+    }
 }
 
 /// Returns whether the Stream permits all of the Subscription's service accounts to read it. Any
@@ -162,7 +198,10 @@ impl StreamLookup for Cache {
         let bootstrap = self.bootstrap_config(namespace)?;
         let full_name = format!("{namespace}/{name}");
         let (namespace, name) = bootstrap.writer_of(&full_name)?.split_once('/')?;
-        let writer = WriterName { namespace: namespace.to_owned(), name: name.to_owned() };
+        let writer = WriterName {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        };
         // Tenants can edit the ConfigMap.
         self.writer(&writer).is_some().then_some(writer)
     }
@@ -176,13 +215,17 @@ pub(crate) mod tests {
 
     impl StreamLookup for StreamList {
         fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
-            self.list_in_namespace(namespace).into_iter().find(|stream| stream.name_any() == name)
+            self.list_in_namespace(namespace)
+                .into_iter()
+                .find(|stream| stream.name_any() == name)
         }
 
         fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
             let is_in = |stream: &&Stream| stream.namespace().as_deref() == Some(namespace);
             let found = self.0.iter().filter(is_in).cloned();
-            found.map(|stream| Arc::new(DeserializeGuard(Ok(stream)))).collect()
+            found
+                .map(|stream| Arc::new(DeserializeGuard(Ok(stream))))
+                .collect()
         }
 
         fn last_writer(&self, _namespace: &str, _name: &str) -> Option<WriterName> {
@@ -206,7 +249,11 @@ pub(crate) mod tests {
     const BOUND_SPEC: &str = "{writerRef: {name: w, namespace: a}}";
 
     fn resolved_names(resolution: &StreamResolution) -> Vec<String> {
-        resolution.streams.keys().map(|(namespace, name)| format!("{namespace}/{name}")).collect()
+        resolution
+            .streams
+            .keys()
+            .map(|(namespace, name)| format!("{namespace}/{name}"))
+            .collect()
     }
 
     #[test]
@@ -223,7 +270,10 @@ pub(crate) mod tests {
         );
         let resolution = resolve(&subscription, &streams);
         assert_eq!(resolved_names(&resolution), ["shop/bills", "shop/orders"]);
-        let writer = WriterName { namespace: "a".into(), name: "w".into() };
+        let writer = WriterName {
+            namespace: "a".into(),
+            name: "w".into(),
+        };
         assert_eq!(resolution.writer(), Some(&writer));
     }
 
@@ -244,7 +294,10 @@ pub(crate) mod tests {
         }
 
         fn last_writer(&self, _namespace: &str, _name: &str) -> Option<WriterName> {
-            Some(WriterName { namespace: "a".into(), name: "w".into() })
+            Some(WriterName {
+                namespace: "a".into(),
+                name: "w".into(),
+            })
         }
     }
 
@@ -264,7 +317,11 @@ pub(crate) mod tests {
 
     #[test]
     fn selector_never_selects_the_parking_target() {
-        let streams = StreamList(["a", "b"].map(|name| stream("shop", name, BOUND_SPEC)).into());
+        let streams = StreamList(
+            ["a", "b"]
+                .map(|name| stream("shop", name, BOUND_SPEC))
+                .into(),
+        );
         let selected = |target: &str| {
             let spec = format!("{{streamSelector: {{}}, onReject: {{parkTo: {target}}}}}");
             resolved_names(&resolve(&subscription(&spec), &streams))

@@ -38,9 +38,14 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
         loop {
             let start = Instant::now();
             let result = Box::pin(reconcile(&cache)).await;
-            context.metrics.record_reconcile(Controller::Root, result.is_ok(), start.elapsed());
+            context
+                .metrics
+                .record_reconcile(Controller::Root, result.is_ok(), start.elapsed());
             if let Err(error) = result {
-                tracing::warn!("checking the root failed, retrying: {}", error_chain(&error));
+                tracing::warn!(
+                    "checking the root failed, retrying: {}",
+                    error_chain(&error)
+                );
             }
             sleep(context.settings.waits.stats()).await;
         }
@@ -68,14 +73,24 @@ async fn reconcile(cache: &Arc<Cache>) -> Result<(), Error> {
     };
     let Some(update) = update else { return Ok(()) };
     update.write(&secrets).await?;
-    let Some(RootStatus { message, is_warning }) = update.status else { return Ok(()) };
+    let Some(RootStatus {
+        message,
+        is_warning,
+    }) = update.status
+    else {
+        return Ok(());
+    };
     let object = secret.object_ref(&());
     if is_warning {
         tracing::warn!("the root needs attention: {message}");
-        context.publish_distinct_event(&object, EventType::Warning, "RootWarning", &message).await;
+        context
+            .publish_distinct_event(&object, EventType::Warning, "RootWarning", &message)
+            .await;
     } else {
         tracing::info!("the status of the root changed: {message}");
-        context.publish_distinct_event(&object, EventType::Normal, "RootStatus", &message).await;
+        context
+            .publish_distinct_event(&object, EventType::Normal, "RootStatus", &message)
+            .await;
     }
     Ok(())
 }
@@ -105,12 +120,17 @@ async fn find_blockers(
     for writer in cache.stores.writers.state() {
         let namespace = writer.namespace().unwrap_or_default();
         if context.settings.allows_writers_in(&namespace) {
-            let name = WriterName { namespace, name: writer.name_any() };
+            let name = WriterName {
+                namespace,
+                name: writer.name_any(),
+            };
             checks.push(check_writer(Arc::clone(context), Arc::clone(trust), name));
         }
     }
-    let found: Vec<Vec<Blocker>> =
-        stream::iter(checks).buffer_unordered(CONCURRENCY).collect().await;
+    let found: Vec<Vec<Blocker>> = stream::iter(checks)
+        .buffer_unordered(CONCURRENCY)
+        .collect()
+        .await;
     blockers.extend(found.into_iter().flatten());
     Ok(blockers)
 }
@@ -118,15 +138,22 @@ async fn find_blockers(
 /// The order of the roots does not matter here, and a user may have written them.
 fn webhook_has_roots(configuration: &MutatingWebhookConfiguration, bundle_pem: &str) -> bool {
     configuration.webhooks.iter().flatten().all(|webhook| {
-        webhook.client_config.ca_bundle.as_ref().is_some_and(|ByteString(pem)| {
-            bundle::digest(&String::from_utf8_lossy(pem)) == bundle::digest(bundle_pem)
-        })
+        webhook
+            .client_config
+            .ca_bundle
+            .as_ref()
+            .is_some_and(|ByteString(pem)| {
+                bundle::digest(&String::from_utf8_lossy(pem)) == bundle::digest(bundle_pem)
+            })
     })
 }
 
 /// The order of the roots matters here, because a change makes pushers renew their certificates.
 fn config_map_has_bundle(map: &ConfigMap, bundle_pem: &str) -> bool {
-    let stored = map.data.as_ref().and_then(|data| data.get(TRUST_BUNDLE_KEY));
+    let stored = map
+        .data
+        .as_ref()
+        .and_then(|data| data.get(TRUST_BUNDLE_KEY));
     stored.is_some_and(|stored| stored == bundle_pem)
 }
 
@@ -179,8 +206,14 @@ async fn check_writer(
 
 /// A Pod on an unreachable node keeps its last status, and so counts as running.
 fn is_running(pod: &Pod) -> bool {
-    let containers = pod.status.as_ref().and_then(|status| status.container_statuses.as_ref());
-    let mut states = containers.into_iter().flatten().filter_map(|it| it.state.as_ref());
+    let containers = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.container_statuses.as_ref());
+    let mut states = containers
+        .into_iter()
+        .flatten()
+        .filter_map(|it| it.state.as_ref());
     states.any(|state| state.running.is_some())
 }
 
@@ -216,14 +249,20 @@ mod tests {
                 "main-writer-tls" => (200, secret.clone()),
                 "main-writer-0" => (200, pod("running")),
                 "main-writer-1" => (200, pod("waiting")),
-                _ => (404, json!({"status": "Failure", "reason": "NotFound", "code": 404})),
+                _ => (
+                    404,
+                    json!({"status": "Failure", "reason": "NotFound", "code": 404}),
+                ),
             };
             let body = Body::from(body.to_string().into_bytes());
             let response = http::Response::builder().status(code).body(body).unwrap();
             async move { Ok::<_, Infallible>(response) }
         });
         let context = Context::for_tests(kube::Client::new(server, "shop"), Settings::for_tests());
-        let writer = WriterName { namespace: "shop".to_owned(), name: "main".to_owned() };
+        let writer = WriterName {
+            namespace: "shop".to_owned(),
+            name: "main".to_owned(),
+        };
         Box::pin(check_writer(Arc::new(context), Arc::clone(trust), writer)).await
     }
 
@@ -232,7 +271,10 @@ mod tests {
         let (old, new) = (authority(), authority());
         let both = bundle::join(&[new.bundle_pem(), old.bundle_pem()]).unwrap();
         let secret = |trust: &CaSecretData| {
-            let key = pki::WriterKey { namespace: "shop", name: "main" };
+            let key = pki::WriterKey {
+                namespace: "shop",
+                name: "main",
+            };
             let secret = pki::writer_secret(trust, &Settings::for_tests(), key, None, &SystemClock);
             json!(secret.unwrap())
         };
@@ -268,14 +310,18 @@ mod tests {
         let (old, new) = (authority(), authority());
         let (old, new) = (old.bundle_pem(), new.bundle_pem());
         let (wanted, reversed) = ([new, old].concat(), [old, new].concat());
-        for (stored, expected) in
-            [(&*wanted, (true, true)), (&*reversed, (false, true)), (old, (false, false))]
-        {
+        for (stored, expected) in [
+            (&*wanted, (true, true)),
+            (&*reversed, (false, true)),
+            (old, (false, false)),
+        ] {
             let map = serde_json::from_value(json!({"data": {"ca.crt": stored}})).unwrap();
             let webhook = json!({"clientConfig": {"caBundle": ByteString(stored.into())}});
             let webhooks = serde_json::from_value(json!({"webhooks": [webhook]})).unwrap();
-            let found =
-                (config_map_has_bundle(&map, &wanted), webhook_has_roots(&webhooks, &wanted));
+            let found = (
+                config_map_has_bundle(&map, &wanted),
+                webhook_has_roots(&webhooks, &wanted),
+            );
             assert_eq!(found, expected);
         }
     }

@@ -47,7 +47,9 @@ pub(crate) async fn run(
 }
 
 fn new_throttle(cache: &Cache) -> WriteThrottle {
-    WriteThrottle::new(Duration::from_secs(cache.context.settings.waits.stats_seconds.into()))
+    WriteThrottle::new(Duration::from_secs(
+        cache.context.settings.waits.stats_seconds.into(),
+    ))
 }
 
 async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterReports>>) {
@@ -55,7 +57,9 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterRe
     while receiver.changed().await.is_ok() {
         throttle.prune();
         for bootstrapped in cache.bootstrapped_writers() {
-            let Some(guarded) = cache.writer(&bootstrapped.name) else { continue };
+            let Some(guarded) = cache.writer(&bootstrapped.name) else {
+                continue;
+            };
             let Ok(writer) = &guarded.0 else { continue };
             let Some(since_ms) = cache.declarations.recovery_point_ms(&bootstrapped) else {
                 continue;
@@ -116,7 +120,11 @@ async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterRe
 }
 
 fn writers_by_name(cache: &Cache) -> BTreeMap<WriterName, WriterTarget> {
-    cache.bootstrapped_writers().into_iter().map(|writer| (writer.name.clone(), writer)).collect()
+    cache
+        .bootstrapped_writers()
+        .into_iter()
+        .map(|writer| (writer.name.clone(), writer))
+        .collect()
 }
 
 /// Returns the statistics of a Stream if its status shows different ones.
@@ -128,11 +136,20 @@ fn changed_stats(
     let writer = writers.get(&WriterName::from_stream(stream)?)?;
     let name = ObjectKey::stream(stream.metadata.namespace.as_deref()?, &stream.name_any());
     let numbers =
-        cache.declarations.stream_stats(writer, &name, stream.metadata.uid.as_deref()?)?;
+        cache
+            .declarations
+            .stream_stats(writer, &name, stream.metadata.uid.as_deref()?)?;
     let recovery_point_ms = shown_point_ms(cache, writer, numbers.recovery_point_ms);
-    let numbers = StreamStats { recovery_point_ms, ..numbers };
+    let numbers = StreamStats {
+        recovery_point_ms,
+        ..numbers
+    };
     let is_shown = stream.status.as_ref().is_some_and(|status| {
-        let current = [numbers.first_offset, numbers.next_offset, numbers.size_bytes];
+        let current = [
+            numbers.first_offset,
+            numbers.next_offset,
+            numbers.size_bytes,
+        ];
         [status.first_offset, status.next_offset, status.size_bytes]
             == current.map(to_i64).map(Some)
             && status.recovery_point_time == log_time(numbers.recovery_point_ms)
@@ -152,11 +169,23 @@ fn shown_point_ms(cache: &Cache, writer: &WriterTarget, point_ms: u64) -> u64 {
         return 0;
     }
     let object = cache.writer(&writer.name);
-    let interval_seconds =
-        object.and_then(|it| it.0.as_ref().ok()?.spec.object_store.archive_interval_seconds);
+    let interval_seconds = object.and_then(|it| {
+        it.0.as_ref()
+            .ok()?
+            .spec
+            .object_store
+            .archive_interval_seconds
+    });
     // The statistics of a large Writer can be a minute old, so the current time proves nothing.
-    let age_ms = cache.declarations.listed_at_ms(writer).saturating_sub(point_ms);
-    if is_archive_late(age_ms, interval_seconds) { point_ms } else { 0 }
+    let age_ms = cache
+        .declarations
+        .listed_at_ms(writer)
+        .saturating_sub(point_ms);
+    if is_archive_late(age_ms, interval_seconds) {
+        point_ms
+    } else {
+        0
+    }
 }
 
 fn is_archive_late(age_ms: u64, interval_seconds: Option<i32>) -> bool {
@@ -177,12 +206,25 @@ async fn write_stats<K: Resource<DynamicType = ()>>(
     if object.meta().deletion_timestamp.is_some() || !throttle.is_due(&uid) {
         return;
     }
-    let current = CurrentStatus { object, status, conditions: &[] };
-    let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &[], desired: &[] };
+    let current = CurrentStatus {
+        object,
+        status,
+        conditions: &[],
+    };
+    let update = StatusUpdate {
+        manager: STATS_MANAGER,
+        fields,
+        types: &[],
+        desired: &[],
+    };
     if status::would_change(&current, &update) {
         throttle.take(&uid).await;
         let written = status::write(&cache.context.client, &current, &update).await;
-        log_failure(written, &object.namespace().unwrap_or_default(), &object.name_any());
+        log_failure(
+            written,
+            &object.namespace().unwrap_or_default(),
+            &object.name_any(),
+        );
     }
 }
 
@@ -191,7 +233,10 @@ fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
         ("firstOffset", json!(to_i64(numbers.first_offset))),
         ("nextOffset", json!(to_i64(numbers.next_offset))),
         ("sizeBytes", json!(to_i64(numbers.size_bytes))),
-        ("recoveryPointTime", json!(log_time(numbers.recovery_point_ms))),
+        (
+            "recoveryPointTime",
+            json!(log_time(numbers.recovery_point_ms)),
+        ),
     ]
 }
 
@@ -223,11 +268,17 @@ struct WriteThrottle {
 
 impl WriteThrottle {
     fn new(interval: Duration) -> Self {
-        Self { interval, last_write_at: HashMap::new(), next: Instant::now() }
+        Self {
+            interval,
+            last_write_at: HashMap::new(),
+            next: Instant::now(),
+        }
     }
 
     fn is_due(&self, uid: &str) -> bool {
-        self.last_write_at.get(uid).is_none_or(|at| at.elapsed() >= self.interval)
+        self.last_write_at
+            .get(uid)
+            .is_none_or(|at| at.elapsed() >= self.interval)
     }
 
     /// Waits for the next slot of the overall rate limit and records an update of the object.
@@ -240,7 +291,8 @@ impl WriteThrottle {
 
     /// Forgets the objects whose interval has elapsed.
     fn prune(&mut self) {
-        self.last_write_at.retain(|_, at| at.elapsed() < self.interval);
+        self.last_write_at
+            .retain(|_, at| at.elapsed() < self.interval);
     }
 }
 
@@ -290,17 +342,26 @@ mod tests {
         });
         let names: Vec<String> = (0..1_000).map(|index| format!("s{index}")).collect();
         let cache = cache(kube::Client::new(service, "shop"), &names);
-        let writer = WriterName { namespace: "shop".to_owned(), name: "w".to_owned() };
+        let writer = WriterName {
+            namespace: "shop".to_owned(),
+            name: "w".to_owned(),
+        };
         let (sender, receiver) = watch::channel(Arc::<WriterReports>::default());
         let test = async {
             for _ in 0..2 {
-                sender.send(Arc::new([(writer.clone(), None)].into())).unwrap();
+                sender
+                    .send(Arc::new([(writer.clone(), None)].into()))
+                    .unwrap();
                 let start = Instant::now();
                 for kind in ["/subscriptions/", "/streams/"] {
                     while !written.recv().await.unwrap().contains(kind) {}
                 }
                 // Streams are updated at a rate of ten per second.
-                assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+                assert!(
+                    start.elapsed() < Duration::from_secs(10),
+                    "{:?}",
+                    start.elapsed()
+                );
             }
         };
         tokio::select! {
@@ -324,7 +385,9 @@ mod tests {
                 cache.is_listing_streams.send_replace(is_listing);
                 sender.send(Arc::default()).unwrap();
                 assert_eq!(
-                    timeout(Duration::from_secs(600), written.recv()).await.is_err(),
+                    timeout(Duration::from_secs(600), written.recv())
+                        .await
+                        .is_err(),
                     is_listing
                 );
             }
@@ -360,7 +423,11 @@ mod tests {
             ("recoveryPointTime", json!("2030-01-01T00:00:00Z")),
         ];
         assert_eq!(stream_fields(StreamStats::from(&info)), expected);
-        let most = pb::StreamInfo { shipped_bytes: u64::MAX, unshipped_bytes: 1, ..info };
+        let most = pb::StreamInfo {
+            shipped_bytes: u64::MAX,
+            unshipped_bytes: 1,
+            ..info
+        };
         let most = StreamStats::from(&most);
         assert_eq!(stream_fields(most)[2], ("sizeBytes", json!(i64::MAX)));
     }
@@ -373,7 +440,10 @@ mod tests {
             throttle.take(&n.to_string()).await;
         }
         let took = start.elapsed();
-        assert!(took >= Duration::from_secs(1) && took < Duration::from_millis(1_050), "{took:?}");
+        assert!(
+            took >= Duration::from_secs(1) && took < Duration::from_millis(1_050),
+            "{took:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]

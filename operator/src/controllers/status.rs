@@ -23,12 +23,20 @@ impl DesiredCondition {
         reason: &'static str,
         message: impl Into<String>,
     ) -> Self {
-        Self { r#type, status, reason, message: message.into() }
+        Self {
+            r#type,
+            status,
+            reason,
+            message: message.into(),
+        }
     }
 
     /// Returns a copy with a different condition type.
     pub(crate) fn with_type(&self, r#type: &'static str) -> Self {
-        Self { r#type, ..self.clone() }
+        Self {
+            r#type,
+            ..self.clone()
+        }
     }
 }
 
@@ -59,7 +67,9 @@ pub(crate) async fn write<K: Resource<DynamicType = ()>>(
     current: &CurrentStatus<'_, K>,
     update: &StatusUpdate<'_>,
 ) -> Result<bool, kube::Error> {
-    let Some(status) = updated_status(current, update, now()) else { return Ok(false) };
+    let Some(status) = updated_status(current, update, now()) else {
+        return Ok(false);
+    };
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -68,7 +78,9 @@ pub(crate) async fn write<K: Resource<DynamicType = ()>>(
     });
     let api = api::<K>(client, &current.object.namespace().unwrap_or_default());
     let params = PatchParams::apply(update.manager).force();
-    let done = api.patch_status(&current.object.name_any(), &params, &Patch::Apply(&patch)).await;
+    let done = api
+        .patch_status(&current.object.name_any(), &params, &Patch::Apply(&patch))
+        .await;
     done.map(|_| true).or_else(ignore_not_found)
 }
 
@@ -84,9 +96,16 @@ pub(crate) async fn read<K: Resource<DynamicType = ()>>(
 }
 
 fn split_status(mut found: DynamicObject) -> (Value, Vec<Condition>) {
-    let status = found.data.get_mut("status").map(Value::take).unwrap_or_default();
+    let status = found
+        .data
+        .get_mut("status")
+        .map(Value::take)
+        .unwrap_or_default();
     let conditions = status.get("conditions").cloned().unwrap_or_default();
-    (status, serde_json::from_value(conditions).unwrap_or_default())
+    (
+        status,
+        serde_json::from_value(conditions).unwrap_or_default(),
+    )
 }
 
 /// Returns whether applying `update` would change the status.
@@ -115,7 +134,11 @@ fn updated_status<K: Resource<DynamicType = ()>>(
     now: Time,
 ) -> Option<Value> {
     let generation = current.object.meta().generation.unwrap_or_default();
-    let observation = ConditionContext { previous: current.conditions, generation, now };
+    let observation = ConditionContext {
+        previous: current.conditions,
+        generation,
+        now,
+    };
     let conditions: Vec<Condition> = update
         .desired
         .iter()
@@ -141,8 +164,9 @@ fn updated_status<K: Resource<DynamicType = ()>>(
     }
     // Omitting a field removes it, whereas a null would be stored and owned by this manager.
     let fields = update.fields.iter().filter(|(_, value)| !value.is_null());
-    let mut status: Map<_, _> =
-        fields.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+    let mut status: Map<_, _> = fields
+        .map(|(name, value)| ((*name).to_owned(), value.clone()))
+        .collect();
     if !conditions.is_empty() {
         status.insert("conditions".to_owned(), json!(conditions));
     }
@@ -214,7 +238,12 @@ status:
             status: serde_json::to_value(status).unwrap(),
             conditions: &status.conditions,
         };
-        let update = StatusUpdate { manager: "m", fields, types: owned, desired };
+        let update = StatusUpdate {
+            manager: "m",
+            fields,
+            types: owned,
+            desired,
+        };
         updated_status(&current, &update, parse_time("2030-02-02T00:00:00Z"))
     }
 
@@ -226,7 +255,10 @@ status:
     fn log_time_round_trips_through_json() {
         let written = log_time(1_893_456_000_999).unwrap();
         assert_eq!(json!(written), "2030-01-01T00:00:00Z");
-        assert_eq!(serde_json::from_value::<Time>(json!(written)).unwrap(), written);
+        assert_eq!(
+            serde_json::from_value::<Time>(json!(written)).unwrap(),
+            written
+        );
         assert_eq!(log_time(0), None);
     }
 
@@ -234,7 +266,10 @@ status:
     fn unchanged_status_is_not_written() {
         let fields = || vec![("observedGeneration", json!(3)), ("streamID", json!(7))];
         let owned = [types::READY, types::STALLED];
-        assert_eq!(status(&stream(), fields(), &owned, &[ready_condition(True)]), None);
+        assert_eq!(
+            status(&stream(), fields(), &owned, &[ready_condition(True)]),
+            None
+        );
     }
 
     #[test]
@@ -246,12 +281,22 @@ status:
         };
         let owned = [types::READY];
         assert_eq!(
-            status(&stream(), fields(json!(8)), &owned, &[ready_condition(True)]),
+            status(
+                &stream(),
+                fields(json!(8)),
+                &owned,
+                &[ready_condition(True)]
+            ),
             Some(json!({"observedGeneration": 3, "streamID": 8,
                 "conditions": condition("True", "2030-01-01T00:00:00Z")}))
         );
         assert_eq!(
-            status(&stream(), fields(Value::Null), &owned, &[ready_condition(False)]),
+            status(
+                &stream(),
+                fields(Value::Null),
+                &owned,
+                &[ready_condition(False)]
+            ),
             Some(json!({"observedGeneration": 3,
                 "conditions": condition("False", "2030-02-02T00:00:00Z")}))
         );
@@ -272,10 +317,19 @@ status:
         let (status, conditions) = split_status(serde_json::from_value(found).unwrap());
         let again = |ready_status| {
             let object = &stream();
-            let current = CurrentStatus { object, status: status.clone(), conditions: &conditions };
+            let current = CurrentStatus {
+                object,
+                status: status.clone(),
+                conditions: &conditions,
+            };
             let desired = &[ready_condition(ready_status)];
             let fields = vec![("observedGeneration", json!(3))];
-            let update = StatusUpdate { manager: "m", fields, types: &[types::READY], desired };
+            let update = StatusUpdate {
+                manager: "m",
+                fields,
+                types: &[types::READY],
+                desired,
+            };
             updated_status(&current, &update, parse_time("2030-02-02T00:00:00Z"))
         };
         assert_eq!(again(False), None);
@@ -287,6 +341,9 @@ status:
         let owned = [types::READY, types::DELETING];
         let written = status(&stream(), vec![], &owned, &[ready_condition(True)]).unwrap();
         assert_eq!(written["conditions"].as_array().unwrap().len(), 1);
-        assert_eq!(status(&stream(), vec![], &[types::READY], &[ready_condition(True)]), None);
+        assert_eq!(
+            status(&stream(), vec![], &[types::READY], &[ready_condition(True)]),
+            None
+        );
     }
 }

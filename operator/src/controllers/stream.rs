@@ -43,12 +43,20 @@ const CONCURRENCY: u16 = 16;
 /// status update.
 const STEPS_MAX: usize = 8;
 /// The condition types that this controller owns.
-const CONDITION_TYPES: [&str; 5] =
-    [types::READY, types::ACCEPTED, types::PROGRAMMED, types::DELETING, types::STALLED];
+const CONDITION_TYPES: [&str; 5] = [
+    types::READY,
+    types::ACCEPTED,
+    types::PROGRAMMED,
+    types::DELETING,
+    types::STALLED,
+];
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
-    let (queue, store) = (Arc::clone(&cache.queues.streams), cache.stores.streams.clone());
+    let (queue, store) = (
+        Arc::clone(&cache.queues.streams),
+        cache.stores.streams.clone(),
+    );
     let reconcile = |object, cache| reconcile(object, cache).boxed();
     reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
@@ -129,7 +137,11 @@ impl<'a> StreamReconciliation<'a> {
                 StreamAction::ReadNamespace => {
                     self.namespace_uid = Some(self.read_namespace_uid().await?);
                 }
-                StreamAction::Put { writer, put, is_drift } => {
+                StreamAction::Put {
+                    writer,
+                    put,
+                    is_drift,
+                } => {
                     let done = self.put(writer, put, *is_drift).await;
                     self.refresh_lookup(writer, done).await;
                 }
@@ -165,18 +177,27 @@ impl<'a> StreamReconciliation<'a> {
     }
 
     fn decide(&self) -> StreamDecision {
-        let Self { cache, stream, namespace, .. } = self;
+        let Self {
+            cache,
+            stream,
+            namespace,
+            ..
+        } = self;
         let bound = WriterName::from_stream(stream);
         // The decision needs the other Writers only if the Stream has none.
         let own = bound.as_ref().and_then(|name| cache.writer(name));
         let is_writer_undecodable = own.as_ref().is_some_and(|writer| writer.0.is_err());
         let writers = own.map_or_else(|| cache.stores.writers.state(), |writer| vec![writer]);
-        let writers: Vec<_> =
-            writers.iter().filter_map(|guarded| guarded.0.clone().ok().map(Arc::new)).collect();
+        let writers: Vec<_> = writers
+            .iter()
+            .filter_map(|guarded| guarded.0.clone().ok().map(Arc::new))
+            .collect();
         let full_name = self.name.to_string();
         let bound = bound.map(|name| name.to_string());
         let bootstrap = cache.bootstrap_config(namespace);
-        let named = bootstrap.as_ref().and_then(|bootstrap| bootstrap.writer_of(&full_name));
+        let named = bootstrap
+            .as_ref()
+            .and_then(|bootstrap| bootstrap.writer_of(&full_name));
         decide(&StreamObservation {
             stream,
             namespace_uid: self.namespace_uid.as_deref(),
@@ -192,7 +213,9 @@ impl<'a> StreamReconciliation<'a> {
                 .declarations
                 .is_reattached(&self.name, stream.metadata.uid.as_deref()),
             is_in_bootstrap: named.is_some() && named == bound.as_deref(),
-            is_bootstrap_full: bootstrap.as_ref().is_some_and(|bootstrap| bootstrap.omitted > 0),
+            is_bootstrap_full: bootstrap
+                .as_ref()
+                .is_some_and(|bootstrap| bootstrap.omitted > 0),
         })
     }
 
@@ -211,25 +234,34 @@ impl<'a> StreamReconciliation<'a> {
         is_drift: bool,
     ) -> Result<(), AdminError> {
         let before = match &self.lookup {
-            DeclarationLookup::Done(known) => {
-                known.declared.as_ref().map(|declared| declared.object.uid.clone())
-            }
+            DeclarationLookup::Done(known) => known
+                .declared
+                .as_ref()
+                .map(|declared| declared.object.uid.clone()),
             DeclarationLookup::Pending | DeclarationLookup::Failed(_) => None,
         };
         let replica = self.cache.leader(writer)?;
-        let results = replica.put_streams(writer.cluster_id, vec![put.clone()]).await?;
-        let Some(result) = results.into_iter().next() else { return Ok(()) };
+        let results = replica
+            .put_streams(writer.cluster_id, vec![put.clone()])
+            .await?;
+        let Some(result) = results.into_iter().next() else {
+            return Ok(());
+        };
         let done = result?;
         let wanted = DesiredState::stream(put);
         let uid = wanted.object.uid.clone();
         let declared =
             wanted.to_declaration(done.stream.stream_id, Some(StreamStats::from(&done.stream)));
-        self.cache.declarations.put(writer, &self.name, wanted, declared);
+        self.cache
+            .declarations
+            .put(writer, &self.name, wanted, declared);
         if is_drift {
             reconcile_loop::report_drift(self.cache, self.stream).await;
         }
         if !done.created && before.is_some_and(|before| before != uid) {
-            self.cache.declarations.mark_reattached(writer, &self.name, uid);
+            self.cache
+                .declarations
+                .mark_reattached(writer, &self.name, uid);
             let note = "Adopted the records of a previous Stream with the same name";
             self.cache
                 .publish_event(self.stream, EventType::Normal, "StreamReattached", note)
@@ -247,19 +279,27 @@ impl<'a> StreamReconciliation<'a> {
         let name = self.name.to_string();
         // The Stream may still be allowed or approved, and its producers then continue.
         let replica = self.cache.leader(writer)?;
-        replica.set_closed(writer.cluster_id, &name, stream_id, closed, false).await?;
-        self.cache.declarations.set_closed(writer, &self.name, closed);
+        replica
+            .set_closed(writer.cluster_id, &name, stream_id, closed, false)
+            .await?;
+        self.cache
+            .declarations
+            .set_closed(writer, &self.name, closed);
         Ok(())
     }
 
     async fn purge(&mut self, writer: &WriterTarget, stream_id: u64) -> Result<(), AdminError> {
         let name = self.name.to_string();
         let replica = self.cache.leader(writer)?;
-        replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
+        replica
+            .delete_stream(writer.cluster_id, &name, stream_id)
+            .await?;
         self.cache.declarations.record_removal(writer, &self.name);
         self.is_purged = true;
         let note = "Deleted the stream; its objects leave the bucket after the recovery window";
-        self.cache.publish_event(self.stream, EventType::Normal, "StreamPurged", note).await;
+        self.cache
+            .publish_event(self.stream, EventType::Normal, "StreamPurged", note)
+            .await;
         Ok(())
     }
 
@@ -342,10 +382,14 @@ impl<'a> StreamReconciliation<'a> {
         });
         let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
         let params = PatchParams::apply(BIND_MANAGER).force();
-        let bound = api.patch(&self.stream.name_any(), &params, &Patch::Apply(&patch)).await;
+        let bound = api
+            .patch(&self.stream.name_any(), &params, &Patch::Apply(&patch))
+            .await;
         bound.map_err(Error::kube("bind Stream"))?;
         let note = format!("Bound to Writer {writer}");
-        self.cache.publish_event(self.stream, EventType::Normal, "StreamBound", &note).await;
+        self.cache
+            .publish_event(self.stream, EventType::Normal, "StreamBound", &note)
+            .await;
         if !ignored.is_empty() {
             let note = format!(
                 "Namespace {} has multiple default Writers; chose the oldest, {}, over {}",
@@ -354,7 +398,12 @@ impl<'a> StreamReconciliation<'a> {
                 ignored.join(", ")
             );
             self.cache
-                .publish_event(self.stream, EventType::Warning, "MultipleDefaultWriters", &note)
+                .publish_event(
+                    self.stream,
+                    EventType::Warning,
+                    "MultipleDefaultWriters",
+                    &note,
+                )
                 .await;
         }
         Ok(())
@@ -363,10 +412,14 @@ impl<'a> StreamReconciliation<'a> {
     /// Adds or removes the finalizer. The patch fails if the list has changed since it was read, so
     /// that concurrent changes are not lost.
     async fn patch_finalizers(&self, add: bool) -> Result<(), Error> {
-        let Some(patch) = finalizer_patch(self.stream, add) else { return Ok(()) };
+        let Some(patch) = finalizer_patch(self.stream, add) else {
+            return Ok(());
+        };
         let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
-        let params =
-            PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..Default::default() };
+        let params = PatchParams {
+            field_manager: Some(FIELD_MANAGER.to_owned()),
+            ..Default::default()
+        };
         let patch = Patch::<Value>::Json(patch);
         match api.patch(&self.stream.name_any(), &params, &patch).await {
             Ok(_) => Ok(()),
@@ -380,17 +433,26 @@ impl<'a> StreamReconciliation<'a> {
 fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
     let path = |tokens: &[&str]| PointerBuf::from_tokens(tokens.iter().copied());
     let test = |name, value| {
-        PatchOperation::Test(TestOperation { path: path(&["metadata", name]), value })
+        PatchOperation::Test(TestOperation {
+            path: path(&["metadata", name]),
+            value,
+        })
     };
     let same_object = test("uid", json!(stream.metadata.uid));
     // The API server treats an absent list like null.
     let same_list = test("finalizers", json!(stream.metadata.finalizers));
-    let place = stream.finalizers().iter().position(|name| name == finalizer::DELETE_RECORDS);
+    let place = stream
+        .finalizers()
+        .iter()
+        .position(|name| name == finalizer::DELETE_RECORDS);
     let change = match (add, place) {
         (true, None) => {
             let list = [stream.finalizers(), &[finalizer::DELETE_RECORDS.to_owned()]].concat();
             let path = path(&["metadata", "finalizers"]);
-            PatchOperation::Add(AddOperation { path, value: json!(list) })
+            PatchOperation::Add(AddOperation {
+                path,
+                value: json!(list),
+            })
         }
         (false, Some(place)) => PatchOperation::Remove(RemoveOperation {
             path: path(&["metadata", "finalizers", &place.to_string()]),
@@ -424,11 +486,20 @@ mod tests {
         let ours = finalizer::DELETE_RECORDS;
         let add = |list: Value| json!({"op": "add", "path": "/metadata/finalizers", "value": list});
         let added = add(json!(["a/b", ours]));
-        assert_eq!(patch_for("[a/b]", true), expected_patch(&json!(["a/b"]), &added));
-        assert_eq!(patch_for("null", true), expected_patch(&Value::Null, &add(json!([ours]))));
+        assert_eq!(
+            patch_for("[a/b]", true),
+            expected_patch(&json!(["a/b"]), &added)
+        );
+        assert_eq!(
+            patch_for("null", true),
+            expected_patch(&Value::Null, &add(json!([ours])))
+        );
         let removed = json!({"op": "remove", "path": "/metadata/finalizers/1"});
         let list = format!("[a/b, {ours}, c/d]");
-        assert_eq!(patch_for(&list, false), expected_patch(&json!(["a/b", ours, "c/d"]), &removed));
+        assert_eq!(
+            patch_for(&list, false),
+            expected_patch(&json!(["a/b", ours, "c/d"]), &removed)
+        );
         assert_eq!(patch_for(&format!("[{ours}]"), true), None);
         assert_eq!(patch_for("[a/b]", false), None);
     }

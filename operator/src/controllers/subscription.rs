@@ -36,13 +36,20 @@ const CONCURRENCY: u16 = 16;
 /// the status update.
 const STEPS_MAX: usize = 16;
 /// The condition types that this controller owns.
-const CONDITION_TYPES: [&str; 5] =
-    [types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::PARKING_READY, types::STALLED];
+const CONDITION_TYPES: [&str; 5] = [
+    types::READY,
+    types::RESOLVED_REFS,
+    types::PROGRAMMED,
+    types::PARKING_READY,
+    types::STALLED,
+];
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
-    let (queue, store) =
-        (Arc::clone(&cache.queues.subscriptions), cache.stores.subscriptions.clone());
+    let (queue, store) = (
+        Arc::clone(&cache.queues.subscriptions),
+        cache.stores.subscriptions.clone(),
+    );
     let reconcile = |object, cache| reconcile(object, cache).boxed();
     reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
@@ -110,7 +117,11 @@ impl<'a> SubscriptionReconciliation<'a> {
                         break;
                     }
                 }
-                SubscriptionAction::Put { writer, put, is_drift } => {
+                SubscriptionAction::Put {
+                    writer,
+                    put,
+                    is_drift,
+                } => {
                     self.lookup = match self.put(writer, put, *is_drift).await {
                         Ok(()) => DeclarationLookup::Pending,
                         Err(error) => DeclarationLookup::Failed(error),
@@ -138,15 +149,26 @@ impl<'a> SubscriptionReconciliation<'a> {
     }
 
     fn decide(&self) -> SubscriptionDecision {
-        let Self { cache, subscription, resolution, .. } = self;
+        let Self {
+            cache,
+            subscription,
+            resolution,
+            ..
+        } = self;
         let writer = resolution.writer();
         let is_writer = |other: &&WriterTarget| Some(&other.name) == writer;
-        let holders = cache.declarations.writers_declaring(&self.bootstrapped_writers, &self.name);
-        let former: Vec<_> =
-            holders.into_iter().filter(|other| !is_writer(other)).cloned().collect();
+        let holders = cache
+            .declarations
+            .writers_declaring(&self.bootstrapped_writers, &self.name);
+        let former: Vec<_> = holders
+            .into_iter()
+            .filter(|other| !is_writer(other))
+            .cloned()
+            .collect();
         let bootstrap = cache.bootstrap_config(&self.name.namespace);
-        let named =
-            bootstrap.as_ref().and_then(|bootstrap| bootstrap.subscriptions.get(&self.name.name));
+        let named = bootstrap
+            .as_ref()
+            .and_then(|bootstrap| bootstrap.subscriptions.get(&self.name.name));
         let wanted = writer.and_then(|writer| route(subscription, writer));
         let namespace_uid = cache.namespace_uid(&self.name.namespace);
         decide(&SubscriptionObservation {
@@ -159,7 +181,9 @@ impl<'a> SubscriptionReconciliation<'a> {
             trust_domain: &cache.trust_domain(),
             lookup: &self.lookup,
             is_in_bootstrap: named.is_some() && named == wanted.as_ref(),
-            is_bootstrap_full: bootstrap.as_ref().is_some_and(|bootstrap| bootstrap.omitted > 0),
+            is_bootstrap_full: bootstrap
+                .as_ref()
+                .is_some_and(|bootstrap| bootstrap.omitted > 0),
         })
     }
 
@@ -170,12 +194,18 @@ impl<'a> SubscriptionReconciliation<'a> {
         is_drift: bool,
     ) -> Result<(), AdminError> {
         let replica = self.cache.leader(writer)?;
-        let results = replica.put_subscriptions(writer.cluster_id, vec![put.clone()]).await?;
-        let Some(result) = results.into_iter().next() else { return Ok(()) };
+        let results = replica
+            .put_subscriptions(writer.cluster_id, vec![put.clone()])
+            .await?;
+        let Some(result) = results.into_iter().next() else {
+            return Ok(());
+        };
         result?;
         let wanted = DesiredState::subscription(put);
         let declared = wanted.to_declaration(0, None);
-        self.cache.declarations.put(writer, &self.name, wanted, declared);
+        self.cache
+            .declarations
+            .put(writer, &self.name, wanted, declared);
         if is_drift {
             reconcile_loop::report_drift(self.cache, self.subscription).await;
         }
@@ -184,10 +214,15 @@ impl<'a> SubscriptionReconciliation<'a> {
 
     async fn remove(&self, writer: &WriterTarget) -> Result<(), AdminError> {
         let declared = self.cache.declarations.declaration(writer, &self.name);
-        let Some(declared) = declared else { return Ok(()) };
+        let Some(declared) = declared else {
+            return Ok(());
+        };
         let name = self.name.to_string();
         let replica = self.cache.leader(writer)?;
-        match replica.delete_subscription(writer.cluster_id, &name, declared.object).await {
+        match replica
+            .delete_subscription(writer.cluster_id, &name, declared.object)
+            .await
+        {
             Ok(()) | Err(AdminError::NotFound { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -199,9 +234,16 @@ impl<'a> SubscriptionReconciliation<'a> {
         let subscription = self.subscription;
         let status = subscription.status.as_ref();
         let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-        let current = CurrentStatus { object: subscription, status: json!(status), conditions };
+        let current = CurrentStatus {
+            object: subscription,
+            status: json!(status),
+            conditions,
+        };
         let fields = vec![
-            ("observedGeneration", json!(subscription.metadata.generation)),
+            (
+                "observedGeneration",
+                json!(subscription.metadata.generation),
+            ),
             ("streamCount", json!(decision.stream_count)),
         ];
         let update = StatusUpdate {
@@ -211,14 +253,22 @@ impl<'a> SubscriptionReconciliation<'a> {
             desired: &decision.desired,
         };
         let client = &self.cache.context.client;
-        status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
+        status::write(client, &current, &update)
+            .await
+            .map_err(Error::kube("update status"))?;
         // The statistics controller owns these conditions but runs later. Initialize them on that
         // controller's behalf, so that all conditions exist after the first reconciliation.
         if find(conditions, types::DELIVERING).is_none() {
             let (types, desired) = (&DELIVERY_TYPES, &DeliverySummary::pending().conditions());
-            let update =
-                StatusUpdate { manager: STATS_MANAGER, fields: Vec::new(), types, desired };
-            status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
+            let update = StatusUpdate {
+                manager: STATS_MANAGER,
+                fields: Vec::new(),
+                types,
+                desired,
+            };
+            status::write(client, &current, &update)
+                .await
+                .map_err(Error::kube("update status"))?;
         }
         Ok(())
     }

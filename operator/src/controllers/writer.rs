@@ -95,7 +95,10 @@ impl From<DeserializeGuard<Writer>> for WatchedWriter {
     fn from(mut guarded: DeserializeGuard<Writer>) -> Self {
         strip_writer(&mut guarded);
         strip_metadata(&mut guarded);
-        Self { metadata: guarded.meta().clone(), invalid: guarded.0.err() }
+        Self {
+            metadata: guarded.meta().clone(),
+            invalid: guarded.0.err(),
+        }
     }
 }
 
@@ -201,7 +204,10 @@ async fn reconcile(
     result
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "kube requires this signature"
+)]
 fn error_policy(
     found: Arc<WatchedWriter>,
     error: &Error,
@@ -226,7 +232,13 @@ fn error_policy(
     }
     let wait = apply_jitter(wait, &SystemEntropy);
     let error = error_chain(error);
-    tracing::warn!(namespace, name, ?wait, error, "Writer reconciliation failed, retrying");
+    tracing::warn!(
+        namespace,
+        name,
+        ?wait,
+        error,
+        "Writer reconciliation failed, retrying"
+    );
     Action::requeue(wait)
 }
 
@@ -237,7 +249,10 @@ fn apply_jitter(wait: Duration, entropy: &dyn Entropy) -> Duration {
 }
 
 fn log_step(namespace: &str, name: &str, step: &WriterAction) {
-    if matches!(step, WriterAction::ApplyChildren(_) | WriterAction::ApplyTls) {
+    if matches!(
+        step,
+        WriterAction::ApplyChildren(_) | WriterAction::ApplyTls
+    ) {
         tracing::debug!(namespace, name, ?step, "executing Writer step");
     } else {
         tracing::info!(namespace, name, ?step, "executing Writer step");
@@ -255,18 +270,27 @@ impl WriterReconciler {
         let applied = Arc::clone(self.state.lock().applied.entry(key.clone()).or_default());
         let (mut pass, mut election_polls) = (PassProgress::default(), 0);
         for steps_left in (0..STEPS_MAX).rev() {
-            let read = api.get_opt(name).await.map_err(Error::kube("read the Writer"))?;
+            let read = api
+                .get_opt(name)
+                .await
+                .map_err(Error::kube("read the Writer"))?;
             let Some(writer) = read else {
                 self.forget(namespace, name, key);
                 return Ok(Action::await_change());
             };
             pass.reset_if_changed(&writer);
-            let parent = ParentWriter { writer: &writer, name, namespace };
+            let parent = ParentWriter {
+                writer: &writer,
+                name,
+                namespace,
+            };
             let context = &*self.context;
             let live = Box::pin(observe::read(context, &self.bindings, parent, &mut pass)).await?;
             let observed = live.observe(parent, &pass)?;
             if let Some(leader) = observed.leader() {
-                context.writers.set_leader(namespace, name, leader.slot.ordinal);
+                context
+                    .writers
+                    .set_leader(namespace, name, leader.slot.ordinal);
             }
             let executor = ActionExecutor {
                 context,
@@ -276,7 +300,10 @@ impl WriterReconciler {
                 applied: &applied,
             };
             let mut step = plan(&observed);
-            let had_leader = writer.status.as_ref().is_some_and(|status| status.leader.is_some());
+            let had_leader = writer
+                .status
+                .as_ref()
+                .is_some_and(|status| status.leader.is_some());
             if step == WriterAction::Wait(WaitReason::Replicas)
                 && had_leader
                 && observed.confirmed_leader().is_none()
@@ -326,7 +353,11 @@ impl WriterReconciler {
             step,
             WriterAction::Stable | WriterAction::Stall(_) | WriterAction::Wait(WaitReason::Resume)
         ) && step != &WriterAction::Stall(StallReason::QuorumLost);
-        let wait = if is_idle { waits.stats() } else { waits.progress() };
+        let wait = if is_idle {
+            waits.stats()
+        } else {
+            waits.progress()
+        };
         Action::requeue(apply_jitter(wait, &SystemEntropy))
     }
 
@@ -339,13 +370,28 @@ impl WriterReconciler {
     ) -> Result<Action, Error> {
         let generation = invalid.metadata.generation.unwrap_or_default();
         // The time must be stable, or each status update would trigger another one.
-        let since = invalid.metadata.creation_timestamp.clone().unwrap_or_else(now);
-        let observation = ConditionContext { previous: &[], generation, now: since };
+        let since = invalid
+            .metadata
+            .creation_timestamp
+            .clone()
+            .unwrap_or_else(now);
+        let observation = ConditionContext {
+            previous: &[],
+            generation,
+            now: since,
+        };
         let message = format!("Invalid spec: {}", invalid.error);
         let conditions = [(types::READY, False), (types::STALLED, True)].map(|(r#type, status)| {
             observation.condition(r#type, status, reasons::INVALID_SPEC, &*message)
         });
-        act::report_invalid(&self.context, namespace, name, &invalid.metadata, &conditions).await?;
+        act::report_invalid(
+            &self.context,
+            namespace,
+            name,
+            &invalid.metadata,
+            &conditions,
+        )
+        .await?;
         Ok(Action::await_change())
     }
 
@@ -370,7 +416,9 @@ async fn report_failure(executor: &ActionExecutor<'_>, step: WriterAction, error
         (None, _) => step,
     };
     if let Err(error) = executor.update_status(&step).await {
-        let ParentWriter { namespace, name, .. } = executor.parent;
+        let ParentWriter {
+            namespace, name, ..
+        } = executor.parent;
         tracing::warn!(
             namespace,
             name,
@@ -393,26 +441,40 @@ mod tests {
     #[test]
     fn backoff_is_short_only_for_transient_errors() {
         let message = "m".to_owned();
-        let silent = AdminError::Unreachable { address: "a".to_owned(), message: message.clone() };
+        let silent = AdminError::Unreachable {
+            address: "a".to_owned(),
+            message: message.clone(),
+        };
         let wait = |error: AdminError| retries::backoff(20, Error::Admin(error).failure_class());
         assert_eq!(wait(silent), Duration::from_secs(12));
-        assert_eq!(wait(AdminError::OtherCluster { message }), Duration::from_secs(300));
+        assert_eq!(
+            wait(AdminError::OtherCluster { message }),
+            Duration::from_secs(300)
+        );
     }
 
     #[test]
     fn jitter_is_at_most_ten_percent() {
         let entropy = SeededEntropy::new(1);
-        let waits: Vec<_> =
-            (0..1000).map(|_| apply_jitter(Duration::from_secs(100), &entropy)).collect();
+        let waits: Vec<_> = (0..1000)
+            .map(|_| apply_jitter(Duration::from_secs(100), &entropy))
+            .collect();
         assert_eq!(waits.iter().min(), Some(&Duration::from_secs(90)));
         assert_eq!(waits.iter().max(), Some(&Duration::from_secs(110)));
     }
 
     #[test]
     fn children_are_watched_in_writer_namespaces() {
-        let names =
-            |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        assert_eq!(watched_namespaces(&names(&["a", "b"])), [Some("a"), Some("b")]);
+        let names = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            watched_namespaces(&names(&["a", "b"])),
+            [Some("a"), Some("b")]
+        );
         assert_eq!(watched_namespaces(&names(&["a", "*"])), [None]);
         assert_eq!(watched_namespaces(&names(&[])), []);
     }
@@ -431,7 +493,11 @@ mod tests {
         events.next().await.unwrap();
         // Tokio timers have a resolution of one millisecond.
         assert_eq!(start.elapsed().as_secs(), 5);
-        assert!(tokio::time::timeout(10 * TRIGGER_INTERVAL, events.next()).await.is_err());
+        assert!(
+            tokio::time::timeout(10 * TRIGGER_INTERVAL, events.next())
+                .await
+                .is_err()
+        );
     }
 
     #[test]
@@ -486,7 +552,10 @@ mod tests {
             } else if path.ends_with("/secrets/billing-writer-kek") {
                 (200, json!({"metadata": {"name": "billing-writer-kek"}}))
             } else {
-                (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}))
+                (
+                    404,
+                    json!({"status": "Failure", "reason": "NotFound", "code": 404}),
+                )
             }
         })
     }
@@ -502,7 +571,11 @@ mod tests {
     /// Returns a reconciler that cannot reach any Writer.
     fn reconciler(client: kube::Client) -> WriterReconciler {
         let context = Arc::new(Context::for_tests(client, fixture::settings()));
-        WriterReconciler { context, bindings: Arc::default(), state: Mutex::default() }
+        WriterReconciler {
+            context,
+            bindings: Arc::default(),
+            state: Mutex::default(),
+        }
     }
 
     /// Reconciles once while applies of children fail with `code`. Returns the status updates and
@@ -512,7 +585,9 @@ mod tests {
         let client = fake_server(writer, code, sender);
         let reconciler = reconciler(client);
         let key = ObjectRef::new("billing").within("shop");
-        let failed = Box::pin(reconciler.reconcile("shop", "billing", &key)).await.is_err();
+        let failed = Box::pin(reconciler.reconcile("shop", "billing", &key))
+            .await
+            .is_err();
         let reported = std::iter::from_fn(|| statuses.try_recv().ok()).collect();
         (reported, failed)
     }
@@ -521,7 +596,9 @@ mod tests {
     async fn rejected_child_is_reported_in_the_status() {
         for code in [400, 403, 422] {
             let (reported, failed) = reconcile_with_failures(&new_writer(), code).await;
-            let [status] = &*reported else { panic!("{code}: {reported:?}") };
+            let [status] = &*reported else {
+                panic!("{code}: {reported:?}")
+            };
             assert!(failed);
             assert_eq!(status["observedGeneration"], 3, "{code}");
             let conditions = status["conditions"].as_array().unwrap();
@@ -534,11 +611,18 @@ mod tests {
                 json!(["ObjectStoreReady", "Unknown", "Pending"]),
                 json!(["Stalled", "True", "RefusedByAPIServer"]),
             ];
-            assert_eq!(conditions.iter().map(brief).collect::<Vec<_>>(), expected, "{code}");
+            assert_eq!(
+                conditions.iter().map(brief).collect::<Vec<_>>(),
+                expected,
+                "{code}"
+            );
             let message = conditions[0]["message"].as_str().unwrap();
             assert!(message.ends_with(": too much"), "{message}");
         }
-        assert_eq!(reconcile_with_failures(&new_writer(), 409).await, (vec![], true));
+        assert_eq!(
+            reconcile_with_failures(&new_writer(), 409).await,
+            (vec![], true)
+        );
     }
 
     /// Reconciles once, and replaces the Writer with `changed` when its `StatefulSet` is applied.
@@ -549,7 +633,14 @@ mod tests {
         let client = fake_client(move |method, path, sent| {
             if path.contains("/writers/billing") {
                 let is_first = applied.lock().is_empty();
-                (200, if is_first { first.clone() } else { changed.clone() })
+                (
+                    200,
+                    if is_first {
+                        first.clone()
+                    } else {
+                        changed.clone()
+                    },
+                )
             } else if method == http::Method::PATCH {
                 if path.contains("/statefulsets/") {
                     applied.lock().push(sent.clone());
@@ -558,11 +649,16 @@ mod tests {
             } else if path.ends_with("/secrets/billing-writer-kek") {
                 (200, json!({"metadata": {"name": "billing-writer-kek"}}))
             } else {
-                (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}))
+                (
+                    404,
+                    json!({"status": "Failure", "reason": "NotFound", "code": 404}),
+                )
             }
         });
         let key = ObjectRef::new("billing").within("shop");
-        Box::pin(reconciler(client).reconcile("shop", "billing", &key)).await.unwrap();
+        Box::pin(reconciler(client).reconcile("shop", "billing", &key))
+            .await
+            .unwrap();
         sets.lock().clone()
     }
 
@@ -590,22 +686,34 @@ mod tests {
         let since = fixture::from(json!("2030-01-01T00:00:00Z"));
         writer.status.as_mut().unwrap().recovery_point_time = Some(since);
         let (reported, _) = reconcile_with_failures(&writer, 403).await;
-        assert_eq!((reported.len(), reported[0].get("recoveryPointTime")), (1, None));
+        assert_eq!(
+            (reported.len(), reported[0].get("recoveryPointTime")),
+            (1, None)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn missing_leader_is_reported_while_applies_fail() {
         for code in [429, 500, 503] {
-            for (writer, reason) in
-                [(new_writer(), "Bootstrapping"), (fixture::writer(), "NoLeader")]
-            {
+            for (writer, reason) in [
+                (new_writer(), "Bootstrapping"),
+                (fixture::writer(), "NoLeader"),
+            ] {
                 let (reported, failed) = reconcile_with_failures(&writer, code).await;
-                let [status] = &*reported else { panic!("{code}: {reported:?}") };
+                let [status] = &*reported else {
+                    panic!("{code}: {reported:?}")
+                };
                 assert!(failed);
                 let conditions = status["conditions"].as_array().unwrap();
                 let ready = conditions.iter().find(|c| c["type"] == "Ready").unwrap();
-                assert_eq!((&ready["status"], &ready["reason"]), (&json!("False"), &json!(reason)));
-                assert!(conditions.iter().all(|c| c["type"] != "Stalled"), "{conditions:?}");
+                assert_eq!(
+                    (&ready["status"], &ready["reason"]),
+                    (&json!("False"), &json!(reason))
+                );
+                assert!(
+                    conditions.iter().all(|c| c["type"] != "Stalled"),
+                    "{conditions:?}"
+                );
             }
         }
     }
@@ -617,6 +725,9 @@ mod tests {
             Error::kube("evict the Pod")(kube::Error::Api(Box::new(status))).postponement()
         };
         let budget = "Cannot evict pod as it would violate the pod's disruption budget.";
-        assert_eq!((error(budget).as_deref(), error("slow down")), (Some(budget), None));
+        assert_eq!(
+            (error(budget).as_deref(), error("slow down")),
+            (Some(budget), None)
+        );
     }
 }

@@ -20,8 +20,11 @@ use pyramid_telemetry::metrics::{Collector, Scrape};
 const WRITERS_MAX: usize = 1_000;
 
 /// The possible statuses of a condition.
-const STATUSES: [ConditionStatus; 3] =
-    [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
+const STATUSES: [ConditionStatus; 3] = [
+    ConditionStatus::True,
+    ConditionStatus::False,
+    ConditionStatus::Unknown,
+];
 /// The conditions that are only present while they are true.
 const ABSENT_IF_FALSE: [&str; 3] = [types::DRAINED, types::STALLED, types::DELETING];
 
@@ -36,8 +39,13 @@ const WRITER_TYPES: &[&str] = &[
     types::STALLED,
     types::DELETING,
 ];
-const STREAM_TYPES: &[&str] =
-    &[types::READY, types::ACCEPTED, types::PROGRAMMED, types::STALLED, types::DELETING];
+const STREAM_TYPES: &[&str] = &[
+    types::READY,
+    types::ACCEPTED,
+    types::PROGRAMMED,
+    types::STALLED,
+    types::DELETING,
+];
 const SUBSCRIPTION_TYPES: &[&str] = &[
     types::READY,
     types::RESOLVED_REFS,
@@ -67,7 +75,9 @@ pub(crate) struct ObjectCaches {
 
 impl fmt::Debug for ObjectMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ObjectMetrics").field("has_caches", &self.0.lock().is_some()).finish()
+        f.debug_struct("ObjectMetrics")
+            .field("has_caches", &self.0.lock().is_some())
+            .finish()
     }
 }
 
@@ -80,7 +90,12 @@ impl ObjectMetrics {
 
 impl Collector for ObjectMetrics {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        let summary = self.0.lock().as_ref().map(ObjectSummary::from_caches).unwrap_or_default();
+        let summary = self
+            .0
+            .lock()
+            .as_ref()
+            .map(ObjectSummary::from_caches)
+            .unwrap_or_default();
         summary.write(scrape)
     }
 }
@@ -105,21 +120,32 @@ impl ObjectSummary {
     fn from_caches(caches: &ObjectCaches) -> Self {
         let mut summary = Self::default();
         summary.count("Writer", WRITER_TYPES, &caches.writers, writer_conditions);
-        summary.count("Stream", STREAM_TYPES, &caches.streams, |stream: &Stream| {
-            stream.status.as_ref().map(|it| &*it.conditions)
-        });
+        summary.count(
+            "Stream",
+            STREAM_TYPES,
+            &caches.streams,
+            |stream: &Stream| stream.status.as_ref().map(|it| &*it.conditions),
+        );
         let subscriptions = &caches.subscriptions;
-        summary.count("Subscription", SUBSCRIPTION_TYPES, subscriptions, |found: &Subscription| {
-            found.status.as_ref().map(|it| &*it.conditions)
-        });
+        summary.count(
+            "Subscription",
+            SUBSCRIPTION_TYPES,
+            subscriptions,
+            |found: &Subscription| found.status.as_ref().map(|it| &*it.conditions),
+        );
         let writers = caches.writers.state();
         if writers.len() <= WRITERS_MAX {
             let writers = writers.iter().map(|writer| {
-                summarize(writer, object_statuses(WRITER_TYPES, writer, writer_conditions))
+                summarize(
+                    writer,
+                    object_statuses(WRITER_TYPES, writer, writer_conditions),
+                )
             });
             summary.writers = writers.collect();
         }
-        summary.writers.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+        summary
+            .writers
+            .sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
         summary
     }
 
@@ -155,7 +181,10 @@ impl ObjectSummary {
             "Number of Writers, Streams and Subscriptions with each status of a condition. Labels: \
              kind, type, status. Stable",
             self.objects.iter().map(|((kind, r#type, status), count)| {
-                ([("kind", *kind), ("type", *r#type), ("status", *status)], *count)
+                (
+                    [("kind", *kind), ("type", *r#type), ("status", *status)],
+                    *count,
+                )
             }),
         )?;
         scrape.gauges(
@@ -229,7 +258,10 @@ fn statuses(types: &[&'static str], conditions: &[Condition]) -> ConditionStatus
         };
         let found = find(conditions, r#type).map(|condition| condition.status.as_str());
         let of = |text: &str| STATUSES.into_iter().find(|status| status.as_str() == text);
-        (r#type, found.map_or(absent, |text| of(text).unwrap_or(ConditionStatus::Unknown)))
+        (
+            r#type,
+            found.map_or(absent, |text| of(text).unwrap_or(ConditionStatus::Unknown)),
+        )
     };
     types.iter().map(|r#type| status(r#type)).collect()
 }
@@ -241,7 +273,10 @@ fn undecodable_statuses(types: &[&'static str]) -> ConditionStatuses {
         types::READY | types::DELETING => ConditionStatus::False,
         _ => ConditionStatus::Unknown,
     };
-    types.iter().map(|r#type| (*r#type, status(*r#type))).collect()
+    types
+        .iter()
+        .map(|r#type| (*r#type, status(*r#type)))
+        .collect()
 }
 
 fn summarize(guarded: &GuardedObject<Writer>, statuses: ConditionStatuses) -> WriterSummary {
@@ -301,7 +336,11 @@ mod tests {
     }
 
     fn caches(writers: &[Value], streams: &[Value]) -> ObjectCaches {
-        ObjectCaches { writers: store(writers), streams: store(streams), subscriptions: store(&[]) }
+        ObjectCaches {
+            writers: store(writers),
+            streams: store(streams),
+            subscriptions: store(&[]),
+        }
     }
 
     fn scrape(objects: &ObjectMetrics) -> String {
@@ -311,39 +350,49 @@ mod tests {
     }
 
     fn series<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
-        text.lines().filter(|line| line.starts_with(prefix)).collect()
+        text.lines()
+            .filter(|line| line.starts_with(prefix))
+            .collect()
     }
 
     #[test]
     fn writer_exports_conditions_and_replicas() {
         let objects = ObjectMetrics::default();
-        let statuses = [("Ready", "False"), ("Progressing", "True"), ("StorageReady", "Unknown")];
+        let statuses = [
+            ("Ready", "False"),
+            ("Progressing", "True"),
+            ("StorageReady", "Unknown"),
+        ];
         objects.set_caches(Some(caches(&[writer("billing", 3, 1, &statuses)], &[])));
         let text = scrape(&objects);
-        let expected: Vec<String> = [
-            ("Ready", [0, 1, 0]),
-            ("Degraded", [0, 0, 1]),
-            ("ReplicasSpread", [0, 0, 1]),
-            ("Progressing", [1, 0, 0]),
-            ("StorageReady", [0, 0, 1]),
-            // This condition has not been set yet.
-            ("ObjectStoreReady", [0, 0, 1]),
-            // These conditions are absent while they are false.
-            ("Drained", [0, 1, 0]),
-            ("Stalled", [0, 1, 0]),
-            ("Deleting", [0, 1, 0]),
-        ]
-        .into_iter()
-        .flat_map(|(r#type, values)| {
-            ["True", "False", "Unknown"].into_iter().zip(values).map(move |(status, value)| {
+        let expected: Vec<String> =
+            [
+                ("Ready", [0, 1, 0]),
+                ("Degraded", [0, 0, 1]),
+                ("ReplicasSpread", [0, 0, 1]),
+                ("Progressing", [1, 0, 0]),
+                ("StorageReady", [0, 0, 1]),
+                // This condition has not been set yet.
+                ("ObjectStoreReady", [0, 0, 1]),
+                // These conditions are absent while they are false.
+                ("Drained", [0, 1, 0]),
+                ("Stalled", [0, 1, 0]),
+                ("Deleting", [0, 1, 0]),
+            ]
+            .into_iter()
+            .flat_map(|(r#type, values)| {
+                ["True", "False", "Unknown"].into_iter().zip(values).map(move |(status, value)| {
                 format!(
                     "pyramid_operator_writer_condition{{namespace=\"shop\",writer=\"billing\",\
                      type=\"{type}\",status=\"{status}\"}} {value}"
                 )
             })
-        })
-        .collect();
-        assert_eq!(series(&text, "pyramid_operator_writer_condition{"), expected);
+            })
+            .collect();
+        assert_eq!(
+            series(&text, "pyramid_operator_writer_condition{"),
+            expected
+        );
         let expected = [
             "pyramid_operator_writer_replicas{namespace=\"shop\",writer=\"billing\",\
              state=\"desired\"} 3",
@@ -361,7 +410,14 @@ mod tests {
         let streams = [
             stream("a", &[("Ready", "True")]),
             stream("b", &[("Ready", "True"), ("Stalled", "False")]),
-            stream("c", &[("Ready", "False"), ("Stalled", "True"), ("Deleting", "True")]),
+            stream(
+                "c",
+                &[
+                    ("Ready", "False"),
+                    ("Stalled", "True"),
+                    ("Deleting", "True"),
+                ],
+            ),
             unreadable,
             stream("e", &[]),
         ];
@@ -370,8 +426,10 @@ mod tests {
         let counts = |kind: &str, r#type: &str| {
             ["True", "False", "Unknown"].map(|status| {
                 let labels = format!("kind=\"{kind}\",type=\"{type}\",status=\"{status}\"");
-                let found =
-                    series(&text, &format!("pyramid_operator_object_conditions{{{labels}}} "));
+                let found = series(
+                    &text,
+                    &format!("pyramid_operator_object_conditions{{{labels}}} "),
+                );
                 found[0].rsplit_once(' ').unwrap().1.parse::<u32>().unwrap()
             })
         };
@@ -386,7 +444,9 @@ mod tests {
     #[test]
     fn only_totals_are_exported_above_1000_writers() {
         let writers = |count: usize| -> Vec<Value> {
-            (0..count).map(|n| writer(&format!("w{n}"), 1, 1, &[("Ready", "True")])).collect()
+            (0..count)
+                .map(|n| writer(&format!("w{n}"), 1, 1, &[("Ready", "True")]))
+                .collect()
         };
         let ready = "pyramid_operator_object_conditions{kind=\"Writer\",type=\"Ready\",\
                      status=\"True\"} ";
@@ -394,7 +454,10 @@ mod tests {
             let objects = ObjectMetrics::default();
             objects.set_caches(Some(caches(&writers(count), &[])));
             let text = scrape(&objects);
-            assert_eq!(series(&text, "pyramid_operator_writer_replicas{").len(), replicas);
+            assert_eq!(
+                series(&text, "pyramid_operator_writer_replicas{").len(),
+                replicas
+            );
             assert_eq!(series(&text, ready), [format!("{ready}{count}")]);
         }
     }
@@ -402,10 +465,19 @@ mod tests {
     #[test]
     fn former_leader_exports_nothing() {
         let objects = ObjectMetrics::default();
-        assert_eq!(series(&scrape(&objects), "pyramid_operator_object_conditions{"), [""; 0]);
+        assert_eq!(
+            series(&scrape(&objects), "pyramid_operator_object_conditions{"),
+            [""; 0]
+        );
         objects.set_caches(Some(caches(&[], &[])));
-        assert_eq!(series(&scrape(&objects), "pyramid_operator_object_conditions{").len(), 3 * 21);
+        assert_eq!(
+            series(&scrape(&objects), "pyramid_operator_object_conditions{").len(),
+            3 * 21
+        );
         objects.set_caches(None);
-        assert_eq!(series(&scrape(&objects), "pyramid_operator_object_conditions{"), [""; 0]);
+        assert_eq!(
+            series(&scrape(&objects), "pyramid_operator_object_conditions{"),
+            [""; 0]
+        );
     }
 }

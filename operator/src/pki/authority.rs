@@ -120,7 +120,10 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn api(action: &'static str) -> impl FnOnce(kube::Error) -> Self {
-        move |error| Self::Api { action, message: error_message(&error) }
+        move |error| Self::Api {
+            action,
+            message: error_message(&error),
+        }
     }
 }
 
@@ -141,7 +144,11 @@ impl CaSecretData {
     pub fn from_authority(authority: Authority) -> Self {
         let bundle_pem = authority.bundle_pem().to_owned();
         let trust_domain = authority.trust_domain().to_owned();
-        Self { authority, bundle_pem, trust_domain }
+        Self {
+            authority,
+            bundle_pem,
+            trust_domain,
+        }
     }
 
     /// Parses the CA Secret at startup. Its roots must have the trust domain that it records.
@@ -163,18 +170,26 @@ impl CaSecretData {
         let text = |key: &'static str| {
             let value = secret.data.as_ref().and_then(|data| data.get(key));
             let value = value.map(|ByteString(bytes)| std::str::from_utf8(bytes));
-            value.transpose().map_err(|_binary| Error::Incomplete { key })
+            value
+                .transpose()
+                .map_err(|_binary| Error::Incomplete { key })
         };
-        let certificate =
-            text(CERTIFICATE_FILE)?.ok_or(Error::Incomplete { key: CERTIFICATE_FILE })?;
-        let key = text(PRIVATE_KEY_FILE)?.ok_or(Error::Incomplete { key: PRIVATE_KEY_FILE })?;
+        let certificate = text(CERTIFICATE_FILE)?.ok_or(Error::Incomplete {
+            key: CERTIFICATE_FILE,
+        })?;
+        let key = text(PRIVATE_KEY_FILE)?.ok_or(Error::Incomplete {
+            key: PRIVATE_KEY_FILE,
+        })?;
         let authority = Authority::from_pem(certificate, key).map_err(Error::Damaged)?;
         let expected = domain.unwrap_or(authority.trust_domain());
         let mut roots = Vec::new();
         for key in [CERTIFICATE_FILE, NEXT_ROOT_FILE, PREVIOUS_ROOT_FILE] {
             let Some(root) = text(key)? else { continue };
             if authority::root_trust_domain(root).as_deref() != Some(expected) {
-                return Err(Error::ForeignRoot { key, expected: expected.to_owned() });
+                return Err(Error::ForeignRoot {
+                    key,
+                    expected: expected.to_owned(),
+                });
             }
             roots.push(root);
         }
@@ -187,7 +202,10 @@ impl CaSecretData {
                 found: expected.to_owned(),
             });
         }
-        Ok(Self { bundle_pem, ..Self::from_authority(authority) })
+        Ok(Self {
+            bundle_pem,
+            ..Self::from_authority(authority)
+        })
     }
 
     /// Returns whether both have the same signing root and the same trust bundle.
@@ -212,15 +230,25 @@ pub async fn load_or_create(
 ) -> Result<CaSecretData, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let action = "read the Secret pyramid-ca";
-    let read_secret = async || secrets.get_opt(CA_SECRET_NAME).await.map_err(Error::api(action));
+    let read_secret = async || {
+        secrets
+            .get_opt(CA_SECRET_NAME)
+            .await
+            .map_err(Error::api(action))
+    };
     let mut found = read_secret().await?;
     if found.is_none()
-        && let Some(PriorCaEvidence { description, removal }) =
-            find_prior_ca(client, namespace, settings).await?
+        && let Some(PriorCaEvidence {
+            description,
+            removal,
+        }) = find_prior_ca(client, namespace, settings).await?
     {
         // Another replica may have created the CA and then the evidence since the first read. Only
         // a Secret that is missing after the evidence was seen is lost.
-        found = Some(read_secret().await?.ok_or(Error::Gone { evidence: description, removal })?);
+        found = Some(read_secret().await?.ok_or(Error::Gone {
+            evidence: description,
+            removal,
+        })?);
     }
     if let Some(secret) = found {
         let trust = CaSecretData::read(&secret, settings)?;
@@ -236,8 +264,10 @@ pub async fn load_or_create(
     let trust_domain = new_trust_domain(settings, entropy);
     let lifetime = Duration::from_secs(settings.pki.root_lifetime_seconds.into());
     let authority = Authority::generate(&trust_domain, lifetime, clock).map_err(Error::Generate)?;
-    let params =
-        PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
+    let params = PostParams {
+        field_manager: Some(FIELD_MANAGER.to_owned()),
+        ..PostParams::default()
+    };
     match secrets.create(&params, &build_secret(&authority)).await {
         Ok(_) => {
             tracing::info!(
@@ -248,7 +278,10 @@ pub async fn load_or_create(
         }
         // Another replica won the race, so use its CA.
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
-            let secret = secrets.get(CA_SECRET_NAME).await.map_err(Error::api(action))?;
+            let secret = secrets
+                .get(CA_SECRET_NAME)
+                .await
+                .map_err(Error::api(action))?;
             CaSecretData::read(&secret, settings)
         }
         Err(error) => Err(Error::api("create the Secret pyramid-ca")(error)),
@@ -265,16 +298,25 @@ fn new_trust_domain(settings: &Settings, entropy: &dyn Entropy) -> String {
 
 pub(super) fn build_secret(authority: &Authority) -> Secret {
     let annotations = [
-        (annotation::TRUST_DOMAIN.to_owned(), authority.trust_domain().to_owned()),
-        (annotation::ROOT_STATE.to_owned(), rotation::initial_state(authority)),
+        (
+            annotation::TRUST_DOMAIN.to_owned(),
+            authority.trust_domain().to_owned(),
+        ),
+        (
+            annotation::ROOT_STATE.to_owned(),
+            rotation::initial_state(authority),
+        ),
     ];
     let metadata = ObjectMeta {
         name: Some(CA_SECRET_NAME.to_owned()),
         annotations: Some(annotations.into()),
         labels: Some(
-            [(label::MANAGED_BY, label::OPERATOR), (label::PART_OF, label::PYRAMID)]
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into(),
+            [
+                (label::MANAGED_BY, label::OPERATOR),
+                (label::PART_OF, label::PYRAMID),
+            ]
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
         ),
         ..ObjectMeta::default()
     };
@@ -284,7 +326,12 @@ pub(super) fn build_secret(authority: &Authority) -> Secret {
     ];
     let data = pems.map(|(name, pem)| (name.to_owned(), ByteString(pem.into_bytes())));
     let type_ = Some(TLS_TYPE.to_owned());
-    Secret { metadata, type_, data: Some(data.into()), ..Secret::default() }
+    Secret {
+        metadata,
+        type_,
+        data: Some(data.into()),
+        ..Secret::default()
+    }
 }
 
 /// An object left over from an earlier CA.
@@ -324,14 +371,21 @@ async fn find_writer_secret(
     let action = "check for existing Writer certificates";
     let (mut writers, mut page) = (Vec::new(), ListParams::default().limit(PAGE_LEN));
     loop {
-        let list = match Api::<Writer>::all(client.clone()).list_metadata(&page).await {
+        let list = match Api::<Writer>::all(client.clone())
+            .list_metadata(&page)
+            .await
+        {
             Ok(list) => list,
             // The CRDs are not installed yet.
             Err(kube::Error::Api(status)) if status.code == 404 => break,
             Err(error) => return Err(Error::api(action)(error)),
         };
         // Only the names are kept, because tenants control the size of the metadata.
-        writers.extend(list.items.into_iter().map(|it| (it.metadata.namespace, it.metadata.name)));
+        writers.extend(
+            list.items
+                .into_iter()
+                .map(|it| (it.metadata.namespace, it.metadata.name)),
+        );
         match list.metadata.continue_.filter(|token| !token.is_empty()) {
             Some(token) => page = page.continue_token(&token),
             None => break,
@@ -344,7 +398,12 @@ async fn find_writer_secret(
         }
         let name = format!("{}{WRITER_SECRET_SUFFIX}", writer.unwrap_or_default());
         let secrets: Api<Secret> = Api::namespaced(client.clone(), &place);
-        if secrets.get_opt(&name).await.map_err(Error::api(action))?.is_some() {
+        if secrets
+            .get_opt(&name)
+            .await
+            .map_err(Error::api(action))?
+            .is_some()
+        {
             return Ok(Some(PriorCaEvidence {
                 description: format!("the Secret {place}/{name}"),
                 removal: format!("`kubectl delete secret --namespace {place} {name}`"),
@@ -356,14 +415,20 @@ async fn find_writer_secret(
 
 /// Returns whether the webhook has a non-empty CA bundle.
 pub(crate) fn has_root(webhook: &MutatingWebhook) -> bool {
-    webhook.client_config.ca_bundle.as_ref().is_some_and(|ByteString(pem)| !pem.is_empty())
+    webhook
+        .client_config
+        .ca_bundle
+        .as_ref()
+        .is_some_and(|ByteString(pem)| !pem.is_empty())
 }
 
 /// Returns evidence if the webhook configuration already has a CA bundle.
 fn webhook_ca_evidence(
     configuration: Option<&MutatingWebhookConfiguration>,
 ) -> Option<PriorCaEvidence> {
-    let webhooks = configuration.and_then(|it| it.webhooks.as_deref()).unwrap_or_default();
+    let webhooks = configuration
+        .and_then(|it| it.webhooks.as_deref())
+        .unwrap_or_default();
     let at = webhooks.iter().position(has_root)?;
     let patch = json!([{"op": "remove", "path": format!("/webhooks/{at}/clientConfig/caBundle")}]);
     Some(PriorCaEvidence {
@@ -428,7 +493,10 @@ fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<
             }
         }
         Err(error) => {
-            tracing::error!("CA reload failed, keeping the current CA: {}", error_chain(&error));
+            tracing::error!(
+                "CA reload failed, keeping the current CA: {}",
+                error_chain(&error)
+            );
         }
     }
 }
@@ -449,7 +517,10 @@ mod tests {
     /// Returns settings with the given trust domain, or with none if it is empty.
     fn settings(trust_domain: &str) -> Settings {
         let trust_domain = Some(trust_domain.to_owned()).filter(|name| !name.is_empty());
-        Settings { trust_domain, ..Settings::for_tests() }
+        Settings {
+            trust_domain,
+            ..Settings::for_tests()
+        }
     }
 
     fn read(secret: &Secret, settings: &Settings) -> Result<String, String> {
@@ -465,20 +536,34 @@ mod tests {
     fn secret_round_trips() {
         let generated = CaSecretData::from_authority(authority());
         let secret = build_secret(&generated.authority);
-        assert!(CaSecretData::read(&secret, &settings("")).unwrap().is_same(&generated));
+        assert!(
+            CaSecretData::read(&secret, &settings(""))
+                .unwrap()
+                .is_same(&generated)
+        );
         // The Secret has no owner, so garbage collection never deletes it.
         let labels = [
             ("app.kubernetes.io/managed-by", "pyramid-operator"),
             ("app.kubernetes.io/part-of", "pyramid"),
         ];
         let annotations = [
-            ("pyramid.dev/trust-domain".to_owned(), "test.local".to_owned()),
-            ("pyramid.dev/root-state".to_owned(), rotation::initial_state(&generated.authority)),
+            (
+                "pyramid.dev/trust-domain".to_owned(),
+                "test.local".to_owned(),
+            ),
+            (
+                "pyramid.dev/root-state".to_owned(),
+                rotation::initial_state(&generated.authority),
+            ),
         ];
         let metadata = ObjectMeta {
             name: Some("pyramid-ca".to_owned()),
             annotations: Some(annotations.into()),
-            labels: Some(labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
+            labels: Some(
+                labels
+                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                    .into(),
+            ),
             ..ObjectMeta::default()
         };
         assert_eq!(secret.metadata, metadata);
@@ -492,7 +577,10 @@ mod tests {
         entropy().fill(&mut suffix);
         let expected = format!("cluster.local-{}", hex::encode(suffix));
         assert_eq!(new_trust_domain(&settings(""), &entropy()), expected);
-        assert_eq!(new_trust_domain(&settings("prod.example"), &entropy()), "prod.example");
+        assert_eq!(
+            new_trust_domain(&settings("prod.example"), &entropy()),
+            "prod.example"
+        );
     }
 
     #[test]
@@ -503,7 +591,10 @@ mod tests {
         }
         let other = "trustDomain is set to \"other.example\" but the Secret pyramid-ca has \
              \"test.local\"; the trust domain cannot be changed, revert the setting";
-        assert_eq!(read(&secret, &settings("other.example")), Err(other.to_owned()));
+        assert_eq!(
+            read(&secret, &settings("other.example")),
+            Err(other.to_owned())
+        );
     }
 
     #[test]
@@ -531,20 +622,39 @@ mod tests {
         let configuration = |bundles: &[Option<&str>]| {
             let webhook = |pem: &Option<&str>| {
                 let ca_bundle = pem.map(|pem| ByteString(pem.as_bytes().to_vec()));
-                let client_config =
-                    WebhookClientConfig { ca_bundle, ..WebhookClientConfig::default() };
-                MutatingWebhook { client_config, ..MutatingWebhook::default() }
+                let client_config = WebhookClientConfig {
+                    ca_bundle,
+                    ..WebhookClientConfig::default()
+                };
+                MutatingWebhook {
+                    client_config,
+                    ..MutatingWebhook::default()
+                }
             };
             let webhooks = Some(bundles.iter().map(webhook).collect());
-            MutatingWebhookConfiguration { webhooks, ..MutatingWebhookConfiguration::default() }
+            MutatingWebhookConfiguration {
+                webhooks,
+                ..MutatingWebhookConfiguration::default()
+            }
         };
         // The chart creates the configuration before the operator starts.
-        let none = [MutatingWebhookConfiguration::default(), configuration(&[None, Some("")])];
+        let none = [
+            MutatingWebhookConfiguration::default(),
+            configuration(&[None, Some("")]),
+        ];
         assert_eq!(webhook_ca_evidence(None), None);
-        assert_eq!(none.iter().find_map(|it| webhook_ca_evidence(Some(it))), None);
-        let PriorCaEvidence { description: place, removal } =
-            webhook_ca_evidence(Some(&configuration(&[None, Some("root")]))).unwrap();
-        assert_eq!(place, "the caBundle of MutatingWebhookConfiguration pyramid-sidecar-injector");
+        assert_eq!(
+            none.iter().find_map(|it| webhook_ca_evidence(Some(it))),
+            None
+        );
+        let PriorCaEvidence {
+            description: place,
+            removal,
+        } = webhook_ca_evidence(Some(&configuration(&[None, Some("root")]))).unwrap();
+        assert_eq!(
+            place,
+            "the caBundle of MutatingWebhookConfiguration pyramid-sidecar-injector"
+        );
         let expected = "`helm uninstall` of this release and `helm install` again, or `kubectl \
             patch mutatingwebhookconfiguration pyramid-sidecar-injector --type=json \
             --patch='[{\"op\":\"remove\",\"path\":\"/webhooks/1/clientConfig/caBundle\"}]'`";
@@ -553,7 +663,10 @@ mod tests {
 
     #[test]
     fn deleted_ca_error_explains_recovery() {
-        let error = Error::Gone { evidence: "X".to_owned(), removal: "`remove X`".to_owned() };
+        let error = Error::Gone {
+            evidence: "X".to_owned(),
+            removal: "`remove X`".to_owned(),
+        };
         let expected = "the Secret pyramid-ca is missing, but X still holds a certificate from \
             its CA; restore pyramid-ca from a backup. To start over with a new CA, which no \
             running program will trust, remove X first: `remove X`";
@@ -568,16 +681,30 @@ mod tests {
         let alone = CaSecretData::read(&secret, &settings).unwrap();
         assert_eq!(bundle::fingerprints(&alone.bundle_pem).unwrap().len(), 1);
         let previous = ByteString(old.bundle_pem().as_bytes().to_vec());
-        secret.data.as_mut().unwrap().insert("previous.crt".to_owned(), previous);
+        secret
+            .data
+            .as_mut()
+            .unwrap()
+            .insert("previous.crt".to_owned(), previous);
         let both = CaSecretData::read(&secret, &settings).unwrap();
         let expected = bundle::join(&[new.bundle_pem(), old.bundle_pem()]).unwrap();
         assert_eq!(both.bundle_pem, expected);
         assert!(!both.is_same(&alone));
         assert_eq!(both.authority.bundle_pem(), new.bundle_pem());
         let junk = ByteString(b"junk".to_vec());
-        secret.data.as_mut().unwrap().insert("next.crt".to_owned(), junk);
+        secret
+            .data
+            .as_mut()
+            .unwrap()
+            .insert("next.crt".to_owned(), junk);
         let refused = CaSecretData::read(&secret, &settings);
-        assert!(matches!(refused, Err(Error::ForeignRoot { key: "next.crt", .. })));
+        assert!(matches!(
+            refused,
+            Err(Error::ForeignRoot {
+                key: "next.crt",
+                ..
+            })
+        ));
     }
 
     #[test]
@@ -614,7 +741,10 @@ mod tests {
         let (sender, mut trust) = watch::channel(Arc::new(CaSecretData::from_authority(old)));
         apply_update(&build_secret(&new), &settings, &sender);
         assert!(trust.has_changed().unwrap());
-        assert_eq!(trust.borrow_and_update().authority.bundle_pem(), new.bundle_pem());
+        assert_eq!(
+            trust.borrow_and_update().authority.bundle_pem(),
+            new.bundle_pem()
+        );
         apply_update(&build_secret(&new), &settings, &sender);
         apply_update(&Secret::default(), &settings, &sender);
         assert!(!trust.has_changed().unwrap());

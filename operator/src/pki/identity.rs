@@ -62,7 +62,10 @@ pub(crate) fn open(
 }
 
 fn write(
-    IdentityLocation { directory, namespace }: IdentityLocation<'_>,
+    IdentityLocation {
+        directory,
+        namespace,
+    }: IdentityLocation<'_>,
     trust: &CaSecretData,
     settings: &Settings,
     clock: &dyn Clock,
@@ -75,7 +78,10 @@ fn write(
         ip_addresses: Vec::new(),
         lifetime: Duration::from_secs(settings.pki.operator_lifetime_seconds.into()),
     };
-    let issued: IssuedCertificate = trust.authority.issue(&request, clock).map_err(Error::Issue)?;
+    let issued: IssuedCertificate = trust
+        .authority
+        .issue(&request, clock)
+        .map_err(Error::Issue)?;
     write_directory(directory, &issued, &trust.bundle_pem).map_err(Error::Write)
 }
 
@@ -126,13 +132,19 @@ async fn renew(
     let (directory, namespace) = (tls.directory().to_owned(), namespace.to_owned());
     let clock = Arc::clone(clock);
     tokio::task::spawn_blocking(move || {
-        let location = IdentityLocation { directory: &directory, namespace: &namespace };
+        let location = IdentityLocation {
+            directory: &directory,
+            namespace: &namespace,
+        };
         write(location, &trust, &settings, &*clock)
     })
     .await
     .expect("writing a directory does not panic")?;
     tls.reload().await.map_err(Error::Load)?;
-    tracing::info!(serial = tls.status().serial, "renewed the operator's certificate");
+    tracing::info!(
+        serial = tls.status().serial,
+        "renewed the operator's certificate"
+    );
     Ok(())
 }
 
@@ -154,7 +166,11 @@ mod tests {
     impl Fixture {
         fn new() -> Self {
             let clock = Arc::new(TestClock::new());
-            Self { clock, directory: TempDir::new().unwrap(), settings: Settings::for_tests() }
+            Self {
+                clock,
+                directory: TempDir::new().unwrap(),
+                settings: Settings::for_tests(),
+            }
         }
 
         fn authority(&self) -> Authority {
@@ -162,8 +178,10 @@ mod tests {
         }
 
         fn open(&self, trust: &CaSecretData) -> Tls {
-            let location =
-                IdentityLocation { directory: self.directory.path(), namespace: "pyramid-system" };
+            let location = IdentityLocation {
+                directory: self.directory.path(),
+                namespace: "pyramid-system",
+            };
             open(location, trust, &self.settings, self.clock.clone()).unwrap()
         }
     }
@@ -174,8 +192,10 @@ mod tests {
         let trust = CaSecretData::from_authority(fixture.authority());
         let tls = fixture.open(&trust);
         let read = |name: &str| std::fs::read(fixture.directory.path().join(name)).unwrap();
-        let leaf =
-            trust.authority.recognize(&read("tls.key"), &read("tls.crt"), &*fixture.clock).unwrap();
+        let leaf = trust
+            .authority
+            .recognize(&read("tls.key"), &read("tls.crt"), &*fixture.clock)
+            .unwrap();
         let expected = authority::RecognizedLeaf {
             identity: SpiffeId::operator("test.local").unwrap(),
             dns_names: vec![
@@ -187,7 +207,10 @@ mod tests {
         };
         assert_eq!(leaf, expected);
         assert_eq!(tls.identity(), &expected.identity);
-        assert_eq!(authority::leaf_serial(&read("tls.crt")), Some(tls.status().serial));
+        assert_eq!(
+            authority::leaf_serial(&read("tls.crt")),
+            Some(tls.status().serial)
+        );
     }
 
     async fn wait_for_new_serial(tls: &Tls, old: &str) -> String {
@@ -233,7 +256,10 @@ mod tests {
 
         let new = CaSecretData::from_authority(fixture.authority());
         let both = bundle::join(&[&old_root, &new.bundle_pem]).unwrap();
-        sender.send_replace(Arc::new(CaSecretData { bundle_pem: both.clone(), ..new }));
+        sender.send_replace(Arc::new(CaSecretData {
+            bundle_pem: both.clone(),
+            ..new
+        }));
         wait_for_new_serial(&tls, &second).await;
         let digest = hex::encode(bundle::digest(&both).unwrap());
         assert_eq!(tls.status().bundle_sha256, digest);

@@ -93,7 +93,11 @@ pub async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let metrics = issuer.metrics.clone();
     let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
-    let service = IssuerServer::new(IssuerService { issuer, limit, requests });
+    let service = IssuerServer::new(IssuerService {
+        issuer,
+        limit,
+        requests,
+    });
     let incoming = net::incoming_limited(accept, ConnectionAge::default(), CONNECTIONS_MAX);
     net::server()
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
@@ -166,7 +170,10 @@ impl IssuerService {
         request: IssueRequest,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let namespace = holder::precheck_token(&request.token, self.issuer.clock.wall_ms())?;
-        let mut permit = self.requests.try_grant(source).ok_or_else(Error::overloaded)?;
+        let mut permit = self
+            .requests
+            .try_grant(source)
+            .ok_or_else(Error::overloaded)?;
         tokio::select! {
             biased;
             () = permit.revoked() => Err(Error::overloaded()),
@@ -188,9 +195,14 @@ impl IssuerService {
             let reason =
                 "the namespace in the token differs from the one that the API server reports"
                     .to_owned();
-            return Err(Error::Token { reason, outcome: IssueOutcome::BadToken });
+            return Err(Error::Token {
+                reason,
+                outcome: IssueOutcome::BadToken,
+            });
         }
-        self.limit.take(&holder.key()).map_err(|after| Error::Limited { after })?;
+        self.limit
+            .take(&holder.key())
+            .map_err(|after| Error::Limited { after })?;
         let grant = self.issuer.authorize(&holder).await?;
         self.issuer.issue(&holder, &namespace_uid, grant, &csr_pem)
     }
@@ -200,18 +212,26 @@ impl Issuer {
     async fn namespace_uid(&self, namespace: &str) -> Result<String, Error> {
         let namespaces: Api<Namespace> = Api::all(self.client.clone());
         let found = api_request("the namespace", namespaces.get_metadata_opt(namespace)).await?;
-        found.and_then(|found| found.metadata.uid).ok_or_else(|| Error::Token {
-            reason: "the token's namespace does not exist".to_owned(),
-            outcome: IssueOutcome::InvalidatedToken,
-        })
+        found
+            .and_then(|found| found.metadata.uid)
+            .ok_or_else(|| Error::Token {
+                reason: "the token's namespace does not exist".to_owned(),
+                outcome: IssueOutcome::InvalidatedToken,
+            })
     }
 
     /// Sends the token to the API server for authentication.
     async fn review(&self, token: String) -> Result<TokenReviewStatus, Error> {
         // Without an audience, any token for the API server would be accepted.
         let audiences = Some(vec![ISSUER_AUDIENCE.to_owned()]);
-        let spec = TokenReviewSpec { audiences, token: Some(token) };
-        let review = TokenReview { spec, ..TokenReview::default() };
+        let spec = TokenReviewSpec {
+            audiences,
+            token: Some(token),
+        };
+        let review = TokenReview {
+            spec,
+            ..TokenReview::default()
+        };
         let reviews: Api<TokenReview> = Api::all(self.client.clone());
         let reviewed =
             api_request("the token", reviews.create(&PostParams::default(), &review)).await?;
@@ -263,11 +283,16 @@ fn decide(
     if !access.is_ready() {
         return Err(Error::NotReady);
     }
-    let TokenHolder { namespace, account, .. } = holder;
+    let TokenHolder {
+        namespace, account, ..
+    } = holder;
     if access.allows(namespace, account) {
         return Ok(CertificateGrant::Unbound);
     }
-    Err(Error::NotAuthorized { namespace: namespace.clone(), account: account.clone() })
+    Err(Error::NotAuthorized {
+        namespace: namespace.clone(),
+        account: account.clone(),
+    })
 }
 
 /// Issues the certificate for an authorized holder.
@@ -275,7 +300,9 @@ fn issue_certificate(
     trust: &CaSecretData,
     lifetimes: PkiSettings,
     clock: &dyn Clock,
-    TokenHolder { namespace, account, .. }: &TokenHolder,
+    TokenHolder {
+        namespace, account, ..
+    }: &TokenHolder,
     namespace_uid: &str,
     grant: CertificateGrant,
     csr_pem: &str,
@@ -299,9 +326,16 @@ fn issue_certificate(
         lifetime: Duration::from_secs(lifetime_seconds.into()),
     };
     let issued = trust.authority.issue_csr(csr_pem, &request, clock);
-    let IssuedChain { chain_pem, not_after_ms } = issued.map_err(|error| {
+    let IssuedChain {
+        chain_pem,
+        not_after_ms,
+    } = issued.map_err(|error| {
         let is_client_error = matches!(error, authority::Error::Request { .. });
-        if is_client_error { Error::Request(error) } else { Error::Authority(error) }
+        if is_client_error {
+            Error::Request(error)
+        } else {
+            Error::Authority(error)
+        }
     })?;
     tracing::debug!(identity = %request.identity, result = ?result, "certificate issued");
     let response = IssueResponse {
@@ -317,7 +351,10 @@ async fn api_request<T>(
     result: impl Future<Output = Result<T, kube::Error>>,
 ) -> Result<T, Error> {
     match timeout(API_TIMEOUT, result).await {
-        Ok(result) => result.map_err(|source| Error::Api { what, source: Some(source) }),
+        Ok(result) => result.map_err(|source| Error::Api {
+            what,
+            source: Some(source),
+        }),
         Err(_elapsed) => Err(Error::Api { what, source: None }),
     }
 }
@@ -335,7 +372,11 @@ struct BufferingService<S> {
 
 impl<S> BufferingService<S> {
     fn new(service: S, metrics: Metrics) -> Self {
-        Self { service, limit: FairLimit::new(BUFFERED_REQUESTS_MAX), metrics }
+        Self {
+            service,
+            limit: FairLimit::new(BUFFERED_REQUESTS_MAX),
+            metrics,
+        }
     }
 }
 
@@ -379,7 +420,10 @@ async fn buffer_request(
     mut permit: Permit,
 ) -> Result<Request<Body>, Error> {
     let (head, body) = request.into_parts();
-    let reading = timeout(RECEIVE_TIMEOUT, Limited::new(body, REQUEST_BYTES_MAX).collect());
+    let reading = timeout(
+        RECEIVE_TIMEOUT,
+        Limited::new(body, REQUEST_BYTES_MAX).collect(),
+    );
     let read = tokio::select! {
         biased;
         () = permit.revoked() => return Err(Error::overloaded()),
@@ -475,10 +519,14 @@ mod tests {
 
     /// Returns whether the certificate contains `text`.
     fn certificate_contains(response: &IssueResponse, text: &str) -> bool {
-        let lines = response.certificate_pem.lines().filter(|line| !line.starts_with("-----"));
+        let lines = response
+            .certificate_pem
+            .lines()
+            .filter(|line| !line.starts_with("-----"));
         let base64: String = lines.collect();
         let ByteString(der) = serde_json::from_value(base64.into()).unwrap();
-        der.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+        der.windows(text.len())
+            .any(|bytes| bytes == text.as_bytes())
     }
 
     /// Returns the remaining lifetime, rounded to hours.
@@ -494,23 +542,38 @@ mod tests {
     }
 
     fn unbound_holder() -> TokenHolder {
-        TokenHolder { namespace: "shop".to_owned(), account: "web".to_owned(), pod: None }
+        TokenHolder {
+            namespace: "shop".to_owned(),
+            account: "web".to_owned(),
+            pod: None,
+        }
     }
 
     /// Returns a holder that is bound to the Pod `web-0`.
     fn pod_bound_holder() -> TokenHolder {
-        let pod = Some(BoundPod { name: "web-0".to_owned(), uid: "uid-1".to_owned() });
-        TokenHolder { pod, ..unbound_holder() }
+        let pod = Some(BoundPod {
+            name: "web-0".to_owned(),
+            uid: "uid-1".to_owned(),
+        });
+        TokenHolder {
+            pod,
+            ..unbound_holder()
+        }
     }
 
     fn pod(annotations: &[&str]) -> Pod {
-        let annotations = annotations.iter().map(|name| ((*name).to_owned(), "*".to_owned()));
+        let annotations = annotations
+            .iter()
+            .map(|name| ((*name).to_owned(), "*".to_owned()));
         let metadata = ObjectMeta {
             uid: Some("uid-1".to_owned()),
             annotations: Some(annotations.collect()),
             ..ObjectMeta::default()
         };
-        Pod { metadata, ..Pod::default() }
+        Pod {
+            metadata,
+            ..Pod::default()
+        }
     }
 
     fn issue_with(
@@ -537,11 +600,23 @@ mod tests {
             (CertificateGrant::Unbound, IssueOutcome::Unbound, 1),
         ] {
             let (result, response) = issue_with(&trust, grant, CSR).unwrap();
-            assert_eq!((result, remaining_hours(&response)), (issue, lifetime_hours));
+            assert_eq!(
+                (result, remaining_hours(&response)),
+                (issue, lifetime_hours)
+            );
             assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
-            assert!(certificate_contains(&response, "spiffe://test.local/ns/shop/sa/web"));
-            assert!(certificate_contains(&response, "4f1c.namespace-uid.invalid"));
-            assert!(!certificate_contains(&response, "spiffe://test.local/operator"));
+            assert!(certificate_contains(
+                &response,
+                "spiffe://test.local/ns/shop/sa/web"
+            ));
+            assert!(certificate_contains(
+                &response,
+                "4f1c.namespace-uid.invalid"
+            ));
+            assert!(!certificate_contains(
+                &response,
+                "spiffe://test.local/operator"
+            ));
         }
     }
 
@@ -577,7 +652,10 @@ mod tests {
             let decided = |holder: &TokenHolder, pod: Option<&Pod>| {
                 decide(holder, pod, &access).map_err(|error| error.to_string())
             };
-            assert_eq!(decided(&pod_bound_holder(), Some(&annotated)), Ok(CertificateGrant::Pod));
+            assert_eq!(
+                decided(&pod_bound_holder(), Some(&annotated)),
+                Ok(CertificateGrant::Pod)
+            );
             assert_eq!(decided(&pod_bound_holder(), Some(&plain)), expected);
             assert_eq!(decided(&unbound_holder(), None), expected);
         }
@@ -588,7 +666,10 @@ mod tests {
         let (namespace, name) = ("shop".to_owned(), "web-0".to_owned());
         let errors = [
             (
-                Error::Token { reason: "w".to_owned(), outcome: IssueOutcome::BadToken },
+                Error::Token {
+                    reason: "w".to_owned(),
+                    outcome: IssueOutcome::BadToken,
+                },
                 (Reason::Denied, false, 0),
             ),
             (
@@ -600,15 +681,32 @@ mod tests {
                 (Reason::Denied, false, 0),
             ),
             (
-                Error::PodFinished { namespace: namespace.clone(), pod: name.clone() },
+                Error::PodFinished {
+                    namespace: namespace.clone(),
+                    pod: name.clone(),
+                },
                 (Reason::Denied, false, 0),
             ),
-            (Error::NotAuthorized { namespace, account: name }, (Reason::Denied, false, 0)),
             (
-                Error::Limited { after: Duration::from_millis(300) },
+                Error::NotAuthorized {
+                    namespace,
+                    account: name,
+                },
+                (Reason::Denied, false, 0),
+            ),
+            (
+                Error::Limited {
+                    after: Duration::from_millis(300),
+                },
                 (Reason::ResourceExhausted, true, 300),
             ),
-            (Error::Api { what: "the pod", source: None }, (Reason::Unavailable, true, 2_000)),
+            (
+                Error::Api {
+                    what: "the pod",
+                    source: None,
+                },
+                (Reason::Unavailable, true, 2_000),
+            ),
             (Error::NotReady, (Reason::Unavailable, true, 2_000)),
         ];
         for (error, expected) in errors {
@@ -626,19 +724,27 @@ mod tests {
         let error = api_request("the token", plain).await.unwrap_err();
         assert_eq!(start.elapsed(), API_TIMEOUT);
         assert_eq!(error.result(), IssueOutcome::ApiServer);
-        assert_eq!(error.to_string(), "the API server request for the token failed; try again");
+        assert_eq!(
+            error.to_string(),
+            "the API server request for the token failed; try again"
+        );
     }
 
     #[test]
     fn retry_delay_is_rounded_up_to_milliseconds() {
         for (after_ns, expected_ms) in [(1, 1), (1_000_000, 1), (1_000_001, 2)] {
-            let error = Error::Limited { after: Duration::from_nanos(after_ns) };
+            let error = Error::Limited {
+                after: Duration::from_nanos(after_ns),
+            };
             assert_eq!(error.refusal().retry_after_ms, expected_ms, "{after_ns} ns");
         }
     }
 
     fn from(address: &str, body: Body) -> Request<Body> {
-        let peer = Peer { address: address.to_owned(), ..Peer::default() };
+        let peer = Peer {
+            address: address.to_owned(),
+            ..Peer::default()
+        };
         Request::builder().extension(peer).body(body).unwrap()
     }
 
@@ -667,7 +773,9 @@ mod tests {
         let mut service = BufferingService::new(accepts, metrics.clone());
         let mut flood = JoinSet::new();
         for _ in 0..BUFFERED_REQUESTS_MAX + 50 {
-            flood.spawn(refusal_reason(service.call(from("10.0.0.2:1", stalled_body()))));
+            flood.spawn(refusal_reason(
+                service.call(from("10.0.0.2:1", stalled_body())),
+            ));
             yield_now().await;
         }
         let start = Instant::now();
@@ -680,7 +788,12 @@ mod tests {
         assert_eq!(start.elapsed(), Duration::ZERO);
         let reasons = flood.join_all().await;
         assert_eq!(start.elapsed(), RECEIVE_TIMEOUT);
-        let count = |reason| reasons.iter().filter(|reasons| **reasons == Some(reason)).count();
+        let count = |reason| {
+            reasons
+                .iter()
+                .filter(|reasons| **reasons == Some(reason))
+                .count()
+        };
         // The first complete request evicted one more stalled request, which freed capacity for the
         // others.
         let counts = (count(Reason::ResourceExhausted), count(Reason::Invalid));
@@ -703,13 +816,26 @@ mod tests {
             metrics: Metrics::default(),
         };
         let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
-        let service = Arc::new(IssuerService { issuer, limit, requests });
+        let service = Arc::new(IssuerService {
+            issuer,
+            limit,
+            requests,
+        });
         let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "system:serviceaccount:shop:web"});
         let token = format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()));
         let send = |source: [u8; 4]| {
             let service = Arc::clone(&service);
-            let request = IssueRequest { token: token.clone(), csr_pem: String::new() };
-            async move { service.respond(source.into(), request).await.unwrap_err().result() }
+            let request = IssueRequest {
+                token: token.clone(),
+                csr_pem: String::new(),
+            };
+            async move {
+                service
+                    .respond(source.into(), request)
+                    .await
+                    .unwrap_err()
+                    .result()
+            }
         };
         let mut flood = JoinSet::new();
         for _ in 0..REQUESTS_MAX + 50 {
@@ -719,7 +845,13 @@ mod tests {
         // The other client is not refused. Its request reaches the API server.
         assert_eq!(send([10, 0, 0, 1]).await, IssueOutcome::ApiServer);
         let outcomes = flood.join_all().await;
-        assert_eq!(outcomes.iter().filter(|it| **it == IssueOutcome::Limited).count(), 51);
+        assert_eq!(
+            outcomes
+                .iter()
+                .filter(|it| **it == IssueOutcome::Limited)
+                .count(),
+            51
+        );
     }
 
     #[tokio::test(start_paused = true)]

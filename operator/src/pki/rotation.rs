@@ -95,14 +95,19 @@ impl RotationState {
     /// A missing or invalid annotation marks no root as generated, so none is replaced.
     fn read(secret: &Secret) -> Self {
         let text = secret.annotations().get(ROOT_STATE);
-        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+        text.and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default()
     }
 }
 
 /// Returns the value of [`ROOT_STATE`] for a new Secret with this generated root.
 pub(super) fn initial_state(root: &Authority) -> String {
     let generated = vec![digest(root.bundle_pem())];
-    json!(RotationState { generated, ..RotationState::default() }).to_string()
+    json!(RotationState {
+        generated,
+        ..RotationState::default()
+    })
+    .to_string()
 }
 
 fn digest(pem: &str) -> String {
@@ -162,11 +167,17 @@ pub struct RootStatus {
 
 impl RootStatus {
     fn normal(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_warning: false }
+        Self {
+            message: message.into(),
+            is_warning: false,
+        }
     }
 
     fn warning(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_warning: true }
+        Self {
+            message: message.into(),
+            is_warning: true,
+        }
     }
 }
 
@@ -180,7 +191,10 @@ impl Update {
         data: Option<Value>,
     ) -> Option<Self> {
         let has = |name: &str, value: &str| {
-            secret.annotations().get(name).is_some_and(|stored| stored == value)
+            secret
+                .annotations()
+                .get(name)
+                .is_some_and(|stored| stored == value)
         };
         let is_same_status = data.is_none() && has(ROOT_STATUS, &status.message);
         if is_same_status
@@ -198,7 +212,10 @@ impl Update {
             "metadata": {"resourceVersion": secret.resource_version(), "annotations": annotations},
             "data": data.unwrap_or_else(|| json!({})),
         });
-        Some(Self { patch, status: (!is_same_status).then_some(status) })
+        Some(Self {
+            patch,
+            status: (!is_same_status).then_some(status),
+        })
     }
 
     /// Writes the update.
@@ -207,17 +224,26 @@ impl Update {
     ///
     /// Returns [`Error::Api`], also if the Secret has changed since it was read.
     pub async fn write(&self, secrets: &Api<Secret>) -> Result<(), Error> {
-        let params =
-            PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
-        let written = secrets.patch(CA_SECRET_NAME, &params, &Patch::Merge(&self.patch)).await;
-        written.map(drop).map_err(Error::api("update the Secret pyramid-ca"))
+        let params = PatchParams {
+            field_manager: Some(FIELD_MANAGER.to_owned()),
+            ..PatchParams::default()
+        };
+        let written = secrets
+            .patch(CA_SECRET_NAME, &params, &Patch::Merge(&self.patch))
+            .await;
+        written
+            .map(drop)
+            .map_err(Error::api("update the Secret pyramid-ca"))
     }
 }
 
 /// Returns the update that reports why the Secret is refused. If the Secret was replaced, it also
 /// records the trust domain `in_use` again, so that a restarted operator refuses it too.
 pub(crate) fn plan_refusal(secret: &Secret, in_use: &str, error: &Error) -> Option<Update> {
-    let recorded = secret.annotations().get(TRUST_DOMAIN).map_or(in_use, String::as_str);
+    let recorded = secret
+        .annotations()
+        .get(TRUST_DOMAIN)
+        .map_or(in_use, String::as_str);
     let status = RootStatus::warning(format!(
         "Refused: {}. Running operators keep the previous roots, and new ones cannot start.",
         error_chain(error)
@@ -257,7 +283,10 @@ pub fn plan(
                 NEXT_ROOT_FILE: bytes(next.bundle_pem()),
                 NEXT_KEY_FILE: bytes(&next.to_key_pem()),
             });
-            (RootStatus::normal(format!("{}.", Phase::Next.title())), Some(data))
+            (
+                RootStatus::normal(format!("{}.", Phase::Next.title())),
+                Some(data),
+            )
         }
         Decision::Switch => {
             let data = json!({
@@ -267,15 +296,27 @@ pub fn plan(
                 NEXT_ROOT_FILE: null,
                 NEXT_KEY_FILE: null,
             });
-            (RootStatus::normal(format!("{}.", Phase::Previous.title())), Some(data))
+            (
+                RootStatus::normal(format!("{}.", Phase::Previous.title())),
+                Some(data),
+            )
         }
         Decision::RemovePrevious => {
             (state.generated, state.is_requested) = (vec![current], false);
             let message = format!("{}. Back up this Secret again.", Phase::Single.title());
-            (RootStatus::normal(message), Some(json!({PREVIOUS_ROOT_FILE: null})))
+            (
+                RootStatus::normal(message),
+                Some(json!({PREVIOUS_ROOT_FILE: null})),
+            )
         }
     };
-    Ok(Update::new(secret, &trust.trust_domain, &state, status, data))
+    Ok(Update::new(
+        secret,
+        &trust.trust_domain,
+        &state,
+        status,
+        data,
+    ))
 }
 
 enum Decision {
@@ -304,7 +345,8 @@ struct Planner<'a> {
 
 /// Returns when a root stops signing. All of its certificates expire by then.
 fn signing_end_ms(root: &Authority) -> u64 {
-    root.not_after_ms().saturating_sub(millis(ROOT_EXPIRY_MARGIN))
+    root.not_after_ms()
+        .saturating_sub(millis(ROOT_EXPIRY_MARGIN))
 }
 
 /// Returns when a generated root has signed for two thirds of the time that it can.
@@ -364,14 +406,20 @@ impl<'a> Planner<'a> {
         let recorded = state.step.take().filter(|step| {
             step.bundle == bundle && step.published_ms.unwrap_or(step.started_ms) <= self.now_ms
         });
-        let first = StepProgress { bundle, started_ms: self.now_ms, published_ms: None };
+        let first = StepProgress {
+            bundle,
+            started_ms: self.now_ms,
+            published_ms: None,
+        };
         let step = state.step.insert(recorded.unwrap_or(first));
         if let Some(status) = self.wait_status(step, blockers, is_urgent) {
             return Decision::Wait(status);
         }
         let ask = |action: &str| {
             let title = self.phase.title();
-            Decision::Wait(RootStatus::warning(format!("{title}. It is now safe to {action}.")))
+            Decision::Wait(RootStatus::warning(format!(
+                "{title}. It is now safe to {action}."
+            )))
         };
         match self.phase {
             Phase::Next if self.is_generated => Decision::Switch,
@@ -397,9 +445,15 @@ impl<'a> Planner<'a> {
         // After a certificate's lifetime, its holder has either renewed it or lost access anyway. A
         // request waits only for token holders, because all others follow the trust bundle.
         let (client_ms, replica_ms) = if is_urgent {
-            (to_ms(pki.user_lifetime_seconds), to_ms(pki.user_lifetime_seconds))
+            (
+                to_ms(pki.user_lifetime_seconds),
+                to_ms(pki.user_lifetime_seconds),
+            )
         } else {
-            (to_ms(pki.client_lifetime_seconds_max()), to_ms(pki.writer_lifetime_seconds))
+            (
+                to_ms(pki.client_lifetime_seconds_max()),
+                to_ms(pki.writer_lifetime_seconds),
+            )
         };
         // Waiting beyond the end of the signing root would cut off everything.
         let end_ms = signing_end_ms(&self.trust.authority);
@@ -415,8 +469,10 @@ impl<'a> Planner<'a> {
                 step.started_ms.saturating_add(replica_ms).min(latest_ms)
             }
         };
-        let mut waiting: Vec<&Blocker> =
-            blockers.iter().filter(|blocker| self.now_ms < deadline_ms(blocker)).collect();
+        let mut waiting: Vec<&Blocker> = blockers
+            .iter()
+            .filter(|blocker| self.now_ms < deadline_ms(blocker))
+            .collect();
         waiting.sort_unstable();
         if let Some(&first) = waiting.first() {
             let names = describe(&waiting);
@@ -426,14 +482,24 @@ impl<'a> Planner<'a> {
             } else if self.phase == Phase::Single {
                 String::new()
             } else {
-                format!(", until {} at the latest", Timestamp { ms: deadline_ms(first) })
+                format!(
+                    ", until {} at the latest",
+                    Timestamp {
+                        ms: deadline_ms(first)
+                    }
+                )
             };
             let message = format!("{title}. Waiting for {names}{end}.");
-            return Some(RootStatus { message, is_warning: is_pinned });
+            return Some(RootStatus {
+                message,
+                is_warning: is_pinned,
+            });
         }
         let published_ms = *step.published_ms.get_or_insert(self.now_ms);
         let wait_ms = client_ms.min(end_ms.saturating_sub(published_ms) / 2);
-        let until = Timestamp { ms: published_ms.saturating_add(wait_ms) };
+        let until = Timestamp {
+            ms: published_ms.saturating_add(wait_ms),
+        };
         if self.phase == Phase::Single || self.now_ms >= until.ms {
             return None;
         }
@@ -449,7 +515,10 @@ impl<'a> Planner<'a> {
         Some(if overdue.is_empty() {
             RootStatus::normal(message)
         } else {
-            RootStatus::warning(format!("{message} No longer waiting for {}.", describe(&overdue)))
+            RootStatus::warning(format!(
+                "{message} No longer waiting for {}.",
+                describe(&overdue)
+            ))
         })
     }
 
@@ -459,7 +528,9 @@ impl<'a> Planner<'a> {
             let due = Timestamp { ms: due_ms(root) };
             return RootStatus::normal(format!("Idle. The next rotation starts at {due}."));
         }
-        let expiry = Timestamp { ms: root.not_after_ms() };
+        let expiry = Timestamp {
+            ms: root.not_after_ms(),
+        };
         let message = format!(
             "Idle. The operator did not generate this root, and never replaces it; rotate it \
              manually before {expiry}."
@@ -472,17 +543,28 @@ impl<'a> Planner<'a> {
 
     /// The number of days changes the status, and so repeats the warning daily.
     fn warn_of_expiry(&self, status: RootStatus) -> RootStatus {
-        let left_ms = self.trust.authority.not_after_ms().saturating_sub(self.now_ms);
+        let left_ms = self
+            .trust
+            .authority
+            .not_after_ms()
+            .saturating_sub(self.now_ms);
         if self.is_generated || left_ms >= EXPIRY_WARNING_MS {
             return status;
         }
         let days = left_ms / DAY_MS;
-        RootStatus::warning(format!("{} The root expires in {days} days.", status.message))
+        RootStatus::warning(format!(
+            "{} The root expires in {days} days.",
+            status.message
+        ))
     }
 }
 
 fn describe(blockers: &[&Blocker]) -> String {
-    let names: Vec<_> = blockers.iter().take(BLOCKERS_NAMED_MAX).map(ToString::to_string).collect();
+    let names: Vec<_> = blockers
+        .iter()
+        .take(BLOCKERS_NAMED_MAX)
+        .map(ToString::to_string)
+        .collect();
     match blockers.len() - names.len() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),

@@ -92,7 +92,13 @@ fn patch(
 
 /// Replaces outdated bundles until `shutdown`. Only the leader runs this.
 pub(crate) async fn run(context: Arc<Context>, shutdown: CancellationToken) {
-    reconcile(context, WriteMode::Replace, BundleReadyFlag::default(), shutdown).await;
+    reconcile(
+        context,
+        WriteMode::Replace,
+        BundleReadyFlag::default(),
+        shutdown,
+    )
+    .await;
 }
 
 /// Fills in missing bundles until `shutdown`, and sets `filled` once none is missing.
@@ -149,7 +155,10 @@ async fn reconcile(
             () = sleep(RETRY_DELAY), if needs_retry => {}
         }
         let bundle_pem = trust.borrow_and_update().bundle_pem.clone();
-        let Some(apply) = observed.as_ref().and_then(|it| patch(it, &bundle_pem, mode)) else {
+        let Some(apply) = observed
+            .as_ref()
+            .and_then(|it| patch(it, &bundle_pem, mode))
+        else {
             if observed.is_some() {
                 filled.set();
             }
@@ -158,7 +167,9 @@ async fn reconcile(
         };
         let started = Instant::now();
         let params = PatchParams::apply(CA_MANAGER).force();
-        let applied = api.patch(WEBHOOK_CONFIGURATION, &params, &Patch::Apply(apply)).await;
+        let applied = api
+            .patch(WEBHOOK_CONFIGURATION, &params, &Patch::Apply(apply))
+            .await;
         context.metrics.record_reconcile(
             Controller::WebhookBundle,
             applied.is_ok(),
@@ -226,14 +237,24 @@ mod tests {
 
     #[test]
     fn follower_only_fills_in_missing_bundles() {
-        for full in [&[Some("root\n")][..], &[Some("other\n")], &[Some("other\n"), Some("root\n")]]
-        {
-            assert_eq!(patch(&configuration(full), "root\n", WriteMode::Fill), None, "{full:?}");
+        for full in [
+            &[Some("root\n")][..],
+            &[Some("other\n")],
+            &[Some("other\n"), Some("root\n")],
+        ] {
+            assert_eq!(
+                patch(&configuration(full), "root\n", WriteMode::Fill),
+                None,
+                "{full:?}"
+            );
         }
         for empty in [None, Some("")] {
-            let written =
-                patch(&configuration(&[Some("other\n"), empty]), "root\n", WriteMode::Fill)
-                    .unwrap();
+            let written = patch(
+                &configuration(&[Some("other\n"), empty]),
+                "root\n",
+                WriteMode::Fill,
+            )
+            .unwrap();
             // The bundles are "other\n" and "root\n" in base64.
             let expected = json!([
                 {"name": "inject.pyramid.dev", "clientConfig": {"caBundle": "b3RoZXIK"}},
@@ -248,14 +269,24 @@ mod tests {
         let one_old = configuration(&[Some("root\n"), None]);
         let written = patch(&one_old, "root\n", WriteMode::Replace).unwrap();
         assert_eq!(written["webhooks"].as_array().unwrap().len(), 2);
-        assert_eq!(patch(&configuration(&[Some("root\n"); 2]), "root\n", WriteMode::Replace), None);
+        assert_eq!(
+            patch(
+                &configuration(&[Some("root\n"); 2]),
+                "root\n",
+                WriteMode::Replace
+            ),
+            None
+        );
     }
 
     #[test]
     fn configuration_without_webhooks_is_ignored() {
         for mode in [WriteMode::Replace, WriteMode::Fill] {
             assert_eq!(patch(&configuration(&[]), "root\n", mode), None);
-            assert_eq!(patch(&MutatingWebhookConfiguration::default(), "root\n", mode), None);
+            assert_eq!(
+                patch(&MutatingWebhookConfiguration::default(), "root\n", mode),
+                None
+            );
         }
     }
 }

@@ -68,7 +68,10 @@ pub(crate) enum InjectionOutcome {
 
 impl InjectionOutcome {
     fn without_warnings(self) -> InjectionResult {
-        InjectionResult { outcome: self, warnings: Vec::new() }
+        InjectionResult {
+            outcome: self,
+            warnings: Vec::new(),
+        }
     }
 }
 
@@ -99,7 +102,10 @@ pub(crate) fn inject(
     add_subscription_warnings(&mut warnings, &requested, &pod, namespace, subscriptions);
     check_mounts(&pod)?;
     if let Some(by) = pod.injected_by()
-        && pod.init_containers.iter().any(|container| container.name == Some(PUSHER_CONTAINER))
+        && pod
+            .init_containers
+            .iter()
+            .any(|container| container.name == Some(PUSHER_CONTAINER))
     {
         if by != template.injected_by() {
             warnings.push(format!(
@@ -118,7 +124,10 @@ pub(crate) fn inject(
     }
     check_compatible(&pod)?;
     let patch = patch(&pod, &requested, template)?;
-    Ok(InjectionResult { outcome: InjectionOutcome::Injected(patch), warnings })
+    Ok(InjectionResult {
+        outcome: InjectionOutcome::Injected(patch),
+        warnings,
+    })
 }
 
 fn add_subscription_warnings(
@@ -156,11 +165,16 @@ fn check_compatible(pod: &PodView<'_>) -> Result<(), InjectionRefusal> {
         if container.name == Some(PUSHER_CONTAINER) {
             return Err(InjectionRefusal::ContainerName);
         }
-        if let Some(port) =
-            container.ports.iter().find(|port| refusal::RESERVED_PORTS.contains(*port))
+        if let Some(port) = container
+            .ports
+            .iter()
+            .find(|port| refusal::RESERVED_PORTS.contains(*port))
         {
             let container = container.name.unwrap_or_default().to_owned();
-            return Err(InjectionRefusal::Port { container, port: *port });
+            return Err(InjectionRefusal::Port {
+                container,
+                port: *port,
+            });
         }
     }
     match VOLUMES.iter().find(|name| pod.volumes.contains(*name)) {
@@ -171,7 +185,9 @@ fn check_compatible(pod: &PodView<'_>) -> Result<(), InjectionRefusal> {
 
 /// Refuses a Pod in which another container mounts one of the pusher's volumes.
 fn check_mounts(pod: &PodView<'_>) -> Result<(), InjectionRefusal> {
-    let others = pod.all_containers().filter(|container| container.name != Some(PUSHER_CONTAINER));
+    let others = pod
+        .all_containers()
+        .filter(|container| container.name != Some(PUSHER_CONTAINER));
     for container in others {
         if let Some(name) = VOLUMES.iter().find(|name| container.mounts.contains(*name)) {
             let container = container.name.unwrap_or_default().to_owned();
@@ -188,14 +204,28 @@ fn patch(
 ) -> Result<Patch, InjectionRefusal> {
     let grace = pod.grace_seconds.unwrap_or(DEFAULT_GRACE_SECONDS);
     let mut patch = PatchBuilder::default();
-    patch.add_member(&["metadata", "labels"], pod.has_labels, label::INJECTED, json!(TRUE));
+    patch.add_member(
+        &["metadata", "labels"],
+        pod.has_labels,
+        label::INJECTED,
+        json!(TRUE),
+    );
     // The annotations map exists, because the Pod requested injection through it.
-    patch.add(&["metadata", "annotations", INJECTED_BY], json!(template.injected_by()));
-    patch
-        .add(&["metadata", "annotations", SAFE_TO_EVICT_ANNOTATION], json!(evictable_volumes(pod)));
+    patch.add(
+        &["metadata", "annotations", INJECTED_BY],
+        json!(template.injected_by()),
+    );
+    patch.add(
+        &["metadata", "annotations", SAFE_TO_EVICT_ANNOTATION],
+        json!(evictable_volumes(pod)),
+    );
     // This comes first, because the sidecar shifts the indexes of the init containers.
     istio::exclude_probe_port(&mut patch, pod);
-    add_sidecar(&mut patch, pod, template.container(requested, grace, pod.runs_as_root)?);
+    add_sidecar(
+        &mut patch,
+        pod,
+        template.container(requested, grace, pod.runs_as_root)?,
+    );
     add_variable(&mut patch, pod);
     patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());
     let secrets: Vec<Value> = template
@@ -203,14 +233,25 @@ fn patch(
         .filter(|name| !pod.image_pull_secrets.contains(name))
         .map(|name| json!({ "name": name }))
         .collect();
-    patch.append(&["spec", "imagePullSecrets"], pod.has_image_pull_secrets, secrets);
+    patch.append(
+        &["spec", "imagePullSecrets"],
+        pod.has_image_pull_secrets,
+        secrets,
+    );
     Ok(Patch(patch.0))
 }
 
 /// Returns the Pod's own list of evictable volumes, extended by the pusher's.
 fn evictable_volumes(pod: &PodView<'_>) -> String {
-    let named = pod.annotations.get(SAFE_TO_EVICT_ANNOTATION).copied().unwrap_or_default();
-    let named = named.split(',').map(str::trim).filter(|name| !name.is_empty());
+    let named = pod
+        .annotations
+        .get(SAFE_TO_EVICT_ANNOTATION)
+        .copied()
+        .unwrap_or_default();
+    let named = named
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty());
     let mut names: Vec<&str> = named.collect();
     for name in LOCAL_VOLUMES {
         if !names.contains(&name) {
@@ -226,13 +267,23 @@ fn add_sidecar(patch: &mut PatchBuilder, pod: &PodView<'_>, container: Value) {
         patch.add(&list, json!([container]));
         return;
     }
-    let last_native = pod.init_containers.iter().rposition(|container| container.is_native_sidecar);
+    let last_native = pod
+        .init_containers
+        .iter()
+        .rposition(|container| container.is_native_sidecar);
     let index = last_native.map_or(0, |last| last + 1);
     // The index is only valid if the list has not changed, so the patch tests the neighbor.
     let neighbor = last_native.unwrap_or(0);
-    if let Some(name) = pod.init_containers.get(neighbor).and_then(|neighbor| neighbor.name) {
+    if let Some(name) = pod
+        .init_containers
+        .get(neighbor)
+        .and_then(|neighbor| neighbor.name)
+    {
         let [spec, containers] = list;
-        patch.test(&[spec, containers, &neighbor.to_string(), "name"], json!(name));
+        patch.test(
+            &[spec, containers, &neighbor.to_string(), "name"],
+            json!(name),
+        );
     }
     let [spec, containers] = list;
     patch.add(&[spec, containers, &index.to_string()], container);
@@ -257,12 +308,14 @@ struct PatchBuilder(Vec<PatchOperation>);
 impl PatchBuilder {
     fn add(&mut self, path: &[&str], value: Value) {
         let path = PointerBuf::from_tokens(path.iter().copied());
-        self.0.push(PatchOperation::Add(AddOperation { path, value }));
+        self.0
+            .push(PatchOperation::Add(AddOperation { path, value }));
     }
 
     fn test(&mut self, path: &[&str], value: Value) {
         let path = PointerBuf::from_tokens(path.iter().copied());
-        self.0.push(PatchOperation::Test(TestOperation { path, value }));
+        self.0
+            .push(PatchOperation::Test(TestOperation { path, value }));
     }
 
     /// Adds a member to an object, creating the object unless it `exists`.

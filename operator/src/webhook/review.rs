@@ -86,7 +86,9 @@ impl HandlerState {
 
 /// Returns a router that serves `POST /inject`.
 pub(crate) fn router(state: HandlerState) -> Router {
-    Router::new().route("/inject", post(handle_review)).with_state(state)
+    Router::new()
+        .route("/inject", post(handle_review))
+        .with_state(state)
 }
 
 #[derive(Deserialize)]
@@ -187,10 +189,15 @@ impl ReviewError {
 /// Handles one review. Any client can connect, so incomplete requests must not lock out the API
 /// server: above the memory budget, the oldest review of the address that uses the most is evicted.
 async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpRequest) -> Response {
-    let HandlerInner { metrics, reviews, .. } = &*state.0;
+    let HandlerInner {
+        metrics, reviews, ..
+    } = &*state.0;
     let source = Peer::source_of(request.extensions());
     let body = request.into_body();
-    let announced = body.size_hint().upper().and_then(|len| usize::try_from(len).ok());
+    let announced = body
+        .size_hint()
+        .upper()
+        .and_then(|len| usize::try_from(len).ok());
     let len = announced.map_or(BODY_LEN_MAX, |len| len.min(BODY_LEN_MAX));
     let mut permit = reviews.grant(source, REQUEST_OVERHEAD_BYTES + len);
     let turn = permit.turn();
@@ -206,11 +213,17 @@ async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpReque
     };
     let (outcome, response) = reviewed.unwrap_or_else(|error| {
         // Logging this at `warn` would let any client flood the log.
-        tracing::debug!(error = &error as &dyn std::error::Error, "admission review failed");
+        tracing::debug!(
+            error = &error as &dyn std::error::Error,
+            "admission review failed"
+        );
         let (code, text) = (error.code(), error.to_string());
         if matches!(error, ReviewError::Overloaded) {
             // This header makes the API server retry.
-            (ReviewOutcome::Overloaded, (code, [(RETRY_AFTER, "1")], text).into_response())
+            (
+                ReviewOutcome::Overloaded,
+                (code, [(RETRY_AFTER, "1")], text).into_response(),
+            )
         } else {
             (ReviewOutcome::BadRequest, (code, text).into_response())
         }
@@ -230,21 +243,32 @@ async fn read(body: Body) -> Result<Bytes, ReviewError> {
 }
 
 fn decode(body: &[u8]) -> Result<AdmissionRequest<'_>, ReviewError> {
-    let AdmissionReview { api_version, kind, request } =
-        serde_json::from_slice(body).map_err(ReviewError::Json)?;
+    let AdmissionReview {
+        api_version,
+        kind,
+        request,
+    } = serde_json::from_slice(body).map_err(ReviewError::Json)?;
     if api_version != API_VERSION || kind != KIND {
         return Err(ReviewError::Kind { api_version, kind });
     }
-    let GroupVersionResource { group, version, resource } = &request.resource;
+    let GroupVersionResource {
+        group,
+        version,
+        resource,
+    } = &request.resource;
     if (group.as_str(), version.as_str(), resource.as_str()) != ("", "v1", "pods") {
-        return Err(ReviewError::Resource { resource: resource.clone() });
+        return Err(ReviewError::Resource {
+            resource: resource.clone(),
+        });
     }
     Ok(request)
 }
 
 impl AdmissionRequest<'_> {
     fn pod(&self) -> Result<Value, ReviewError> {
-        let Some(object) = self.object else { return Ok(Value::Null) };
+        let Some(object) = self.object else {
+            return Ok(Value::Null);
+        };
         if !has_at_most_values(JSON_VALUES_MAX, object).map_err(ReviewError::Json)? {
             return Err(ReviewError::TooManyValues);
         }
@@ -261,18 +285,33 @@ impl HandlerInner {
         turn: &Mutex<()>,
     ) -> Result<(ReviewOutcome, Response), ReviewError> {
         let _turn = turn.lock().await;
-        let _slot = self.decoders.acquire().await.expect("the semaphore is never closed");
+        let _slot = self
+            .decoders
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
         let request = decode(body)?;
         if request.operation != "CREATE" {
             // Containers cannot be added to an existing Pod.
-            return Ok((ReviewOutcome::NotCreated, allow_response(request.uid, None, Vec::new())));
+            return Ok((
+                ReviewOutcome::NotCreated,
+                allow_response(request.uid, None, Vec::new()),
+            ));
         }
         let pod = request.pod()?;
-        let injection = inject(&pod, &request.namespace, &*self.subscriptions, &self.template);
+        let injection = inject(
+            &pod,
+            &request.namespace,
+            &*self.subscriptions,
+            &self.template,
+        );
         let InjectionResult { outcome, warnings } = match injection {
             Ok(injection) => injection,
             Err(refusal) => {
-                return Ok((refusal.outcome(), deny_response(request.uid, refusal.to_string())));
+                return Ok((
+                    refusal.outcome(),
+                    deny_response(request.uid, refusal.to_string()),
+                ));
             }
         };
         let (outcome, patch) = match outcome {
@@ -281,7 +320,10 @@ impl HandlerInner {
             InjectionOutcome::OptedOut => (ReviewOutcome::OptedOut, None),
             InjectionOutcome::NotRequested => (ReviewOutcome::NotRequested, None),
         };
-        Ok((outcome, allow_response(request.uid, patch.as_ref(), warnings)))
+        Ok((
+            outcome,
+            allow_response(request.uid, patch.as_ref(), warnings),
+        ))
     }
 }
 
@@ -291,17 +333,41 @@ fn allow_response(uid: String, patch: Option<&Patch>, warnings: Vec<String>) -> 
     });
     let warnings = warnings.into_iter().map(truncate_warning).collect();
     let patch_type = patch.as_ref().map(|_| "JSONPatch");
-    send(AdmissionResponse { uid, allowed: true, status: None, patch_type, patch, warnings })
+    send(AdmissionResponse {
+        uid,
+        allowed: true,
+        status: None,
+        patch_type,
+        patch,
+        warnings,
+    })
 }
 
 fn deny_response(uid: String, message: String) -> Response {
-    let status = Some(AdmissionStatus { status: "Failure", code: 422, reason: "Invalid", message });
+    let status = Some(AdmissionStatus {
+        status: "Failure",
+        code: 422,
+        reason: "Invalid",
+        message,
+    });
     let warnings = Vec::new();
-    send(AdmissionResponse { uid, allowed: false, status, patch_type: None, patch: None, warnings })
+    send(AdmissionResponse {
+        uid,
+        allowed: false,
+        status,
+        patch_type: None,
+        patch: None,
+        warnings,
+    })
 }
 
 fn send(response: AdmissionResponse) -> Response {
-    Json(ReviewResponse { api_version: API_VERSION, kind: KIND, response }).into_response()
+    Json(ReviewResponse {
+        api_version: API_VERSION,
+        kind: KIND,
+        response,
+    })
+    .into_response()
 }
 
 /// Truncates a warning to the length that the API server allows.
@@ -327,7 +393,11 @@ fn has_at_most_values(max: usize, text: &RawValue) -> Result<bool, serde_json::E
     let mut remaining = Some(max);
     let mut decoder = serde_json::Deserializer::from_str(text.get());
     let counted = ValueCounter(&mut remaining).deserialize(&mut decoder);
-    if remaining.is_none() { Ok(false) } else { counted.map(|()| true) }
+    if remaining.is_none() {
+        Ok(false)
+    } else {
+        counted.map(|()| true)
+    }
 }
 
 /// A visitor that counts down the remaining values. `None` means that the limit was exceeded.
@@ -377,7 +447,10 @@ impl<'de> Visitor<'de> for ValueCounter<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(ValueCounter(&mut *self.0))?.is_some() {}
+        while list
+            .next_element_seed(ValueCounter(&mut *self.0))?
+            .is_some()
+        {}
         Ok(())
     }
 
@@ -411,7 +484,11 @@ mod tests {
 
     fn state() -> HandlerState {
         let pusher = Settings::for_tests().pusher;
-        HandlerState::new(PusherTemplate::new("0.1.0", pusher), NoSubscriptions, Metrics::default())
+        HandlerState::new(
+            PusherTemplate::new("0.1.0", pusher),
+            NoSubscriptions,
+            Metrics::default(),
+        )
     }
 
     fn pod(annotations: &Value) -> Value {
@@ -452,7 +529,13 @@ mod tests {
             .unwrap();
         let response = router(state.clone()).oneshot(request).await.unwrap();
         let status = response.status();
-        (status, to_bytes(response.into_body(), usize::MAX).await.unwrap().to_vec())
+        (
+            status,
+            to_bytes(response.into_body(), usize::MAX)
+                .await
+                .unwrap()
+                .to_vec(),
+        )
     }
 
     async fn response_to(state: &HandlerState, review: &Value) -> Value {
@@ -521,7 +604,10 @@ mod tests {
         let mut update = admission_review(&pod(&annotations));
         update["request"]["operation"] = json!("UPDATE");
         for (review, outcome) in [
-            (admission_review(&pod(&json!({}))), ReviewOutcome::NotRequested),
+            (
+                admission_review(&pod(&json!({}))),
+                ReviewOutcome::NotRequested,
+            ),
             (admission_review(&pod(&opted_out)), ReviewOutcome::OptedOut),
             (update, ReviewOutcome::NotCreated),
         ] {
@@ -545,7 +631,10 @@ mod tests {
             (Vec::new(), "decode the admission review"),
             (b"{}".to_vec(), "decode the admission review"),
             (deep, "decode the admission review"),
-            (changed("/request", json!(null)), "decode the admission review"),
+            (
+                changed("/request", json!(null)),
+                "decode the admission review",
+            ),
             (
                 changed("/kind", json!("Pod")),
                 "Pod of admission.k8s.io/v1 is not supported; expected AdmissionReview of \
@@ -570,7 +659,10 @@ mod tests {
             );
         }
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 7);
-        assert_eq!(send_to(&state, serde_json::to_vec(&good).unwrap()).await.0, StatusCode::OK);
+        assert_eq!(
+            send_to(&state, serde_json::to_vec(&good).unwrap()).await.0,
+            StatusCode::OK
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -583,7 +675,10 @@ mod tests {
         let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
         let text = String::from_utf8(text).unwrap();
-        assert_eq!(text, "the admission review is larger than 3 MiB; make the Pod smaller");
+        assert_eq!(
+            text,
+            "the admission review is larger than 3 MiB; make the Pod smaller"
+        );
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 1);
     }
 
@@ -604,7 +699,10 @@ mod tests {
         let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
         let text = String::from_utf8(text).unwrap();
-        assert_eq!(text, "the Pod has more than 65536 JSON values; make the Pod smaller");
+        assert_eq!(
+            text,
+            "the Pod has more than 65536 JSON values; make the Pod smaller"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -623,8 +721,14 @@ mod tests {
         address: &str,
         body: Body,
     ) -> impl Future<Output = Response> + use<> {
-        let peer = Peer { address: address.to_owned(), ..Peer::default() };
-        let request = http::Request::post("/inject").extension(peer).body(body).unwrap();
+        let peer = Peer {
+            address: address.to_owned(),
+            ..Peer::default()
+        };
+        let request = http::Request::post("/inject")
+            .extension(peer)
+            .body(body)
+            .unwrap();
         let response = router(state.clone()).oneshot(request);
         async { response.await.unwrap() }
     }
@@ -639,7 +743,10 @@ mod tests {
             let response = post_from(&state, "10.0.0.2:1", Body::from_stream(stalled));
             flood.spawn(async {
                 let response = response.await;
-                (response.status(), response.headers().contains_key(RETRY_AFTER))
+                (
+                    response.status(),
+                    response.headers().contains_key(RETRY_AFTER),
+                )
             });
             tokio::task::yield_now().await;
         }
@@ -654,8 +761,14 @@ mod tests {
         let outcome = flood.join_all().await;
         let count = |end| outcome.iter().filter(|outcome| **outcome == end).count();
         let overloaded = count((StatusCode::TOO_MANY_REQUESTS, true));
-        assert_eq!((overloaded, count((StatusCode::REQUEST_TIMEOUT, false))), (185, 15));
-        assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Overloaded), 185);
+        assert_eq!(
+            (overloaded, count((StatusCode::REQUEST_TIMEOUT, false))),
+            (185, 15)
+        );
+        assert_eq!(
+            state.0.metrics.injections.get(ReviewOutcome::Overloaded),
+            185
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -70,7 +70,9 @@ impl SubscriptionLookup for Store<GuardedSubscription> {
             return SubscriptionAccess::Missing;
         };
         // The controller reports an invalid Subscription in its status.
-        let Ok(subscription) = &guarded.0 else { return SubscriptionAccess::Allowed };
+        let Ok(subscription) = &guarded.0 else {
+            return SubscriptionAccess::Allowed;
+        };
         match &subscription.spec.service_accounts {
             Some(accounts) if accounts.iter().all(|named| named != account) => {
                 SubscriptionAccess::Denied
@@ -118,16 +120,25 @@ mod tests {
         let (store, mut writer) = reflector::store();
         for object in [
             subscription("open", &json!({ "streams": streams })),
-            subscription("audit", &json!({ "streams": streams, "serviceAccounts": ["auditor"] })),
+            subscription(
+                "audit",
+                &json!({ "streams": streams, "serviceAccounts": ["auditor"] }),
+            ),
             subscription("unreadable", &json!({ "streams": "all" })),
         ] {
             writer.apply_watcher_event(&watcher::Event::Apply(object));
         }
         let access = |namespace, name, account| store.access(namespace, name, account);
         assert_eq!(access("shop", "open", "clerk"), SubscriptionAccess::Allowed);
-        assert_eq!(access("shop", "audit", "auditor"), SubscriptionAccess::Allowed);
+        assert_eq!(
+            access("shop", "audit", "auditor"),
+            SubscriptionAccess::Allowed
+        );
         assert_eq!(access("shop", "audit", "clerk"), SubscriptionAccess::Denied);
-        assert_eq!(access("shop", "unreadable", "clerk"), SubscriptionAccess::Allowed);
+        assert_eq!(
+            access("shop", "unreadable", "clerk"),
+            SubscriptionAccess::Allowed
+        );
         assert_eq!(access("shop", "none", "clerk"), SubscriptionAccess::Missing);
         assert_eq!(access("bank", "open", "clerk"), SubscriptionAccess::Missing);
     }

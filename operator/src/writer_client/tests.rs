@@ -56,12 +56,17 @@ impl Admin for FakeAdmin {
         &self,
         request: Request<pb::GetInfoRequest>,
     ) -> Result<Response<pb::GetInfoResponse>, Status> {
-        self.script().terms.push(OperatorTerm::find(request.metadata()).unwrap());
+        self.script()
+            .terms
+            .push(OperatorTerm::find(request.metadata()).unwrap());
         if self.script().is_unresponsive {
             std::future::pending::<()>().await;
         }
-        let response =
-            self.script().infos.pop_front().expect("a response is scripted for each call");
+        let response = self
+            .script()
+            .infos
+            .pop_front()
+            .expect("a response is scripted for each call");
         response.map(Response::new)
     }
 
@@ -108,7 +113,10 @@ impl Admin for FakeAdmin {
         _: Request<pb::PutStreamsRequest>,
     ) -> Result<Response<pb::PutStreamsResponse>, Status> {
         Ok(Response::new(
-            self.script().puts.pop_front().expect("a response is scripted for each call"),
+            self.script()
+                .puts
+                .pop_front()
+                .expect("a response is scripted for each call"),
         ))
     }
 
@@ -131,7 +139,9 @@ impl Admin for FakeAdmin {
         &self,
         request: Request<pb::SetClosedRequest>,
     ) -> Result<Response<pb::SetClosedResponse>, Status> {
-        let pb::SetClosedRequest { closed, for_good, .. } = request.into_inner();
+        let pb::SetClosedRequest {
+            closed, for_good, ..
+        } = request.into_inner();
         self.script().for_good.push(for_good);
         if closed && for_good {
             return Ok(Response::new(pb::SetClosedResponse {}));
@@ -165,7 +175,9 @@ impl Admin for FakeAdmin {
         _: Request<pb::PutSubscriptionsRequest>,
     ) -> Result<Response<pb::PutSubscriptionsResponse>, Status> {
         let response = self.script().put_subscriptions.pop_front();
-        Ok(Response::new(response.expect("a response is scripted for each call")))
+        Ok(Response::new(
+            response.expect("a response is scripted for each call"),
+        ))
     }
 
     async fn delete_subscription(
@@ -185,12 +197,17 @@ impl Admin for FakeAdmin {
         if self.script().is_endless {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let next = "more".to_owned();
-            return Ok(Response::new(pb::ListConfigResponse { objects: Vec::new(), next }));
+            return Ok(Response::new(pb::ListConfigResponse {
+                objects: Vec::new(),
+                next,
+            }));
         }
         let mut script = self.script();
         script.page_tokens.push(request.into_inner().after);
         let page = script.pages.pop_front();
-        Ok(Response::new(page.ok_or_else(|| Status::unavailable("shutting down"))?))
+        Ok(Response::new(
+            page.ok_or_else(|| Status::unavailable("shutting down"))?,
+        ))
     }
 
     async fn get_subscription(
@@ -211,7 +228,12 @@ impl Admin for FakeAdmin {
         }
         let mut script = self.script();
         script.page_tokens.push(after);
-        Ok(Response::new(script.stats.pop_front().expect("a response is scripted for each call")))
+        Ok(Response::new(
+            script
+                .stats
+                .pop_front()
+                .expect("a response is scripted for each call"),
+        ))
     }
 
     async fn adopt(
@@ -284,7 +306,10 @@ impl Connect for PipeConnector {
         address.clone_into(&mut self.address.lock());
         let (here, there) = tokio::io::duplex(64 << 10);
         let accepted = AcceptedConnection::new(Box::new(there), Peer::default());
-        self.pipes.send(Ok(accepted)).await.map_err(|_gone| io::ErrorKind::ConnectionRefused)?;
+        self.pipes
+            .send(Ok(accepted))
+            .await
+            .map_err(|_gone| io::ErrorKind::ConnectionRefused)?;
         self.open_count.fetch_add(1, Ordering::Relaxed);
         Ok(Box::new(here))
     }
@@ -305,7 +330,10 @@ impl Fixture {
         let mut server = JoinSet::new();
         server.spawn(async move {
             let serving = net::server().add_service(service);
-            serving.serve_with_incoming(ReceiverStream::new(receiver)).await.unwrap();
+            serving
+                .serve_with_incoming(ReceiverStream::new(receiver))
+                .await
+                .unwrap();
         });
         let pipes = Arc::new(PipeConnector {
             pipes: sender,
@@ -313,7 +341,12 @@ impl Fixture {
             address: Mutex::default(),
         });
         let connect: Arc<dyn Connect> = pipes.clone();
-        Self { fake, pipes, writers: WriterPool::plain(connect), _server: server }
+        Self {
+            fake,
+            pipes,
+            writers: WriterPool::plain(connect),
+            _server: server,
+        }
     }
 
     fn replica(&self) -> ReplicaClient {
@@ -331,7 +364,10 @@ impl Fixture {
 }
 
 fn info(version: &str) -> pb::GetInfoResponse {
-    pb::GetInfoResponse { version: version.to_owned(), ..Default::default() }
+    pb::GetInfoResponse {
+        version: version.to_owned(),
+        ..Default::default()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -371,7 +407,13 @@ async fn only_transport_errors_drop_the_connection() {
     fixture.fake.script().infos.extend(responses);
     let error = fixture.replica().get_info("p1").await.unwrap_err();
     let message = "starting".to_owned();
-    assert_eq!(error, AdminError::Unavailable { message, retry_after: Duration::from_millis(250) });
+    assert_eq!(
+        error,
+        AdminError::Unavailable {
+            message,
+            retry_after: Duration::from_millis(250)
+        }
+    );
     assert!(fixture.replica().get_info("p1").await.is_ok());
     assert_eq!(fixture.connection_count(), 1);
 
@@ -402,13 +444,23 @@ async fn unresponsive_replica_times_out() {
 #[tokio::test(start_paused = true)]
 async fn forget_closes_only_that_writers_connections() {
     let fixture = Fixture::new();
-    fixture.fake.script().infos.extend([Ok(info("1")), Ok(info("2")), Ok(info("3"))]);
+    fixture
+        .fake
+        .script()
+        .infos
+        .extend([Ok(info("1")), Ok(info("2")), Ok(info("3"))]);
     let other = || fixture.writers.replica("shop", "other-billing", 0).unwrap();
     fixture.replica().get_info("p1").await.unwrap();
     other().get_info("p1").await.unwrap();
     fixture.writers.close_connections("shop", "billing");
     assert_eq!(
-        fixture.writers.shared.channels.lock().keys().collect::<Vec<_>>(),
+        fixture
+            .writers
+            .shared
+            .channels
+            .lock()
+            .keys()
+            .collect::<Vec<_>>(),
         ["other-billing-writer-0.other-billing-writer-peers.shop.svc.k8s.test:7402"]
     );
     fixture.replica().get_info("p1").await.unwrap();
@@ -418,21 +470,51 @@ async fn forget_closes_only_that_writers_connections() {
 #[tokio::test(start_paused = true)]
 async fn put_streams_returns_a_result_per_stream() {
     let fixture = Fixture::new();
-    let stream = pb::StreamInfo { stream_id: 5, ..Default::default() };
+    let stream = pb::StreamInfo {
+        stream_id: 5,
+        ..Default::default()
+    };
     let refused = Refusal::new(Reason::AlreadyExists, "newer");
     let results = vec![
-        pb::PutStreamResult { result: Some(PutResult::Stream(stream.clone())), created: true },
-        pb::PutStreamResult { result: Some(PutResult::Refused(refused)), created: false },
+        pb::PutStreamResult {
+            result: Some(PutResult::Stream(stream.clone())),
+            created: true,
+        },
+        pb::PutStreamResult {
+            result: Some(PutResult::Refused(refused)),
+            created: false,
+        },
     ];
     let replica = fixture.replica();
-    fixture.fake.script().puts.push_back(pb::PutStreamsResponse { results: results.clone() });
+    fixture
+        .fake
+        .script()
+        .puts
+        .push_back(pb::PutStreamsResponse {
+            results: results.clone(),
+        });
     let two = vec![pb::PutStream::default(), pb::PutStream::default()];
     let done = replica.put_streams(CLUSTER_ID, two.clone()).await.unwrap();
-    let conflict = AdminError::Conflict { message: "newer".to_owned() };
-    assert_eq!(done, [Ok(PutStreamOutcome { stream, created: true }), Err(conflict)]);
+    let conflict = AdminError::Conflict {
+        message: "newer".to_owned(),
+    };
+    assert_eq!(
+        done,
+        [
+            Ok(PutStreamOutcome {
+                stream,
+                created: true
+            }),
+            Err(conflict)
+        ]
+    );
 
     let short = results.into_iter().take(1).collect();
-    fixture.fake.script().puts.push_back(pb::PutStreamsResponse { results: short });
+    fixture
+        .fake
+        .script()
+        .puts
+        .push_back(pb::PutStreamsResponse { results: short });
     let error = replica.put_streams(CLUSTER_ID, two).await.unwrap_err();
     assert!(matches!(error, AdminError::Internal { .. }), "{error:?}");
 }
@@ -441,27 +523,60 @@ async fn put_streams_returns_a_result_per_stream() {
 async fn put_subscriptions_returns_a_result_per_item() {
     let fixture = Fixture::new();
     let refused = Some(Refusal::new(Reason::Invalid, "no streams"));
-    let results =
-        vec![pb::PutSubscriptionResult { refused: None }, pb::PutSubscriptionResult { refused }];
-    fixture.fake.script().put_subscriptions.push_back(pb::PutSubscriptionsResponse { results });
-    let two = vec![pb::PutSubscription::default(), pb::PutSubscription::default()];
-    let done = fixture.replica().put_subscriptions(CLUSTER_ID, two).await.unwrap();
-    assert_eq!(done, [Ok(()), Err(AdminError::Invalid { message: "no streams".to_owned() })]);
+    let results = vec![
+        pb::PutSubscriptionResult { refused: None },
+        pb::PutSubscriptionResult { refused },
+    ];
+    fixture
+        .fake
+        .script()
+        .put_subscriptions
+        .push_back(pb::PutSubscriptionsResponse { results });
+    let two = vec![
+        pb::PutSubscription::default(),
+        pb::PutSubscription::default(),
+    ];
+    let done = fixture
+        .replica()
+        .put_subscriptions(CLUSTER_ID, two)
+        .await
+        .unwrap();
+    assert_eq!(
+        done,
+        [
+            Ok(()),
+            Err(AdminError::Invalid {
+                message: "no streams".to_owned()
+            })
+        ]
+    );
 }
 
 /// Collects all pages of a listing.
 async fn list_all(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminError> {
     let mut objects = Vec::new();
-    fixture.replica().list_config(|page| objects.extend(page)).await?;
+    fixture
+        .replica()
+        .list_config(|page| objects.extend(page))
+        .await?;
     Ok(objects)
 }
 
 #[tokio::test(start_paused = true)]
 async fn list_config_follows_page_tokens() {
     let fixture = Fixture::new();
-    let object = |name: &str| pb::ConfiguredObject { name: name.to_owned(), ..Default::default() };
-    let first = pb::ListConfigResponse { objects: vec![object("a")], next: "stream a".to_owned() };
-    let last = pb::ListConfigResponse { objects: vec![object("b")], next: String::new() };
+    let object = |name: &str| pb::ConfiguredObject {
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    let first = pb::ListConfigResponse {
+        objects: vec![object("a")],
+        next: "stream a".to_owned(),
+    };
+    let last = pb::ListConfigResponse {
+        objects: vec![object("b")],
+        next: String::new(),
+    };
     fixture.fake.script().pages.extend([first.clone(), last]);
     assert_eq!(list_all(&fixture).await, Ok(vec![object("a"), object("b")]));
     assert_eq!(fixture.fake.script().page_tokens, ["", "stream a"]);
@@ -479,13 +594,20 @@ async fn oversized_listing_is_rejected() {
         objects: vec![pb::ConfiguredObject::default(); count],
         next: next.to_owned(),
     };
-    fixture.fake.script().pages.push_back(page(RESPONSE_BYTES_MAX / 2 + 1, ""));
+    fixture
+        .fake
+        .script()
+        .pages
+        .push_back(page(RESPONSE_BYTES_MAX / 2 + 1, ""));
     assert!(list_all(&fixture).await.is_err());
     // Many small pages are limited too.
     let pages = vec![page(RESPONSE_BYTES_MAX / 2 - 10, "more"); 7];
     fixture.fake.script().pages.extend(pages);
     let message = "the Writer lists more than 200,000 objects".to_owned();
-    assert_eq!(list_all(&fixture).await, Err(AdminError::Internal { message }));
+    assert_eq!(
+        list_all(&fixture).await,
+        Err(AdminError::Internal { message })
+    );
 }
 
 #[test]
@@ -517,13 +639,20 @@ fn page_with_longest_names_fits_the_limit() {
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),
         name: name.clone(),
-        object: Some(pb::ObjectRef { uid: uid.clone(), generation: u64::MAX, namespace_uid: uid }),
+        object: Some(pb::ObjectRef {
+            uid: uid.clone(),
+            generation: u64::MAX,
+            namespace_uid: uid,
+        }),
         content_sha256: vec![0; 32].into(),
         stream_id: u64::MAX,
         stream: Some(stream),
     };
     let objects = vec![object; PAGE_OBJECTS as usize];
-    let page = pb::ListConfigResponse { objects, next: format!("subscription/{name}") };
+    let page = pb::ListConfigResponse {
+        objects,
+        next: format!("subscription/{name}"),
+    };
     let len = page.encoded_len();
     assert!(len <= RESPONSE_BYTES_MAX, "{len}");
 }
@@ -540,8 +669,14 @@ async fn endless_listing_times_out() {
 }
 
 fn stats_page(names: &[&str], more: bool) -> pb::ListSubscriptionStatsResponse {
-    let stats = |name: &&str| pb::SubscriptionStats { name: (*name).into(), ..Default::default() };
-    pb::ListSubscriptionStatsResponse { subscriptions: names.iter().map(stats).collect(), more }
+    let stats = |name: &&str| pb::SubscriptionStats {
+        name: (*name).into(),
+        ..Default::default()
+    };
+    pb::ListSubscriptionStatsResponse {
+        subscriptions: names.iter().map(stats).collect(),
+        more,
+    }
 }
 
 /// Returns the number of subscriptions that are listed if the Writer responds with these pages.
@@ -551,7 +686,10 @@ async fn count_stats(
 ) -> Result<usize, AdminError> {
     fixture.fake.script().stats = pages.into();
     let mut count = 0;
-    fixture.replica().list_subscription_stats(|_| count += 1).await?;
+    fixture
+        .replica()
+        .list_subscription_stats(|_| count += 1)
+        .await?;
     Ok(count)
 }
 
@@ -566,9 +704,17 @@ async fn stats_are_read_from_all_pages() {
 #[tokio::test(start_paused = true)]
 async fn stats_of_a_hostile_writer_are_bounded() {
     let fixture = Fixture::new();
-    let stuck = Err(AdminError::internal("the Writer's statistics do not advance"));
-    assert_eq!(count_stats(&fixture, vec![stats_page(&[], true)]).await, stuck);
-    assert_eq!(count_stats(&fixture, vec![stats_page(&["a"], true); 2]).await, stuck);
+    let stuck = Err(AdminError::internal(
+        "the Writer's statistics do not advance",
+    ));
+    assert_eq!(
+        count_stats(&fixture, vec![stats_page(&[], true)]).await,
+        stuck
+    );
+    assert_eq!(
+        count_stats(&fixture, vec![stats_page(&["a"], true); 2]).await,
+        stuck
+    );
 
     for excess in [0, 1] {
         let many = stats_page(&vec![""; OBJECTS_MAX - 1 + excess], false);
@@ -577,12 +723,20 @@ async fn stats_of_a_hostile_writer_are_bounded() {
         // The two tags and lengths take eight bytes.
         let large = stats_page(&[&"n".repeat(STATS_BYTES_MAX - 8 + excess)], false);
         assert_eq!(large.encoded_len(), STATS_BYTES_MAX + excess);
-        assert_eq!(count_stats(&fixture, vec![large]).await.is_ok(), excess == 0);
+        assert_eq!(
+            count_stats(&fixture, vec![large]).await.is_ok(),
+            excess == 0
+        );
     }
 
     fixture.fake.script().is_endless = true;
     let start = Instant::now();
-    assert!(count_stats(&fixture, Vec::new()).await.unwrap_err().is_transient());
+    assert!(
+        count_stats(&fixture, Vec::new())
+            .await
+            .unwrap_err()
+            .is_transient()
+    );
     assert_eq!(start.elapsed(), STATS_TIMEOUT);
 }
 
@@ -592,22 +746,45 @@ async fn refusals_map_to_error_variants() {
     let replica = fixture.replica();
     assert_eq!(replica.bootstrap(CLUSTER_ID, false).await, Ok(1));
     let message = "wrong cluster id".to_owned();
-    assert_eq!(replica.bootstrap([8; 16], false).await, Err(AdminError::OtherCluster { message }));
+    assert_eq!(
+        replica.bootstrap([8; 16], false).await,
+        Err(AdminError::OtherCluster { message })
+    );
 
-    assert_eq!(replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await, Ok(()));
-    assert_eq!(replica.set_closed(CLUSTER_ID, "shop/orders", 9, true, true).await, Ok(()));
+    assert_eq!(
+        replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await,
+        Ok(())
+    );
+    assert_eq!(
+        replica
+            .set_closed(CLUSTER_ID, "shop/orders", 9, true, true)
+            .await,
+        Ok(())
+    );
     let message = "wrong stream id".to_owned();
     assert_eq!(
-        replica.set_closed(CLUSTER_ID, "shop/orders", 9, false, false).await,
+        replica
+            .set_closed(CLUSTER_ID, "shop/orders", 9, false, false)
+            .await,
         Err(AdminError::Conflict { message })
     );
 
-    let object =
-        |uid: &str| pb::ObjectRef { uid: uid.to_owned(), generation: 1, ..Default::default() };
-    assert_eq!(replica.delete_subscription(CLUSTER_ID, "shop/s", object("mine")).await, Ok(()));
+    let object = |uid: &str| pb::ObjectRef {
+        uid: uid.to_owned(),
+        generation: 1,
+        ..Default::default()
+    };
+    assert_eq!(
+        replica
+            .delete_subscription(CLUSTER_ID, "shop/s", object("mine"))
+            .await,
+        Ok(())
+    );
     let message = "declared by another object".to_owned();
     assert_eq!(
-        replica.delete_subscription(CLUSTER_ID, "shop/s", object("theirs")).await,
+        replica
+            .delete_subscription(CLUSTER_ID, "shop/s", object("theirs"))
+            .await,
         Err(AdminError::Conflict { message })
     );
 }
@@ -615,22 +792,49 @@ async fn refusals_map_to_error_variants() {
 #[test]
 fn only_retryable_refusals_are_transient() {
     let error = |reason| AdminError::from_refusal(Refusal::new(reason, ""));
-    for reason in [Reason::NotLeader, Reason::WalFull, Reason::Unavailable, Reason::Dropped] {
+    for reason in [
+        Reason::NotLeader,
+        Reason::WalFull,
+        Reason::Unavailable,
+        Reason::Dropped,
+    ] {
         assert!(error(reason).is_transient(), "{reason:?}");
     }
-    for reason in [Reason::WrongCluster, Reason::Invalid, Reason::Internal, Reason::Unimplemented] {
+    for reason in [
+        Reason::WrongCluster,
+        Reason::Invalid,
+        Reason::Internal,
+        Reason::Unimplemented,
+    ] {
         assert!(!error(reason).is_transient(), "{reason:?}");
     }
     let message = String::new();
-    assert_eq!(error(Reason::ResourceExhausted), AdminError::ShareExhausted { message });
+    assert_eq!(
+        error(Reason::ResourceExhausted),
+        AdminError::ShareExhausted { message }
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn response_from_another_pod_is_discarded() {
     let fixture = Fixture::new();
-    let from = |pod: &str| pb::GetInfoResponse { instance_id: pod.to_owned(), ..info("1") };
-    fixture.fake.script().infos.extend([Ok(from("p0")), Ok(from("p1"))]);
-    assert!(fixture.replica().get_info("p1").await.unwrap_err().is_transient());
+    let from = |pod: &str| pb::GetInfoResponse {
+        instance_id: pod.to_owned(),
+        ..info("1")
+    };
+    fixture
+        .fake
+        .script()
+        .infos
+        .extend([Ok(from("p0")), Ok(from("p1"))]);
+    assert!(
+        fixture
+            .replica()
+            .get_info("p1")
+            .await
+            .unwrap_err()
+            .is_transient()
+    );
     assert_eq!(fixture.replica().get_info("p1").await, Ok(from("p1")));
     assert_eq!(fixture.connection_count(), 2);
 }
@@ -646,19 +850,37 @@ async fn deposed_leader_is_reported_once() {
                 .script()
                 .infos
                 .push_back(Err(Refusal::new(Reason::NotLeader, "no").into()));
-            fixture.writers.leader("shop", "billing").unwrap().get_info("").await.unwrap_err();
+            fixture
+                .writers
+                .leader("shop", "billing")
+                .unwrap()
+                .get_info("")
+                .await
+                .unwrap_err();
             let report = futures::FutureExt::now_or_never(fixture.writers.leader_failed());
             assert_eq!(report.is_some(), is_reported);
         }
-        assert!(fixture.pipes.address.lock().starts_with(&format!("billing-writer-{ordinal}.")));
+        assert!(
+            fixture
+                .pipes
+                .address
+                .lock()
+                .starts_with(&format!("billing-writer-{ordinal}."))
+        );
     }
 }
 
 #[test]
 fn long_refusal_is_truncated() {
     for len in [REMOTE_TEXT_BYTES_MAX, REMOTE_TEXT_BYTES_MAX + 1] {
-        let refusal = Refusal { message: "x".repeat(len), ..Refusal::default() };
+        let refusal = Refusal {
+            message: "x".repeat(len),
+            ..Refusal::default()
+        };
         let message = "x".repeat(REMOTE_TEXT_BYTES_MAX);
-        assert_eq!(AdminError::from_refusal(refusal), AdminError::Internal { message });
+        assert_eq!(
+            AdminError::from_refusal(refusal),
+            AdminError::Internal { message }
+        );
     }
 }

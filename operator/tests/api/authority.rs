@@ -45,8 +45,13 @@ async fn load(
     settings: &Settings,
 ) -> Result<CaSecretData, Error> {
     let client = connection.client();
-    let loading =
-        authority::load_or_create(&client, &env.namespace, settings, &SystemClock, &SystemEntropy);
+    let loading = authority::load_or_create(
+        &client,
+        &env.namespace,
+        settings,
+        &SystemClock,
+        &SystemEntropy,
+    );
     loading.await
 }
 
@@ -72,7 +77,9 @@ async fn ca_is_created_once_and_then_loaded() {
     assert_eq!(found.metadata.owner_references, None);
     let keys: Vec<String> = found.data.clone().unwrap().into_keys().collect();
     assert_eq!(keys, ["tls.crt", "tls.key"]);
-    let manager = found.metadata.managed_fields.clone().unwrap()[0].manager.clone();
+    let manager = found.metadata.managed_fields.clone().unwrap()[0]
+        .manager
+        .clone();
     assert_eq!(manager.as_deref(), Some("pyramid-operator"));
 
     let read = load(&env, &env.connection(), &settings(&[])).await.unwrap();
@@ -97,7 +104,10 @@ async fn concurrent_replicas_agree_on_one_ca() {
     }
     let all = tasks.join_all().await;
     assert_eq!(all.len(), REPLICAS);
-    assert!(all.iter().all(|trust| trust.is_same(&all[0])), "the replicas use different CAs");
+    assert!(
+        all.iter().all(|trust| trust.is_same(&all[0])),
+        "the replicas use different CAs"
+    );
     let read = load(&env, &env.connection(), &settings(&[])).await.unwrap();
     assert!(read.is_same(&all[0]));
 }
@@ -141,11 +151,17 @@ async fn ca_is_not_recreated_while_writer_secret_exists() {
     let shop = TestEnv::new("authority-gone-shop").await;
     install_crds(&env.client).await;
     let spec = json!({"objectStore": {"bucket": "events"}});
-    shop.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec})).await;
-    shop.create::<Secret>(writer_secret("main-writer-tls")).await;
+    shop.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec}))
+        .await;
+    shop.create::<Secret>(writer_secret("main-writer-tls"))
+        .await;
     let connection = env.connection();
-    let error = load(&env, &connection, &settings(&["authority-gone-shop"])).await.unwrap_err();
-    let Error::Gone { evidence, removal } = error else { panic!("{error}") };
+    let error = load(&env, &connection, &settings(&["authority-gone-shop"]))
+        .await
+        .unwrap_err();
+    let Error::Gone { evidence, removal } = error else {
+        panic!("{error}")
+    };
     assert_eq!(evidence, "the Secret authority-gone-shop/main-writer-tls");
     let command = "`kubectl delete secret --namespace authority-gone-shop main-writer-tls`";
     assert_eq!(removal, command);
@@ -155,7 +171,11 @@ async fn ca_is_not_recreated_while_writer_secret_exists() {
     env.delete::<Secret>(CA_SECRET_NAME).await;
     shop.delete::<Secret>("main-writer-tls").await;
     shop.delete::<Writer>("main").await;
-    assert!(load(&env, &connection, &settings(&["authority-gone-shop"])).await.is_ok());
+    assert!(
+        load(&env, &connection, &settings(&["authority-gone-shop"]))
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test]
@@ -170,7 +190,8 @@ async fn ca_that_appears_between_two_reads_is_loaded() {
         held.wait().await;
         let created = load(&env, &env.connection(), &settings).await.unwrap();
         let spec = json!({"objectStore": {"bucket": "events"}});
-        env.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec})).await;
+        env.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec}))
+            .await;
         env.create::<Secret>(writer_secret("main-writer-tls")).await;
         held.wait().await;
         created
@@ -202,9 +223,15 @@ async fn ca_is_not_recreated_while_webhook_has_a_bundle() {
     // The chart creates the configuration without a bundle before the operator starts.
     for (bundle, is_created) in [(root, false), (Value::Null, true)] {
         let object = serde_json::from_value(configuration(bundle)).unwrap();
-        webhooks.create(&PostParams::default(), &object).await.unwrap();
+        webhooks
+            .create(&PostParams::default(), &object)
+            .await
+            .unwrap();
         let loaded = load(&env, &env.connection(), &settings(&[])).await;
-        webhooks.delete("pyramid-sidecar-injector", &DeleteParams::default()).await.unwrap();
+        webhooks
+            .delete("pyramid-sidecar-injector", &DeleteParams::default())
+            .await
+            .unwrap();
         assert_eq!(secret(&env).await.is_some(), is_created);
         match loaded {
             Ok(_) => assert!(is_created),
@@ -226,10 +253,13 @@ async fn damaged_secret_is_reported_and_left_unchanged() {
     // The API server does not allow removing a key from a TLS Secret, so corrupt it instead.
     let damage = json!({"data": {"tls.key": ByteString(b"junk".to_vec())}});
     let damaged = env.patch::<Secret>(CA_SECRET_NAME, damage).await;
-    let error = load(&env, &env.connection(), &settings(&[])).await.unwrap_err();
+    let error = load(&env, &env.connection(), &settings(&[]))
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Damaged(_)), "{error}");
     assert_eq!(secret(&env).await.unwrap(), damaged);
-    env.patch::<Secret>(CA_SECRET_NAME, json!({"data": good.data})).await;
+    env.patch::<Secret>(CA_SECRET_NAME, json!({"data": good.data}))
+        .await;
     assert!(load(&env, &env.connection(), &settings(&[])).await.is_ok());
 }
 
@@ -239,8 +269,11 @@ async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     let env = TestEnv::new("authority-watched").await;
     let created = load(&env, &env.connection(), &settings(&[])).await.unwrap();
     let root = created.bundle_pem.clone();
-    let next =
-        Authority::generate(&created.trust_domain, Duration::from_secs(86_400), &SystemClock);
+    let next = Authority::generate(
+        &created.trust_domain,
+        Duration::from_secs(86_400),
+        &SystemClock,
+    );
     let next = next.unwrap().bundle_pem().to_owned();
     let (sender, trust) = watch::channel(Arc::new(created));
     let shutdown = CancellationToken::new();
@@ -256,12 +289,20 @@ async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     let both = bundle::join(&[&root, &next]).unwrap();
     let with_next = json!({"data": {"next.crt": ByteString(next.clone().into_bytes())}});
     env.patch::<Secret>(CA_SECRET_NAME, with_next.clone()).await;
-    wait_until("both roots are trusted", DEADLINE, async || Ok(trusted() == both)).await.unwrap();
+    wait_until("both roots are trusted", DEADLINE, async || {
+        Ok(trusted() == both)
+    })
+    .await
+    .unwrap();
 
     // Write junk, then a valid Secret. Once the latter is applied, the junk has been processed.
     let good = secret(&env).await.unwrap().data;
     let junk = ByteString(b"junk".to_vec());
-    env.patch::<Secret>(CA_SECRET_NAME, json!({"data": {"tls.key": junk, "next.crt": null}})).await;
+    env.patch::<Secret>(
+        CA_SECRET_NAME,
+        json!({"data": {"tls.key": junk, "next.crt": null}}),
+    )
+    .await;
     env.delete::<Secret>(CA_SECRET_NAME).await;
     assert_eq!(trusted(), both);
     let without = json!({
@@ -307,11 +348,21 @@ async fn two_operators_take_each_rotation_step_once() {
         let error = second.write(&secrets).await.unwrap_err().to_string();
         assert!(error.contains("the object has been modified"), "{error}");
         assert_eq!(secret(&env).await.unwrap(), written);
-        keys.push(written.data.unwrap().into_keys().collect::<Vec<_>>().join(" "));
+        keys.push(
+            written
+                .data
+                .unwrap()
+                .into_keys()
+                .collect::<Vec<_>>()
+                .join(" "),
+        );
     }
     keys.dedup();
-    let expected =
-        ["next.crt next.key tls.crt tls.key", "previous.crt tls.crt tls.key", "tls.crt tls.key"];
+    let expected = [
+        "next.crt next.key tls.crt tls.key",
+        "previous.crt tls.crt tls.key",
+        "tls.crt tls.key",
+    ];
     assert_eq!(keys, expected);
     assert!(!rotation::is_rotating(&secret(&env).await.unwrap()));
     let new = load(&env, &env.connection(), &settings).await.unwrap();

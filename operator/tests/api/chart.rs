@@ -21,24 +21,39 @@ impl Release {
         let file = directory.path().join("values.json");
         std::fs::write(&file, values.to_string()).unwrap();
         let output = Command::new(HELM)
-            .args(["install", "pyramid", CHART, "--namespace=pyramid-system", "--dry-run=client"])
+            .args([
+                "install",
+                "pyramid",
+                CHART,
+                "--namespace=pyramid-system",
+                "--dry-run=client",
+            ])
             .arg(format!("--values={CHART}/ci/minimal.yaml"))
             .args(["--output=json", "--values"])
             .arg(file)
             .output()
             .expect("helm is missing; install it with `make api-tools`");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         let release: Value = serde_json::from_slice(&output.stdout).unwrap();
         let documents = release["manifest"].as_str().unwrap().split("\n---\n");
         Self {
-            objects: documents.map(|text| serde_saphyr::from_str(text).unwrap()).collect(),
+            objects: documents
+                .map(|text| serde_saphyr::from_str(text).unwrap())
+                .collect(),
             notes: release["info"]["notes"].as_str().unwrap().to_owned(),
         }
     }
 
     fn object(&self, kind: &str, name: &str) -> &Value {
         let is_wanted = |it: &&Value| it["kind"] == kind && it["metadata"]["name"] == name;
-        self.objects.iter().find(is_wanted).unwrap_or_else(|| panic!("no {kind} {name}"))
+        self.objects
+            .iter()
+            .find(is_wanted)
+            .unwrap_or_else(|| panic!("no {kind} {name}"))
     }
 
     fn operator_pod(&self) -> &Value {
@@ -54,7 +69,10 @@ impl Release {
     fn verbs(&self, role: &str, resource: &str) -> Vec<&str> {
         let rules = list(&self.object("ClusterRole", role)["rules"]).iter();
         let rules = rules.filter(|rule| list(&rule["resources"]).contains(&json!(resource)));
-        rules.flat_map(|rule| list(&rule["verbs"])).filter_map(Value::as_str).collect()
+        rules
+            .flat_map(|rule| list(&rule["verbs"]))
+            .filter_map(Value::as_str)
+            .collect()
     }
 }
 
@@ -75,11 +93,18 @@ fn broad_permissions_can_be_turned_off() {
     let values = json!({"injector": {"caBundle": "cm9vdAo="}});
     let release = Release::with(&values);
     for resource in ["pods", "mutatingwebhookconfigurations"] {
-        assert_eq!(release.verbs("pyramid-operator", resource), ["get"], "{resource}");
+        assert_eq!(
+            release.verbs("pyramid-operator", resource),
+            ["get"],
+            "{resource}"
+        );
     }
     assert!(!release.settings().writes_webhook_bundle);
     let webhook = release.object("MutatingWebhookConfiguration", "pyramid-sidecar-injector");
-    assert_eq!(webhook["webhooks"][0]["clientConfig"]["caBundle"], "cm9vdAo=");
+    assert_eq!(
+        webhook["webhooks"][0]["clientConfig"]["caBundle"],
+        "cm9vdAo="
+    );
 }
 
 #[test]
@@ -105,16 +130,31 @@ fn openshift_gets_its_dns_port_and_no_fs_group() {
     assert_eq!(release.settings().writer_security_context.fs_group, None);
     let egress = list(&release.object("NetworkPolicy", "pyramid-operator")["spec"]["egress"]);
     let dns = json!({"port": 5353, "protocol": "UDP"});
-    assert!(egress.iter().any(|rule| list(&rule["ports"]).contains(&dns)), "{egress:?}");
+    assert!(
+        egress
+            .iter()
+            .any(|rule| list(&rule["ports"]).contains(&dns)),
+        "{egress:?}"
+    );
 }
 
 #[test]
 fn writer_security_context_must_be_restricted() {
-    for setting in ["runAsUser=0", "appArmorProfile.type=Unconfined", "seLinuxOptions.type=spc_t"] {
+    for setting in [
+        "runAsUser=0",
+        "appArmorProfile.type=Unconfined",
+        "seLinuxOptions.type=spc_t",
+    ] {
         let value = format!("--set=writer.podSecurityContext.{setting}");
-        let output = Command::new(HELM).args(["template", CHART, &value]).output().unwrap();
+        let output = Command::new(HELM)
+            .args(["template", CHART, &value])
+            .output()
+            .unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
-        assert!(error.contains("/writer/podSecurityContext"), "{setting}: {error}");
+        assert!(
+            error.contains("/writer/podSecurityContext"),
+            "{setting}: {error}"
+        );
     }
 }
 
@@ -125,8 +165,14 @@ fn host_network_avoids_the_kubelet_port_and_keeps_dns() {
     assert_eq!(pod["hostNetwork"], true);
     assert_eq!(pod["dnsPolicy"], "ClusterFirstWithHostNet");
     let operator = &pod["containers"][0];
-    assert!(list(&operator["args"]).contains(&json!("--webhook-listen=[::]:10260")), "{operator}");
-    assert_eq!(operator["ports"][0], json!({"name": "webhook", "containerPort": 10260}));
+    assert!(
+        list(&operator["args"]).contains(&json!("--webhook-listen=[::]:10260")),
+        "{operator}"
+    );
+    assert_eq!(
+        operator["ports"][0],
+        json!({"name": "webhook", "containerPort": 10260})
+    );
 }
 
 #[test]
@@ -145,15 +191,23 @@ fn webhook_port_can_be_limited_to_the_api_server() {
     let peers = json!([{"ipBlock": {"cidr": "10.0.0.0/24"}}]);
     let release = Release::with(&json!({"networkPolicy": {"webhookFrom": peers}}));
     let ingress = list(&release.object("NetworkPolicy", "pyramid-operator")["spec"]["ingress"]);
-    let webhook = ingress.iter().filter(|rule| rule["ports"][0]["port"] == 10250);
-    assert_eq!(webhook.map(|rule| &rule["from"]).collect::<Vec<_>>(), [&peers]);
+    let webhook = ingress
+        .iter()
+        .filter(|rule| rule["ports"][0]["port"] == 10250);
+    assert_eq!(
+        webhook.map(|rule| &rule["from"]).collect::<Vec<_>>(),
+        [&peers]
+    );
 }
 
 #[test]
 fn api_server_ports_are_restricted_only_on_request() {
     for (values, port) in [
         (json!({}), json!({"protocol": "TCP"})),
-        (json!({"apiServerPorts": [8443]}), json!({"port": 8443, "protocol": "TCP"})),
+        (
+            json!({"apiServerPorts": [8443]}),
+            json!({"port": 8443, "protocol": "TCP"}),
+        ),
     ] {
         let release = Release::with(&json!({"networkPolicy": values}));
         for name in ["pyramid-operator", "pyramid-release-check"] {
@@ -170,7 +224,11 @@ fn intervals_reach_the_settings() {
         "writer": {"chunkURLLifetimeSeconds": 2, "featureLevelDelaySeconds": 0},
     }));
     let waits = release.settings().waits;
-    let seconds = [waits.stats_seconds, waits.chunk_url_seconds, waits.feature_level_seconds];
+    let seconds = [
+        waits.stats_seconds,
+        waits.chunk_url_seconds,
+        waits.feature_level_seconds,
+    ];
     assert_eq!(seconds, [1, 2, 0]);
 }
 
@@ -194,7 +252,10 @@ fn labels_annotations_and_pod_settings_are_passed_on() {
     let pod = &release.operator_pod()["spec"];
     assert_eq!(pod["securityContext"]["runAsUser"], 1000);
     assert_eq!(list(&pod["containers"][0]["env"]).last(), Some(&variable));
-    assert_eq!(json!(release.settings().pusher.extra_env), json!([variable]));
+    assert_eq!(
+        json!(release.settings().pusher.extra_env),
+        json!([variable])
+    );
 }
 
 #[test]
@@ -214,10 +275,19 @@ fn one_registry_applies_to_all_images() {
         "pusher": {"image": {"tag": "2"}},
     }));
     let operator = &release.operator_pod()["spec"]["containers"][0];
-    assert_eq!(operator["image"], "example.com:5000/team/pyramid-operator:1");
+    assert_eq!(
+        operator["image"],
+        "example.com:5000/team/pyramid-operator:1"
+    );
     let settings = release.settings();
-    assert_eq!(settings.writer_image, format!("example.com:5000/team/pyramid-writer@{digest}"));
-    assert_eq!(settings.pusher.image, "example.com:5000/team/pyramid-pusher:2");
+    assert_eq!(
+        settings.writer_image,
+        format!("example.com:5000/team/pyramid-writer@{digest}")
+    );
+    assert_eq!(
+        settings.pusher.image,
+        "example.com:5000/team/pyramid-pusher:2"
+    );
 }
 
 #[test]
@@ -227,16 +297,30 @@ fn default_writer_has_three_replicas() {
         release.object("Writer", "default")["spec"]["replicas"].clone()
     };
     assert_eq!(replicas(json!({"objectStore": {"bucket": "abc"}})), 3);
-    assert_eq!(replicas(json!({"objectStore": {"bucket": "abc"}, "replicas": 1})), 1);
+    assert_eq!(
+        replicas(json!({"objectStore": {"bucket": "abc"}, "replicas": 1})),
+        1
+    );
 }
 
 #[test]
 fn default_writer_needs_a_bucket_unless_it_is_disabled() {
-    let output = Command::new(HELM).args(["template", CHART]).output().unwrap();
+    let output = Command::new(HELM)
+        .args(["template", CHART])
+        .output()
+        .unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(error.contains("set defaultWriter.spec.objectStore.bucket"), "{error}");
+    assert!(
+        error.contains("set defaultWriter.spec.objectStore.bucket"),
+        "{error}"
+    );
     let release = Release::with(&json!({"defaultWriter": {"create": false}}));
-    assert!(release.objects.iter().all(|object| object["kind"] != "Writer"));
+    assert!(
+        release
+            .objects
+            .iter()
+            .all(|object| object["kind"] != "Writer")
+    );
 }
 
 /// Argo CD renders the chart for each sync, and deletes a hook before it creates it again.
@@ -244,19 +328,27 @@ fn default_writer_needs_a_bucket_unless_it_is_disabled() {
 fn rendering_is_repeatable_and_has_no_key_or_crd_hook() {
     let render = || {
         let values = format!("--values={CHART}/ci/minimal.yaml");
-        let output = Command::new(HELM).args(["template", CHART, "--is-upgrade", &values]).output();
+        let output = Command::new(HELM)
+            .args(["template", CHART, "--is-upgrade", &values])
+            .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
     let text = render();
     assert_eq!(text, render());
     let has = |kind: &str| text.contains(&format!("\nkind: {kind}\n"));
-    assert_eq!(["Writer", "Secret", "CustomResourceDefinition"].map(has), [true, false, false]);
+    assert_eq!(
+        ["Writer", "Secret", "CustomResourceDefinition"].map(has),
+        [true, false, false]
+    );
 }
 
 #[test]
 fn admin_port_is_limited_to_the_operator_where_possible() {
     let peers = |values: Value| {
-        Release::with(&values).settings().writer_network_policy.map(|it| it.admin_from.len())
+        Release::with(&values)
+            .settings()
+            .writer_network_policy
+            .map(|it| it.admin_from.len())
     };
     assert_eq!(peers(json!({})), Some(1));
     assert_eq!(peers(json!({"operator": {"hostNetwork": true}})), Some(0));

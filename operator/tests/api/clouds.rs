@@ -36,13 +36,21 @@ impl Cloud {
         let server = ApiServer::start(&[admission]).await.unwrap();
         let mut job_controller = JoinSet::new();
         job_controller.spawn(complete_release_checks(connect(&server).await));
-        Self { server, helm, home: tempfile::tempdir().unwrap(), _job_controller: job_controller }
+        Self {
+            server,
+            helm,
+            home: tempfile::tempdir().unwrap(),
+            _job_controller: job_controller,
+        }
     }
 
     /// Runs a shell command, and returns its output or its error message.
     async fn try_run(&self, command: &str) -> Result<String, String> {
         let output = Command::new("sh")
-            .args(["-ec", &format!("PATH=\"$PWD/{}:$PWD/.tools:$PATH\"; {command}", self.helm)])
+            .args([
+                "-ec",
+                &format!("PATH=\"$PWD/{}:$PWD/.tools:$PATH\"; {command}", self.helm),
+            ])
             .current_dir(ROOT)
             .env("KUBECONFIG", self.server.kubeconfig())
             .env("HOME", self.home.path())
@@ -50,11 +58,17 @@ impl Cloud {
             .await
             .unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+        if output.status.success() {
+            Ok(text(output.stdout))
+        } else {
+            Err(text(output.stderr))
+        }
     }
 
     async fn run(&self, command: &str) -> String {
-        self.try_run(command).await.unwrap_or_else(|error| panic!("{command}: {error}"))
+        self.try_run(command)
+            .await
+            .unwrap_or_else(|error| panic!("{command}: {error}"))
     }
 
     /// Repeats a command until the API server's caches let it succeed.
@@ -75,8 +89,13 @@ impl Cloud {
     /// Expects `command` to fail, runs the command that its error quotes, and tries again.
     async fn follow_advice(&self, command: &str) {
         let error = self.try_run(command).await.unwrap_err();
-        let advice = error.split('`').nth(1).unwrap_or_else(|| panic!("no advice in {error}"));
-        let advice = advice.replace("CHART", "helm/pyramid").replace("NAMESPACE", NAMESPACE);
+        let advice = error
+            .split('`')
+            .nth(1)
+            .unwrap_or_else(|| panic!("no advice in {error}"));
+        let advice = advice
+            .replace("CHART", "helm/pyramid")
+            .replace("NAMESPACE", NAMESPACE);
         self.run(&advice.replace("NAME", "default")).await;
         self.run(command).await;
     }
@@ -95,7 +114,10 @@ impl Cloud {
         }
         .start(&directory);
         let mut writer = self.get("statefulset/default-writer").await["spec"]["template"].take();
-        writer["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "data"}));
+        writer["spec"]["volumes"]
+            .as_array_mut()
+            .unwrap()
+            .push(json!({"name": "data"}));
         let operator = self.get("deployment/pyramid-operator").await["spec"]["template"].take();
         let hooks = self.run("helm get hooks pyramid").await;
         let hook = |kind: &str| -> Value {
@@ -103,7 +125,12 @@ impl Cloud {
             let document = hooks.split("---\n").find(|it| it.contains(&line));
             serde_saphyr::from_str(document.unwrap()).unwrap()
         };
-        vec![operator, hook("Job")["spec"]["template"].take(), hook("Pod"), writer]
+        vec![
+            operator,
+            hook("Job")["spec"]["template"].take(),
+            hook("Pod"),
+            writer,
+        ]
     }
 
     /// Makes the edit that AKS makes to every webhook that has not opted out.
@@ -116,7 +143,8 @@ impl Cloud {
                 "value": {"key": "control-plane", "operator": "NotIn", "values": ["true"]},
             }]);
             let flags = "--field-manager=admissionsenforcer --type=json";
-            self.run(&format!("kubectl patch {webhook} {flags} -p '{patch}'")).await;
+            self.run(&format!("kubectl patch {webhook} {flags} -p '{patch}'"))
+                .await;
         }
     }
 }
@@ -131,7 +159,10 @@ async fn complete_release_checks(client: kube::Client) {
     let patch = Patch::Merge(json!({"status": status}));
     loop {
         // Most of the time, there is no Job.
-        drop(jobs.patch_status("pyramid-release-check", &PatchParams::default(), &patch).await);
+        drop(
+            jobs.patch_status("pyramid-release-check", &PatchParams::default(), &patch)
+                .await,
+        );
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }
@@ -139,37 +170,63 @@ async fn complete_release_checks(client: kube::Client) {
 #[tokio::test]
 async fn chart_works_on_aks_gke_and_openshift() {
     let cloud = Cloud::start(HELM_4).await;
-    cloud.run("kubectl apply -f operator/tests/clouds/platforms.yaml").await;
-    cloud.run("kubectl create sa default; kubectl create sa pyramid-self-test").await;
-    cloud.retry("kubectl get securitycontextconstraints,allowlistedworkloads").await;
-    cloud.retry("kubectl run x --image=x --dry-run=server 2>&1 | grep platforms").await;
+    cloud
+        .run("kubectl apply -f operator/tests/clouds/platforms.yaml")
+        .await;
+    cloud
+        .run("kubectl create sa default; kubectl create sa pyramid-self-test")
+        .await;
+    cloud
+        .retry("kubectl get securitycontextconstraints,allowlistedworkloads")
+        .await;
+    cloud
+        .retry("kubectl run x --image=x --dry-run=server 2>&1 | grep platforms")
+        .await;
     let upgrade = format!("{UPGRADE} --set operator.priorityClassName=system-cluster-critical");
     cloud.retry(&upgrade).await;
 
     for mut pod in cloud.pods().await {
         let header = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "x"}});
         json_patch::merge(&mut pod, &header);
-        cloud.retry(&format!("kubectl create --dry-run=server -f - <<'END'\n{pod}\nEND")).await;
+        cloud
+            .retry(&format!(
+                "kubectl create --dry-run=server -f - <<'END'\n{pod}\nEND"
+            ))
+            .await;
     }
 
     for command in [upgrade.as_str(), "helm rollback pyramid"] {
         cloud.enforce_admissions().await;
         cloud.run(command).await;
     }
-    assert!(cloud.run("helm get hooks pyramid --revision 2").await.contains("streams.pyramid.dev"));
+    assert!(
+        cloud
+            .run("helm get hooks pyramid --revision 2")
+            .await
+            .contains("streams.pyramid.dev")
+    );
 }
 
 #[tokio::test]
 async fn release_of_helm_3_can_be_upgraded_and_corrected() {
     let mut cloud = Cloud::start(HELM_3).await;
-    assert!(cloud.run("helm version --short").await.starts_with("v3."), "run `make api-tools`");
+    assert!(
+        cloud.run("helm version --short").await.starts_with("v3."),
+        "run `make api-tools`"
+    );
     cloud.retry(UPGRADE).await;
-    for (helm, correction) in [(HELM_3, "bucket=other"), (HELM_4, "endpoint=https://s3.example")] {
+    for (helm, correction) in [
+        (HELM_3, "bucket=other"),
+        (HELM_4, "endpoint=https://s3.example"),
+    ] {
         cloud.helm = helm;
         let upgrade = format!("{UPGRADE} --set defaultWriter.spec.objectStore.{correction}");
         cloud.follow_advice(&upgrade).await;
         let (field, value) = correction.split_once('=').unwrap();
-        assert_eq!(cloud.get("pwr/default").await["spec"]["objectStore"][field], value);
+        assert_eq!(
+            cloud.get("pwr/default").await["spec"]["objectStore"][field],
+            value
+        );
         cloud.run(OUTDATE_CRD).await;
         cloud.follow_advice(&upgrade).await;
     }

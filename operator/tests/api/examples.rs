@@ -31,15 +31,23 @@ fn resource(kind: &str) -> Option<(&'static str, &'static str)> {
 async fn example_manifests_are_accepted() {
     let env = TestEnv::new("examples").await;
     install_crds(&env.client).await;
-    let directories = ["default-deny", "external-secrets", "gitops", "outside-producers"];
-    let files =
-        directories.iter().flat_map(|name| fs::read_dir(format!("{EXAMPLES}/{name}")).unwrap());
+    let directories = [
+        "default-deny",
+        "external-secrets",
+        "gitops",
+        "outside-producers",
+    ];
+    let files = directories
+        .iter()
+        .flat_map(|name| fs::read_dir(format!("{EXAMPLES}/{name}")).unwrap());
     let files = files.map(|entry| entry.unwrap().path());
     let mut accepted = 0;
     for file in files.filter(|file| file.extension().is_some_and(|it| it == "yaml")) {
         for document in fs::read_to_string(&file).unwrap().split("\n---\n") {
             let mut object: Value = serde_saphyr::from_str(document).unwrap();
-            let Some((api, plural)) = resource(object["kind"].as_str().unwrap()) else { continue };
+            let Some((api, plural)) = resource(object["kind"].as_str().unwrap()) else {
+                continue;
+            };
             object["metadata"]["namespace"] = env.namespace.clone().into();
             let path = format!("/{api}/namespaces/{}/{plural}", env.namespace);
             let request = Request::post(format!("{path}?dryRun=All&fieldValidation=Strict"))
@@ -59,22 +67,37 @@ async fn pod_of_the_example_proxy_is_restricted() {
     let enforce =
         json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
     Api::<Namespace>::all(env.client.clone())
-        .patch(&env.namespace, &PatchParams::default(), &Patch::Merge(enforce))
+        .patch(
+            &env.namespace,
+            &PatchParams::default(),
+            &Patch::Merge(enforce),
+        )
         .await
         .unwrap();
     let manifest = fs::read_to_string(format!("{EXAMPLES}/outside-producers/proxy.yaml")).unwrap();
-    let objects: Vec<Value> =
-        manifest.split("\n---\n").map(|it| serde_saphyr::from_str(it).unwrap()).collect();
+    let objects: Vec<Value> = manifest
+        .split("\n---\n")
+        .map(|it| serde_saphyr::from_str(it).unwrap())
+        .collect();
     let find = |kind: &str| objects.iter().find(|it| it["kind"] == kind).unwrap();
-    env.create::<ServiceAccount>(find("ServiceAccount").clone()).await;
+    env.create::<ServiceAccount>(find("ServiceAccount").clone())
+        .await;
 
     // No webhook runs here, so the Pod has no annotation. The cluster suite checks that an injected
     // pusher is restricted too.
     let spec = &find("Deployment")["spec"]["template"]["spec"];
     let mut pod = json!({"metadata": {"name": "proxy"}, "spec": spec});
-    let (pods, dry_run) = (env.api::<Pod>(), PostParams { dry_run: true, field_manager: None });
-    let create =
-        async |pod: Value| pods.create(&dry_run, &serde_json::from_value(pod).unwrap()).await;
+    let (pods, dry_run) = (
+        env.api::<Pod>(),
+        PostParams {
+            dry_run: true,
+            field_manager: None,
+        },
+    );
+    let create = async |pod: Value| {
+        pods.create(&dry_run, &serde_json::from_value(pod).unwrap())
+            .await
+    };
     create(pod.clone()).await.unwrap();
     pod["spec"]["securityContext"]["runAsUser"] = json!(0);
     let error = create(pod).await.unwrap_err().to_string();

@@ -73,14 +73,24 @@ impl TestIssuer {
             clock: Arc::new(SystemClock),
             metrics: metrics.clone(),
         };
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+            .await
+            .unwrap();
         let address = tcp.local_address().unwrap().to_string();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            issuer::serve(tcp, issuer, CancellationToken::new()).await.unwrap();
+            issuer::serve(tcp, issuer, CancellationToken::new())
+                .await
+                .unwrap();
         });
         let channel = net::channel(Arc::new(TcpConnect), &address).unwrap();
-        Self { connection, trust: sender, metrics, client: IssuerClient::new(channel), tasks }
+        Self {
+            connection,
+            trust: sender,
+            metrics,
+            client: IssuerClient::new(channel),
+            tasks,
+        }
     }
 
     async fn request_certificate(
@@ -89,8 +99,17 @@ impl TestIssuer {
     ) -> Result<(CertificateRequest, IssueResponse), Refusal> {
         let request = CertificateRequest::generate().unwrap();
         let csr_pem = request.csr_pem().to_owned();
-        let message = IssueRequest { token: token.to_owned(), csr_pem };
-        match self.client.clone().issue(message).await.map(Response::into_inner) {
+        let message = IssueRequest {
+            token: token.to_owned(),
+            csr_pem,
+        };
+        match self
+            .client
+            .clone()
+            .issue(message)
+            .await
+            .map(Response::into_inner)
+        {
             Ok(response) => Ok((request, response)),
             Err(status) => Err(Refusal::from_status(&status)),
         }
@@ -100,8 +119,11 @@ impl TestIssuer {
         let counts = || ALL_OUTCOMES.map(|issue| self.metrics.issuer_requests.get(issue));
         let before = counts();
         let response = self.request_certificate(token).await;
-        let changed =
-            before.into_iter().zip(counts()).zip(ALL_OUTCOMES).filter(|((a, b), _)| a != b);
+        let changed = before
+            .into_iter()
+            .zip(counts())
+            .zip(ALL_OUTCOMES)
+            .filter(|((a, b), _)| a != b);
         let counted: Vec<IssueOutcome> = changed.map(|(_, issue)| issue).collect();
         assert_eq!(counted.len(), 1, "{counted:?}");
         let refused = response.err().map(|refusal| {
@@ -192,7 +214,10 @@ async fn pod_token_yields_service_account_certificate() {
     };
     assert_eq!(found, expected);
     let lifetime_ms = found.not_after_ms - started_ms;
-    assert!((86_300_000..=86_500_000).contains(&lifetime_ms), "{lifetime_ms}");
+    assert!(
+        (86_300_000..=86_500_000).contains(&lifetime_ms),
+        "{lifetime_ms}"
+    );
 }
 
 #[tokio::test]
@@ -228,12 +253,28 @@ async fn token_needs_valid_times_and_signature() {
     let cases = [
         (signed(-120, -60), IssueOutcome::ExpiredToken, expired),
         // This token is so old that the issuer refuses it without a review.
-        (signed(-720, -660), IssueOutcome::ExpiredToken, "it has expired"),
+        (
+            signed(-720, -660),
+            IssueOutcome::ExpiredToken,
+            "it has expired",
+        ),
         // The API server tolerates one minute of clock skew.
         (signed(300, 600), IssueOutcome::BadToken, early),
-        (format!("{claims}.{reversed}"), IssueOutcome::BadToken, forged),
-        ("junk".to_owned(), IssueOutcome::BadToken, "it is not a service account token"),
-        (String::new(), IssueOutcome::BadToken, "it is not a service account token"),
+        (
+            format!("{claims}.{reversed}"),
+            IssueOutcome::BadToken,
+            forged,
+        ),
+        (
+            "junk".to_owned(),
+            IssueOutcome::BadToken,
+            "it is not a service account token",
+        ),
+        (
+            String::new(),
+            IssueOutcome::BadToken,
+            "it is not a service account token",
+        ),
     ];
     for (token, issue, message) in cases {
         assert_eq!(service.outcome(&token).await, token_refusal(issue, message));
@@ -271,16 +312,23 @@ async fn token_of_a_deleted_pod_is_refused() {
 
     // Once its cache expires, the API server detects that the Pod was replaced or deleted.
     let last = service
-        .outcome_after(&of_replaced, &[IssueOutcome::PodReplaced, IssueOutcome::Limited])
+        .outcome_after(
+            &of_replaced,
+            &[IssueOutcome::PodReplaced, IssueOutcome::Limited],
+        )
         .await;
     let message = format!(
         "[invalid bearer token, pod UID ({}) does not match service account pod ref claim ({})]",
         pod.uid().unwrap(),
         replaced.uid().unwrap()
     );
-    assert_eq!(last, token_refusal(IssueOutcome::InvalidatedToken, &message));
-    let last =
-        service.outcome_after(&of_deleted, &[IssueOutcome::PodGone, IssueOutcome::Limited]).await;
+    assert_eq!(
+        last,
+        token_refusal(IssueOutcome::InvalidatedToken, &message)
+    );
+    let last = service
+        .outcome_after(&of_deleted, &[IssueOutcome::PodGone, IssueOutcome::Limited])
+        .await;
     let message = "[invalid bearer token, service account token has been invalidated]";
     assert_eq!(last, token_refusal(IssueOutcome::InvalidatedToken, message));
 }
@@ -291,8 +339,10 @@ async fn token_of_a_deleted_account_is_refused() {
     let first = env.create_account().await;
     let service = TestIssuer::open(&env).await;
     let pod = env.create_pod("web-0", &[APPEND_ANNOTATION]).await;
-    let (old, other) =
-        (env.token(AUDIENCE, Some(&pod)).await, env.token(AUDIENCE, Some(&pod)).await);
+    let (old, other) = (
+        env.token(AUDIENCE, Some(&pod)).await,
+        env.token(AUDIENCE, Some(&pod)).await,
+    );
     assert_eq!(service.outcome(&old).await, (IssueOutcome::Pod, None));
     env.delete::<ServiceAccount>("web").await;
     let message = "[invalid bearer token, serviceaccounts \"web\" not found]";
@@ -326,7 +376,10 @@ async fn finished_pod_is_refused() {
     assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
     env.set_phase("web-0", "Succeeded").await;
     let text = "the pod issuer-finished/web-0 that this token is bound to has finished";
-    assert_eq!(service.outcome(&token).await, denied_outcome(IssueOutcome::PodFinished, text));
+    assert_eq!(
+        service.outcome(&token).await,
+        denied_outcome(IssueOutcome::PodFinished, text)
+    );
 }
 
 #[tokio::test]
@@ -340,20 +393,30 @@ async fn unannotated_holder_needs_an_access_list() {
     let (access, streams) = AccessCache::new(subscriptions);
     let mut service = TestIssuer::with_access(&env, access.clone()).await;
     let unannotated = env.create_pod("web-0", &[]).await;
-    let tokens = [env.token(AUDIENCE, None).await, env.token(AUDIENCE, Some(&unannotated)).await];
+    let tokens = [
+        env.token(AUDIENCE, None).await,
+        env.token(AUDIENCE, Some(&unannotated)).await,
+    ];
     for token in &tokens {
         let text = "the operator has not read the access lists yet; try again".to_owned();
         let expected = (IssueOutcome::NotReady, Some((Reason::Unavailable, text)));
         assert_eq!(service.outcome(token).await, expected);
     }
     let client = sanitize::responses(env.client.clone());
-    service.tasks.spawn(streams.run(client, CancellationToken::new()));
-    wait_until("Streams are read", DEADLINE, async || Ok(access.is_ready())).await.unwrap();
+    service
+        .tasks
+        .spawn(streams.run(client, CancellationToken::new()));
+    wait_until("Streams are read", DEADLINE, async || Ok(access.is_ready()))
+        .await
+        .unwrap();
     for token in &tokens {
         let text = "no Stream or Subscription grants access to service account issuer-named/web; \
             add it to spec.appenders or spec.readers of a Stream, or annotate the pod with \
             pyramid.dev/subscriptions or pyramid.dev/append";
-        assert_eq!(service.outcome(token).await, denied_outcome(IssueOutcome::NotAuthorized, text));
+        assert_eq!(
+            service.outcome(token).await,
+            denied_outcome(IssueOutcome::NotAuthorized, text)
+        );
     }
     let spec = json!({"appenders": [{"serviceAccount": "web"}], "readers": []});
     let stream = json!({
@@ -369,10 +432,16 @@ async fn unannotated_holder_needs_an_access_list() {
     })
     .await
     .unwrap();
-    assert_eq!(service.outcome(&unbound).await, (IssueOutcome::Unbound, None));
+    assert_eq!(
+        service.outcome(&unbound).await,
+        (IssueOutcome::Unbound, None)
+    );
     let (_, response) = service.request_certificate(&unbound).await.unwrap();
     let lifetime_ms = response.not_after_ms - SystemClock.wall_ms();
-    assert!((3_500_000..=3_600_000).contains(&lifetime_ms), "{lifetime_ms}");
+    assert!(
+        (3_500_000..=3_600_000).contains(&lifetime_ms),
+        "{lifetime_ms}"
+    );
 }
 
 #[tokio::test]
@@ -401,9 +470,17 @@ async fn holder_is_rate_limited_after_five_requests() {
             }
         }
     };
-    let refusal = timeout(DEADLINE, refused).await.expect("no request was refused");
-    assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
-    assert_eq!(refusal.message, "too many certificate requests; retry later");
+    let refusal = timeout(DEADLINE, refused)
+        .await
+        .expect("no request was refused");
+    assert_eq!(
+        (refusal.reason(), refusal.retry),
+        (Reason::ResourceExhausted, true)
+    );
+    assert_eq!(
+        refusal.message,
+        "too many certificate requests; retry later"
+    );
     assert!((1..=1000).contains(&refusal.retry_after_ms), "{refusal:?}");
     assert!(service.metrics.issuer_requests.get(IssueOutcome::Pod) >= 5);
     let other_pod = env.token(AUDIENCE, Some(&pods[1])).await;
@@ -451,7 +528,9 @@ impl TestEnv {
     pub(crate) async fn set_phase(&self, name: &str, phase: &str) {
         let pods: Api<Pod> = self.api();
         let change = Patch::Merge(json!({"status": {"phase": phase}}));
-        pods.patch_status(name, &PatchParams::default(), &change).await.unwrap();
+        pods.patch_status(name, &PatchParams::default(), &change)
+            .await
+            .unwrap();
     }
 
     /// Requests a token for the service account, optionally bound to a Pod.
@@ -466,7 +545,9 @@ impl TestEnv {
         });
         let request: TokenRequest = serde_json::from_value(request).unwrap();
         let accounts: Api<ServiceAccount> = self.api();
-        let response = accounts.create_token_request("web", &PostParams::default(), &request).await;
+        let response = accounts
+            .create_token_request("web", &PostParams::default(), &request)
+            .await;
         response.unwrap().status.unwrap().token
     }
 

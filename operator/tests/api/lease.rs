@@ -35,7 +35,9 @@ async fn try_acquire(
     };
     let shutdown = CancellationToken::new();
     shutdown.cancel();
-    timeout(DEADLINE, candidate.acquire(&shutdown)).await.unwrap()
+    timeout(DEADLINE, candidate.acquire(&shutdown))
+        .await
+        .unwrap()
 }
 
 /// Acquires a lease that is known to be free.
@@ -90,7 +92,10 @@ async fn first_candidate_creates_the_lease() {
     };
     assert_eq!(spec, expected);
     let renewed_ms = u64::try_from(spec.renew_time.unwrap().0.as_millisecond()).unwrap();
-    assert!((started_ms..=SystemClock.wall_ms()).contains(&renewed_ms), "{renewed_ms}");
+    assert!(
+        (started_ms..=SystemClock.wall_ms()).contains(&renewed_ms),
+        "{renewed_ms}"
+    );
     let manager = metadata.managed_fields.unwrap()[0].manager.clone();
     assert_eq!(manager.as_deref(), Some("pyramid-operator"));
 }
@@ -99,7 +104,9 @@ async fn first_candidate_creates_the_lease() {
 async fn one_candidate_wins_the_race_to_create() {
     let env = TestEnv::new("lease-at-once").await;
     let leaders = race(&env, &["a", "b", "c"]).await;
-    let &[(leader, 1)] = &*leaders else { panic!("{leaders:?}") };
+    let &[(leader, 1)] = &*leaders else {
+        panic!("{leaders:?}")
+    };
     assert_eq!(holder(&env).await, lease_held_by(leader, 1));
 }
 
@@ -109,7 +116,9 @@ async fn one_candidate_wins_the_race_for_a_free_lease() {
     let free = json!({"metadata": {"name": LEASE_NAME}, "spec": {"leaseTransitions": 1}});
     env.create::<Lease>(free).await;
     let leaders = race(&env, &["a", "b", "c"]).await;
-    let &[(leader, 2)] = &*leaders else { panic!("{leaders:?}") };
+    let &[(leader, 2)] = &*leaders else {
+        panic!("{leaders:?}")
+    };
     assert_eq!(holder(&env).await, lease_held_by(leader, 2));
 }
 
@@ -128,7 +137,10 @@ async fn released_lease_is_free_immediately() {
         json!({"leaseDurationSeconds": 3600, "leaseTransitions": 1, "renewTime": renewed});
     assert_eq!(spec, released);
     let second = acquire(&env, "b").await;
-    assert_eq!((second.transitions(), holder(&env).await), (2, lease_held_by("b", 2)));
+    assert_eq!(
+        (second.transitions(), holder(&env).await),
+        (2, lease_held_by("b", 2))
+    );
 }
 
 #[tokio::test]
@@ -139,7 +151,10 @@ async fn candidate_reacquires_lease_after_lost_response() {
     assert!(try_acquire(&env, &connection, "a").await.is_none());
     assert_eq!(holder(&env).await, lease_held_by("a", 1));
     let leadership = try_acquire(&env, &connection, "a").await.unwrap();
-    assert_eq!((leadership.transitions(), holder(&env).await), (2, lease_held_by("a", 2)));
+    assert_eq!(
+        (leadership.transitions(), holder(&env).await),
+        (2, lease_held_by("a", 2))
+    );
 }
 
 #[tokio::test]
@@ -147,7 +162,8 @@ async fn former_leader_cannot_release_successors_lease() {
     let env = TestEnv::new("lease-taken").await;
     let first = acquire(&env, "a").await;
     // Simulate the expiry of the first leader's lease.
-    env.patch::<Lease>(LEASE_NAME, json!({"spec": {"holderIdentity": "b"}})).await;
+    env.patch::<Lease>(LEASE_NAME, json!({"spec": {"holderIdentity": "b"}}))
+        .await;
     let second = acquire(&env, "b").await;
     assert_eq!(second.transitions(), 2);
     let before = lease(&env).await;
@@ -164,5 +180,8 @@ async fn former_leader_does_not_recreate_a_deleted_lease() {
     assert_eq!(env.get::<Lease>(LEASE_NAME).await, None);
     // A candidate that never saw the lease cannot know its transition count.
     let next = acquire(&env, "b").await;
-    assert_eq!((next.transitions(), holder(&env).await), (1, lease_held_by("b", 1)));
+    assert_eq!(
+        (next.transitions(), holder(&env).await),
+        (1, lease_held_by("b", 1))
+    );
 }

@@ -3,7 +3,12 @@
 //!
 //! `make api-tools` installs both binaries and helm.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "test code")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "test code"
+)]
 
 mod authority;
 mod chart;

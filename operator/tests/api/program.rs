@@ -36,8 +36,18 @@ impl OperatorProcess<'_> {
         let log = File::create(directory.join("operator.log")).unwrap();
         Command::new(env!("CARGO_BIN_EXE_pyramid-operator"))
             .env("KUBECONFIG", self.kubeconfig)
-            .args(["--pod-namespace", self.namespace, "--pod-name", "operator-0"])
-            .args(["--webhook-listen", "127.0.0.1:0", "--issuer-listen", "127.0.0.1:0"])
+            .args([
+                "--pod-namespace",
+                self.namespace,
+                "--pod-name",
+                "operator-0",
+            ])
+            .args([
+                "--webhook-listen",
+                "127.0.0.1:0",
+                "--issuer-listen",
+                "127.0.0.1:0",
+            ])
             .arg(format!("--ops-listen=127.0.0.1:{}", self.ops_port))
             .arg("--identity-dir")
             .arg(directory.join("identity"))
@@ -64,7 +74,10 @@ async fn extend_crd_enum(env: &TestEnv, plural: &str, field: &str) {
     let patch = Patch::<Value>::Json(serde_json::from_value(patch).unwrap());
     let definitions: Api<CustomResourceDefinition> = Api::all(env.client.clone());
     let name = format!("{plural}.pyramid.dev");
-    definitions.patch(&name, &PatchParams::default(), &patch).await.unwrap();
+    definitions
+        .patch(&name, &PatchParams::default(), &patch)
+        .await
+        .unwrap();
 }
 
 /// Returns the API server's response, or `None` if the request fails.
@@ -78,9 +91,14 @@ fn path(env: &TestEnv, plural: &str) -> String {
 
 /// Returns the conditions of the object `later`.
 async fn conditions(env: &TestEnv, plural: &str) -> Vec<Value> {
-    let request = Request::get(format!("{}/later", path(env, plural))).body(Vec::new()).unwrap();
+    let request = Request::get(format!("{}/later", path(env, plural)))
+        .body(Vec::new())
+        .unwrap();
     let object = send(env, request).await.unwrap_or_default();
-    object["status"]["conditions"].as_array().cloned().unwrap_or_default()
+    object["status"]["conditions"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default()
 }
 
 #[tokio::test]
@@ -91,8 +109,18 @@ async fn undecodable_object_is_reported_in_its_status() {
     let streams = json!([{"name": "orders"}]);
     let storage = json!({"bucket": "events"});
     let objects = [
-        ("Stream", "streams", "deletionPolicy", json!({"deletionPolicy": "Later"})),
-        ("Subscription", "subscriptions", "state", json!({"streams": streams, "state": "Later"})),
+        (
+            "Stream",
+            "streams",
+            "deletionPolicy",
+            json!({"deletionPolicy": "Later"}),
+        ),
+        (
+            "Subscription",
+            "subscriptions",
+            "state",
+            json!({"streams": streams, "state": "Later"}),
+        ),
         (
             "Writer",
             "writers",
@@ -112,9 +140,13 @@ async fn undecodable_object_is_reported_in_its_status() {
         let is_accepted = async || {
             let request =
                 Request::post(path(&env, plural)).header("content-type", "application/json");
-            Ok(send(&env, request.body(object.to_string().into_bytes())?).await.is_some())
+            Ok(send(&env, request.body(object.to_string().into_bytes())?)
+                .await
+                .is_some())
         };
-        wait_until(&format!("the {kind} is accepted"), DEADLINE, is_accepted).await.unwrap();
+        wait_until(&format!("the {kind} is accepted"), DEADLINE, is_accepted)
+            .await
+            .unwrap();
     }
 
     let directory = TestDir::new().unwrap();
@@ -138,9 +170,13 @@ async fn undecodable_object_is_reported_in_its_status() {
                     && message.contains("Later")
             }))
         };
-        wait_until(&format!("the {kind} reports InvalidSpec"), DEADLINE, is_reported)
-            .await
-            .unwrap();
+        wait_until(
+            &format!("the {kind} reports InvalidSpec"),
+            DEADLINE,
+            is_reported,
+        )
+        .await
+        .unwrap();
     }
 
     repair(&env).await;
@@ -163,9 +199,13 @@ async fn repair(env: &TestEnv) {
             Ok(!conditions.is_empty()
                 && conditions.iter().all(|one| one["reason"] != "InvalidSpec"))
         };
-        wait_until(&format!("InvalidSpec is cleared on {plural}"), DEADLINE, is_cleared)
-            .await
-            .unwrap();
+        wait_until(
+            &format!("InvalidSpec is cleared on {plural}"),
+            DEADLINE,
+            is_cleared,
+        )
+        .await
+        .unwrap();
     }
 }
 
@@ -177,7 +217,9 @@ async fn create_with_managed_fields(
     entry: &Value,
 ) {
     let create = Request::post(collection).header("content-type", "application/json");
-    send(env, create.body(object.to_string().into_bytes()).unwrap()).await.unwrap();
+    send(env, create.body(object.to_string().into_bytes()).unwrap())
+        .await
+        .unwrap();
     let mut full_entry = json!({
         "manager": "tenant",
         "operation": "Update",
@@ -189,10 +231,17 @@ async fn create_with_managed_fields(
     let name = object["metadata"]["name"].as_str().unwrap();
     let patch = Request::patch(format!("{collection}/{name}"))
         .header("content-type", "application/merge-patch+json")
-        .body(json!({"metadata": {"managedFields": [full_entry]}}).to_string().into_bytes())
+        .body(
+            json!({"metadata": {"managedFields": [full_entry]}})
+                .to_string()
+                .into_bytes(),
+        )
         .unwrap();
     let stored = env.client.request_text(patch).await.unwrap();
-    assert!(serde_json::from_str::<DynamicObject>(&stored).is_err(), "{stored}");
+    assert!(
+        serde_json::from_str::<DynamicObject>(&stored).is_err(),
+        "{stored}"
+    );
 }
 
 #[tokio::test]
@@ -214,7 +263,11 @@ async fn undecodable_metadata_stops_no_controller() {
     let metadata = json!({"name": "pyramid-bootstrap", "deletionTimestamp": late["time"]});
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
     Api::<ConfigMap>::namespaced(sanitize::responses(other.client), &other.namespace)
-        .patch("pyramid-bootstrap", &PatchParams::apply("tenant"), &Patch::Apply(map))
+        .patch(
+            "pyramid-bootstrap",
+            &PatchParams::apply("tenant"),
+            &Patch::Apply(map),
+        )
         .await
         .unwrap();
 
@@ -233,14 +286,18 @@ async fn undecodable_metadata_stops_no_controller() {
             let status = api.get(name).await?.status;
             Ok(status.and_then(|status| status.observed_generation) == Some(generation))
         };
-        wait_until("the Stream is reconciled", DEADLINE, is_observed).await.unwrap();
+        wait_until("the Stream is reconciled", DEADLINE, is_observed)
+            .await
+            .unwrap();
     };
     wait_for_generation("listed", 1).await;
 
     create_with_managed_fields(&env, &path(&env, "streams"), &stream("watched"), &deep).await;
     let revoke = Patch::Merge(json!({"spec": {"readers": []}}));
     for name in ["listed", "watched"] {
-        api.patch(name, &PatchParams::default(), &revoke).await.unwrap();
+        api.patch(name, &PatchParams::default(), &revoke)
+            .await
+            .unwrap();
         wait_for_generation(name, 2).await;
         api.delete(name, &DeleteParams::default()).await.unwrap();
     }

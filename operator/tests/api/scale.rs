@@ -54,21 +54,29 @@ const OBJECT_BYTES: u64 = 8 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 const READY_STREAMS: &[(&str, &str)] = &[("kind", "Stream"), ("type", "Ready"), ("status", "True")];
-const READY_SUBSCRIPTIONS: &[(&str, &str)] =
-    &[("kind", "Subscription"), ("type", "Ready"), ("status", "True")];
+const READY_SUBSCRIPTIONS: &[(&str, &str)] = &[
+    ("kind", "Subscription"),
+    ("type", "Ready"),
+    ("status", "True"),
+];
 const OBJECTS: &str = "pyramid_operator_object_conditions";
 const RECONCILES: &str = "pyramid_operator_reconcile_total";
 const OF_STREAMS: &[(&str, &str)] = &[("controller", "stream")];
 
-#[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "tests are configured through the environment"
+)]
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 /// Returns a program from the directory `PYRAMID_PROGRAMS`, or from this build.
 fn find_program(name: &str) -> PathBuf {
-    variable("PYRAMID_PROGRAMS")
-        .map_or_else(|| program(name).unwrap(), |directory| Path::new(&directory).join(name))
+    variable("PYRAMID_PROGRAMS").map_or_else(
+        || program(name).unwrap(),
+        |directory| Path::new(&directory).join(name),
+    )
 }
 
 struct Installation {
@@ -84,30 +92,55 @@ impl Installation {
 
     fn start_operator(&self) -> Process {
         fs::write(self.path("settings.yaml"), SETTINGS).unwrap();
-        fs::write(self.path("hosts"), format!("{WRITER_ADDRESS} {WRITER_HOST}\n")).unwrap();
+        fs::write(
+            self.path("hosts"),
+            format!("{WRITER_ADDRESS} {WRITER_HOST}\n"),
+        )
+        .unwrap();
         let script = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
-        ProcessSpec::new("operator", find_program("pyramid-operator"), "", &self.directory)
-            .args([
-                "--pod-namespace",
-                SYSTEM_NAMESPACE,
-                "--pod-name=operator-0",
-                "--ops-listen",
-                &self.ops_address,
-            ])
-            .args(["--webhook-listen=127.0.0.1:0", "--issuer-listen=127.0.0.1:0"])
-            .args([
-                "--identity-dir",
-                &self.path("identity"),
-                "--settings",
-                &self.path("settings.yaml"),
-            ])
-            .through("env", [format!("KUBECONFIG={}", self.env.server.kubeconfig().display())])
-            .through(
-                "unshare",
-                ["--map-root-user", "--mount", "sh", "-c", script, &self.path("hosts")],
-            )
-            .spawn()
-            .unwrap()
+        ProcessSpec::new(
+            "operator",
+            find_program("pyramid-operator"),
+            "",
+            &self.directory,
+        )
+        .args([
+            "--pod-namespace",
+            SYSTEM_NAMESPACE,
+            "--pod-name=operator-0",
+            "--ops-listen",
+            &self.ops_address,
+        ])
+        .args([
+            "--webhook-listen=127.0.0.1:0",
+            "--issuer-listen=127.0.0.1:0",
+        ])
+        .args([
+            "--identity-dir",
+            &self.path("identity"),
+            "--settings",
+            &self.path("settings.yaml"),
+        ])
+        .through(
+            "env",
+            [format!(
+                "KUBECONFIG={}",
+                self.env.server.kubeconfig().display()
+            )],
+        )
+        .through(
+            "unshare",
+            [
+                "--map-root-user",
+                "--mount",
+                "sh",
+                "-c",
+                script,
+                &self.path("hosts"),
+            ],
+        )
+        .spawn()
+        .unwrap()
     }
 
     /// Creates the default Writer, and runs it as its Pod would.
@@ -116,7 +149,11 @@ impl Installation {
             "metadata": {"name": "main", "annotations": {"pyramid.dev/is-default-writer": "true"}},
             "spec": {"objectStore": {"bucket": "events"}, "allowedStreams": {"from": "All"}},
         });
-        self.post(&collection(SYSTEM_NAMESPACE, "writers"), &typed("Writer", writer)).await;
+        self.post(
+            &collection(SYSTEM_NAMESPACE, "writers"),
+            &typed("Writer", writer),
+        )
+        .await;
         let set: StatefulSet = self.wait_for_object("main-writer").await;
         for name in ["tls", "kek"] {
             let secret: Secret = self.wait_for_object(&format!("main-writer-{name}")).await;
@@ -135,15 +172,25 @@ impl Installation {
             "--ops-listen=127.0.0.1:0".to_owned(),
             format!("--max-memory-bytes={}", 4_u64 << 30),
         ];
-        let spec =
-            ProcessSpec::new("writer", find_program("pyramid-writer"), "ready ", &self.directory);
+        let spec = ProcessSpec::new(
+            "writer",
+            find_program("pyramid-writer"),
+            "ready ",
+            &self.directory,
+        );
         let process = spec.args(arguments).start().await.unwrap();
         self.report_running(&set).await;
         let is_ready = async || {
-            let status = self.env.get::<Writer>("main").await.and_then(|writer| writer.status);
+            let status = self
+                .env
+                .get::<Writer>("main")
+                .await
+                .and_then(|writer| writer.status);
             Ok(status.is_some_and(|status| is_true(&status.conditions, types::READY)))
         };
-        wait_until("the Writer is ready", DEADLINE, is_ready).await.unwrap();
+        wait_until("the Writer is ready", DEADLINE, is_ready)
+            .await
+            .unwrap();
         process
     }
 
@@ -184,13 +231,17 @@ impl Installation {
 
     async fn wait_for_object<K: TestObject>(&self, name: &str) -> K {
         let exists = async || Ok(self.env.get::<K>(name).await.is_some());
-        wait_until(&format!("{name} exists"), DEADLINE, exists).await.unwrap();
+        wait_until(&format!("{name} exists"), DEADLINE, exists)
+            .await
+            .unwrap();
         self.env.get(name).await.unwrap()
     }
 
     async fn set_status<K: TestObject>(&self, object: &K, status: Value) {
         let (api, patch) = (self.env.api::<K>(), Patch::Merge(json!({"status": status})));
-        api.patch_status(&object.name_any(), &PatchParams::default(), &patch).await.unwrap();
+        api.patch_status(&object.name_any(), &PatchParams::default(), &patch)
+            .await
+            .unwrap();
     }
 
     async fn post(&self, path: &str, object: &Value) {
@@ -206,7 +257,8 @@ impl Installation {
     }
 
     async fn create_namespace(&self, name: &str) {
-        self.post("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await;
+        self.post("/api/v1/namespaces", &json!({"metadata": {"name": name}}))
+            .await;
     }
 
     /// Creates a namespace with Streams. The first Stream names no Writer, is shared with another
@@ -218,7 +270,8 @@ impl Installation {
             "spec": {"streamSelector": {"matchLabels": {"app": "orders-0"}}},
         });
         let subscription = typed("Subscription", subscription);
-        self.post(&collection(namespace, "subscriptions"), &subscription).await;
+        self.post(&collection(namespace, "subscriptions"), &subscription)
+            .await;
         let create = |number| async move {
             let spec = match number {
                 0 => json!({"readers": [{"namespace": "bank", "serviceAccount": "*"}]}),
@@ -226,9 +279,12 @@ impl Installation {
             };
             let name = format!("orders-{number}");
             let stream = json!({"metadata": {"name": name, "labels": {"app": name}}, "spec": spec});
-            self.post(&collection(namespace, "streams"), &typed("Stream", stream)).await;
+            self.post(&collection(namespace, "streams"), &typed("Stream", stream))
+                .await;
         };
-        stream::iter(0..streams).for_each_concurrent(32, create).await;
+        stream::iter(0..streams)
+            .for_each_concurrent(32, create)
+            .await;
     }
 
     /// Replaces the readers of [`OTHER_STREAM`], and returns how long it takes until the Writer has
@@ -242,14 +298,19 @@ impl Installation {
         let is_applied = async || {
             let request = Request::get(OTHER_STREAM).body(Vec::new())?;
             let stream: Value = self.env.client.request(request).await?;
-            let mut conditions = stream["status"]["conditions"].as_array().into_iter().flatten();
+            let mut conditions = stream["status"]["conditions"]
+                .as_array()
+                .into_iter()
+                .flatten();
             Ok(conditions.any(|it| {
                 it["type"] == "Programmed"
                     && it["status"] == "True"
                     && it["observedGeneration"].as_i64() >= generation
             }))
         };
-        wait_until("the change is applied", DEADLINE, is_applied).await.unwrap();
+        wait_until("the change is applied", DEADLINE, is_applied)
+            .await
+            .unwrap();
         start.elapsed()
     }
 
@@ -257,10 +318,19 @@ impl Installation {
     /// history. A watch can only be resumed if a Stream is written in the meantime.
     async fn expire_stream_watches(&self) {
         let watch = Request::get(format!("{}?watch=true", collection("bank", "streams")));
-        let watch = self.env.client.send(watch.body(Body::empty()).unwrap()).await.unwrap();
+        let watch = self
+            .env
+            .client
+            .send(watch.body(Body::empty()).unwrap())
+            .await
+            .unwrap();
         let crd = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/streams.pyramid.dev";
         let path = "/spec/versions/0/schema/openAPIV3Schema/description";
-        self.patch(crd, &json!([{"op": "add", "path": path, "value": "Changed"}])).await;
+        self.patch(
+            crd,
+            &json!([{"op": "add", "path": path, "value": "Changed"}]),
+        )
+        .await;
         watch.into_body().collect_bytes().await.unwrap();
         // Any write makes the new history start after the last event of the closed watches.
         self.create_namespace("after-expiry").await;
@@ -277,16 +347,26 @@ impl Installation {
             let event = first.and_then(|frame| frame.into_data().ok());
             Ok(event.is_some_and(|event| event.starts_with(br#"{"type":"ADDED""#)))
         };
-        wait_until("the API server serves watches", DEADLINE, is_served).await.unwrap();
+        wait_until("the API server serves watches", DEADLINE, is_served)
+            .await
+            .unwrap();
     }
 
     /// Sums the series of one of the operator's metrics that have these labels.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "these are counts")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "these are counts"
+    )]
     async fn metric(&self, name: &str, labels: &[(&str, &str)]) -> usize {
-        let page = fetch_page(&self.ops_address, "/metrics").await.unwrap_or_default();
+        let page = fetch_page(&self.ops_address, "/metrics")
+            .await
+            .unwrap_or_default();
         let found = parse_samples(&page).filter(|sample| {
             sample.name == name
-                && labels.iter().all(|(key, value)| sample.label(key) == Some(value))
+                && labels
+                    .iter()
+                    .all(|(key, value)| sample.label(key) == Some(value))
         });
         found.map(|sample| sample.value as usize).sum()
     }
@@ -314,7 +394,10 @@ impl Installation {
             if value > last + goal / 100 {
                 (last, progress_at) = (value, Instant::now());
             }
-            assert!(progress_at.elapsed() < DEADLINE, "{name} is stuck at {value} of {goal}");
+            assert!(
+                progress_at.elapsed() < DEADLINE,
+                "{name} is stuck at {value} of {goal}"
+            );
             sleep(Duration::from_secs(5)).await;
         }
     }
@@ -327,7 +410,9 @@ impl Installation {
             let before = std::mem::replace(&mut count, self.metric(RECONCILES, OF_STREAMS).await);
             Ok(count > 0 && count == before)
         };
-        wait_until("the operator is idle", DEADLINE, is_idle).await.unwrap();
+        wait_until("the operator is idle", DEADLINE, is_idle)
+            .await
+            .unwrap();
         count
     }
 }
@@ -381,15 +466,26 @@ async fn many_streams_become_ready_and_delay_no_other_tenant() {
 
     let start = Instant::now();
     let create = async {
-        cluster.create_tenant("large", streams - small * SMALL_NAMESPACE_LEN).await;
+        cluster
+            .create_tenant("large", streams - small * SMALL_NAMESPACE_LEN)
+            .await;
         for number in 0..small {
-            cluster.create_tenant(&format!("small-{number}"), SMALL_NAMESPACE_LEN).await;
+            cluster
+                .create_tenant(&format!("small-{number}"), SMALL_NAMESPACE_LEN)
+                .await;
         }
     };
     let ready = cluster.wait_for_metric(OBJECTS, READY_STREAMS, streams + 1);
     let ((), revocation) = tokio::join!(create, ready);
-    cluster.wait_for_metric(OBJECTS, READY_SUBSCRIPTIONS, small + 1).await;
-    report(&format!("{streams} Streams ready"), start, revocation, &operator);
+    cluster
+        .wait_for_metric(OBJECTS, READY_SUBSCRIPTIONS, small + 1)
+        .await;
+    report(
+        &format!("{streams} Streams ready"),
+        start,
+        revocation,
+        &operator,
+    );
 
     // During a relist, the operator holds two copies of each Stream.
     let before = cluster.wait_until_idle().await;
@@ -398,15 +494,22 @@ async fn many_streams_become_ready_and_delay_no_other_tenant() {
     operator.resume().unwrap();
     let start = Instant::now();
     cluster.wait_for_stream_watches().await;
-    log_line(&format!("the API server served no watch for {:.0?}", start.elapsed()));
+    log_line(&format!(
+        "the API server served no watch for {:.0?}",
+        start.elapsed()
+    ));
     let start = Instant::now();
-    let in_relist = cluster.wait_for_metric(RECONCILES, OF_STREAMS, before + streams).await;
+    let in_relist = cluster
+        .wait_for_metric(RECONCILES, OF_STREAMS, before + streams)
+        .await;
     let first_peak = report("relist", start, in_relist, &operator);
 
     assert!(operator.terminate(DEADLINE).await.unwrap().success());
     let start = Instant::now();
     let operator = cluster.start_operator();
-    let in_restart = cluster.wait_for_metric(RECONCILES, OF_STREAMS, streams).await;
+    let in_restart = cluster
+        .wait_for_metric(RECONCILES, OF_STREAMS, streams)
+        .await;
     // Reconciliations that had to wait for the Writer's listing are repeated afterwards.
     cluster.wait_until_idle().await;
     let second_peak = report("restart", start, in_restart, &operator);

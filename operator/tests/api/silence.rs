@@ -54,7 +54,11 @@ impl LossyProxy {
         let address = listener.local_addr().unwrap();
         let mut serving = JoinSet::new();
         serving.spawn(axum::serve(listener, router).into_future());
-        Self { address, drop_paths: lossy, _serving: serving }
+        Self {
+            address,
+            drop_paths: lossy,
+            _serving: serving,
+        }
     }
 }
 
@@ -73,7 +77,10 @@ async fn forward(client: Client, lossy: DropPaths, request: Request<Body>) -> Re
     let (mut head, body) = request.into_parts();
     head.headers.remove(HOST);
     let body = to_bytes(body, usize::MAX).await.unwrap();
-    match client.send(Request::from_parts(head, kube::client::Body::from(body))).await {
+    match client
+        .send(Request::from_parts(head, kube::client::Body::from(body)))
+        .await
+    {
         Ok(mut response) => {
             response.headers_mut().remove(TRANSFER_ENCODING);
             response.map(Body::new)
@@ -103,9 +110,24 @@ async fn each_controller_continues_after_a_lost_request() {
     let env = TestEnv::new("silence").await;
     install_crds(&env.client).await;
     let objects = [
-        ("Writer", "writers", "main", json!({"objectStore": {"bucket": "events"}})),
-        ("Stream", "streams", "orders", json!({"writerRef": {"name": "main"}})),
-        ("Subscription", "subscriptions", "copy", json!({"streams": [{"name": "orders"}]})),
+        (
+            "Writer",
+            "writers",
+            "main",
+            json!({"objectStore": {"bucket": "events"}}),
+        ),
+        (
+            "Stream",
+            "streams",
+            "orders",
+            json!({"writerRef": {"name": "main"}}),
+        ),
+        (
+            "Subscription",
+            "subscriptions",
+            "copy",
+            json!({"streams": [{"name": "orders"}]}),
+        ),
     ];
     let namespace = &env.namespace;
     let path = |plural: &str| format!("/apis/pyramid.dev/v1/namespaces/{namespace}/{plural}");
@@ -133,8 +155,12 @@ async fn each_controller_continues_after_a_lost_request() {
 
     let directory = TestDir::new().unwrap();
     let kubeconfig = kubeconfig(&directory, proxy.address);
-    let operator =
-        OperatorProcess { namespace, kubeconfig: &kubeconfig, settings: SETTINGS, ops_port: 0 };
+    let operator = OperatorProcess {
+        namespace,
+        kubeconfig: &kubeconfig,
+        settings: SETTINGS,
+        ops_port: 0,
+    };
     let _operator = operator.start(&directory);
     for (kind, plural, name, _) in &objects {
         let is_handled = async || {
@@ -142,14 +168,23 @@ async fn each_controller_continues_after_a_lost_request() {
             let object: Value = env.client.request(request).await?;
             Ok(object["status"]["observedGeneration"] == 1)
         };
-        wait_until(&format!("the {kind} has a status"), RECOVERY_TIMEOUT, is_handled)
-            .await
-            .unwrap();
+        wait_until(
+            &format!("the {kind} has a status"),
+            RECOVERY_TIMEOUT,
+            is_handled,
+        )
+        .await
+        .unwrap();
     }
     let is_written = async || Ok(env.get::<ConfigMap>("pyramid-bootstrap").await.is_some());
-    wait_until("the ConfigMap is written", RECOVERY_TIMEOUT, is_written).await.unwrap();
+    wait_until("the ConfigMap is written", RECOVERY_TIMEOUT, is_written)
+        .await
+        .unwrap();
     let remaining = proxy.drop_paths.lock().unwrap().clone();
-    assert!(remaining.is_empty(), "no request was dropped for {remaining:?}");
+    assert!(
+        remaining.is_empty(),
+        "no request was dropped for {remaining:?}"
+    );
 }
 
 /// Returns the status line of the response to a probe.
@@ -169,14 +204,25 @@ async fn operator_without_api_server_is_live_but_not_ready() {
     let unreachable = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
     let kubeconfig = kubeconfig(&directory, unreachable);
     let ops_port = free_port().unwrap();
-    let operator =
-        OperatorProcess { namespace: "a", kubeconfig: &kubeconfig, settings: SETTINGS, ops_port };
+    let operator = OperatorProcess {
+        namespace: "a",
+        kubeconfig: &kubeconfig,
+        settings: SETTINGS,
+        ops_port,
+    };
     let _operator = operator.start(&directory);
     let is_started = async || {
-        Ok(probe(ops_port, "/startupz").await.is_ok_and(|response| response == "HTTP/1.1 200 OK"))
+        Ok(probe(ops_port, "/startupz")
+            .await
+            .is_ok_and(|response| response == "HTTP/1.1 200 OK"))
     };
-    wait_until("the operator has started", DEADLINE, is_started).await.unwrap();
-    assert_eq!(probe(ops_port, "/healthz").await.unwrap(), "HTTP/1.1 200 OK");
+    wait_until("the operator has started", DEADLINE, is_started)
+        .await
+        .unwrap();
+    assert_eq!(
+        probe(ops_port, "/healthz").await.unwrap(),
+        "HTTP/1.1 200 OK"
+    );
     let unready = "HTTP/1.1 503 Service Unavailable";
     assert_eq!(probe(ops_port, "/readyz").await.unwrap(), unready);
 }

@@ -38,11 +38,18 @@ impl TestEnv {
     pub(crate) async fn new(namespace: &str) -> Self {
         let server = ApiServer::shared().await.unwrap();
         let client = connect(server).await;
-        let env = Self { server, client, namespace: namespace.to_owned() };
+        let env = Self {
+            server,
+            client,
+            namespace: namespace.to_owned(),
+        };
         let namespaces: Api<Namespace> = Api::all(env.client.clone());
         let object = json!({"metadata": {"name": namespace}});
         let object = serde_json::from_value(object).unwrap();
-        namespaces.create(&PostParams::default(), &object).await.unwrap();
+        namespaces
+            .create(&PostParams::default(), &object)
+            .await
+            .unwrap();
         env
     }
 
@@ -57,7 +64,10 @@ impl TestEnv {
 
     pub(crate) async fn create<K: TestObject>(&self, object: Value) -> K {
         let object = serde_json::from_value(object).unwrap();
-        self.api().create(&PostParams::default(), &object).await.unwrap()
+        self.api()
+            .create(&PostParams::default(), &object)
+            .await
+            .unwrap()
     }
 
     pub(crate) async fn get<K: TestObject>(&self, name: &str) -> Option<K> {
@@ -67,13 +77,19 @@ impl TestEnv {
     /// Patches an object as another client would.
     pub(crate) async fn patch<K: TestObject>(&self, name: &str, change: Value) -> K {
         let change = Patch::Merge(change);
-        self.api().patch(name, &PatchParams::default(), &change).await.unwrap()
+        self.api()
+            .patch(name, &PatchParams::default(), &change)
+            .await
+            .unwrap()
     }
 
     /// Deletes an object and waits until it is gone.
     pub(crate) async fn delete<K: TestObject>(&self, name: &str) {
         let api: Api<K> = self.api();
-        let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
+        let params = DeleteParams {
+            grace_period_seconds: Some(0),
+            ..DeleteParams::default()
+        };
         api.delete(name, &params).await.unwrap();
         wait_until("the object is deleted", DEADLINE, async || {
             Ok(api.get_opt(name).await?.is_none())
@@ -87,12 +103,17 @@ impl TestEnv {
 pub(crate) async fn connect(server: &ApiServer) -> Client {
     let file = Kubeconfig::read_from(server.kubeconfig()).unwrap();
     let options = KubeConfigOptions::default();
-    let config = Config::from_custom_kubeconfig(file, &options).await.unwrap();
+    let config = Config::from_custom_kubeconfig(file, &options)
+        .await
+        .unwrap();
     // Each test needs its own client, because a client is tied to its runtime.
     let client = Client::try_from(config).unwrap();
     wait_until("the API server is ready", READY_TIMEOUT, async || {
         let request = Request::get("/readyz").body(Vec::new())?;
-        Ok(client.request_text(request).await.is_ok_and(|body| body == "ok"))
+        Ok(client
+            .request_text(request)
+            .await
+            .is_ok_and(|body| body == "ok"))
     })
     .await
     .unwrap();
@@ -126,7 +147,10 @@ pub(crate) async fn install_crds(client: &Client) {
             let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
             for definition in definition::all() {
                 let object = serde_json::from_value(definition.object).unwrap();
-                definitions.create(&PostParams::default(), &object).await.unwrap();
+                definitions
+                    .create(&PostParams::default(), &object)
+                    .await
+                    .unwrap();
             }
             let streams: Api<Stream> = Api::all(client.clone());
             let writers: Api<Writer> = Api::all(client.clone());
@@ -168,7 +192,10 @@ pub(crate) enum ClientFault {
 
 impl FaultyClient {
     pub(crate) fn new(inner: Client) -> Self {
-        Self { inner, fault: Arc::default() }
+        Self {
+            inner,
+            fault: Arc::default(),
+        }
     }
 
     pub(crate) fn client(&self) -> Client {

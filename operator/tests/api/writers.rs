@@ -21,7 +21,10 @@ use crate::program::OperatorProcess;
 use crate::test_env::{DEADLINE, TestEnv, TestObject, install_crds};
 
 const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crds/samples");
-const DRY_RUN: PostParams = PostParams { dry_run: true, field_manager: None };
+const DRY_RUN: PostParams = PostParams {
+    dry_run: true,
+    field_manager: None,
+};
 
 async fn new_env(namespace: &str) -> TestEnv {
     let env = TestEnv::new(namespace).await;
@@ -38,8 +41,13 @@ fn start_operator(env: &TestEnv, directory: &TestDir) -> Child {
         "waits": {"leaseSeconds": 140, "progressSeconds": 1, "statsSeconds": 1},
     });
     let (kubeconfig, settings) = (&env.server.kubeconfig(), &settings.to_string());
-    OperatorProcess { namespace: &env.namespace, kubeconfig, settings, ops_port: 0 }
-        .start(directory)
+    OperatorProcess {
+        namespace: &env.namespace,
+        kubeconfig,
+        settings,
+        ops_port: 0,
+    }
+    .start(directory)
 }
 
 /// Waits until the object exists and is as expected, and returns it.
@@ -60,12 +68,19 @@ async fn wait_for<K: TestObject>(
 
 /// Returns a condition of the object, or `Null`.
 fn condition<'a>(object: &'a Value, name: &str) -> &'a Value {
-    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.find(|it| it["type"] == name).unwrap_or(&Value::Null)
+    let mut conditions = object["status"]["conditions"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    conditions
+        .find(|it| it["type"] == name)
+        .unwrap_or(&Value::Null)
 }
 
 fn has_message(object: &Value, name: &str, text: &str) -> bool {
-    condition(object, name)["message"].as_str().is_some_and(|message| message.contains(text))
+    condition(object, name)["message"]
+        .as_str()
+        .is_some_and(|message| message.contains(text))
 }
 
 fn object(name: &str, spec: &Value) -> Value {
@@ -128,14 +143,28 @@ async fn pod_settings_are_limited() {
         (16, |len| json!({"pod": {"labels": map(len)}})),
         (63, |len| json!({"pod": {"labels": {"a": "x".repeat(len)}}})),
         (16, |len| json!({"pod": {"annotations": map(len)}})),
-        (2048, |len| json!({"pod": {"annotations": {"a": "x".repeat(len)}}})),
+        (
+            2048,
+            |len| json!({"pod": {"annotations": {"a": "x".repeat(len)}}}),
+        ),
         (16, |len| {
-            let env: Value = (0..len).map(|it| json!({"name": format!("V{it}")})).collect();
+            let env: Value = (0..len)
+                .map(|it| json!({"name": format!("V{it}")}))
+                .collect();
             json!({"pod": {"env": env}})
         }),
-        (128, |len| json!({"pod": {"env": [{"name": "x".repeat(len)}]}})),
-        (2048, |len| json!({"pod": {"env": [{"name": "A", "value": "x".repeat(len)}]}})),
-        (16, |len| json!({"pod": {"securityContext": {"supplementalGroups": vec![1; len]}}})),
+        (
+            128,
+            |len| json!({"pod": {"env": [{"name": "x".repeat(len)}]}}),
+        ),
+        (
+            2048,
+            |len| json!({"pod": {"env": [{"name": "A", "value": "x".repeat(len)}]}}),
+        ),
+        (
+            16,
+            |len| json!({"pod": {"securityContext": {"supplementalGroups": vec![1; len]}}}),
+        ),
         (4, |len| spread(&json!({}), len)),
         (4, |len| spread(&json!({"matchLabels": map(len)}), 1)),
         (16, |len| {
@@ -151,12 +180,20 @@ async fn pod_settings_are_limited() {
     };
     for (limit, spec) in limits {
         assert_eq!(check(spec(limit)).await, "");
-        assert!(check(spec(limit + 1)).await.contains(": Too "), "{}", spec(limit + 1));
+        assert!(
+            check(spec(limit + 1)).await.contains(": Too "),
+            "{}",
+            spec(limit + 1)
+        );
     }
     let terms = json!([{"topologyKey": "zone", "namespaceSelector": {}}]);
     let affinity =
         json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
-    assert!(check(json!({"pod": {"affinity": affinity}})).await.contains("unknown field"));
+    assert!(
+        check(json!({"pod": {"affinity": affinity}}))
+            .await
+            .contains("unknown field")
+    );
 }
 
 #[tokio::test]
@@ -167,22 +204,33 @@ async fn pod_with_every_setting_is_restricted() {
         json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
     let namespaces = Api::<Namespace>::all(env.client.clone());
     namespaces
-        .patch(&env.namespace, &PatchParams::default(), &Patch::Merge(enforce))
+        .patch(
+            &env.namespace,
+            &PatchParams::default(),
+            &Patch::Merge(enforce),
+        )
         .await
         .unwrap();
     let class = serde_json::from_value(json!({"metadata": {"name": "events"}, "value": 1}));
     let classes = Api::<PriorityClass>::all(env.client.clone());
-    classes.create(&PostParams::default(), &class.unwrap()).await.unwrap();
+    classes
+        .create(&PostParams::default(), &class.unwrap())
+        .await
+        .unwrap();
     let (_, writer) = sample(&Path::new(SAMPLES).join("accept/writer-pod-settings.yaml"));
     env.create::<Writer>(writer).await;
     let _operator = start_operator(&env, &directory);
 
     let missing = "Missing Secret restricted/proxy with the key \"url\"";
     wait_for::<Writer>(&env, "billing", |it| has_message(it, "Ready", missing)).await;
-    env.create::<Secret>(json!({"metadata": {"name": "proxy"}, "stringData": {"url": "x"}})).await;
+    env.create::<Secret>(json!({"metadata": {"name": "proxy"}, "stringData": {"url": "x"}}))
+        .await;
     let set = wait_for::<StatefulSet>(&env, "billing-writer", |_| true).await;
     let account = json!(env.get::<ServiceAccount>("billing-writer").await);
-    assert_eq!(account["metadata"]["annotations"]["azure.workload.identity/client-id"], "1234");
+    assert_eq!(
+        account["metadata"]["annotations"]["azure.workload.identity/client-id"],
+        "1234"
+    );
 
     // These are the additions of the StatefulSet controller.
     let mut pod = set["spec"]["template"].clone();
@@ -190,10 +238,15 @@ async fn pod_with_every_setting_is_restricted() {
     let data = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
     pod["spec"]["volumes"].as_array_mut().unwrap().push(data);
     let pods = env.api::<Pod>();
-    let create =
-        async |pod: Value| pods.create(&DRY_RUN, &serde_json::from_value(pod).unwrap()).await;
+    let create = async |pod: Value| {
+        pods.create(&DRY_RUN, &serde_json::from_value(pod).unwrap())
+            .await
+    };
     let admitted = json!(create(pod.clone()).await.unwrap());
-    assert_eq!(admitted["metadata"]["labels"]["azure.workload.identity/use"], "true");
+    assert_eq!(
+        admitted["metadata"]["labels"]["azure.workload.identity/use"],
+        "true"
+    );
     assert_eq!(admitted["spec"]["priority"], 1);
     pod["spec"]["securityContext"]["runAsUser"] = json!(0);
     let error = create(pod).await.unwrap_err().to_string();
@@ -206,10 +259,12 @@ async fn template_of_refused_pods_is_not_applied() {
     let _exclusive = WEBHOOK_LOCK.write().await;
     let (env, directory) = (new_env("refused-pods").await, TestDir::new().unwrap());
     let _operator = start_operator(&env, &directory);
-    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}}))).await;
+    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}})))
+        .await;
     let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
     let apply = async |image: &str| {
-        env.patch::<Writer>("a", json!({"spec": {"image": image, "pod": null}})).await;
+        env.patch::<Writer>("a", json!({"spec": {"image": image, "pod": null}}))
+            .await;
         let is_applied =
             |it: &Value| it["spec"]["template"]["spec"]["containers"][0]["image"] == image;
         wait_for::<StatefulSet>(&env, "a-writer", is_applied).await;
@@ -219,14 +274,23 @@ async fn template_of_refused_pods_is_not_applied() {
         let before = json!(env.get::<StatefulSet>("a-writer").await);
         env.patch::<Writer>("a", json!({"spec": spec})).await;
         let writer = wait_for::<Writer>(&env, "a", |it| has_message(it, "Stalled", cause)).await;
-        assert_eq!(condition(&writer, "Stalled")["reason"], "RefusedByAPIServer");
-        assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], before["spec"]);
+        assert_eq!(
+            condition(&writer, "Stalled")["reason"],
+            "RefusedByAPIServer"
+        );
+        assert_eq!(
+            json!(env.get::<StatefulSet>("a-writer").await)["spec"],
+            before["spec"]
+        );
     };
 
     // The name of an existing Pod hides no refusal, and is none itself.
     let mut pod = set["spec"]["template"].clone();
     pod["metadata"]["name"] = json!("a-writer-0");
-    pod["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "data", "emptyDir": {}}));
+    pod["spec"]["volumes"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({"name": "data", "emptyDir": {}}));
     env.create::<Pod>(pod).await;
     let class = json!({"pod": {"priorityClassName": "missing"}});
     refuse(class, "no PriorityClass with name missing").await;
@@ -234,7 +298,8 @@ async fn template_of_refused_pods_is_not_applied() {
 
     // The test plays the quota controller. The Pod has used up the quota.
     let full = json!({"pods": "1", "limits.memory": "1Gi"});
-    env.create::<ResourceQuota>(object("tight", &json!({"hard": full}))).await;
+    env.create::<ResourceQuota>(object("tight", &json!({"hard": full})))
+        .await;
     let status = Patch::Merge(json!({"status": {"hard": full, "used": full}}));
     env.api::<ResourceQuota>()
         .patch_status("tight", &PatchParams::default(), &status)
@@ -245,12 +310,21 @@ async fn template_of_refused_pods_is_not_applied() {
             "serviceAccountName": "a-writer",
             "containers": [{"name": "b", "image": "b", "resources": {"limits": {"memory": "1Mi"}}}],
         }});
-        let created = env.api::<Pod>().create(&DRY_RUN, &serde_json::from_value(pod)?).await;
+        let created = env
+            .api::<Pod>()
+            .create(&DRY_RUN, &serde_json::from_value(pod)?)
+            .await;
         Ok(created.is_err_and(|error| error.to_string().contains("exceeded quota")))
     };
-    wait_until("the quota applies", DEADLINE, quota_applies).await.unwrap();
+    wait_until("the quota applies", DEADLINE, quota_applies)
+        .await
+        .unwrap();
     apply("other:2").await;
-    refuse(json!({"resources": {"limits": {"memory": "2Gi"}}}), "exceeded quota: tight").await;
+    refuse(
+        json!({"resources": {"limits": {"memory": "2Gi"}}}),
+        "exceeded quota: tight",
+    )
+    .await;
     env.delete::<Pod>("a-writer-0").await;
     env.delete::<Writer>("a").await;
 }
@@ -264,26 +338,49 @@ async fn service_account_must_opt_in() {
     let stalled = async |text: &str| {
         wait_for::<Writer>(&env, "a", |it| has_message(it, "Stalled", text)).await;
     };
-    env.create::<ServiceAccount>(account("pyramid-operator", Some("true"))).await;
-    env.create::<ServiceAccount>(account("cloud", Some("false"))).await;
+    env.create::<ServiceAccount>(account("pyramid-operator", Some("true")))
+        .await;
+    env.create::<ServiceAccount>(account("cloud", Some("false")))
+        .await;
     let pod = json!({"serviceAccountName": "pyramid-operator"});
-    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}, "pod": pod}))).await;
+    env.create::<Writer>(object(
+        "a",
+        &json!({"objectStore": {"bucket": "abc"}, "pod": pod}),
+    ))
+    .await;
     stalled("belongs to the operator").await;
-    env.patch::<Writer>("a", json!({"spec": {"pod": {"serviceAccountName": "cloud"}}})).await;
+    env.patch::<Writer>(
+        "a",
+        json!({"spec": {"pod": {"serviceAccountName": "cloud"}}}),
+    )
+    .await;
     stalled("does not allow Writers").await;
     assert_eq!(env.get::<StatefulSet>("a-writer").await, None);
 
-    env.patch::<ServiceAccount>("cloud", account("cloud", Some("true"))).await;
+    env.patch::<ServiceAccount>("cloud", account("cloud", Some("true")))
+        .await;
     let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
-    assert_eq!(set["spec"]["template"]["spec"]["serviceAccountName"], "cloud");
+    assert_eq!(
+        set["spec"]["template"]["spec"]["serviceAccountName"],
+        "cloud"
+    );
     wait_for::<Writer>(&env, "a", |it| condition(it, "Stalled").is_null()).await;
 
-    env.patch::<ServiceAccount>("cloud", account("cloud", None)).await;
+    env.patch::<ServiceAccount>("cloud", account("cloud", None))
+        .await;
     stalled("does not allow Writers").await;
-    let changed = env.patch::<Writer>("a", json!({"spec": {"image": "other:1"}})).await;
+    let changed = env
+        .patch::<Writer>("a", json!({"spec": {"image": "other:1"}}))
+        .await;
     let generation = json!(changed.metadata.generation);
-    wait_for::<Writer>(&env, "a", |it| it["status"]["observedGeneration"] == generation).await;
-    assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], set["spec"]);
+    wait_for::<Writer>(&env, "a", |it| {
+        it["status"]["observedGeneration"] == generation
+    })
+    .await;
+    assert_eq!(
+        json!(env.get::<StatefulSet>("a-writer").await)["spec"],
+        set["spec"]
+    );
     env.delete::<Writer>("a").await;
 }
 
@@ -303,10 +400,16 @@ async fn paused_writer_renews_but_applies_nothing() {
 
     let restart = json!({"spec": {"pod": {"annotations": {"restartedAt": "now"}}}});
     let generation = json!(env.patch::<Writer>("a", restart).await.metadata.generation);
-    wait_for::<Writer>(&env, "a", |it| it["status"]["observedGeneration"] == generation).await;
+    wait_for::<Writer>(&env, "a", |it| {
+        it["status"]["observedGeneration"] == generation
+    })
+    .await;
     env.delete::<Secret>("a-writer-tls").await;
     wait_for::<Secret>(&env, "a-writer-tls", |_| true).await;
-    assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], set["spec"]);
+    assert_eq!(
+        json!(env.get::<StatefulSet>("a-writer").await)["spec"],
+        set["spec"]
+    );
 
     env.patch::<Writer>("a", paused(None)).await;
     let is_restarted =
@@ -332,12 +435,20 @@ async fn subscription_reports_unknown_lag_and_its_parking_target() {
         wait_for::<Subscription>(&env, "a", is_expected).await
     };
     wait_for_parking("ParkingTargetNotFound").await;
-    env.create::<Stream>(object("parked", &json!({"writerRef": {"name": "none"}}))).await;
+    env.create::<Stream>(object("parked", &json!({"writerRef": {"name": "none"}})))
+        .await;
     let found = wait_for_parking("StreamNotReady").await;
     assert_eq!(found["status"]["streamCount"], 0);
-    assert_eq!([&found["status"]["lagRecords"], &found["status"]["lagSeconds"]], [&Value::Null; 2]);
+    assert_eq!(
+        [
+            &found["status"]["lagRecords"],
+            &found["status"]["lagSeconds"]
+        ],
+        [&Value::Null; 2]
+    );
 
-    env.patch::<Subscription>("a", json!({"spec": {"onReject": null}})).await;
+    env.patch::<Subscription>("a", json!({"spec": {"onReject": null}}))
+        .await;
     let is_selected =
         |it: &Value| condition(it, "ParkingReady").is_null() && it["status"]["streamCount"] == 1;
     wait_for::<Subscription>(&env, "a", is_selected).await;
@@ -354,11 +465,21 @@ async fn server_side_apply_keeps_the_skips_of_others() {
             "metadata": {"name": "a"}, "spec": {"streams": [{"name": "a"}]}});
         json_patch::merge(&mut manifest, &json!({"spec": {"skips": skips}}));
         let (params, manifest) = (PatchParams::apply("git").force(), Patch::Apply(manifest));
-        let applied = env.api::<Subscription>().patch("a", &params, &manifest).await.unwrap();
-        applied.spec.skips.iter().map(|skip| skip.offset).collect::<Vec<_>>()
+        let applied = env
+            .api::<Subscription>()
+            .patch("a", &params, &manifest)
+            .await
+            .unwrap();
+        applied
+            .spec
+            .skips
+            .iter()
+            .map(|skip| skip.offset)
+            .collect::<Vec<_>>()
     };
     sync(None).await;
-    env.patch::<Subscription>("a", json!({"spec": {"skips": [skip(1)]}})).await;
+    env.patch::<Subscription>("a", json!({"spec": {"skips": [skip(1)]}}))
+        .await;
     assert_eq!(sync(None).await, [1]);
     assert_eq!(sync(Some(json!([skip(2)]))).await, [1, 2]);
 }
@@ -369,22 +490,39 @@ async fn release_check_ends_when_the_key_exists() {
     let (env, directory) = (new_env("release-check").await, TestDir::new().unwrap());
     let check = async |settings: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-operator"));
-        command.env("KUBECONFIG", env.server.kubeconfig()).kill_on_drop(true);
-        command.args(["--pod-namespace", &env.namespace, "--pod-name=a", "--check-release=a"]);
-        let output = command.arg("--settings").arg(directory.join(settings)).output();
+        command
+            .env("KUBECONFIG", env.server.kubeconfig())
+            .kill_on_drop(true);
+        command.args([
+            "--pod-namespace",
+            &env.namespace,
+            "--pod-name=a",
+            "--check-release=a",
+        ]);
+        let output = command
+            .arg("--settings")
+            .arg(directory.join(settings))
+            .output();
         timeout(DEADLINE, output).await.unwrap().unwrap()
     };
-    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}}))).await;
+    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}})))
+        .await;
     let _operator = start_operator(&env, &directory);
     let accepted = check("settings.yaml").await;
     assert!(accepted.status.success(), "{accepted:?}");
     assert!(env.get::<Secret>("a-writer-kek").await.is_some());
     let writer = json!(env.get::<Writer>("a").await);
-    assert_eq!(condition(&writer, "KeyBackedUp")["reason"], "BackupUnconfirmed");
+    assert_eq!(
+        condition(&writer, "KeyBackedUp")["reason"],
+        "BackupUnconfirmed"
+    );
 
     fs::write(directory.join("invalid.yaml"), "unknown: 1").unwrap();
     let refused = check("invalid.yaml").await;
     let error = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && error.contains("refuses the chart values"), "{error}");
+    assert!(
+        !refused.status.success() && error.contains("refuses the chart values"),
+        "{error}"
+    );
     env.delete::<Writer>("a").await;
 }

@@ -37,7 +37,9 @@ impl GrpcClient {
         // Keep-alive pings are disabled: some gRPC servers close idle connections that ping them,
         // and the exit of a local process is detected immediately anyway.
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        let endpoint = endpoint.map_err(|_| InvalidTarget)?.connect_timeout(CONNECT_TIMEOUT);
+        let endpoint = endpoint
+            .map_err(|_| InvalidTarget)?
+            .connect_timeout(CONNECT_TIMEOUT);
         let address: Arc<str> = address.into();
         let to = Arc::clone(&address);
         let connector = tower::service_fn(move |_: Uri| {
@@ -54,7 +56,9 @@ impl GrpcClient {
 
     pub(super) async fn push(&self, request: pb::PushRequest) -> Result<pb::PushResponse, Error> {
         let response = self.client.clone().push(request).await;
-        response.map(tonic::Response::into_inner).map_err(|status| self.error(&status))
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.error(&status))
     }
 
     fn error(&self, status: &Status) -> Error {
@@ -62,14 +66,24 @@ impl GrpcClient {
         // Only a status that was generated locally, for a transport failure, has a source.
         if std::error::Error::source(status).is_none() {
             let message = truncate_reason(status.message().to_owned());
-            let advice = if is_too_large(status) { TOO_LARGE } else { SEE_LOG };
+            let advice = if is_too_large(status) {
+                TOO_LARGE
+            } else {
+                SEE_LOG
+            };
             let status = format!("{:?}", status.code());
-            return Error::Failed { address, status, message, advice };
+            return Error::Failed {
+                address,
+                status,
+                message,
+                advice,
+            };
         }
         match root_cause(status) {
-            cause if cause.contains(NOT_HTTP2) => {
-                Error::OtherProtocol { address, expected: "gRPC" }
-            }
+            cause if cause.contains(NOT_HTTP2) => Error::OtherProtocol {
+                address,
+                expected: "gRPC",
+            },
             message if is_connect_error(status) => Error::Unreachable { address, message },
             message => Error::Disconnected { address, message },
         }
@@ -79,14 +93,21 @@ impl GrpcClient {
 /// Returns whether an error or one of its causes is a refused or timed-out connection attempt.
 fn is_connect_error(error: &(dyn std::error::Error + 'static)) -> bool {
     error.is::<tonic::ConnectError>()
-        || error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::TimedOut)
+        || error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|it| it.kind() == io::ErrorKind::TimedOut)
         || error.source().is_some_and(is_connect_error)
 }
 
 /// Returns whether a gRPC library refused a message because of its size. Applications use the same
 /// codes for quotas, so only the text can tell.
 fn is_too_large(status: &Status) -> bool {
-    let texts = ["larger than max", "exceeds maximum size", "exceeds the maximum", "too large"];
+    let texts = [
+        "larger than max",
+        "exceeds maximum size",
+        "exceeds the maximum",
+        "too large",
+    ];
     matches!(status.code(), Code::ResourceExhausted | Code::OutOfRange)
         && status.message().contains("message")
         && texts.iter().any(|text| status.message().contains(text))
@@ -116,7 +137,9 @@ mod tests {
         ] {
             assert!(is_too_large(&status), "{status}");
         }
-        assert!(!is_too_large(&Status::resource_exhausted("too many messages")));
+        assert!(!is_too_large(&Status::resource_exhausted(
+            "too many messages"
+        )));
         assert!(!is_too_large(&Status::internal("message too large")));
     }
 }

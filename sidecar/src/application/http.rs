@@ -90,7 +90,10 @@ impl StringShortener {
 fn close_string(json: &mut Vec<u8>, start: usize) {
     json.push(b'"');
     // This ends at the latest with the empty string.
-    while json.get(start..).is_some_and(|text| serde_json::from_slice::<String>(text).is_err()) {
+    while json
+        .get(start..)
+        .is_some_and(|text| serde_json::from_slice::<String>(text).is_err())
+    {
         json.truncate(json.len() - 2);
         json.push(b'"');
     }
@@ -98,7 +101,9 @@ fn close_string(json: &mut Vec<u8>, start: usize) {
 
 pub(super) fn encode(request: &pb::PushRequest) -> Result<Bytes, Error> {
     let push = JsonPush::try_from(request).map_err(|_| Error::Corrupt)?;
-    serde_json::to_vec(&push).map(Bytes::from).map_err(|_| Error::Corrupt)
+    serde_json::to_vec(&push)
+        .map(Bytes::from)
+        .map_err(|_| Error::Corrupt)
 }
 
 impl HttpClient {
@@ -110,37 +115,69 @@ impl HttpClient {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(Connector { connect, address: target.address.as_str().into() });
-        Ok(Self { client, uri: target.to_string().parse().map_err(|_| InvalidTarget)?, counter })
+            .build(Connector {
+                connect,
+                address: target.address.as_str().into(),
+            });
+        Ok(Self {
+            client,
+            uri: target.to_string().parse().map_err(|_| InvalidTarget)?,
+            counter,
+        })
     }
 
     pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
         let mut request = Request::new(Full::new(body));
         (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.uri.clone());
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        request.headers_mut().insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
-        let response = self.client.request(request).await.map_err(|error| self.error(&error))?;
+        request
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request
+            .headers_mut()
+            .insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
+        let response = self
+            .client
+            .request(request)
+            .await
+            .map_err(|error| self.error(&error))?;
         let (head, mut frames) = response.into_parts();
         let (mut body, mut shortener) = (Vec::new(), StringShortener::default());
         while body.len() < RESPONSE_BYTES_MAX
             && let Some(frame) = frames.frame().await
         {
-            let data = frame.map_err(|error| self.error(&error))?.into_data().unwrap_or_default();
+            let data = frame
+                .map_err(|error| self.error(&error))?
+                .into_data()
+                .unwrap_or_default();
             if head.status == StatusCode::UNPROCESSABLE_ENTITY {
                 shortener.extend(&mut body, &data);
             } else {
                 body.extend(data);
             }
         }
-        let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let retry_after = head
+            .headers
+            .get(RETRY_AFTER)
+            .and_then(|value| value.to_str().ok());
         match interpret(head.status, retry_after, &body) {
-            Ok(result) => Ok(pb::PushResponse { result: Some(result) }),
+            Ok(result) => Ok(pb::PushResponse {
+                result: Some(result),
+            }),
             Err(advice) => {
                 let text = String::from_utf8_lossy(&body);
                 let words: Vec<_> = text.split_whitespace().collect();
-                let message = if words.is_empty() { "no body".to_owned() } else { words.join(" ") };
+                let message = if words.is_empty() {
+                    "no body".to_owned()
+                } else {
+                    words.join(" ")
+                };
                 let (address, status) = (self.uri.to_string(), status_text(head.status, &message));
-                Err(Error::Failed { address, status, message: truncate_reason(message), advice })
+                Err(Error::Failed {
+                    address,
+                    status,
+                    message: truncate_reason(message),
+                    advice,
+                })
             }
         }
     }
@@ -149,12 +186,20 @@ impl HttpClient {
         // Many servers close each connection, so only a failure suggests a new process.
         self.counter.increment();
         let address = self.uri.to_string();
-        let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
+        let cause = error
+            .source()
+            .and_then(|cause| cause.downcast_ref::<hyper::Error>());
         if cause.is_some_and(hyper::Error::is_parse) {
-            return Error::OtherProtocol { address, expected: "HTTP/1.1" };
+            return Error::OtherProtocol {
+                address,
+                expected: "HTTP/1.1",
+            };
         }
         let message = root_cause(error);
-        if error.downcast_ref::<legacy::Error>().is_some_and(legacy::Error::is_connect) {
+        if error
+            .downcast_ref::<legacy::Error>()
+            .is_some_and(legacy::Error::is_connect)
+        {
             return Error::Unreachable { address, message };
         }
         Error::Disconnected { address, message }
@@ -163,8 +208,14 @@ impl HttpClient {
 
 /// Formats a status, without its name if the body repeats it.
 fn status_text(status: StatusCode, body: &str) -> String {
-    let is_repeated = status.canonical_reason().is_some_and(|name| body.starts_with(name));
-    if is_repeated { status.as_str().to_owned() } else { status.to_string() }
+    let is_repeated = status
+        .canonical_reason()
+        .is_some_and(|name| body.starts_with(name));
+    if is_repeated {
+        status.as_str().to_owned()
+    } else {
+        status.to_string()
+    }
 }
 
 /// Returns the result that a response stands for, or else advice for the application's developer.
@@ -174,7 +225,11 @@ pub(crate) fn interpret(
     body: &[u8],
 ) -> Result<PushResult, &'static str> {
     // Serde would also accept an array of the fields.
-    let body = if body.trim_ascii_start().starts_with(b"{") { body } else { b"" };
+    let body = if body.trim_ascii_start().starts_with(b"{") {
+        body
+    } else {
+        b""
+    };
     let stored = serde_json::from_slice::<StoredPosition>(body).ok();
     let stored = stored.map(|body| body.position.map(|token| pb::Position::from(token.0)));
     match (status.as_u16(), stored) {
@@ -193,8 +248,12 @@ pub(crate) fn interpret(
             })
             .map_err(|_| "to reject a record, return 422 with {\"offset\": N, \"reason\": TEXT}"),
         (429 | 503, _) => {
-            let seconds = retry_after.and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
-            Ok(PushResult::NotReady(pb::NotReady { retry_after_ms: seconds.saturating_mul(1_000) }))
+            let seconds = retry_after
+                .and_then(|text| text.parse::<u32>().ok())
+                .unwrap_or(0);
+            Ok(PushResult::NotReady(pb::NotReady {
+                retry_after_ms: seconds.saturating_mul(1_000),
+            }))
         }
         _ => Err(SEE_LOG),
     }
@@ -218,9 +277,12 @@ impl tower::Service<Uri> for Connector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let Self { connect, address } = self.clone();
-        Box::pin(
-            async move { Ok(TokioIo::new(Connection::new(connect.connect(&address).await?, ()))) },
-        )
+        Box::pin(async move {
+            Ok(TokioIo::new(Connection::new(
+                connect.connect(&address).await?,
+                (),
+            )))
+        })
     }
 }
 
@@ -229,23 +291,53 @@ mod tests {
     use super::*;
 
     fn result(status: u16, body: &str) -> Option<PushResult> {
-        interpret(StatusCode::from_u16(status).unwrap(), Some("2"), body.as_bytes()).ok()
+        interpret(
+            StatusCode::from_u16(status).unwrap(),
+            Some("2"),
+            body.as_bytes(),
+        )
+        .ok()
     }
 
     #[test]
     fn status_and_body_together_give_the_result() {
-        let at = Some(pb::Position { stream_id: 7, epoch: 1, offset: 3 });
-        let rejected = pb::Rejected { offset: 3, reason: "bad".to_owned() };
+        let at = Some(pb::Position {
+            stream_id: 7,
+            epoch: 1,
+            offset: 3,
+        });
+        let rejected = pb::Rejected {
+            offset: 3,
+            reason: "bad".to_owned(),
+        };
         for (status, body, expected) in [
-            (200, r#"{"position":"7:1:3"}"#, PushResult::Accepted(pb::Accepted { next: at })),
+            (
+                200,
+                r#"{"position":"7:1:3"}"#,
+                PushResult::Accepted(pb::Accepted { next: at }),
+            ),
             (
                 409,
                 r#"{"position":"7:1:3"}"#,
                 PushResult::WrongOffset(pb::WrongOffset { stored: at }),
             ),
-            (409, r#" {"position":null}"#, PushResult::WrongOffset(pb::WrongOffset::default())),
-            (422, r#"{"offset":3,"reason":"bad"}"#, PushResult::Rejected(rejected)),
-            (503, "", PushResult::NotReady(pb::NotReady { retry_after_ms: 2_000 })),
+            (
+                409,
+                r#" {"position":null}"#,
+                PushResult::WrongOffset(pb::WrongOffset::default()),
+            ),
+            (
+                422,
+                r#"{"offset":3,"reason":"bad"}"#,
+                PushResult::Rejected(rejected),
+            ),
+            (
+                503,
+                "",
+                PushResult::NotReady(pb::NotReady {
+                    retry_after_ms: 2_000,
+                }),
+            ),
         ] {
             assert_eq!(result(status, body), Some(expected));
         }
@@ -285,7 +377,10 @@ mod tests {
     /// Returns the reason of a rejection whose body arrives in small pieces.
     fn shortened(escaped_reason: &str) -> String {
         let (mut body, mut shortener) = (Vec::new(), StringShortener::default());
-        for data in format!(r#"{{"reason":"{escaped_reason}","offset":3}}"#).as_bytes().chunks(7) {
+        for data in format!(r#"{{"reason":"{escaped_reason}","offset":3}}"#)
+            .as_bytes()
+            .chunks(7)
+        {
             shortener.extend(&mut body, data);
         }
         assert!(body.len() < RESPONSE_BYTES_MAX);
@@ -300,9 +395,13 @@ mod tests {
         let longest = "x".repeat(STRING_BYTES_MAX);
         assert_eq!(shortened(&longest), longest);
         assert_eq!(shortened(&format!("{longest}y")), longest);
-        for (escaped, text) in
-            [("é", "é"), (r#"\""#, "\""), (r"\\", "\\"), (r"\u0000", "\0"), (r"\ud83d\ude00", "😀")]
-        {
+        for (escaped, text) in [
+            ("é", "é"),
+            (r#"\""#, "\""),
+            (r"\\", "\\"),
+            (r"\u0000", "\0"),
+            (r"\ud83d\ude00", "😀"),
+        ] {
             for padding in (0..12).map(|len| "x".repeat(len)) {
                 let reason = shortened(&format!("{padding}{}", escaped.repeat(STRING_BYTES_MAX)));
                 let kept = (STRING_BYTES_MAX - padding.len()) / escaped.len();
@@ -310,6 +409,9 @@ mod tests {
             }
         }
         assert_eq!(shortened(&"x".repeat(300_000)), longest);
-        assert_eq!(shortened(r"cut by the application \ud83d"), "cut by the application ");
+        assert_eq!(
+            shortened(r"cut by the application \ud83d"),
+            "cut by the application "
+        );
     }
 }

@@ -38,7 +38,11 @@ pub(super) async fn start(
     let limits = upload.limits();
     let share = limits.admit_append_call().await?;
     let (sender, responses) = mpsc::channel(append::Options::default().in_flight_max);
-    let mut call = AppendCall { sessions, in_flight: FuturesOrdered::new(), largest: None };
+    let mut call = AppendCall {
+        sessions,
+        in_flight: FuturesOrdered::new(),
+        largest: None,
+    };
     let mut task = JoinSet::new();
     task.spawn(async move {
         let (_busy, mut share) = (busy, share);
@@ -49,10 +53,14 @@ pub(super) async fn start(
     });
     let failure = async move {
         let ended = task.join_next().await?;
-        ended.unwrap_or_else(|error| Err(Status::internal(error.to_string()))).err()
+        ended
+            .unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+            .err()
     };
     let failure = stream::once(failure).filter_map(ready).map(Err);
-    Ok(Box::pin(ReceiverStream::new(responses).map(Ok).chain(failure)))
+    Ok(Box::pin(
+        ReceiverStream::new(responses).map(Ok).chain(failure),
+    ))
 }
 
 struct AppendCall {
@@ -79,12 +87,20 @@ impl AppendCall {
         call_share: &mut Share,
     ) -> Result<(), Status> {
         loop {
-            if self.largest.as_ref().is_some_and(|largest| largest.pool().is_contended()) {
+            if self
+                .largest
+                .as_ref()
+                .is_some_and(|largest| largest.pool().is_contended())
+            {
                 self.drain().await;
                 self.close_sessions();
             }
-            let client =
-                async { (responses.clone().reserve_owned().await, upload.wait_for_data().await) };
+            let client = async {
+                (
+                    responses.clone().reserve_owned().await,
+                    upload.wait_for_data().await,
+                )
+            };
             let reclaimed = async {
                 self.drain().await;
                 self.settle_during(call_share.reclaimed()).await;
@@ -94,7 +110,9 @@ impl AppendCall {
                 () = reclaimed => return Err(too_many_calls().into()),
                 next = client => next,
             };
-            let (Ok(slot), true) = (slot, has_data.map_err(Refusal::from)?) else { return Ok(()) };
+            let (Ok(slot), true) = (slot, has_data.map_err(Refusal::from)?) else {
+                return Ok(());
+            };
             let received = self.settle_during(upload.receive_message()).await;
             let (message, mut share) = received.map_err(|error| self.refuse_upload(error))?;
             let (stream, request) = decode(message).map_err(|error| {
@@ -112,7 +130,12 @@ impl AppendCall {
                 Err(refusal) => self.sessions.refuse(&stream, refusal)?,
             };
             self.in_flight.push_back(Box::pin(async move {
-                CompletedAppend { stream, result: pending.into_result().await, slot, share }
+                CompletedAppend {
+                    stream,
+                    result: pending.into_result().await,
+                    slot,
+                    share,
+                }
             }));
         }
     }
@@ -120,7 +143,11 @@ impl AppendCall {
     /// Records a request that was not received, and returns the refusal that ends the call.
     fn refuse_upload(&self, error: upload::Error) -> Refusal {
         let refusal = Refusal::from(error);
-        self.sessions.service.board.appends().record_refusal("", &refusal);
+        self.sessions
+            .service
+            .board
+            .appends()
+            .record_refusal("", &refusal);
         refusal
     }
 
@@ -146,15 +173,27 @@ impl AppendCall {
     /// Responds to all appends in flight. This method is cancel safe.
     async fn drain(&mut self) {
         while let Some(completed) = self.in_flight.next().await {
-            let CompletedAppend { stream, result, slot, share } = completed;
+            let CompletedAppend {
+                stream,
+                result,
+                slot,
+                share,
+            } = completed;
             if result.is_err() {
                 self.sessions.mark_refused(&stream);
             }
-            if share.bytes() > self.largest.as_ref().map_or(COVERED_SHARE_BYTES_MAX, Share::bytes) {
+            if share.bytes()
+                > self
+                    .largest
+                    .as_ref()
+                    .map_or(COVERED_SHARE_BYTES_MAX, Share::bytes)
+            {
                 self.largest = Some(share);
             }
             let result = result.map_or_else(AppendResult::Refused, AppendResult::Appended);
-            slot.send(pb::AppendResponse { result: Some(result) });
+            slot.send(pb::AppendResponse {
+                result: Some(result),
+            });
         }
     }
 
@@ -183,7 +222,10 @@ fn decode(
     }
     let request = pb::AppendRequest::decode(message)?;
     let has_records = request.has_records();
-    let checked = request.cursor.as_ref().map_or(Ok(()), |cursor| cursor.validate(has_records));
+    let checked = request
+        .cursor
+        .as_ref()
+        .map_or(Ok(()), |cursor| cursor.validate(has_records));
     Ok((stream, checked.map(|()| request)))
 }
 
@@ -198,6 +240,9 @@ mod tests {
         let field_15 = [0x78, 1];
         let message = [request("a", "x").encode_to_vec().as_slice(), &field_15].concat();
         let (stream, request) = decode(message.into()).unwrap();
-        assert_eq!((stream.as_str(), request.unwrap_err().reason()), ("a", pb::Reason::Invalid));
+        assert_eq!(
+            (stream.as_str(), request.unwrap_err().reason()),
+            ("a", pb::Reason::Invalid)
+        );
     }
 }

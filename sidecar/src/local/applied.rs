@@ -40,7 +40,12 @@ pub(super) async fn wait(
     service: &LocalService,
     request: pb::WaitAppliedRequest,
 ) -> Result<Position, Status> {
-    let pb::WaitAppliedRequest { stream, position, timeout_ms, key } = request;
+    let pb::WaitAppliedRequest {
+        stream,
+        position,
+        timeout_ms,
+        key,
+    } = request;
     let position = position.ok_or_else(|| invalid_argument("position is required"))?;
     let position =
         Position::try_from(position).map_err(|error| invalid_argument(&error.to_string()))?;
@@ -49,11 +54,20 @@ pub(super) async fn wait(
         return Err(invalid_argument("timeout_ms must be at most 60000"));
     }
     if key.len() > KEY_BYTES_MAX {
-        return Err(invalid_argument(&format!("the key exceeds {KEY_BYTES_MAX} bytes")));
+        return Err(invalid_argument(&format!(
+            "the key exceeds {KEY_BYTES_MAX} bytes"
+        )));
     }
     let stream = service.routes.borrow().qualified_name(&stream);
     let hash = (!key.is_empty()).then(|| KeyHash::of(&key));
-    Waiter { service, position, hash, reached: BTreeMap::new() }.run(&stream, timeout).await
+    Waiter {
+        service,
+        position,
+        hash,
+        reached: BTreeMap::new(),
+    }
+    .run(&stream, timeout)
+    .await
 }
 
 /// One call.
@@ -132,17 +146,29 @@ impl Waiter<'_> {
             };
             self.reached.insert(key, reached);
         }
-        self.reached.values().copied().min_by_key(|reached| reached.offset).ok_or_else(unassigned)
+        self.reached
+            .values()
+            .copied()
+            .min_by_key(|reached| reached.offset)
+            .ok_or_else(unassigned)
     }
 
     /// Returns the cursors that the call waits for. While the number of shards is being raised, the
     /// board has some of the old ones and some of the new ones.
     fn cursors(&self, statuses: &BTreeMap<SubscribedStream, PushStatus>) -> Vec<SubscribedStream> {
         // Shards are sorted by their number, so the last one of each subscription has the highest.
-        let last: BTreeMap<_, _> = statuses.keys().map(|key| (&key.subscription, key)).collect();
+        let last: BTreeMap<_, _> = statuses
+            .keys()
+            .map(|key| (&key.subscription, key))
+            .collect();
         let mut cursors = Vec::new();
         for key in last.into_values() {
-            let shards = key.cursor.shard.count().shards().filter(|shard| self.has_key(*shard));
+            let shards = key
+                .cursor
+                .shard
+                .count()
+                .shards()
+                .filter(|shard| self.has_key(*shard));
             cursors.extend(shards.map(|shard| key.with_shard(shard)));
         }
         cursors
@@ -186,8 +212,14 @@ impl Waiter<'_> {
 }
 
 fn describe(cursor: &Cursor, status: &PushStatus) -> String {
-    let at = status.accepted.map_or_else(|| "an unknown position".to_owned(), |it| it.to_string());
-    format!("{cursor} is at {at}, {} {}", status.state.name(), status.message)
+    let at = status
+        .accepted
+        .map_or_else(|| "an unknown position".to_owned(), |it| it.to_string());
+    format!(
+        "{cursor} is at {at}, {} {}",
+        status.state.name(),
+        status.message
+    )
 }
 
 /// The queries of all calls. A subscription's client is created by its first query.
@@ -200,7 +232,10 @@ pub(crate) struct PositionQueries {
 impl PositionQueries {
     /// Creates them with this transport to the applications.
     pub(crate) fn new(connect: Arc<dyn Connect>) -> Self {
-        Self { connect, by_subscription: Arc::default() }
+        Self {
+            connect,
+            by_subscription: Arc::default(),
+        }
     }
 }
 
@@ -213,7 +248,11 @@ impl fmt::Debug for PositionQueries {
 impl LocalService {
     /// Returns the querier for the current route of a subscription.
     fn querier(&self, subscription: &Arc<str>) -> Result<Arc<Querier>, String> {
-        let target = self.routes.borrow().delivery(subscription).map(|it| it.application.clone());
+        let target = self
+            .routes
+            .borrow()
+            .delivery(subscription)
+            .map(|it| it.application.clone());
         let target = target.ok_or_else(|| format!("{subscription} has no application"))?;
         let mut queriers = self.queries.by_subscription.lock();
         if let Some(querier) = queriers.get(subscription).filter(|it| it.target == target) {
@@ -221,8 +260,15 @@ impl LocalService {
         }
         let application = ApplicationClient::new(Arc::clone(&self.queries.connect), &target)
             .map_err(|error| error.to_string())?;
-        let state = QueryState { next_at: Instant::now(), responses: BTreeMap::new() };
-        let querier = Arc::new(Querier { target, application, state: state.into() });
+        let state = QueryState {
+            next_at: Instant::now(),
+            responses: BTreeMap::new(),
+        };
+        let querier = Arc::new(Querier {
+            target,
+            application,
+            state: state.into(),
+        });
         queriers.insert(Arc::clone(subscription), Arc::clone(&querier));
         Ok(querier)
     }
@@ -258,8 +304,12 @@ impl Querier {
         sleep_until(state.next_at).await;
         state.next_at = Instant::now() + QUERY_GAP;
         let result = cursor_request::query(&self.application, key, stream_id, QUERY_TIMEOUT).await;
-        state.responses.retain(|_, (at, _)| at.elapsed() < TIMEOUT_MAX);
-        state.responses.insert(key.cursor.clone(), (Instant::now(), result.clone()));
+        state
+            .responses
+            .retain(|_, (at, _)| at.elapsed() < TIMEOUT_MAX);
+        state
+            .responses
+            .insert(key.cursor.clone(), (Instant::now(), result.clone()));
         result
     }
 }

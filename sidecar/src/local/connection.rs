@@ -74,7 +74,10 @@ pub(super) struct Call {
 
 impl Activity {
     pub(super) fn new(limits: Arc<Limits>) -> Self {
-        Self { limits, requests: watch::Sender::new(0) }
+        Self {
+            limits,
+            requests: watch::Sender::new(0),
+        }
     }
 
     /// Admits a request, and limits the time and memory that the body of a gRPC call may take.
@@ -86,7 +89,10 @@ impl Activity {
         let (mut head, body) = request.into_parts();
         let is_http2 = head.version >= Version::HTTP_2;
         let head_bytes = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
-        let admit_call = || self.limits.admit_call(head_bytes + header_bytes(&head.headers));
+        let admit_call = || {
+            self.limits
+                .admit_call(head_bytes + header_bytes(&head.headers))
+        };
         let share = is_http2.then(admit_call).transpose()?;
         let name = head.uri.path().rsplit('/').next().unwrap_or_default();
         // The path of a stream ends with its name, which can be that of an operation.
@@ -105,7 +111,8 @@ impl Activity {
             body
         } else if name == "Append" {
             let parts = (Upload::grpc(body, Arc::clone(&self.limits)), self.busy());
-            head.extensions.insert(AppendBody(Arc::new(Mutex::new(Some(parts)))));
+            head.extensions
+                .insert(AppendBody(Arc::new(Mutex::new(Some(parts)))));
             Body::empty()
         } else {
             Upload::grpc(body, Arc::clone(&self.limits)).into_body()
@@ -130,7 +137,12 @@ impl Activity {
     /// to leave.
     pub(super) async fn drained(&self) {
         if self.is_busy() {
-            drop(self.requests.subscribe().wait_for(|requests| *requests == 0).await);
+            drop(
+                self.requests
+                    .subscribe()
+                    .wait_for(|requests| *requests == 0)
+                    .await,
+            );
             sleep(STALL_TIMEOUT).await;
         }
     }
@@ -151,7 +163,9 @@ impl Call {
     pub(super) fn finish(self, mut response: Response) -> Response {
         // This frees a connection without any risk for its client.
         if self.share.is_none() && self.limits.clients.is_contended() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let is_read = self.is_read && response.status().is_success();
         let guards = (self.share, is_read.then_some(self.busy));
@@ -177,7 +191,12 @@ pub(super) struct HeadTimeout {
 
 impl HeadTimeout {
     pub(super) fn new(io: AcceptedConnection, activity: Activity) -> Self {
-        Self { io, activity, is_http2: false, timer: None }
+        Self {
+            io,
+            activity,
+            is_http2: false,
+            timer: None,
+        }
     }
 }
 
@@ -193,8 +212,13 @@ impl AsyncRead for HeadTimeout {
         if this.is_http2 || this.activity.is_busy() {
             this.timer = None;
         } else if read.is_ready() {
-            this.timer.get_or_insert_with(|| Box::pin(sleep(HEAD_TIMEOUT)));
-        } else if this.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            this.timer
+                .get_or_insert_with(|| Box::pin(sleep(HEAD_TIMEOUT)));
+        } else if this
+            .timer
+            .as_mut()
+            .is_some_and(|timer| timer.as_mut().poll(cx).is_ready())
+        {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         read

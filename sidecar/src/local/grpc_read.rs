@@ -36,18 +36,25 @@ pub(super) fn respond(
     let mut read = LocalRead::open(service, request)?;
     let parts = stream::once(async move {
         let (first, rest) = match read.start().await {
-            Ok((at, start)) => (Item::Start(start), Some(read.into_parts(at, limit, GrpcFormat))),
+            Ok((at, start)) => (
+                Item::Start(start),
+                Some(read.into_parts(at, limit, GrpcFormat)),
+            ),
             Err(refusal) => (Item::Refused(refusal), None),
         };
         stream::iter([Ok(Bytes::from(encode(first)))]).chain(stream::iter(rest).flatten())
     });
     let mut trailers = HeaderMap::new();
     trailers.insert(tonic::Status::GRPC_STATUS, HeaderValue::from(0));
-    let frames =
-        parts.flatten().map_ok(Frame::data).chain(stream::iter([Ok(Frame::trailers(trailers))]));
+    let frames = parts
+        .flatten()
+        .map_ok(Frame::data)
+        .chain(stream::iter([Ok(Frame::trailers(trailers))]));
     let mut response = tonic::Response::new(stream::empty().boxed());
     let body = Body::new(StreamBody::new(frames));
-    response.extensions_mut().insert(ReadBody(Arc::new(Mutex::new(body))));
+    response
+        .extensions_mut()
+        .insert(ReadBody(Arc::new(Mutex::new(body))));
     Ok(response)
 }
 
@@ -66,7 +73,9 @@ fn encode(item: Item) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(5 + len);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
-    response.encode(&mut bytes).expect("a vector grows as needed");
+    response
+        .encode(&mut bytes)
+        .expect("a vector grows as needed");
     bytes
 }
 
@@ -106,7 +115,9 @@ impl Format for GrpcFormat {
     }
 
     fn caught_up(&self, next: Offset) -> Vec<u8> {
-        encode(Item::CaughtUp(pb::CaughtUp { next_offset: next.get() }))
+        encode(Item::CaughtUp(pb::CaughtUp {
+            next_offset: next.get(),
+        }))
     }
 
     fn failure(&self, refusal: Refusal) -> Vec<u8> {

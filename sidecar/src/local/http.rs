@@ -60,7 +60,9 @@ impl HttpApi {
     /// Returns the qualified name of the stream of an append, and its Writer.
     fn route(&self, stream: &str) -> Result<(String, Arc<Upstream>), Refusal> {
         check_name_len(stream)?;
-        self.service.route(stream).inspect_err(|it| self.service.record_refusal(stream, it))
+        self.service
+            .route(stream)
+            .inspect_err(|it| self.service.record_refusal(stream, it))
     }
 }
 
@@ -89,9 +91,16 @@ pub(super) fn router(
         .route("/v1/streams/{stream}/applied", get(wait_applied))
         .fallback(no_path)
         .method_not_allowed_fallback(no_method)
-        .layer(middleware::from_fn_with_state(Arc::from(hosts), refuse_forgery))
+        .layer(middleware::from_fn_with_state(
+            Arc::from(hosts),
+            refuse_forgery,
+        ))
         .layer(middleware::from_fn(close_after_unread_body))
-        .with_state(HttpApi { service, limits, sessions })
+        .with_state(HttpApi {
+            service,
+            limits,
+            sessions,
+        })
 }
 
 pub(super) fn refusal_response(refusal: Refusal) -> Response {
@@ -100,7 +109,10 @@ pub(super) fn refusal_response(refusal: Refusal) -> Response {
 
 /// Returns the total size of the names and values.
 pub(super) fn header_bytes(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
+    headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum()
 }
 
 /// Adds `Connection: close` to a response that is sent before the end of the request's body. The
@@ -112,9 +124,13 @@ async fn close_after_unread_body(request: Request, next: Next) -> Response {
     }
     let (set_read, mut read) = oneshot::channel();
     let at_end = async { set_read.send(()).ok().and(None) };
-    let mut response = next.run(request.map(|body| Body::new(body.with_trailers(at_end)))).await;
+    let mut response = next
+        .run(request.map(|body| Body::new(body.with_trailers(at_end))))
+        .await;
     if read.try_recv().is_err() {
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
@@ -127,14 +143,20 @@ async fn refuse_forgery(
     let denied = |text| Err(Refusal::new(Reason::Denied, text).into());
     let in_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
     let authority = request.uri().authority().cloned().or_else(in_header);
-    let host = authority.map(|it| it.host().to_ascii_lowercase()).unwrap_or_default();
+    let host = authority
+        .map(|it| it.host().to_ascii_lowercase())
+        .unwrap_or_default();
     if !net::is_loopback(&format!("{host}:0")) && !hosts.contains(&host) {
         return denied(
             "this Host is not allowed; use localhost or 127.0.0.1, or add it with `pyramid dev \
              --expose --allow-host`",
         );
     }
-    if request.headers().get(VERSION_HEADER).is_none_or(|version| version != VERSION) {
+    if request
+        .headers()
+        .get(VERSION_HEADER)
+        .is_none_or(|version| version != VERSION)
+    {
         return denied("every request needs the header `Pyramid-Version: 1`");
     }
     if header_bytes(request.headers()) > HEADERS_BYTES_MAX {
@@ -156,14 +178,29 @@ fn parse_header<T: FromStr>(
     expected: &str,
 ) -> Result<Option<T>, Problem> {
     let mut values = headers.get_all(name).iter();
-    let Some(value) = values.next() else { return Ok(None) };
-    let parsed = value.to_str().ok().and_then(|text| text.trim_matches('"').parse().ok());
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
+    let parsed = value
+        .to_str()
+        .ok()
+        .and_then(|text| text.trim_matches('"').parse().ok());
     let invalid = || Problem::invalid(format!("invalid header {name}; expected {expected}"));
-    parsed.filter(|_| values.next().is_none()).map(Some).ok_or_else(invalid)
+    parsed
+        .filter(|_| values.next().is_none())
+        .map(Some)
+        .ok_or_else(invalid)
 }
 
 fn token(stream_id: u64, epoch: u32, offset: u64) -> Option<PositionToken> {
-    pb::Position { stream_id, epoch, offset }.try_into().ok().map(PositionToken)
+    pb::Position {
+        stream_id,
+        epoch,
+        offset,
+    }
+    .try_into()
+    .ok()
+    .map(PositionToken)
 }
 
 async fn get_stream(
@@ -199,7 +236,11 @@ impl FromStr for ProducerToken {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (id, epoch) = text.split_once(':').unwrap_or_default();
-        Ok(Self(pb::Producer { id: id.parse()?, epoch: epoch.parse()?, sequence: 0 }))
+        Ok(Self(pb::Producer {
+            id: id.parse()?,
+            epoch: epoch.parse()?,
+            sequence: 0,
+        }))
     }
 }
 
@@ -219,29 +260,44 @@ const APPEND_HEADERS: [&str; 8] = [
 /// records.
 pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, Problem> {
     // A caller would rely on these to prevent a duplicate.
-    if let Some(name) =
-        ["if-none-match", "idempotency-key"].iter().find(|it| headers.contains_key(**it))
+    if let Some(name) = ["if-none-match", "idempotency-key"]
+        .iter()
+        .find(|it| headers.contains_key(**it))
     {
         let advice = "use If-Match, or Pyramid-Producer and Pyramid-Sequence";
-        return Err(Problem::invalid(format!("the header {name} is not supported; {advice}")));
+        return Err(Problem::invalid(format!(
+            "the header {name} is not supported; {advice}"
+        )));
     }
     // A misspelt condition must not become an append without one.
-    let mut names = headers.keys().filter_map(|name| name.as_str().strip_prefix("pyramid-"));
+    let mut names = headers
+        .keys()
+        .filter_map(|name| name.as_str().strip_prefix("pyramid-"));
     if let Some(name) = names.find(|it| !APPEND_HEADERS.contains(it) && !it.starts_with("header-"))
     {
         let advice = "check its spelling, or use Pyramid-Header-NAME to store it with the records";
-        return Err(Problem::invalid(format!("an append has no header pyramid-{name}; {advice}")));
+        return Err(Problem::invalid(format!(
+            "an append has no header pyramid-{name}; {advice}"
+        )));
     }
     let expected: Option<PositionToken> = parse_header(headers, IF_MATCH.as_str(), "a position")?;
     let since: Option<PositionToken> =
         parse_header(headers, "pyramid-unchanged-since", "a position")?;
     let producer = parse_header(headers, "pyramid-producer", "the `producer` of a response")?;
-    let producer = match (producer, parse_header(headers, "pyramid-sequence", "a number")?) {
-        (Some(ProducerToken(producer)), Some(sequence)) => {
-            Some(pb::Producer { sequence, ..producer })
-        }
+    let producer = match (
+        producer,
+        parse_header(headers, "pyramid-sequence", "a number")?,
+    ) {
+        (Some(ProducerToken(producer)), Some(sequence)) => Some(pb::Producer {
+            sequence,
+            ..producer
+        }),
         (None, None) => None,
-        _ => return Err(Problem::invalid("Pyramid-Producer and Pyramid-Sequence need each other")),
+        _ => {
+            return Err(Problem::invalid(
+                "Pyramid-Producer and Pyramid-Sequence need each other",
+            ));
+        }
     };
     Ok(pb::AppendRequest {
         expected_next: expected.map(|at| at.0.into()),
@@ -286,9 +342,9 @@ async fn append(
     let (stream, (head, body)) = (stream?.0, request.into_parts());
     let mut upload = Upload::http(body, head.version, Arc::clone(&api.limits));
     let options = parse_query(&head.uri).and_then(|AppendQuery { key }| match key {
-        Some(_) => {
-            Err(Problem::invalid("an append has no parameter key; use the header Pyramid-Key"))
-        }
+        Some(_) => Err(Problem::invalid(
+            "an append has no parameter key; use the header Pyramid-Key",
+        )),
         None => append_options(&head.headers),
     });
     if options.is_err() {
@@ -303,15 +359,24 @@ async fn append(
         cursor.validate(records.is_some())?;
     } else if records.is_none() {
         if options != pb::AppendRequest::default() {
-            return Err(Problem::invalid("an empty batch cannot have a condition or a producer"));
+            return Err(Problem::invalid(
+                "an empty batch cannot have a condition or a producer",
+            ));
         }
         let nothing =
             json!({ "first_offset": null, "next_offset": null, "next": null, "duplicate": false });
         return Ok(Json(nothing));
     }
-    let cursor_value = options.cursor.as_ref().map(|update| cursor::to_json(&update.next));
+    let cursor_value = options
+        .cursor
+        .as_ref()
+        .map(|update| cursor::to_json(&update.next));
     let request = with_records(pb::AppendRequest { stream, ..options }, records);
-    let appended = api.sessions.append(upstream, request).await.map_err(strip_redirect)?;
+    let appended = api
+        .sessions
+        .append(upstream, request)
+        .await
+        .map_err(strip_redirect)?;
     let mut response = json!({
         "first_offset": appended.first_offset,
         "next_offset": appended.next_offset,
@@ -325,9 +390,15 @@ async fn append(
 }
 
 fn with_records(request: pb::AppendRequest, records: Option<Records>) -> pb::AppendRequest {
-    let Some(records) = records else { return request };
+    let Some(records) = records else {
+        return request;
+    };
     let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
-    pb::AppendRequest { records, records_crc32c, ..request }
+    pb::AppendRequest {
+        records,
+        records_crc32c,
+        ..request
+    }
 }
 
 #[derive(Deserialize)]
@@ -344,16 +415,37 @@ async fn init_producer(
     path: PathResult<(String, String)>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
-    let ((stream, name), ProducerQuery { resume, allow_restart }) = (path?.0, parse_query(&uri)?);
+    let (
+        (stream, name),
+        ProducerQuery {
+            resume,
+            allow_restart,
+        },
+    ) = (path?.0, parse_query(&uri)?);
     let invalid = |_| Problem::invalid("invalid resume; expected the `producer` of a response");
-    let resume = resume.as_deref().map(ProducerToken::from_str).transpose().map_err(invalid)?;
+    let resume = resume
+        .as_deref()
+        .map(ProducerToken::from_str)
+        .transpose()
+        .map_err(invalid)?;
     let resume_id = resume.map(|token| token.0.id);
-    let request =
-        tonic::Request::new(pb::InitProducerRequest { stream, name, resume_id, allow_restart });
-    let pb::InitProducerResponse { id, epoch, next_sequence, existed, .. } =
-        api.service.init_producer(request).await?.into_inner();
+    let request = tonic::Request::new(pb::InitProducerRequest {
+        stream,
+        name,
+        resume_id,
+        allow_restart,
+    });
+    let pb::InitProducerResponse {
+        id,
+        epoch,
+        next_sequence,
+        existed,
+        ..
+    } = api.service.init_producer(request).await?.into_inner();
     let producer = format!("{id}:{epoch}");
-    Ok(Json(json!({ "producer": producer, "next_sequence": next_sequence, "existed": existed })))
+    Ok(Json(
+        json!({ "producer": producer, "next_sequence": next_sequence, "existed": existed }),
+    ))
 }
 
 #[derive(Deserialize)]
@@ -370,8 +462,16 @@ async fn wait_applied(
     stream: PathResult<String>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
-    let WaitQuery { position, timeout_ms, key } = parse_query(&uri)?;
-    let key = if key.is_some() { key::from_query(&uri)? } else { None };
+    let WaitQuery {
+        position,
+        timeout_ms,
+        key,
+    } = parse_query(&uri)?;
+    let key = if key.is_some() {
+        key::from_query(&uri)?
+    } else {
+        None
+    };
     let request = pb::WaitAppliedRequest {
         stream: stream?.0,
         position: Some(position.0.into()),
@@ -381,7 +481,9 @@ async fn wait_applied(
     match api.service.wait_applied(tonic::Request::new(request)).await {
         Ok(response) => {
             let at = response.into_inner().position.unwrap_or_default();
-            Ok(Json(json!({ "position": token(at.stream_id, at.epoch, at.offset) })))
+            Ok(Json(
+                json!({ "position": token(at.stream_id, at.epoch, at.offset) }),
+            ))
         }
         Err(status) if status.code() == Code::DeadlineExceeded => {
             Err(Problem::from(status).with_status(StatusCode::GATEWAY_TIMEOUT))

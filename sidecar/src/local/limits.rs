@@ -86,8 +86,14 @@ impl Limits {
     pub(super) async fn admit_connection(&self) -> Share {
         loop {
             let queued = self.clients.acquire(CONNECTION_BYTES, 0);
-            let share = timeout(CONNECTION_QUEUE_TIMEOUT, queued).await.ok().flatten();
-            let overdraw = || self.clients.try_acquire(CONNECTION_BYTES, CLIENTS_OVERDRAFT_BYTES);
+            let share = timeout(CONNECTION_QUEUE_TIMEOUT, queued)
+                .await
+                .ok()
+                .flatten();
+            let overdraw = || {
+                self.clients
+                    .try_acquire(CONNECTION_BYTES, CLIENTS_OVERDRAFT_BYTES)
+            };
             if let Some(share) = share.or_else(overdraw) {
                 return share;
             }
@@ -96,24 +102,38 @@ impl Limits {
 
     /// Admits an HTTP/2 call. It cannot wait, because its receive window would fill.
     pub(super) fn admit_call(&self, header_bytes: usize) -> Result<Share, Refusal> {
-        let share = self.clients.try_acquire(CALL_BYTES + header_bytes, CLIENTS_OVERDRAFT_BYTES);
+        let share = self
+            .clients
+            .try_acquire(CALL_BYTES + header_bytes, CLIENTS_OVERDRAFT_BYTES);
         share.ok_or_else(too_many_calls)
     }
 
     pub(super) async fn admit_append_call(&self) -> Result<Share, Refusal> {
-        self.clients.acquire(APPEND_CALL_BYTES, WINDOW_BYTES).await.ok_or_else(too_many_calls)
+        self.clients
+            .acquire(APPEND_CALL_BYTES, WINDOW_BYTES)
+            .await
+            .ok_or_else(too_many_calls)
     }
 
     pub(super) fn admit_wait(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        Arc::clone(&self.waits).try_acquire_owned().map_err(|_| too_many_calls())
+        Arc::clone(&self.waits)
+            .try_acquire_owned()
+            .map_err(|_| too_many_calls())
     }
 
     /// Returns the pool for an append of `len` bytes.
     pub(super) fn appends(&self, len: usize) -> &Arc<Pool> {
-        if len <= SMALL_APPEND_BYTES_MAX { &self.small_appends } else { &self.large_appends }
+        if len <= SMALL_APPEND_BYTES_MAX {
+            &self.small_appends
+        } else {
+            &self.large_appends
+        }
     }
 }
 
 pub(super) fn too_many_calls() -> Refusal {
-    Refusal::new(Reason::ResourceExhausted, "the pusher has too many open calls; retry")
+    Refusal::new(
+        Reason::ResourceExhausted,
+        "the pusher has too many open calls; retry",
+    )
 }

@@ -70,7 +70,10 @@ impl Pool {
             *used += if fits { bytes } else { 0 };
             fits
         });
-        fits.then(|| Share { pool: Arc::clone(self), bytes })
+        fits.then(|| Share {
+            pool: Arc::clone(self),
+            bytes,
+        })
     }
 
     /// Waits for `bytes`, or for the whole pool if it is smaller. The caller occupies
@@ -86,7 +89,9 @@ impl Pool {
         {
             return Some(share);
         }
-        let waiting = self.queue_bytes.try_acquire_many(waiting_bytes.try_into().ok()?);
+        let waiting = self
+            .queue_bytes
+            .try_acquire_many(waiting_bytes.try_into().ok()?);
         let _borrowed = match &waiting {
             Ok(_) => None,
             Err(_) => Some(self.lender.as_ref()?.lend(waiting_bytes)?),
@@ -94,8 +99,16 @@ impl Pool {
         let granted = async {
             let _first = self.queue.turn().await;
             self.used.send_modify(|used| *used += bytes);
-            let share = Share { pool: Arc::clone(self), bytes };
-            drop(self.used.subscribe().wait_for(|used| *used <= self.capacity).await);
+            let share = Share {
+                pool: Arc::clone(self),
+                bytes,
+            };
+            drop(
+                self.used
+                    .subscribe()
+                    .wait_for(|used| *used <= self.capacity)
+                    .await,
+            );
             share
         };
         timeout(QUEUE_TIMEOUT, granted).await.ok()
@@ -107,7 +120,12 @@ impl Pool {
 
     /// Waits until the pool is contended.
     pub(super) async fn contended(&self) {
-        drop(self.used.subscribe().wait_for(|used| *used > self.capacity).await);
+        drop(
+            self.used
+                .subscribe()
+                .wait_for(|used| *used > self.capacity)
+                .await,
+        );
     }
 }
 
@@ -168,11 +186,17 @@ mod tests {
         let _held = pool.acquire(6, 100).await.unwrap();
         let mut first = Box::pin(pool.acquire(11, 5));
         assert!((&mut first).now_or_never().is_none());
-        assert!(pool.acquire(1, 0).now_or_never().is_none(), "it must not overtake");
+        assert!(
+            pool.acquire(1, 0).now_or_never().is_none(),
+            "it must not overtake"
+        );
         assert!(pool.acquire(1, 1).await.is_none());
         assert_eq!(start.elapsed(), Duration::ZERO);
         assert!(first.await.is_none());
         assert_eq!(start.elapsed(), QUEUE_TIMEOUT);
-        assert!(pool.try_acquire(4, 0).is_some(), "a refused waiter holds nothing");
+        assert!(
+            pool.try_acquire(4, 0).is_some(),
+            "a refused waiter holds nothing"
+        );
     }
 }

@@ -43,14 +43,18 @@ impl TwoEndedQueue {
             }
             state.waiters.push_back(sender);
         }
-        turn.await.expect("the queue drops only the waiters that have left")
+        turn.await
+            .expect("the queue drops only the waiters that have left")
     }
 }
 
 impl QueueState {
     fn next_waiter(&mut self) -> Option<oneshot::Sender<Turn>> {
-        let next =
-            if self.is_newest_next { self.waiters.pop_back() } else { self.waiters.pop_front() };
+        let next = if self.is_newest_next {
+            self.waiters.pop_back()
+        } else {
+            self.waiters.pop_front()
+        };
         (self.is_taken, self.is_newest_next) = (next.is_some(), !self.is_newest_next);
         next
     }
@@ -59,7 +63,9 @@ impl QueueState {
 impl Drop for Turn {
     fn drop(&mut self) {
         while let Some(queue) = self.0.take() {
-            let Some(waiter) = queue.0.lock().next_waiter() else { return };
+            let Some(waiter) = queue.0.lock().next_waiter() else {
+                return;
+            };
             if let Err(mut refused) = waiter.send(Self(Some(queue))) {
                 self.0 = refused.0.take();
             }

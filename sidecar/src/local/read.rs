@@ -54,7 +54,11 @@ pub(crate) struct ReadResources {
 impl Default for ReadResources {
     fn default() -> Self {
         let budget = ByteBudget::new(u32::try_from(READS_BYTES_MAX).unwrap_or(u32::MAX));
-        Self { budget, slots: Arc::new(Semaphore::new(READS_MAX)), queue: TwoEndedQueue::default() }
+        Self {
+            budget,
+            slots: Arc::new(Semaphore::new(READS_MAX)),
+            queue: TwoEndedQueue::default(),
+        }
     }
 }
 
@@ -102,14 +106,22 @@ pub(super) struct ReadLimit {
 impl ReadLimit {
     pub(super) fn new(records: Option<u64>, bytes: Option<u64>) -> Self {
         let (records, bytes) = (records.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX));
-        Self { records, bytes, is_first: true }
+        Self {
+            records,
+            bytes,
+            is_first: true,
+        }
     }
 
     /// Counts an item if it fits. Otherwise the limit is exhausted.
     pub(super) fn admit(&mut self, records: u32, bytes: usize) -> bool {
         let (records, bytes) = (u64::from(records), bytes as u64);
         let fits = self.is_first || (records <= self.records && bytes <= self.bytes);
-        self.records = if fits { self.records.saturating_sub(records) } else { 0 };
+        self.records = if fits {
+            self.records.saturating_sub(records)
+        } else {
+            0
+        };
         (self.bytes, self.is_first) = (self.bytes.saturating_sub(bytes), false);
         fits
     }
@@ -141,22 +153,36 @@ impl LocalRead {
             budget: service.reads.budget.clone(),
             ..read_options(request)?
         };
-        let slot = Arc::clone(&service.reads.slots).try_acquire_owned().map_err(|_full| {
-            let message =
-                format!("this pusher already serves {READS_MAX} reads; close some, or retry");
-            Refusal::new(Reason::ResourceExhausted, message)
-        })?;
+        let slot = Arc::clone(&service.reads.slots)
+            .try_acquire_owned()
+            .map_err(|_full| {
+                let message =
+                    format!("this pusher already serves {READS_MAX} reads; close some, or retry");
+                Refusal::new(Reason::ResourceExhausted, message)
+            })?;
         let client = upstream.client.clone();
-        let (reader, queue) =
-            (Reader::new(client.clone(), options.clone()), service.reads.queue.clone());
-        Ok(Self { client, options, reader, slot, queue })
+        let (reader, queue) = (
+            Reader::new(client.clone(), options.clone()),
+            service.reads.queue.clone(),
+        );
+        Ok(Self {
+            client,
+            options,
+            reader,
+            slot,
+            queue,
+        })
     }
 
     /// Waits until the Writer has sent the start position.
     pub(super) async fn start(&mut self) -> Result<(Position, pb::ReadStart), Refusal> {
         while let Some(event) = self.reader.next().await {
-            if let ReadEvent::Started { position, first_offset, next_offset, is_stale } =
-                event.map_err(into_refusal)?
+            if let ReadEvent::Started {
+                position,
+                first_offset,
+                next_offset,
+                is_stale,
+            } = event.map_err(into_refusal)?
             {
                 let start = pb::ReadStart {
                     position: Some(position.into()),
@@ -178,7 +204,13 @@ impl LocalRead {
         limit: ReadLimit,
         format: F,
     ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<F> {
-        let Self { client, options, reader, slot, queue } = self;
+        let Self {
+            client,
+            options,
+            reader,
+            slot,
+            queue,
+        } = self;
         let (parts, receiver) = mpsc::channel(1);
         let sender = ResponseSender {
             client,
@@ -195,18 +227,21 @@ impl LocalRead {
         };
         let mut task = JoinSet::new();
         task.spawn(sender.run(reader));
-        stream::unfold((receiver, task, slot), async |(mut receiver, mut task, slot)| {
-            let part = match receiver.recv().await {
-                Some(part) => Ok(part),
-                None if task.join_next().await?.is_ok_and(|sent| sent.is_ok()) => return None,
-                None => {
-                    // The server flushes the last part while the body is not ready.
-                    yield_now().await;
-                    Err(io::ErrorKind::ConnectionAborted.into())
-                }
-            };
-            Some((part, (receiver, task, slot)))
-        })
+        stream::unfold(
+            (receiver, task, slot),
+            async |(mut receiver, mut task, slot)| {
+                let part = match receiver.recv().await {
+                    Some(part) => Ok(part),
+                    None if task.join_next().await?.is_ok_and(|sent| sent.is_ok()) => return None,
+                    None => {
+                        // The server flushes the last part while the body is not ready.
+                        yield_now().await;
+                        Err(io::ErrorKind::ConnectionAborted.into())
+                    }
+                };
+                Some((part, (receiver, task, slot)))
+            },
+        )
     }
 }
 
@@ -228,7 +263,9 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
         window_bytes: _,
     } = request;
     let invalid = |message| Refusal::new(Reason::Invalid, message);
-    let stream = stream.parse::<StreamName>().map_err(|error| invalid(error.to_string()))?;
+    let stream = stream
+        .parse::<StreamName>()
+        .map_err(|error| invalid(error.to_string()))?;
     let start = match start {
         Some(Start::Offset(offset)) => read::Start::Offset(Offset::new(offset)),
         Some(Start::TimeMs(time_ms)) => read::Start::TimeMs(time_ms),
@@ -238,12 +275,18 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
     };
     let invalid_id = || invalid("stream_id must be between 1 and 2^53 - 1".to_owned());
     Ok(read::Options {
-        stream_id: stream_id.map(|id| StreamId::new(id).ok_or_else(invalid_id)).transpose()?,
+        stream_id: stream_id
+            .map(|id| StreamId::new(id).ok_or_else(invalid_id))
+            .transpose()?,
         epoch,
         follow,
         max_records,
         max_bytes,
-        give_up_after: Some(if follow { FOLLOW_RETRY_TIMEOUT } else { READ_RETRY_TIMEOUT }),
+        give_up_after: Some(if follow {
+            FOLLOW_RETRY_TIMEOUT
+        } else {
+            READ_RETRY_TIMEOUT
+        }),
         ..read::Options::new(stream, start)
     })
 }
@@ -318,7 +361,11 @@ impl<F: Format> ResponseSender<F> {
 
     fn reopen(&mut self) -> Reader {
         self.waited = Duration::ZERO;
-        let Position { stream_id, epoch, offset } = self.position;
+        let Position {
+            stream_id,
+            epoch,
+            offset,
+        } = self.position;
         let options = read::Options {
             stream_id: Some(stream_id),
             epoch: Some(epoch),
@@ -364,11 +411,15 @@ impl<F: Format> ResponseSender<F> {
                          from the position you have reached",
                         position.epoch
                     );
-                    return Err(Interruption::Failed(Refusal::new(Reason::Unavailable, message)));
+                    return Err(Interruption::Failed(Refusal::new(
+                        Reason::Unavailable,
+                        message,
+                    )));
                 }
                 ReadEvent::Batches(batches) => self.send_records(batches).await?,
                 ReadEvent::CaughtUp(next) if !self.is_caught_up => {
-                    self.send_between_records(self.format.caught_up(next)).await?;
+                    self.send_between_records(self.format.caught_up(next))
+                        .await?;
                     self.is_caught_up = true;
                 }
                 ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_) => {}
@@ -381,7 +432,8 @@ impl<F: Format> ResponseSender<F> {
     /// beyond records that the client wants, so it is not reported.
     async fn send_progress(&mut self) -> Result<(), Interruption> {
         if self.progress_due.is_some() && !self.limit.is_exhausted() {
-            self.send_between_records(self.format.progress(self.position)).await?;
+            self.send_between_records(self.format.progress(self.position))
+                .await?;
         }
         self.progress_due = None;
         Ok(())
@@ -396,11 +448,20 @@ impl<F: Format> ResponseSender<F> {
 
     /// Sends small messages together, and large ones in several parts.
     async fn send_records(&mut self, batches: Batches) -> Result<(), Interruption> {
-        let Batches { batches, permit: _permit, .. } = batches;
+        let Batches {
+            batches,
+            permit: _permit,
+            ..
+        } = batches;
         let mut messages = self.format.clone().messages(batches, self.limit).peekable();
         while let Some(first) = messages.peek().filter(|_| !self.limit.is_exhausted()) {
-            let first = first.as_ref().map_err(|refusal| Interruption::Failed(refusal.clone()))?;
-            if self.partial.is_some_and(|partial| partial.len_bytes != first.bytes.len()) {
+            let first = first
+                .as_ref()
+                .map_err(|refusal| Interruption::Failed(refusal.clone()))?;
+            if self
+                .partial
+                .is_some_and(|partial| partial.len_bytes != first.bytes.len())
+            {
                 let refusal = Refusal::new(Reason::Internal, "a batch has changed its size");
                 return Err(Interruption::Failed(refusal));
             }
@@ -425,14 +486,20 @@ impl<F: Format> ResponseSender<F> {
         if part.len() + rest.len() <= PART_BYTES {
             part.extend_from_slice(rest);
             (self.position.offset, self.limit, self.partial) = (message.next, message.limit, None);
-            let due = || self.progress_due.unwrap_or_else(|| Instant::now() + PROGRESS_DELAY);
+            let due = || {
+                self.progress_due
+                    .unwrap_or_else(|| Instant::now() + PROGRESS_DELAY)
+            };
             self.progress_due = message.bytes.is_empty().then(due);
             return true;
         }
         if part.is_empty() {
             part.extend_from_slice(rest.get(..PART_BYTES).unwrap_or(rest));
             let (sent_bytes, len_bytes) = (sent_bytes + PART_BYTES, message.bytes.len());
-            self.partial = Some(PartialMessage { sent_bytes, len_bytes });
+            self.partial = Some(PartialMessage {
+                sent_bytes,
+                len_bytes,
+            });
         }
         false
     }

@@ -57,13 +57,23 @@ struct PooledSession {
 impl PooledSession {
     fn new(upstream: Arc<Upstream>) -> Self {
         let session = AppendSession::new(upstream.client.clone(), Options::default());
-        Self { session, upstream, append_count: 0, share: None }
+        Self {
+            session,
+            upstream,
+            append_count: 0,
+            share: None,
+        }
     }
 }
 
 impl SessionPool {
     pub(super) fn new(lender: Arc<Pool>, health: AppendHealth) -> Self {
-        Self { idle: Mutex::default(), released: Notify::new(), lender, health }
+        Self {
+            idle: Mutex::default(),
+            released: Notify::new(),
+            lender,
+            health,
+        }
     }
 
     /// Sends an append with a qualified stream name to `upstream`, and waits for its result.
@@ -101,7 +111,9 @@ impl SessionPool {
     /// Takes the session that was used last, so that surplus ones expire.
     fn take(&self, upstream: &Arc<Upstream>) -> Option<PooledSession> {
         let mut idle = self.idle.lock();
-        let index = idle.iter().rposition(|(_, it)| Arc::ptr_eq(&it.upstream, upstream))?;
+        let index = idle
+            .iter()
+            .rposition(|(_, it)| Arc::ptr_eq(&it.upstream, upstream))?;
         idle.remove(index).map(|(_, session)| session)
     }
 
@@ -109,7 +121,9 @@ impl SessionPool {
     fn release(&self, mut session: PooledSession) {
         // Borrowing again after each append returns the memory when its owners need it.
         drop(session.share.take());
-        let Some(share) = self.lender.lend(SESSION_BYTES) else { return };
+        let Some(share) = self.lender.lend(SESSION_BYTES) else {
+            return;
+        };
         session.share = Some(share);
         let mut idle = self.idle.lock();
         if idle.len() == IDLE_SESSIONS_MAX {

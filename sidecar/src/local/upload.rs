@@ -140,7 +140,9 @@ impl Upload {
     pub(super) async fn receive_message(&mut self) -> Result<(Bytes, Share), Error> {
         self.restart_timers();
         let (prefix, _) = self.receive(Some(PREFIX_LEN)).await?;
-        let [0, a, b, c, d] = prefix[..] else { return Err(Error::Malformed) };
+        let [0, a, b, c, d] = prefix[..] else {
+            return Err(Error::Malformed);
+        };
         let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
         let (bytes, share) = self.receive(Some(len)).await?;
         self.ensure_reserved(bytes, share).await
@@ -174,7 +176,9 @@ impl Upload {
         share: Share,
         request: &pb::AppendRequest,
     ) -> Result<Share, Error> {
-        let Some(cursor) = &request.cursor else { return Ok(share) };
+        let Some(cursor) = &request.cursor else {
+            return Ok(share);
+        };
         let len = request.encoded_len() + cursor.others.len() * OTHER_CURSOR_BYTES;
         if Self::fits_records(&share, len) {
             return Ok(share);
@@ -201,9 +205,16 @@ impl Upload {
         while self.data.is_empty() {
             let Some(frame) = self.body.frame().await else {
                 let is_cut = self.needs_end_stream && !self.body.is_end_stream();
-                return if is_cut { Err(Error::Stalled) } else { Ok(false) };
+                return if is_cut {
+                    Err(Error::Stalled)
+                } else {
+                    Ok(false)
+                };
             };
-            self.data = frame.map_err(|_| Error::Stalled)?.into_data().unwrap_or_default();
+            self.data = frame
+                .map_err(|_| Error::Stalled)?
+                .into_data()
+                .unwrap_or_default();
             self.progress_bytes += self.data.len();
         }
         Ok(true)

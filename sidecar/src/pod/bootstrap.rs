@@ -118,7 +118,10 @@ fn read_once(directory: &Path) -> Result<BootstrapConfig, Error> {
     let trust_bundle_pem = read_file(directory.join(TRUST_BUNDLE_KEY))?;
     let bootstrap = Bootstrap::from_json(&read_file(directory.join(BOOTSTRAP_KEY))?)?;
     bundle::fingerprints(&trust_bundle_pem)?;
-    Ok(BootstrapConfig { trust_bundle_pem, bootstrap })
+    Ok(BootstrapConfig {
+        trust_bundle_pem,
+        bootstrap,
+    })
 }
 
 fn read_file(path: PathBuf) -> Result<String, Error> {

@@ -23,7 +23,11 @@ pub struct Args {
     bootstrap: PathBuf,
 
     /// Service account token for the issuer. It is reread for each certificate.
-    #[arg(long, default_value = "/var/run/pyramid/token/token", value_name = "FILE")]
+    #[arg(
+        long,
+        default_value = "/var/run/pyramid/token/token",
+        value_name = "FILE"
+    )]
     token: PathBuf,
 
     /// In-memory directory that stores the key, certificate and trust bundle.
@@ -56,7 +60,12 @@ pub struct Args {
     local_listen: SocketAddr,
 
     /// Address for health checks and metrics. The default covers the pod's IPv4 and IPv6 addresses.
-    #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "[::]:7411", value_name = "ADDRESS")]
+    #[arg(
+        long,
+        env = "PYRAMID_OPS_LISTEN",
+        default_value = "[::]:7411",
+        value_name = "ADDRESS"
+    )]
     ops_listen: SocketAddr,
 
     /// Termination grace period of the pod, in seconds.
@@ -160,7 +169,9 @@ impl TryFrom<Args> for Config {
             }
         }
         if !args.local_listen.ip().is_loopback() {
-            return Err(Error::NotLoopback { address: args.local_listen });
+            return Err(Error::NotLoopback {
+                address: args.local_listen,
+            });
         }
         let subscriptions = parse_name_list(&args.subscriptions, SUBSCRIPTIONS_MAX)?;
         if let Some(text) = subscriptions.iter().find(|name| !is_object_name(name)) {
@@ -201,7 +212,10 @@ fn parse_name_list(text: &str, max: usize) -> Result<Vec<String>, Error> {
     }
     let names: Vec<String> = text.split(',').map(|name| name.trim().to_owned()).collect();
     if names.len() > max {
-        return Err(Error::TooMany { given: names.len(), max });
+        return Err(Error::TooMany {
+            given: names.len(),
+            max,
+        });
     }
     for (at, name) in names.iter().enumerate() {
         if names.iter().take(at).any(|before| before == name) {
@@ -219,9 +233,9 @@ fn is_object_name(text: &str) -> bool {
 
 fn is_stream_name(text: &str) -> bool {
     text == "*"
-        || text
-            .split_once('/')
-            .map_or(is_object_name(text), |(a, b)| is_object_name(a) && is_object_name(b))
+        || text.split_once('/').map_or(is_object_name(text), |(a, b)| {
+            is_object_name(a) && is_object_name(b)
+        })
 }
 
 #[cfg(test)]
@@ -262,7 +276,12 @@ mod tests {
             pod_timing: Timing::DEFAULT,
         };
         assert_eq!(config(&[]), Ok(expected.clone()));
-        let flags = ["--subscriptions", "a, b", "--append-streams", "orders,other/orders"];
+        let flags = [
+            "--subscriptions",
+            "a, b",
+            "--append-streams",
+            "orders,other/orders",
+        ];
         let more = ["--grace-seconds", "60", "--readiness", "CaughtUp"];
         let given = Config {
             subscriptions: vec!["a".to_owned(), "b".to_owned()],
@@ -280,35 +299,55 @@ mod tests {
     #[test]
     fn local_service_stays_on_loopback() {
         let address = "0.0.0.0:7410".parse().unwrap();
-        assert_eq!(config(&["--local-listen=0.0.0.0:7410"]), Err(Error::NotLoopback { address }));
+        assert_eq!(
+            config(&["--local-listen=0.0.0.0:7410"]),
+            Err(Error::NotLoopback { address })
+        );
     }
 
     #[test]
     fn names_are_validated() {
         let long = "n".repeat(NAME_LEN_MAX + 1);
         for text in ["A", "a/b", "a,,b", "*", &long] {
-            let wrong = text.split(',').find(|name| !is_object_name(name)).unwrap().to_owned();
+            let wrong = text
+                .split(',')
+                .find(|name| !is_object_name(name))
+                .unwrap()
+                .to_owned();
             let error = Err(Error::Subscription { text: wrong });
             assert_eq!(config(&["--subscriptions", text]), error);
         }
         assert!(config(&["--subscriptions", &long[1..]]).is_ok());
         for text in ["a/b/c", "/b", "a/", "A", "a/*"] {
-            let error = Err(Error::Append { text: text.to_owned() });
+            let error = Err(Error::Append {
+                text: text.to_owned(),
+            });
             assert_eq!(config(&["--append-streams", text]), error);
         }
         assert_eq!(config(&["--append-streams", "*"]).unwrap().append, ["*"]);
-        let twice = Err(Error::Duplicate { name: "a".to_owned() });
+        let twice = Err(Error::Duplicate {
+            name: "a".to_owned(),
+        });
         assert_eq!(config(&["--subscriptions", "a,b,a"]), twice);
     }
 
     #[test]
     fn pod_has_at_most_64_subscriptions_and_streams() {
-        let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
-        for (flag, max) in
-            [("--subscriptions", SUBSCRIPTIONS_MAX), ("--append-streams", APPEND_STREAMS_MAX)]
-        {
+        let names = |count: usize| {
+            (0..count)
+                .map(|n| n.to_string())
+                .collect::<Vec<_>>()
+                .join(",")
+        };
+        for (flag, max) in [
+            ("--subscriptions", SUBSCRIPTIONS_MAX),
+            ("--append-streams", APPEND_STREAMS_MAX),
+        ] {
             assert!(config(&[flag, &names(max)]).is_ok());
-            let error = Err(Error::TooMany { given: max + 1, max });
+            let error = Err(Error::TooMany {
+                given: max + 1,
+                max,
+            });
             assert_eq!(config(&[flag, &names(max + 1)]), error);
         }
     }

@@ -88,7 +88,10 @@ impl CertificateManager {
                             // The published `Tls` reloads the directory by itself.
                             current = Ok(issued);
                         }
-                        Err(IssueError { message, retry_after }) => {
+                        Err(IssueError {
+                            message,
+                            retry_after,
+                        }) => {
                             wait = backoff.next_jittered(&*self.entropy).max(retry_after);
                             if last_error != message {
                                 tracing::warn!(
@@ -110,7 +113,11 @@ impl CertificateManager {
 
     fn is_due(&self, current: Option<&CurrentCertificate>) -> bool {
         current.is_none_or(|current| {
-            current.tls.status().validity().is_due(current.renew_at_ms, self.clock.wall_ms())
+            current
+                .tls
+                .status()
+                .validity()
+                .is_due(current.renew_at_ms, self.clock.wall_ms())
         })
     }
 
@@ -125,7 +132,11 @@ impl CertificateManager {
         let (tls, bundle_pem, has_first_root) =
             opened.await.expect("reading a directory does not panic")?;
         let renew_at_ms = renewal_ms(tls.status().validity(), self.entropy.u64());
-        let mut current = CurrentCertificate { tls, bundle_pem, renew_at_ms };
+        let mut current = CurrentCertificate {
+            tls,
+            bundle_pem,
+            renew_at_ms,
+        };
         if !has_first_root {
             self.renew_soon(&mut current);
         }
@@ -134,7 +145,9 @@ impl CertificateManager {
 
     fn renew_soon(&self, current: &mut CurrentCertificate) {
         let spread = random_below(self.timing.spread, self.entropy.u64());
-        current.renew_at_ms = current.renew_at_ms.min(self.clock.wall_ms().saturating_add(spread));
+        current.renew_at_ms = current
+            .renew_at_ms
+            .min(self.clock.wall_ms().saturating_add(spread));
     }
 
     /// Obtains a certificate for a new key and writes both to the directory.
@@ -151,11 +164,20 @@ impl CertificateManager {
             connect: Arc::clone(&self.connect),
             clock: Arc::clone(&self.clock),
         };
-        let identity = issuer.issue_into(&self.directory, token).await.map_err(|error| {
-            IssueError { message: error_chain(&error), retry_after: error.retry_after() }
-        })?;
-        let current = self.open().await.map_err(|error| IssueError::new(error_chain(&error)))?;
-        let not_after = pyramid_tls::Timestamp { ms: current.tls.status().not_after_ms };
+        let identity = issuer
+            .issue_into(&self.directory, token)
+            .await
+            .map_err(|error| IssueError {
+                message: error_chain(&error),
+                retry_after: error.retry_after(),
+            })?;
+        let current = self
+            .open()
+            .await
+            .map_err(|error| IssueError::new(error_chain(&error)))?;
+        let not_after = pyramid_tls::Timestamp {
+            ms: current.tls.status().not_after_ms,
+        };
         tracing::info!(%identity, %not_after, "obtained a certificate");
         Ok(current)
     }
@@ -188,12 +210,17 @@ impl CertificateManager {
 fn renewal_ms(validity: Validity, random: u64) -> u64 {
     let renewal_ms = validity.renewal_ms();
     let left_ms = validity.not_after_ms.saturating_sub(renewal_ms);
-    renewal_ms + random.checked_rem(left_ms / JITTER_DIVISOR + 1).unwrap_or(0)
+    renewal_ms
+        + random
+            .checked_rem(left_ms / JITTER_DIVISOR + 1)
+            .unwrap_or(0)
 }
 
 /// Returns a random number of milliseconds, up to `most`.
 fn random_below(most: Duration, random: u64) -> u64 {
-    random.checked_rem(millis(most).saturating_add(1)).unwrap_or(0)
+    random
+        .checked_rem(millis(most).saturating_add(1))
+        .unwrap_or(0)
 }
 
 /// The maximum token size. Kubernetes tokens are about 1 kB.
@@ -210,7 +237,10 @@ struct IssueError {
 
 impl IssueError {
     fn new(message: String) -> Self {
-        Self { message, retry_after: Duration::ZERO }
+        Self {
+            message,
+            retry_after: Duration::ZERO,
+        }
     }
 }
 
@@ -232,12 +262,22 @@ mod tests {
     fn renewal_is_between_50_and_60_percent_of_lifetime() {
         const START_MS: u64 = 1_000_000;
         let not_before_ms = START_MS - millis(BACKDATED);
-        let validity = Validity { not_before_ms, not_after_ms: START_MS + 1_000 };
+        let validity = Validity {
+            not_before_ms,
+            not_after_ms: START_MS + 1_000,
+        };
         for (random, after_ms) in [(0, 500), (100, 600), (101, 500), (1_009, 600)] {
-            assert_eq!(renewal_ms(validity, random), START_MS + after_ms, "{random}");
+            assert_eq!(
+                renewal_ms(validity, random),
+                START_MS + after_ms,
+                "{random}"
+            );
         }
         // A certificate whose lifetime is shorter than its backdating is renewed when it expires.
-        let short = Validity { not_after_ms: START_MS - 1, ..validity };
+        let short = Validity {
+            not_after_ms: START_MS - 1,
+            ..validity
+        };
         assert_eq!(renewal_ms(short, 7), START_MS - 1);
     }
 }

@@ -48,12 +48,20 @@ impl HashedBatch {
             let (offset, key) = record?;
             let end = record_end(&batch.records, start).ok_or(batch::Error::Malformed)?;
             let shard = count.shard_of(KeyHash::of(key));
-            records.push(HashedRecord { shard, offset, bytes: start..end });
+            records.push(HashedRecord {
+                shard,
+                offset,
+                bytes: start..end,
+            });
             start = end;
         }
         let runs = records.chunk_by(|a, b| a.shard == b.shard).count();
         let buffered_bytes = batch.records.len() + runs * RUN_OVERHEAD_BYTES;
-        Ok(Self { batch, records, buffered_bytes })
+        Ok(Self {
+            batch,
+            records,
+            buffered_bytes,
+        })
     }
 
     pub(super) fn next_offset(&self) -> Offset {
@@ -71,17 +79,18 @@ impl HashedBatch {
     fn runs(&self, shard: Shard, from: Offset) -> impl Iterator<Item = Batch> {
         let skipped = self.records.partition_point(|record| record.offset < from);
         let (_, rest) = self.records.split_at(skipped);
-        rest.chunk_by(|a, b| a.shard == b.shard).filter_map(move |run| {
-            let (first, last) = (run.first().filter(|it| it.shard == shard)?, run.last()?);
-            let records = self.batch.records.slice(first.bytes.start..last.bytes.end);
-            Some(Batch {
-                base_offset: first.offset,
-                append_time_ms: self.batch.append_time_ms,
-                record_count: u32::try_from(run.len()).ok()?,
-                records_crc32c: crc32c(&records),
-                records,
+        rest.chunk_by(|a, b| a.shard == b.shard)
+            .filter_map(move |run| {
+                let (first, last) = (run.first().filter(|it| it.shard == shard)?, run.last()?);
+                let records = self.batch.records.slice(first.bytes.start..last.bytes.end);
+                Some(Batch {
+                    base_offset: first.offset,
+                    append_time_ms: self.batch.append_time_ms,
+                    record_count: u32::try_from(run.len()).ok()?,
+                    records_crc32c: crc32c(&records),
+                    records,
+                })
             })
-        })
     }
 }
 
@@ -122,9 +131,17 @@ impl Demand {
     /// as one whole stream, however the keys are distributed. A shard that holds less than an equal
     /// part of that is never full.
     fn next(self, own_bytes: usize, span_bytes: usize, limits: Limits) -> Self {
-        let Limits { shards, local_shards, read_ahead_bytes } = limits;
+        let Limits {
+            shards,
+            local_shards,
+            read_ahead_bytes,
+        } = limits;
         let ahead_bytes = own_bytes.max(span_bytes.saturating_mul(local_shards) / shards);
-        let wanted_bytes = if self == Self::Refill { REFILL_TO_BYTES } else { REFILL_BELOW_BYTES };
+        let wanted_bytes = if self == Self::Refill {
+            REFILL_TO_BYTES
+        } else {
+            REFILL_BELOW_BYTES
+        };
         if ahead_bytes < wanted_bytes && own_bytes < read_ahead_bytes {
             Self::Refill
         } else if ahead_bytes < FULL_BYTES || own_bytes * local_shards < FULL_BYTES {
@@ -187,7 +204,11 @@ impl Inbox {
     /// Notes that the shard has dropped its records before `offset`. Returns whether that made room.
     pub(super) fn consume(&mut self, offset: Offset, limits: Limits) -> bool {
         let before = self.unconsumed.len();
-        while self.unconsumed.front().is_some_and(|(end, _)| *end <= offset) {
+        while self
+            .unconsumed
+            .front()
+            .is_some_and(|(end, _)| *end <= offset)
+        {
             self.unconsumed.pop_front();
         }
         self.update_demand(limits);
@@ -195,7 +216,10 @@ impl Inbox {
     }
 
     fn update_demand(&mut self, limits: Limits) {
-        let first = self.unconsumed.front().map_or(self.totals, |(_, totals)| *totals);
+        let first = self
+            .unconsumed
+            .front()
+            .map_or(self.totals, |(_, totals)| *totals);
         let own_bytes = self.totals.own_bytes.wrapping_sub(first.own_bytes);
         let span_bytes = self.totals.scanned_bytes.wrapping_sub(first.scanned_bytes);
         self.demand = self.demand.next(own_bytes, span_bytes, limits);
@@ -212,10 +236,18 @@ mod tests {
     use super::Demand::{Accept, Full, Refill};
     use super::*;
 
-    const LIMITS: Limits = Limits { shards: 4, local_shards: 4, read_ahead_bytes: FULL_BYTES };
+    const LIMITS: Limits = Limits {
+        shards: 4,
+        local_shards: 4,
+        read_ahead_bytes: FULL_BYTES,
+    };
 
     fn position_at(offset: u64) -> Position {
-        Position { stream_id: StreamId::new(7).unwrap(), epoch: 1, offset: Offset::new(offset) }
+        Position {
+            stream_id: StreamId::new(7).unwrap(),
+            epoch: 1,
+            offset: Offset::new(offset),
+        }
     }
 
     /// Returns a batch with one record per key. Of 4 shards, "a" is in shard 2, and "" in shard 3.
@@ -239,7 +271,11 @@ mod tests {
     }
 
     fn take(inbox: &mut Inbox, batch: Batch) {
-        let mut permit = ByteBudget::new(1).share().acquire(1).now_or_never().unwrap();
+        let mut permit = ByteBudget::new(1)
+            .share()
+            .acquire(1)
+            .now_or_never()
+            .unwrap();
         inbox.take(&hash(batch).unwrap(), &mut permit, LIMITS);
     }
 
@@ -255,31 +291,59 @@ mod tests {
         ] {
             let mut inbox = inbox(index, from);
             take(&mut inbox, run(10, &["a", "a", "", "a", "", ""]));
-            let taken = inbox.batches.iter().map(|it| Batch::decode(it.encoded.clone()).unwrap());
-            assert_eq!(taken.collect::<Vec<_>>(), expected, "shard {index} from {from}");
+            let taken = inbox
+                .batches
+                .iter()
+                .map(|it| Batch::decode(it.encoded.clone()).unwrap());
+            assert_eq!(
+                taken.collect::<Vec<_>>(),
+                expected,
+                "shard {index} from {from}"
+            );
             assert_eq!(inbox.scanned, position_at(16));
         }
     }
 
     #[test]
     fn damaged_batch_gets_no_new_checksums() {
-        let damaged = Batch { records_crc32c: 0, ..batch(10, &["a"], 1) };
-        assert_eq!(hash(damaged).err(), Some(batch::Error::Damaged { base_offset: 10 }));
+        let damaged = Batch {
+            records_crc32c: 0,
+            ..batch(10, &["a"], 1)
+        };
+        assert_eq!(
+            hash(damaged).err(),
+            Some(batch::Error::Damaged { base_offset: 10 })
+        );
     }
 
     #[test]
     fn batch_only_contains_positions_of_its_own_history() {
         let hashed = hash(batch(10, &["a", "a"], 1)).unwrap();
         let contains = |position| hashed.contains(position_at(10), position);
-        assert_eq!([9, 10, 11, 12].map(position_at).map(contains), [false, true, true, false]);
-        assert!(!contains(Position { epoch: 0, ..position_at(11) }));
-        assert!(!contains(Position { stream_id: StreamId::new(8).unwrap(), ..position_at(11) }));
+        assert_eq!(
+            [9, 10, 11, 12].map(position_at).map(contains),
+            [false, true, true, false]
+        );
+        assert!(!contains(Position {
+            epoch: 0,
+            ..position_at(11)
+        }));
+        assert!(!contains(Position {
+            stream_id: StreamId::new(8).unwrap(),
+            ..position_at(11)
+        }));
     }
 
     #[test]
     fn demand_follows_the_distance_in_the_stream() {
-        let alone = Limits { local_shards: 1, ..LIMITS };
-        let scarce = Limits { read_ahead_bytes: 100, ..LIMITS };
+        let alone = Limits {
+            local_shards: 1,
+            ..LIMITS
+        };
+        let scarce = Limits {
+            read_ahead_bytes: 100,
+            ..LIMITS
+        };
         for (before, own_bytes, span_bytes, limits, expected) in [
             (Full, 0, 0, scarce, Refill),
             (Accept, 1, REFILL_BELOW_BYTES - 1, LIMITS, Refill),
@@ -300,7 +364,10 @@ mod tests {
             (Refill, 100, 100, scarce, Accept),
         ] {
             let demand = before.next(own_bytes, span_bytes, limits);
-            assert_eq!(demand, expected, "{before:?}, {own_bytes}, {span_bytes}, {limits:?}");
+            assert_eq!(
+                demand, expected,
+                "{before:?}, {own_bytes}, {span_bytes}, {limits:?}"
+            );
         }
     }
 
@@ -311,8 +378,15 @@ mod tests {
             offsets.for_each(|offset| take(&mut inbox, batch(offset, &[key], 1_000_000)));
             inbox.demand
         };
-        assert_eq!(scan(0..10, ""), Refill, "other shards' records are only passed");
-        assert_eq!([scan(10..13, "a"), scan(13..19, ""), scan(19..20, "")], [Refill, Accept, Full]);
+        assert_eq!(
+            scan(0..10, ""),
+            Refill,
+            "other shards' records are only passed"
+        );
+        assert_eq!(
+            [scan(10..13, "a"), scan(13..19, ""), scan(19..20, "")],
+            [Refill, Accept, Full]
+        );
         for (offset, expected) in [(10, Full), (12, Accept), (13, Refill)] {
             inbox.consume(Offset::new(offset), LIMITS);
             assert_eq!(inbox.demand, expected, "at {offset}");

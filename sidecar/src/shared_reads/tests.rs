@@ -46,13 +46,18 @@ impl Fixture {
             metrics: Metrics::default(),
             shared: SharedReads::default(),
         };
-        Self { writer, context, count }
+        Self {
+            writer,
+            context,
+            count,
+        }
     }
 
     fn key(&self, index: u32) -> String {
         let shard = Shard::new(index, self.count).unwrap();
         let mut keys = (0..u32::MAX).map(|number| number.to_string());
-        keys.find(|key| shard.contains(KeyHash::of(key.as_bytes()))).unwrap()
+        keys.find(|key| shard.contains(KeyHash::of(key.as_bytes())))
+            .unwrap()
     }
 
     /// Appends `batches` batches, each with one record of `bytes` for each of these shards.
@@ -64,7 +69,8 @@ impl Fixture {
         };
         let records = Records::encode(&shards.iter().map(record).collect::<Vec<_>>()).unwrap();
         for _ in 0..batches {
-            self.writer.change(|state| state.streams.get_mut(stream).unwrap().append(&records));
+            self.writer
+                .change(|state| state.streams.get_mut(stream).unwrap().append(&records));
         }
     }
 
@@ -77,7 +83,10 @@ impl Fixture {
             offset: Offset::new(offset),
         };
         let shard = Shard::new(index, self.count).unwrap();
-        let cursor = Cursor { stream: stream.parse().unwrap(), shard };
+        let cursor = Cursor {
+            stream: stream.parse().unwrap(),
+            shard,
+        };
         StreamSource::open(&self.context, &cursor, position)
     }
 }
@@ -98,7 +107,11 @@ async fn drain_at(source: &mut StreamSource, end: u64, pace: Duration) -> Vec<u6
     while source.position().offset.get() < end {
         read_until(source, |source| source.scanned() != source.position()).await;
         let load = source.next_push(usize::MAX, u64::MAX).unwrap();
-        offsets.extend(load.runs.iter().flat_map(|run| run.start.get()..run.end.get()));
+        offsets.extend(
+            load.runs
+                .iter()
+                .flat_map(|run| run.start.get()..run.end.get()),
+        );
         sleep(pace * u32::try_from(load.records).unwrap()).await;
         assert_eq!(source.advance(load.next), Ok(true));
     }
@@ -124,7 +137,10 @@ async fn push_of_a_shard_ends_at_the_first_record_left_out() {
     fixture.append("a", 1, &[0, 1, 1], 1);
     let mut source = fixture.open("a", 0, 0);
     read_until(&mut source, |source| source.scanned().offset.get() == 8).await;
-    assert_eq!((source.first_offset(), source.buffer_end().get()), (Some(Offset::new(1)), 6));
+    assert_eq!(
+        (source.first_offset(), source.buffer_end().get()),
+        (Some(Offset::new(1)), 6)
+    );
     for (bytes_max, records_max, runs, next) in [
         (usize::MAX, 1, vec![(1, 2)], 2),
         (usize::MAX, 2, vec![(1, 3)], 4),
@@ -133,7 +149,11 @@ async fn push_of_a_shard_ends_at_the_first_record_left_out() {
         (60, 4, vec![(1, 3)], 4),
     ] {
         let load = source.next_push(bytes_max, records_max).unwrap();
-        let found: Vec<_> = load.runs.iter().map(|run| (run.start.get(), run.end.get())).collect();
+        let found: Vec<_> = load
+            .runs
+            .iter()
+            .map(|run| (run.start.get(), run.end.get()))
+            .collect();
         assert_eq!((found, load.next.offset.get()), (runs, next));
     }
     let of_key = |index| {
@@ -143,10 +163,16 @@ async fn push_of_a_shard_ends_at_the_first_record_left_out() {
     };
     assert_eq!((of_key(0), of_key(1)), (vec![2, 4], vec![]));
     for (offset, is_kept) in [(9, false), (7, true), (8, true)] {
-        let stored = Position { offset: Offset::new(offset), ..source.position() };
+        let stored = Position {
+            offset: Offset::new(offset),
+            ..source.position()
+        };
         assert_eq!(source.advance(stored), Ok(is_kept), "at {offset}");
     }
-    read_until(&mut source, |it| it.end_of_stream().is_some_and(|it| it.end.get() == 8)).await;
+    read_until(&mut source, |it| {
+        it.end_of_stream().is_some_and(|it| it.end.get() == 8)
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,8 +186,21 @@ async fn earliest_shard_reads_for_those_that_start_nearby() {
         sleep(JOIN_WAIT / 4).await;
     }
     let offsets = join_all(sources.iter_mut().map(|source| drain(source, 16))).await;
-    assert_eq!(offsets, [vec![12], vec![5, 9, 13], vec![2, 6, 10, 14], vec![7, 11, 15]]);
-    assert_eq!(fixture.writer.inspect(|state| (state.reads, state.locations)), (1, 1));
+    assert_eq!(
+        offsets,
+        [
+            vec![12],
+            vec![5, 9, 13],
+            vec![2, 6, 10, 14],
+            vec![7, 11, 15]
+        ]
+    );
+    assert_eq!(
+        fixture
+            .writer
+            .inspect(|state| (state.reads, state.locations)),
+        (1, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,8 +221,14 @@ async fn full_shard_stays_behind_and_later_rejoins() {
     sleep(DEADLINE).await;
     let sent_bytes = fixture.writer.inspect(|state| state.sent_bytes);
     fixture.append("a", 1, &[0, 1], 1000);
-    assert_eq!((drain(&mut stalled, 51).await, drain(&mut other, 51).await), (vec![49], vec![50]));
-    assert_eq!((fixture.writer.inspect(|state| state.sent_bytes) - sent_bytes) / 2000, 1);
+    assert_eq!(
+        (drain(&mut stalled, 51).await, drain(&mut other, 51).await),
+        (vec![49], vec![50])
+    );
+    assert_eq!(
+        (fixture.writer.inspect(|state| state.sent_bytes) - sent_bytes) / 2000,
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,7 +245,12 @@ async fn shards_of_similar_speed_drain_a_backlog_together() {
         async move { assert_eq!(drain_at(&mut source, 32 * 64, pace).await.len(), 32) }
     }))
     .await;
-    assert_eq!(fixture.writer.inspect(|state| (state.reads, state.locations)), (1, 4));
+    assert_eq!(
+        fixture
+            .writer
+            .inspect(|state| (state.reads, state.locations)),
+        (1, 4)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -250,7 +300,10 @@ async fn slow_or_hung_shard_delays_history_by_its_allowance() {
             _ = drain_at(&mut slow, 81, pace) => panic!("the slow shard has finished first"),
         }
         let elapsed = started.elapsed();
-        assert!((ALLOWANCE..ALLOWANCE + 3 * JOIN_WAIT).contains(&elapsed), "{elapsed:?}");
+        assert!(
+            (ALLOWANCE..ALLOWANCE + 3 * JOIN_WAIT).contains(&elapsed),
+            "{elapsed:?}"
+        );
     }
 }
 
@@ -263,7 +316,11 @@ async fn live_read_waits_for_no_shard() {
         let started = Instant::now();
         fixture.append("a", 1, &[0, 1], LARGE_RECORD_BYTES);
         assert_eq!(drain(&mut other, end).await, [end - 1]);
-        assert!(started.elapsed() < JOIN_WAIT, "{:?} at {end}", started.elapsed());
+        assert!(
+            started.elapsed() < JOIN_WAIT,
+            "{:?} at {end}",
+            started.elapsed()
+        );
     }
 }
 
@@ -302,7 +359,10 @@ async fn unreadable_chunk_does_not_stop_shards_after_it() {
     fixture.writer.ship("a").await;
     // The long delays keep the read from falling back to the Writer.
     for _ in 0..2 {
-        fixture.writer.store.fail_next(StoreOperation::Get, Fault::Busy(2 * DEADLINE));
+        fixture
+            .writer
+            .store
+            .fail_next(StoreOperation::Get, Fault::Busy(2 * DEADLINE));
     }
     let (mut before, mut after) = (fixture.open("a", 0, 0), fixture.open("a", 1, 2));
     read_until(&mut before, |source| source.interruption().is_some()).await;
@@ -350,15 +410,26 @@ async fn small_budget_serves_1024_cursors() {
         fixture.append(stream, 2, &shards, 500);
     }
     for stream in &streams {
-        sources.extend(shards.iter().map(|index| (*index, fixture.open(stream, *index, 0))));
+        sources.extend(
+            shards
+                .iter()
+                .map(|index| (*index, fixture.open(stream, *index, 0))),
+        );
     }
     join_all(sources.into_iter().map(|(index, mut source)| async move {
         let offsets = drain_at(&mut source, 256, Duration::from_millis(index.into())).await;
-        assert_eq!(offsets, (u64::from(index)..256).step_by(64).collect::<Vec<_>>());
+        assert_eq!(
+            offsets,
+            (u64::from(index)..256).step_by(64).collect::<Vec<_>>()
+        );
     }))
     .await;
     sleep(DEADLINE).await;
-    assert_eq!(fixture.context.budget.free(), 256 << 10, "the reads end with their shards");
+    assert_eq!(
+        fixture.context.budget.free(),
+        256 << 10,
+        "the reads end with their shards"
+    );
 }
 
 #[tokio::test(start_paused = true)]

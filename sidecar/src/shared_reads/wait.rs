@@ -23,7 +23,10 @@ pub(super) struct Wait {
 
 impl Wait {
     pub(super) fn new(now: Instant) -> Self {
-        Self { started_at: now, charged_until: now }
+        Self {
+            started_at: now,
+            charged_until: now,
+        }
     }
 
     /// Charges the time since the previous push to a shard that has finished one.
@@ -60,8 +63,14 @@ mod tests {
         wait.charge(&mut busy, start + TICK * 9);
         assert_eq!(busy, Duration::ZERO);
         let last = start + ALLOWANCE + TICK * 2;
-        assert_eq!((wait.deadline(&mut full, last), full), (Some(last + TICK), ALLOWANCE));
-        assert_eq!((wait.deadline(&mut full, last + TICK), full), (None, Duration::ZERO));
+        assert_eq!(
+            (wait.deadline(&mut full, last), full),
+            (Some(last + TICK), ALLOWANCE)
+        );
+        assert_eq!(
+            (wait.deadline(&mut full, last + TICK), full),
+            (None, Duration::ZERO)
+        );
         assert_eq!(Wait::new(last).deadline(&mut full, last), None);
     }
 

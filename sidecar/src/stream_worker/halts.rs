@@ -68,7 +68,12 @@ impl StreamWorker {
                 .await
                 .map(drop);
         };
-        let rejected = RejectedRecord { key: &self.key, at, record, reason: &reason };
+        let rejected = RejectedRecord {
+            key: &self.key,
+            at,
+            record,
+            reason: &reason,
+        };
         let not_parked = match target.request(rejected, self.omissions.parked_in_a_row()) {
             Err(not_parked) => not_parked,
             Ok(request) => match self
@@ -105,9 +110,16 @@ impl StreamWorker {
     fn halt_on_record(&mut self, offset: Offset, reason: String, not_parked: Option<NotParked>) {
         let record = self.source.as_ref().and_then(StreamSource::first_record);
         // A slice would keep the whole batch in memory.
-        let key = record.map(|record| Bytes::copy_from_slice(&record.key)).unwrap_or_default();
+        let key = record
+            .map(|record| Bytes::copy_from_slice(&record.key))
+            .unwrap_or_default();
         self.halt(
-            HaltReason::Rejected { offset, key, reason, not_parked },
+            HaltReason::Rejected {
+                offset,
+                key,
+                reason,
+                not_parked,
+            },
             &HaltContext::default(),
         );
     }
@@ -177,15 +189,23 @@ impl StreamWorker {
     fn report_halt(&self, context: &HaltContext) -> Option<String> {
         let halt = self.halt.as_ref()?;
         let message = halt_message(&self.key, halt, context);
-        self.set_state(halt.state(), message.clone()).then_some(message)
+        self.set_state(halt.state(), message.clone())
+            .then_some(message)
     }
 
     /// Reads at the position again, because the lost objects may have been restored, or the loss may
     /// reach further than was known. Without a response, the halt stays as it is.
     async fn review_loss(&mut self, stored: Position) -> Result<(), WorkerStopped> {
-        let probe = self.shared.read_context.probe(&self.key.cursor.stream, stored);
+        let probe = self
+            .shared
+            .read_context
+            .probe(&self.key.cursor.stream, stored);
         let probe = timeout(self.shared.timing.call_timeout, probe);
-        let probed = self.stop.run_until_cancelled(probe).await.ok_or(WorkerStopped)?;
+        let probed = self
+            .stop
+            .run_until_cancelled(probe)
+            .await
+            .ok_or(WorkerStopped)?;
         if let Ok(refusal) = probed {
             self.halt = match refusal.map(|refusal| classify_refused_read(stored, &refusal)) {
                 Some(RefusalAction::Halt(halt)) => Some(halt),
@@ -202,14 +222,19 @@ impl StreamWorker {
             if stored.offset < offset {
                 // Retention must be free to remove the records of other shards before this one.
                 self.report_halt(&HaltContext::default());
-                return self.store_scanned(stored, Position { offset, ..stored }).await;
+                return self
+                    .store_scanned(stored, Position { offset, ..stored })
+                    .await;
             }
             // A pause may have replaced the status.
             self.needs_review = false;
             self.report_halt(&HaltContext::default());
             return Ok(());
         }
-        if matches!(self.halt, Some(HaltReason::SiblingPastLoss { .. } | HaltReason::Shards(_))) {
+        if matches!(
+            self.halt,
+            Some(HaltReason::SiblingPastLoss { .. } | HaltReason::Shards(_))
+        ) {
             return self.pass_gate(stored).await;
         }
         if matches!(self.halt, Some(HaltReason::RecordsLost { .. })) {
@@ -218,7 +243,9 @@ impl StreamWorker {
                 return Ok(());
             }
         }
-        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
+        let Some(stream) = self.fetch_from_leader().await? else {
+            return Ok(());
+        };
         self.set_stream_next(stream.next_offset);
         if let Some(recreated @ HaltReason::StreamRecreated { .. }) =
             check_against_leader(stored, stream)
@@ -229,14 +256,23 @@ impl StreamWorker {
         let Some(to) = requested.filter(|to| stream.contains(*to)) else {
             let failed_move =
                 requested.map(|to| format!("the stream does not contain {}", PositionToken(to)));
-            let Some(halt) = self.halt.clone() else { return Ok(()) };
+            let Some(halt) = self.halt.clone() else {
+                return Ok(());
+            };
             let context = self.halt_context(stream, &halt).await?;
             (self.needs_review, self.failed_push) = (false, None);
-            self.report_halt(&HaltContext { failed_move, ..context });
+            self.report_halt(&HaltContext {
+                failed_move,
+                ..context
+            });
             return Ok(());
         };
         let failed_move = self.failed_push.as_ref().map(|failed| failed.error.clone());
-        self.report_halt(&HaltContext { stream: Some(stream), failed_move, shards: None });
+        self.report_halt(&HaltContext {
+            stream: Some(stream),
+            failed_move,
+            shards: None,
+        });
         let load = PushContent::omit(pb::OmissionCause::Moved, stored, to);
         if let PushResult::At(position) = self.push(Some(stored), load).await? {
             self.halt = None;

@@ -23,9 +23,13 @@ impl StreamWorker {
         stored: Position,
         first: Position,
     ) -> Result<(), WorkerStopped> {
-        let Some(source) = &self.source else { return Ok(()) };
+        let Some(source) = &self.source else {
+            return Ok(());
+        };
         let time_ms = source.first_time_ms().unwrap_or(0);
-        self.shared.board.update(&self.key, |status| status.unaccepted_time_ms = time_ms);
+        self.shared
+            .board
+            .update(&self.key, |status| status.unaccepted_time_ms = time_ms);
         let selection = self.select(source, first);
         let unparked = self.unparked.take().filter(|(at, _)| *at == first);
         match (selection, unparked) {
@@ -50,28 +54,37 @@ impl StreamWorker {
             return Ok(Selection::Omit(Omission::Parked));
         }
         let skips = &self.applied.skips;
-        let skips =
-            skips.resolve_keys(first, |key, within| first_run(source.offsets_of_key(key, within)));
+        let skips = skips.resolve_keys(first, |key, within| {
+            first_run(source.offsets_of_key(key, within))
+        });
         if let Some(end) = skips.end_of(first) {
             let end = end.min(source.buffer_end());
             let records = records_before(&source.next_push(usize::MAX, u64::MAX)?.runs, end);
             return Ok(Selection::Omit(Omission::Skipped { records, end }));
         }
-        let offsets_max = skips.offsets_max(first).min(self.size.offsets_max(first.offset));
+        let offsets_max = skips
+            .offsets_max(first)
+            .min(self.size.offsets_max(first.offset));
         if offsets_max == 0 {
             return Ok(Selection::WaitForSkip);
         }
         let records_max = self.size.records_max(first.offset).min(offsets_max);
         let records_max = records_max.min(self.application.push_records_max());
-        let reserved_bytes = self.reservation.as_ref().map(|reservation| reservation.bytes);
+        let reserved_bytes = self
+            .reservation
+            .as_ref()
+            .map(|reservation| reservation.bytes);
         let bytes_max = reserved_bytes.unwrap_or_else(|| self.shared.in_flight.push_bytes_max());
         let bytes_max = bytes_max.min(self.application.push_bytes_max());
         let load = source.next_push(bytes_max, records_max)?;
         // The records of a shard span more offsets than their number.
         let end = Offset::new(first.offset.get().saturating_add(offsets_max));
         let records = records_before(&load.runs, end);
-        let load =
-            if records < load.records { source.next_push(bytes_max, records)? } else { load };
+        let load = if records < load.records {
+            source.next_push(bytes_max, records)?
+        } else {
+            load
+        };
         Ok(Selection::Push(load))
     }
 }

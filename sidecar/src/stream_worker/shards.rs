@@ -68,14 +68,18 @@ impl StreamWorker {
             self.shared.checks.check_all();
             (self.stored_position, self.source, self.halt) = (None, None, None);
             self.failed_push = None;
-            self.shared.board.update(&self.key, |status| status.accepted = None);
+            self.shared
+                .board
+                .update(&self.key, |status| status.accepted = None);
         }
         Ok(())
     }
 
     /// Returns whether the shard must pass the epoch gate before it pushes what it has read.
     pub(super) fn is_at_gate(&self, stored: Position) -> bool {
-        let Some(source) = self.source.as_ref().filter(|_| self.is_shard()) else { return false };
+        let Some(source) = self.source.as_ref().filter(|_| self.is_shard()) else {
+            return false;
+        };
         let scanned = source.scanned();
         // Until the Writer has responded, the source does not know the current epoch.
         let has_started = scanned != stored || source.end_of_stream().is_some();
@@ -84,8 +88,13 @@ impl StreamWorker {
 
     /// Lets all shards of the stream enter its current epoch, or halts until they can.
     pub(super) async fn pass_gate(&mut self, stored: Position) -> Result<(), WorkerStopped> {
-        let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
-        let read_epoch = self.source.as_ref().map_or(stream.epoch, |it| it.scanned().epoch);
+        let Some(stream) = self.fetch_from_leader().await? else {
+            return Ok(());
+        };
+        let read_epoch = self
+            .source
+            .as_ref()
+            .map_or(stream.epoch, |it| it.scanned().epoch);
         if (stream.stream_id, stream.epoch) != (stored.stream_id, read_epoch) {
             (self.source, self.halt) = (None, None);
             let message = "the stream's id or epoch has changed, reading again".to_owned();
@@ -100,17 +109,28 @@ impl StreamWorker {
             Gate::Open => {
                 self.halt = None;
                 // The gate has changed an older position, so it is queried again.
-                self.stored_position.take_if(|stored| stored.epoch < stream.epoch);
+                self.stored_position
+                    .take_if(|stored| stored.epoch < stream.epoch);
             }
             Gate::Changed => {
-                let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
+                let wait = self
+                    .delays
+                    .after_resume(self.shared.read_context.client.entropy());
                 self.pause(Some(wait)).await?;
             }
             Gate::Closed { past, safe } if past.epoch == stored.epoch && stored.offset > safe => {
-                self.halt_in(stream, HaltReason::EpochChanged { stored, safe: Some(safe) }).await?;
+                self.halt_in(
+                    stream,
+                    HaltReason::EpochChanged {
+                        stored,
+                        safe: Some(safe),
+                    },
+                )
+                .await?;
             }
             Gate::Closed { past, safe } => {
-                self.halt_in(stream, HaltReason::SiblingPastLoss { past, safe }).await?;
+                self.halt_in(stream, HaltReason::SiblingPastLoss { past, safe })
+                    .await?;
                 self.needs_review = false;
             }
             Gate::Fault(fault) => {
@@ -127,11 +147,15 @@ impl StreamWorker {
         stream: StreamView,
         halt: &HaltReason,
     ) -> Result<HaltContext, WorkerStopped> {
-        let mut context = HaltContext { stream: Some(stream), ..HaltContext::default() };
+        let mut context = HaltContext {
+            stream: Some(stream),
+            ..HaltContext::default()
+        };
         // If the others are unknown, the message has the command for this shard alone.
         if self.is_shard()
-            && let Some(Ok(Ok(positions))) =
-                self.run_request(Box::pin(self.group_client().survey(stream))).await?
+            && let Some(Ok(Ok(positions))) = self
+                .run_request(Box::pin(self.group_client().survey(stream)))
+                .await?
         {
             context.shards = HaltedShards::find(halt, stream, &positions);
         }
@@ -150,9 +174,14 @@ impl StreamWorker {
     /// Reports the records of other shards as accepted, so that they do not count as lag. The
     /// reported position stays if they have to be read again.
     pub(super) fn report_passed(&self, stored: Position) {
-        let Some(offset) = self.passed_offset(stored) else { return };
+        let Some(offset) = self.passed_offset(stored) else {
+            return;
+        };
         self.shared.board.update(&self.key, |status| {
-            if status.accepted.is_none_or(|accepted| accepted.offset < offset) {
+            if status
+                .accepted
+                .is_none_or(|accepted| accepted.offset < offset)
+            {
                 status.accepted = Some(Position { offset, ..stored });
             }
         });
@@ -161,9 +190,14 @@ impl StreamWorker {
     /// Returns the position that a shard has to store, and when. A push of records would store it, so
     /// there is one only if the shard has no records or fails on them.
     pub(super) fn next_store(&self, stored: Position) -> Option<(Position, Instant)> {
-        let source =
-            self.source.as_ref().filter(|it| it.is_empty() || self.failed_push.is_some())?;
-        let next = Position { offset: self.passed_offset(stored)?, ..stored };
+        let source = self
+            .source
+            .as_ref()
+            .filter(|it| it.is_empty() || self.failed_push.is_some())?;
+        let next = Position {
+            offset: self.passed_offset(stored)?,
+            ..stored
+        };
         match source.error() {
             None if source.is_empty() => Some((next, self.moved_at + SCANNED_STORE_INTERVAL)),
             // The records that were passed may be lost.
@@ -179,19 +213,27 @@ impl StreamWorker {
         stored: Position,
         next: Position,
     ) -> Result<(), WorkerStopped> {
-        self.push(Some(stored), PushContent::empty(next)).await.map(drop)
+        self.push(Some(stored), PushContent::empty(next))
+            .await
+            .map(drop)
     }
 
     /// Stores the position that the shard has reported, because the stream may be trimmed up to it
     /// while no pusher runs. If that fails, it reports the stored one.
     pub(super) async fn store_before_exit(&mut self) {
-        let Some(stored) = self.stored_position else { return };
-        let Some((next, _)) = self.next_store(stored) else { return };
+        let Some(stored) = self.stored_position else {
+            return;
+        };
+        let Some((next, _)) = self.next_store(stored) else {
+            return;
+        };
         let may_store = self.has_lease() && !self.is_at_gate(stored);
         let storing = Box::pin(self.group_client().store(stored, next));
         let is_stored = may_store && timeout(FINAL_STORE_TIMEOUT, storing).await == Ok(true);
         let accepted = Some(if is_stored { next } else { stored });
-        self.shared.board.update(&self.key, |status| status.accepted = accepted);
+        self.shared
+            .board
+            .update(&self.key, |status| status.accepted = accepted);
     }
 
     fn group_client(&self) -> GroupClient {
@@ -209,7 +251,9 @@ impl StreamWorker {
         &mut self,
         request: impl Future<Output = T>,
     ) -> Result<Option<T>, WorkerStopped> {
-        self.shared.board.set_wait(&self.key, WaitCause::Application);
+        self.shared
+            .board
+            .set_wait(&self.key, WaitCause::Application);
         tokio::select! {
             biased;
             () = self.stop.cancelled() => Err(WorkerStopped),

@@ -61,7 +61,11 @@ impl StreamWorker {
         load: PushContent,
     ) -> Result<(), WorkerStopped> {
         let bytes = load.batches.iter().map(Bytes::len).sum();
-        if self.reservation.as_ref().is_some_and(|reservation| reservation.bytes >= bytes) {
+        if self
+            .reservation
+            .as_ref()
+            .is_some_and(|reservation| reservation.bytes >= bytes)
+        {
             return self.push(Some(stored), load).await.map(drop);
         }
         self.reservation = None;

@@ -46,7 +46,10 @@ async fn unreachable_application_is_retried() {
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("cannot be reached"), "{message}");
-    assert!(message.contains("; start it, or configure the port"), "{message}");
+    assert!(
+        message.contains("; start it, or configure the port"),
+        "{message}"
+    );
     application.restart().await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
@@ -75,8 +78,10 @@ async fn slow_application_gets_smaller_pushes() {
 
 #[tokio::test(start_paused = true)]
 async fn pushes_stop_growing_before_they_reach_the_timeout() {
-    let (writer, application) =
-        (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&["a"]).await,
+        FakeApplication::start().await,
+    );
     for _ in 0..8 {
         writer.append("a", &["x"; 500]);
     }
@@ -116,7 +121,9 @@ async fn poison_record_is_isolated_and_reported() {
     wait_for_report(&writer, "a", "a push of this record alone", |report| {
         report.state() == PushState::Retrying
             && report.push_records == 1
-            && report.message.starts_with("record at offset 17: the application at ")
+            && report
+                .message
+                .starts_with("record at offset 17: the application at ")
     })
     .await;
     assert_eq!(application.values("a"), writer.values("a")[..17]);
@@ -124,13 +131,21 @@ async fn poison_record_is_isolated_and_reported() {
     // The error is still reported during the retry, even after a successful position check.
     let position_checks = application.inspect(|state| state.position_checks["a"]);
     application
-        .wait_for("a position check", |state| state.position_checks["a"] > position_checks)
+        .wait_for("a position check", |state| {
+            state.position_checks["a"] > position_checks
+        })
         .await;
     let opened = CancellationToken::new();
     application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let (pushes, records) = application.inspect(|state| (state.pushes["a"], state.pushed_records));
-    application.wait_for("the next push", |state| state.pushes["a"] > pushes).await;
-    let status = local_client(&pusher).status(pb::StatusRequest {}).await.unwrap().into_inner();
+    application
+        .wait_for("the next push", |state| state.pushes["a"] > pushes)
+        .await;
+    let status = local_client(&pusher)
+        .status(pb::StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner();
     let report = &status.streams[0];
     let pushed = application.inspect(|state| state.pushed_records) - records;
     assert_eq!((report.state(), pushed), (PushState::Retrying, 1));
@@ -148,12 +163,21 @@ async fn record_is_still_reported_after_it_caused_a_crash() {
     application.set_fault("a", Some(ApplicationFault::Hang));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["crashes"]);
-    application.wait_for("its push", |state| state.pushes["a"] > pushes).await;
+    application
+        .wait_for("its push", |state| state.pushes["a"] > pushes)
+        .await;
     application.stop().await;
-    wait_for_report(&writer, "a", "the record and the connection error", |report| {
-        report.message.starts_with("record at offset 40: the application at ")
-            && report.message.contains("refused")
-    })
+    wait_for_report(
+        &writer,
+        "a",
+        "the record and the connection error",
+        |report| {
+            report
+                .message
+                .starts_with("record at offset 40: the application at ")
+                && report.message.contains("refused")
+        },
+    )
     .await;
     application.set_fault("a", None);
     application.restart().await;
@@ -170,11 +194,20 @@ async fn not_ready_keeps_the_push_size() {
     let counts = || application.inspect(|state| (state.pushes["a"], state.pushed_records));
     let (pushes, records) = counts();
     writer.append("a", &["1", "2", "3", "4", "5", "6", "7", "8"]);
-    application.wait_for("some pushes", |state| state.pushes["a"] >= pushes + 4).await;
-    let status = local_client(&pusher).status(pb::StatusRequest {}).await.unwrap().into_inner();
+    application
+        .wait_for("some pushes", |state| state.pushes["a"] >= pushes + 4)
+        .await;
+    let status = local_client(&pusher)
+        .status(pb::StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(status.streams[0].state(), PushState::Retrying);
     let (later_pushes, later_records) = counts();
-    assert_eq!(usize::try_from(later_records - records).unwrap(), 8 * (later_pushes - pushes));
+    assert_eq!(
+        usize::try_from(later_records - records).unwrap(),
+        8 * (later_pushes - pushes)
+    );
     application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
@@ -197,11 +230,19 @@ async fn error_status_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn protocol_violations_are_reported_and_retried() {
-    let position = |offset| Some(pb::Position { stream_id: 1, epoch: 1, offset });
+    let position = |offset| {
+        Some(pb::Position {
+            stream_id: 1,
+            epoch: 1,
+            offset,
+        })
+    };
     let accepted = |next| Some(PushResult::Accepted(pb::Accepted { next }));
     let wrong = |stored| Some(PushResult::WrongOffset(pb::WrongOffset { stored }));
-    let rejected =
-        Some(PushResult::Rejected(pb::Rejected { offset: 99, reason: "never seen".to_owned() }));
+    let rejected = Some(PushResult::Rejected(pb::Rejected {
+        offset: 99,
+        reason: "never seen".to_owned(),
+    }));
     let cases = [
         (None, "empty response"),
         (accepted(None), "without a position"),
@@ -213,7 +254,10 @@ async fn protocol_violations_are_reported_and_retried() {
         (rejected, "was not pushed"),
     ];
     let cases = cases.into_iter().map(|(result, expected_text)| {
-        (ApplicationFault::RespondWith(Box::new(result)), expected_text)
+        (
+            ApplicationFault::RespondWith(Box::new(result)),
+            expected_text,
+        )
     });
     join_all(cases.map(|(fault, expected_text)| assert_retries(fault, expected_text))).await;
 }
@@ -239,7 +283,9 @@ async fn slow_stream_does_not_hold_up_others() {
     let opened = CancellationToken::new();
     application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let _pusher = TestPusher::start(&writer, &application).await;
-    application.wait_for("a push of a", |state| state.pushes.contains_key("a")).await;
+    application
+        .wait_for("a push of a", |state| state.pushes.contains_key("a"))
+        .await;
     for n in 0..20 {
         writer.append("b", &[n.to_string()]);
         application.wait_for_values("b", &writer.values("b")).await;
@@ -270,7 +316,9 @@ async fn hung_application_does_not_starve_another() {
     let mut config = config(&writer, &[("s", &application), ("t", &hanging)]);
     config.pushes_max = 4;
     let pusher = TestPusher::start_with(&writer, config).await;
-    hanging.wait_for("pushes", |state| state.pushes.len() >= 4).await;
+    hanging
+        .wait_for("pushes", |state| state.pushes.len() >= 4)
+        .await;
     for n in 0..20 {
         writer.append("a", &[n.to_string()]);
         application.wait_for_values("a", &writer.values("a")).await;
@@ -285,11 +333,16 @@ async fn failing_read_is_reported_and_retried() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     writer.change(|writer| {
-        writer.refuse_reads.extend(vec![refusal(Reason::Damaged).with_retry_after_ms(10); 100]);
+        writer
+            .refuse_reads
+            .extend(vec![refusal(Reason::Damaged).with_retry_after_ms(10); 100]);
     });
     writer.network.break_connections();
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
-    assert!(message.contains("retrying read: injected: DAMAGED"), "{message}");
+    assert!(
+        message.contains("retrying read: injected: DAMAGED"),
+        "{message}"
+    );
     writer.change(|writer| writer.refuse_reads.clear());
     writer.append("a", &["after recovery"]);
     application.wait_for_values("a", &writer.values("a")).await;

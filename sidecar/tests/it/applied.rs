@@ -27,22 +27,35 @@ async fn start(shards: u32, leased: &[&str]) -> (FakeWriter, FakeApplication, Te
     writer.assign_shards("s", &["a"], shards);
     writer.lease("s", leased, 3_600_000);
     let pusher = TestPusher::start(&writer, &application).await;
-    let last = if shards == 1 { "a".to_owned() } else { format!("a#{}/{shards}", shards - 1) };
+    let last = if shards == 1 {
+        "a".to_owned()
+    } else {
+        format!("a#{}/{shards}", shards - 1)
+    };
     wait_for_state(&writer, &last, PushState::Standby).await;
     (writer, application, pusher)
 }
 
 fn at(offset: u64) -> pb::Position {
-    pb::Position { stream_id: 1, epoch: 1, offset }
+    pb::Position {
+        stream_id: 1,
+        epoch: 1,
+        offset,
+    }
 }
 
 fn seal(shards: u32) -> pb::Position {
-    ShardCount::new(shards).unwrap().seal(at(0).try_into().unwrap()).into()
+    ShardCount::new(shards)
+        .unwrap()
+        .seal(at(0).try_into().unwrap())
+        .into()
 }
 
 /// Stores positions, as another pod would.
 fn store(application: &FakeApplication, rows: &[(&str, pb::Position)]) {
-    let rows = rows.iter().map(|&(cursor, position)| (cursor.to_owned(), position));
+    let rows = rows
+        .iter()
+        .map(|&(cursor, position)| (cursor.to_owned(), position));
     application.change(|state| state.database.positions.extend(rows));
 }
 
@@ -50,7 +63,12 @@ fn store(application: &FakeApplication, rows: &[(&str, pb::Position)]) {
 async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, Status> {
     let (stream, key) = ("a".to_owned(), key.to_owned().into());
     let (position, timeout_ms) = (Some(at(END)), Some(timeout_ms));
-    let request = pb::WaitAppliedRequest { stream, position, timeout_ms, key };
+    let request = pb::WaitAppliedRequest {
+        stream,
+        position,
+        timeout_ms,
+        key,
+    };
     let response = local_client(pusher).wait_applied(request).await?;
     Ok(response.into_inner().position.unwrap().offset)
 }
@@ -69,7 +87,11 @@ async fn count_queries(
 ) -> usize {
     let before = application.inspect(|state| state.probes);
     let results = join_all(keys.iter().map(|key| wait(pusher, key, 2_000))).await;
-    assert!(results.into_iter().all(|it| it.unwrap_err().code() == Code::DeadlineExceeded));
+    assert!(
+        results
+            .into_iter()
+            .all(|it| it.unwrap_err().code() == Code::DeadlineExceeded)
+    );
     application.inspect(|state| state.probes) - before
 }
 
@@ -78,7 +100,13 @@ async fn standby_pod_queries_the_application() {
     let (_writer, application, pusher) = start(1, &[]).await;
     assert_times_out(&pusher, "", "a has no position").await;
     assert_eq!(application.inspect(|state| state.offset("a")), None);
-    for behind in [at(END - 1), pb::Position { stream_id: 2, ..at(END) }] {
+    for behind in [
+        at(END - 1),
+        pb::Position {
+            stream_id: 2,
+            ..at(END)
+        },
+    ] {
         store(&application, &[("a", behind)]);
         assert_times_out(&pusher, "", "a is at ").await;
     }
@@ -106,8 +134,18 @@ async fn paused_pod_without_a_position_queries_too() {
 #[tokio::test(start_paused = true)]
 async fn seals_are_followed_to_fewer_and_to_more_shards() {
     let (_writer, application, pusher) = start(4, &[]).await;
-    store(&application, &[("a", seal(2)), ("a#0/2", at(END + 2)), ("a#1/2", seal(8))]);
-    store(&application, &[("a#1/8", at(END + 3)), ("a#3/8", at(END + 1)), ("a#5/8", at(END + 3))]);
+    store(
+        &application,
+        &[("a", seal(2)), ("a#0/2", at(END + 2)), ("a#1/2", seal(8))],
+    );
+    store(
+        &application,
+        &[
+            ("a#1/8", at(END + 3)),
+            ("a#3/8", at(END + 1)),
+            ("a#5/8", at(END + 3)),
+        ],
+    );
     assert_times_out(&pusher, "", "a#7/8 has no position").await;
     store(&application, &[("a#7/8", at(END - 1))]);
     assert_times_out(&pusher, "", "a#7/8 is at ").await;
@@ -177,15 +215,23 @@ async fn subscription_sends_at_most_200_queries_per_second() {
 async fn key_has_at_most_256_bytes() {
     let (_writer, application, pusher) = start(1, &[]).await;
     store(&application, &[("a", at(END))]);
-    assert_eq!(wait(&pusher, &"k".repeat(KEY_BYTES_MAX), 0).await.unwrap(), END);
-    let refused = wait(&pusher, &"k".repeat(KEY_BYTES_MAX + 1), 0).await.unwrap_err();
+    assert_eq!(
+        wait(&pusher, &"k".repeat(KEY_BYTES_MAX), 0).await.unwrap(),
+        END
+    );
+    let refused = wait(&pusher, &"k".repeat(KEY_BYTES_MAX + 1), 0)
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
 }
 
 #[tokio::test(start_paused = true)]
 async fn http_query_selects_the_shard_of_a_key() {
     let (_writer, application, pusher) = start(2, &[]).await;
-    store(&application, &[("a", seal(2)), ("a#0/2", at(END)), ("a#1/2", at(END - 1))]);
+    store(
+        &application,
+        &[("a", seal(2)), ("a#0/2", at(END)), ("a#1/2", at(END - 1))],
+    );
     for (key, expected) in [("&key=%61", 200), ("&key=customer-17", 504), ("", 504)] {
         let request =
             format!("GET /v1/streams/a/applied?position=1:1:{END}&timeout_ms=0{key} {HEADERS}\r\n");

@@ -35,11 +35,15 @@ async fn streams_are_added_and_removed_without_a_restart() {
     writer.append("b", &["3"]);
     application.wait_for_values("b", &writer.values("b")).await;
     application
-        .wait_for("position checks of b", |state| state.position_checks["b"] > checks + 1)
+        .wait_for("position checks of b", |state| {
+            state.position_checks["b"] > checks + 1
+        })
         .await;
     writer.append("a", &["while it is not assigned"]);
     application
-        .wait_for("position checks of b", |state| state.position_checks["b"] > checks + 3)
+        .wait_for("position checks of b", |state| {
+            state.position_checks["b"] > checks + 3
+        })
         .await;
     assert_eq!(application.values("a"), before);
 
@@ -54,7 +58,10 @@ async fn missing_stream_is_pushed_once_it_exists() {
     writer.assign("s", &["a"]);
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
-    assert_eq!(message, "the stream does not exist, or this pod may not read it");
+    assert_eq!(
+        message,
+        "the stream does not exist, or this pod may not read it"
+    );
     writer.create("a");
     writer.append("a", &["1"]);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -84,8 +91,10 @@ async fn unassigned_missing_stream_loses_its_status() {
     wait_for_state(&writer, "missing", PushState::Retrying).await;
     writer.assign("s", &["a"]);
     let mut local = local_client(&pusher);
-    eventually("the status to be removed", async || status(&mut local).await.streams.len() <= 1)
-        .await;
+    eventually("the status to be removed", async || {
+        status(&mut local).await.streams.len() <= 1
+    })
+    .await;
     application.check();
     pusher.stop().await;
 }
@@ -130,7 +139,9 @@ async fn unknown_subscription_is_retried() {
     writer.create("a");
     writer.append("a", &["1"]);
     let _pusher = TestPusher::start(&writer, &application).await;
-    writer.wait_for("no report", |state| state.reports.is_empty()).await;
+    writer
+        .wait_for("no report", |state| state.reports.is_empty())
+        .await;
     writer.assign("s", &["a"]);
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
@@ -164,7 +175,9 @@ async fn revoked_subscription_stops_until_it_is_restored() {
     writer.append("a", &["without permission"]);
     let refused = writer.inspect(|state| state.refused_attachments);
     writer
-        .wait_for("further attach attempts", |state| state.refused_attachments > refused + 1)
+        .wait_for("further attach attempts", |state| {
+            state.refused_attachments > refused + 1
+        })
         .await;
     assert_eq!(application.values("a"), before);
     writer.assign("s", &["a"]);
@@ -216,7 +229,10 @@ async fn pusher_without_a_lease_stands_by() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, None);
     let readiness = Readiness::CaughtUp;
-    let config = Config { readiness, ..config(&writer, &[("s", &application)]) };
+    let config = Config {
+        readiness,
+        ..config(&writer, &[("s", &application)])
+    };
     let pusher = TestPusher::start_with(&writer, config).await;
     assert_eq!(wait_for_state(&writer, "a", PushState::Standby).await, "");
     assert_eq!(
@@ -243,13 +259,20 @@ async fn every_exclusive_assignment_triggers_a_report() {
             let before = writer.inspect(|state| state.report_messages);
             // The fake Writer only sends assignments that have changed.
             writer.change_assignment("s", |assignment| {
-                assignment.streams.iter_mut().for_each(|stream| stream.lease_ms = lease_ms);
+                assignment
+                    .streams
+                    .iter_mut()
+                    .for_each(|stream| stream.lease_ms = lease_ms);
             });
-            writer.wait_for("a report", |state| state.report_messages > before).await;
+            writer
+                .wait_for("a report", |state| state.report_messages > before)
+                .await;
         }
     };
     // Full reports are sent every ten seconds anyway, but 20 of those would exceed this timeout.
-    timeout(Duration::from_secs(150), reports).await.expect("every assignment triggers a report");
+    timeout(Duration::from_secs(150), reports)
+        .await
+        .expect("every assignment triggers a report");
     pusher.stop().await;
 }
 
@@ -264,7 +287,9 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
     application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["in flight"]);
-    application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
+    application
+        .wait_for("a push", |state| state.pushes["a"] > pushes)
+        .await;
     let expected = writer.values("a");
     writer.append("a", &["for another pusher"]);
     // Adding a stream in the same assignment reveals when the pusher has received it.
@@ -328,11 +353,16 @@ async fn lease_renewal_needs_no_position_check() {
     for renewal in 1..=20 {
         let responses = writer.inspect(|state| state.report_messages);
         set_leased(&writer, Some(LONG_LEASE_MS + renewal));
-        writer.wait_for("a report", |state| state.report_messages > responses).await;
+        writer
+            .wait_for("a report", |state| state.report_messages > responses)
+            .await;
         writer.append("a", &[renewal.to_string()]);
         application.wait_for_values("a", &writer.values("a")).await;
     }
-    assert_eq!(application.inspect(|state| state.position_checks["a"]), position_checks);
+    assert_eq!(
+        application.inspect(|state| state.position_checks["a"]),
+        position_checks
+    );
     application.check();
     pusher.stop().await;
 }
@@ -369,7 +399,10 @@ async fn standby_and_idle_holder_report_their_health() {
         application.restart().await;
         let seconds = wait_for_health(&writer, ApplicationHealth::Healthy).await;
         assert!((10..=13).contains(&seconds), "{seconds}");
-        assert_eq!(application.inspect(|state| state.database.clone()), database);
+        assert_eq!(
+            application.inspect(|state| state.database.clone()),
+            database
+        );
         application.check();
         pusher.stop().await;
     }
@@ -391,7 +424,11 @@ async fn only_a_fault_that_also_fails_probes_is_an_outage() {
         change_exclusive(&writer, |assignment| assignment.push_timeout_ms = 20_000);
         let _pusher = TestPusher::start(&writer, &application).await;
         sleep(Duration::from_secs(45)).await;
-        assert_eq!(writer.inspect(|state| state.application_health), expected, "{fault:?}");
+        assert_eq!(
+            writer.inspect(|state| state.application_health),
+            expected,
+            "{fault:?}"
+        );
     }
 }
 
@@ -403,7 +440,9 @@ async fn broadcast_and_paused_subscriptions_are_not_probed() {
     sleep(Duration::from_secs(10)).await;
     assert_eq!(application.inspect(|state| state.probes), 0);
     change_exclusive(&writer, |assignment| assignment.paused = false);
-    application.wait_for("a probe", |state| state.probes > 0).await;
+    application
+        .wait_for("a probe", |state| state.probes > 0)
+        .await;
     pusher.stop().await;
 }
 
@@ -416,20 +455,35 @@ async fn revoked_stream_is_released_at_once() {
     let revoked = Instant::now();
     set_leased(&writer, None);
     wait_for_state(&writer, "a", PushState::Standby).await;
-    assert!(revoked.elapsed() < Duration::from_millis(100), "{:?}", revoked.elapsed());
+    assert!(
+        revoked.elapsed() < Duration::from_millis(100),
+        "{:?}",
+        revoked.elapsed()
+    );
     pusher.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn leases_are_claimed_after_a_reconnect() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    let failovers = Some(pb::Failovers { count: 1, failed_next_offset: 7 });
+    let failovers = Some(pb::Failovers {
+        count: 1,
+        failed_next_offset: 7,
+    });
     set_leased(&writer, Some(LONG_LEASE_MS));
-    change_exclusive(&writer, |assignment| assignment.streams[0].failovers = failovers);
+    change_exclusive(&writer, |assignment| {
+        assignment.streams[0].failovers = failovers
+    });
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
     writer.network.break_connections();
-    let claims = [pb::LeaseClaim { stream: "a".to_owned(), failovers, shard: None }];
-    writer.wait_for("the claims", |state| state.hellos["s"].leases == claims).await;
+    let claims = [pb::LeaseClaim {
+        stream: "a".to_owned(),
+        failovers,
+        shard: None,
+    }];
+    writer
+        .wait_for("the claims", |state| state.hellos["s"].leases == claims)
+        .await;
     pusher.stop().await;
 }

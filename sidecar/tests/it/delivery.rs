@@ -16,7 +16,10 @@ async fn all_records_come_in_order_from_chunks_and_live() {
     writer.append("a", &["new"]);
     application.wait_for_values("a", &writer.values("a")).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
-    assert!(writer.inspect(|writer| writer.locations) >= 2, "the pusher must fetch chunks itself");
+    assert!(
+        writer.inspect(|writer| writer.locations) >= 2,
+        "the pusher must fetch chunks itself"
+    );
     application.check();
 }
 
@@ -46,7 +49,9 @@ async fn restored_database_resumes_from_its_position() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::Partial(4)));
     let _pusher = TestPusher::start(&writer, &application).await;
-    application.wait_for("8 records", |state| state.values("a").len() >= 8).await;
+    application
+        .wait_for("8 records", |state| state.values("a").len() >= 8)
+        .await;
     let old = application.inspect(|state| state.database.clone());
     application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -63,7 +68,9 @@ async fn pusher_is_stateless_across_restarts() {
     application.set_fault("a", Some(ApplicationFault::Partial(1)));
     for taken in [5, 12, 33] {
         let pusher = TestPusher::start(&writer, &application).await;
-        application.wait_for("some records", |state| state.values("a").len() >= taken).await;
+        application
+            .wait_for("some records", |state| state.values("a").len() >= taken)
+            .await;
         pusher.stop().await;
     }
     application.set_fault("a", None);
@@ -95,7 +102,11 @@ async fn lost_response_causes_no_duplicates() {
     writer.append("a", &["response lost"]);
     application.wait_for_values("a", &writer.values("a")).await;
     wait_for_state(&writer, "a", PushState::Retrying).await;
-    application.wait_for("the same push again", |state| state.pushes["a"] >= pushes + 2).await;
+    application
+        .wait_for("the same push again", |state| {
+            state.pushes["a"] >= pushes + 2
+        })
+        .await;
     application.set_fault("a", None);
     set_push_timeout(&writer, 0).await;
     writer.append("a", &["after it"]);
@@ -119,7 +130,9 @@ async fn broken_connections_lose_and_repeat_nothing() {
             _ => writer.ship("a").await,
         }
         let taken = application.values("a").len() + 5;
-        application.wait_for("some more", |state| state.values("a").len() >= taken).await;
+        application
+            .wait_for("some more", |state| state.values("a").len() >= taken)
+            .await;
     }
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
@@ -144,9 +157,13 @@ async fn pushes_fit_the_default_grpc_message_limit() {
 #[tokio::test(start_paused = true)]
 async fn subscription_can_start_at_the_latest_record() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
+    writer.change_assignment("s", |assignment| {
+        assignment.set_start_from(StartFrom::Latest)
+    });
     let _pusher = TestPusher::start(&writer, &application).await;
-    application.wait_for("a position", |state| state.offset("a") == Some(40)).await;
+    application
+        .wait_for("a position", |state| state.offset("a") == Some(40))
+        .await;
     writer.append("a", &["new"]);
     application.wait_for_values("a", &["new".to_owned()]).await;
     application.check();
@@ -155,12 +172,20 @@ async fn subscription_can_start_at_the_latest_record() {
 #[tokio::test(start_paused = true)]
 async fn stored_position_overrides_start_from() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
+    writer.change_assignment("s", |assignment| {
+        assignment.set_start_from(StartFrom::Latest)
+    });
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
-    let position = pb::Position { stream_id, epoch: 1, offset: 31 };
+    let position = pb::Position {
+        stream_id,
+        epoch: 1,
+        offset: 31,
+    };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
     let _pusher = TestPusher::start(&writer, &application).await;
-    application.wait_for_values("a", &writer.values("a")[31..]).await;
+    application
+        .wait_for_values("a", &writer.values("a")[31..])
+        .await;
     application.check();
 }
 
@@ -170,7 +195,9 @@ async fn idle_application_gets_position_checks() {
     application.wait_for_values("a", &writer.values("a")).await;
     let checks = application.inspect(|state| state.position_checks["a"]);
     application
-        .wait_for("two position checks", |state| state.position_checks["a"] >= checks + 2)
+        .wait_for("two position checks", |state| {
+            state.position_checks["a"] >= checks + 2
+        })
         .await;
     assert_eq!(application.values("a"), writer.values("a"));
     application.check();
@@ -181,15 +208,28 @@ async fn new_epoch_below_the_safe_offset_does_not_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(ApplicationFault::NotReady(1)));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
-    let position = pb::Position { stream_id, epoch: 1, offset: 36 };
+    let position = pb::Position {
+        stream_id,
+        epoch: 1,
+        offset: 36,
+    };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
     let _pusher = TestPusher::start(&writer, &application).await;
     writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
     application.set_fault("a", None);
-    application.wait_for_values("a", &writer.values("a")[36..]).await;
+    application
+        .wait_for_values("a", &writer.values("a")[36..])
+        .await;
     let stored = application.inspect(|state| state.database.positions["a"]);
-    assert_eq!(stored, pb::Position { stream_id, epoch: 2, offset: 39 });
+    assert_eq!(
+        stored,
+        pb::Position {
+            stream_id,
+            epoch: 2,
+            offset: 39
+        }
+    );
     application.check();
 }
 

@@ -119,18 +119,28 @@ impl FakeApplication {
 
     /// Starts an application on `accept`, which is reachable at `address`.
     pub(crate) fn start_on(accept: impl Accept, address: SocketAddr) -> Self {
-        let mut application = Self { address, shared: Arc::default(), server: JoinSet::new() };
+        let mut application = Self {
+            address,
+            shared: Arc::default(),
+            server: JoinSet::new(),
+        };
         application.serve(accept);
         application
     }
 
     fn serve(&mut self, accept: impl Accept) {
-        let accept = KillableAccept { inner: accept, network: self.shared.network.clone() };
+        let accept = KillableAccept {
+            inner: accept,
+            network: self.shared.network.clone(),
+        };
         // Use the default server limits, as an unconfigured application would.
         let service = ConsumerServer::new(FakeConsumerService(Arc::clone(&self.shared)));
         self.server.spawn(async move {
             let serving = tonic::transport::Server::builder().add_service(service);
-            serving.serve_with_incoming(net::incoming(accept)).await.unwrap();
+            serving
+                .serve_with_incoming(net::incoming(accept))
+                .await
+                .unwrap();
         });
     }
 
@@ -173,7 +183,8 @@ impl FakeApplication {
     /// Waits until exactly these values have been applied, in order.
     pub(crate) async fn wait_for_values(&self, stream: &str, values: &[String]) {
         let what = format!("{} records of {stream}", values.len());
-        self.wait_for(&what, |state| state.values(stream).len() >= values.len()).await;
+        self.wait_for(&what, |state| state.values(stream).len() >= values.len())
+            .await;
         assert_eq!(self.values(stream), values);
     }
 
@@ -194,12 +205,20 @@ impl FakeApplication {
 
 impl ApplicationState {
     pub(crate) fn values(&self, stream: &str) -> Vec<String> {
-        let table = self.database.tables.get(stream).cloned().unwrap_or_default();
+        let table = self
+            .database
+            .tables
+            .get(stream)
+            .cloned()
+            .unwrap_or_default();
         table.into_iter().map(|(_, value)| value).collect()
     }
 
     pub(crate) fn offset(&self, stream: &str) -> Option<u64> {
-        self.database.positions.get(stream).map(|position| position.offset)
+        self.database
+            .positions
+            .get(stream)
+            .map(|position| position.offset)
     }
 
     fn fault_for(&self, request: &pb::PushRequest) -> Option<ApplicationFault> {
@@ -211,7 +230,11 @@ impl ApplicationState {
     /// Applies the position and the effects atomically, or not at all.
     fn transact(&mut self, request: &pb::PushRequest, batches: &[Batch], up_to: u64) -> PushResult {
         let ignores_cursor = self.mistake == Some(HandlerMistake::IgnoresCursor);
-        let cursor = if ignores_cursor { &request.stream } else { &request.cursor };
+        let cursor = if ignores_cursor {
+            &request.stream
+        } else {
+            &request.cursor
+        };
         let stored = self.database.positions.get(cursor).copied();
         if stored != request.base {
             return PushResult::WrongOffset(pb::WrongOffset { stored });
@@ -219,18 +242,29 @@ impl ApplicationState {
         for record in batches.iter().flat_map(Batch::iter) {
             let (offset, record) = record.unwrap();
             if offset.get() < up_to {
-                let table = self.database.tables.entry(request.stream.clone()).or_default();
+                let table = self
+                    .database
+                    .tables
+                    .entry(request.stream.clone())
+                    .or_default();
                 table.push((offset.get(), value(&record)));
             }
         }
-        let next = request.next.map(|next| pb::Position { offset: next.offset.min(up_to), ..next });
+        let next = request.next.map(|next| pb::Position {
+            offset: next.offset.min(up_to),
+            ..next
+        });
         if next == request.next && self.mistake.is_none() {
             self.database.positions.extend(request.positions.clone());
             self.splits += usize::from(request.positions.len() > 1);
         } else if self.mistake == Some(HandlerMistake::NeverInserts) {
-            self.database.positions.insert(cursor.clone(), request.positions[cursor]);
+            self.database
+                .positions
+                .insert(cursor.clone(), request.positions[cursor]);
         } else {
-            self.database.positions.insert(cursor.clone(), next.unwrap());
+            self.database
+                .positions
+                .insert(cursor.clone(), next.unwrap());
         }
         PushResult::Accepted(pb::Accepted { next })
     }
@@ -293,13 +327,21 @@ impl ApplicationState {
             broken.push("a first push with records, or for a shard".to_owned());
         }
         self.violations.extend(broken);
-        let counts = if batches.is_empty() { &mut self.position_checks } else { &mut self.pushes };
+        let counts = if batches.is_empty() {
+            &mut self.position_checks
+        } else {
+            &mut self.pushes
+        };
         *counts.entry(request.cursor.clone()).or_default() += 1;
     }
 }
 
 fn offsets_of(batches: &[Batch]) -> Vec<u64> {
-    batches.iter().flat_map(Batch::iter).map(|record| record.unwrap().0.get()).collect()
+    batches
+        .iter()
+        .flat_map(Batch::iter)
+        .map(|record| record.unwrap().0.get())
+        .collect()
 }
 
 fn is_probe(request: &pb::PushRequest) -> bool {
@@ -350,8 +392,11 @@ impl Consumer for FakeConsumerService {
     ) -> Result<Response<pb::PushResponse>, Status> {
         sleep(LATENCY).await;
         let request = request.into_inner();
-        let batches: Vec<_> =
-            request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();
+        let batches: Vec<_> = request
+            .batches
+            .iter()
+            .map(|bytes| Batch::decode(bytes.clone()).unwrap())
+            .collect();
         let cursor = request.cursor.clone();
         let _in_flight =
             is_exclusive(&request).then(|| InFlightGuard(Arc::clone(&self.0), cursor.clone()));
@@ -364,9 +409,10 @@ impl Consumer for FakeConsumerService {
         let offsets = offsets_of(&batches);
         let contains = |offset: &u64| offsets.binary_search(offset).is_ok();
         let reject = |offsets: &[u64]| match offsets.iter().copied().find(contains) {
-            Some(offset) => {
-                PushResult::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
-            }
+            Some(offset) => PushResult::Rejected(pb::Rejected {
+                offset,
+                reason: "poison".to_owned(),
+            }),
             None => self.0.change(all),
         };
         let result = match fault {

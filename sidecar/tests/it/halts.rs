@@ -8,7 +8,11 @@ use crate::{TestPusher, config, start_all, wait_for_state, writer_with_stream};
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 
 pub(crate) fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
-    pb::Position { stream_id: writer.inspect(|writer| writer.streams["a"].id), epoch, offset }
+    pb::Position {
+        stream_id: writer.inspect(|writer| writer.streams["a"].id),
+        epoch,
+        offset,
+    }
 }
 
 pub(crate) fn store_position(application: &FakeApplication, position: pb::Position) {
@@ -21,7 +25,9 @@ pub(crate) async fn assert_halted(writer: &FakeWriter, application: &FakeApplica
     writer.append("a", &["not pushed"]);
     let checks = application.inspect(|state| state.position_checks["a"]);
     application
-        .wait_for("several position checks", |state| state.position_checks["a"] >= checks + 3)
+        .wait_for("several position checks", |state| {
+            state.position_checks["a"] >= checks + 3
+        })
         .await;
     assert_eq!(application.inspect(|state| state.database.clone()), before);
     let reported = writer.inspect(|state| state.reports[&("s".to_owned(), "a".to_owned())].clone());
@@ -40,7 +46,9 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
     store_position(&application, position(&writer, 1, 0));
     application
         .wait_for("the other stream", |state| {
-            state.values("a").ends_with(&["from the new stream".into(), "not pushed".into()])
+            state
+                .values("a")
+                .ends_with(&["from the new stream".into(), "not pushed".into()])
         })
         .await;
     application.check();
@@ -49,7 +57,14 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
 #[tokio::test(start_paused = true)]
 async fn deleting_the_position_ends_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    store_position(&application, pb::Position { stream_id: 99, epoch: 1, offset: 3 });
+    store_position(
+        &application,
+        pb::Position {
+            stream_id: 99,
+            epoch: 1,
+            offset: 3,
+        },
+    );
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedStreamRecreated).await;
     application.change(|state| state.database.positions.clear());
@@ -79,10 +94,15 @@ async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert_eq!(message, refusal(Reason::EpochAhead).message);
-    assert_eq!(application.inspect(|state| state.database.positions["a"]), stored);
+    assert_eq!(
+        application.inspect(|state| state.database.positions["a"]),
+        stored
+    );
     writer.append("a", &["40", "41"]);
     writer.simulate_data_loss("a", 42);
-    application.wait_for_values("a", &writer.values("a")[41..]).await;
+    application
+        .wait_for_values("a", &writer.values("a")[41..])
+        .await;
     application.check();
 }
 
@@ -93,10 +113,15 @@ async fn only_a_position_below_the_first_offset_halts() {
     store_position(&application, position(&writer, 1, 6));
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedTrimmed).await;
-    assert!(message.contains("sub move s --stream a --from 1:1:6 --to 1:1:7 "), "{message}");
+    assert!(
+        message.contains("sub move s --stream a --from 1:1:6 --to 1:1:7 "),
+        "{message}"
+    );
     assert_halted(&writer, &application).await;
     store_position(&application, position(&writer, 1, 7));
-    application.wait_for_values("a", &writer.values("a")[7..]).await;
+    application
+        .wait_for_values("a", &writer.values("a")[7..])
+        .await;
     application.check();
 }
 
@@ -112,7 +137,9 @@ async fn only_a_position_past_the_end_halts() {
         assert_halted(&writer, &application).await;
     }
     store_position(&application, position(&writer, 1, 40));
-    application.wait_for_values("a", &writer.values("a")[40..]).await;
+    application
+        .wait_for_values("a", &writer.values("a")[40..])
+        .await;
     application.check();
 }
 
@@ -123,12 +150,17 @@ async fn only_a_position_above_the_safe_offset_halts() {
     writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
     let message = wait_for_state(&writer, "a", PushState::HaltedEpochChanged).await;
-    assert!(message.contains("lost records from offset 38 on; undo"), "{message}");
+    assert!(
+        message.contains("lost records from offset 38 on; undo"),
+        "{message}"
+    );
     assert_halted(&writer, &application).await;
     store_position(&application, position(&writer, 1, 38));
     application
         .wait_for("the new history", |state| {
-            state.values("a").ends_with(&["another 38".into(), "not pushed".into()])
+            state
+                .values("a")
+                .ends_with(&["another 38".into(), "not pushed".into()])
         })
         .await;
     application.check();
@@ -145,11 +177,17 @@ async fn rejected_record_halts_until_a_position_is_stored() {
         message.contains("`pyramid sub skip s --stream a --offset 17 --reason TEXT`"),
         "{message}"
     );
-    assert_eq!(application.values("a"), writer.values("a")[..17], "earlier records are accepted");
+    assert_eq!(
+        application.values("a"),
+        writer.values("a")[..17],
+        "earlier records are accepted"
+    );
     assert_halted(&writer, &application).await;
     let taken = application.values("a").len();
     store_position(&application, position(&writer, 1, 18));
-    application.wait_for("what follows", |state| state.offset("a") == Some(41)).await;
+    application
+        .wait_for("what follows", |state| state.offset("a") == Some(41))
+        .await;
     assert_eq!(application.values("a")[taken..], writer.values("a")[18..]);
     application.check();
 }
@@ -183,7 +221,9 @@ async fn restart_ends_a_halt_while_waiting_for_a_slot() {
     let _pusher = TestPusher::start_with(&writer, config).await;
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     writer.append("b", &["holds the only slot"]);
-    application.wait_for("a push of b", |state| state.pushes.contains_key("b")).await;
+    application
+        .wait_for("a push of b", |state| state.pushes.contains_key("b"))
+        .await;
     // The halted stream's position check is due by the time the other application has had two.
     let checks = other.inspect(|state| state.position_checks.get("c").copied().unwrap_or_default());
     other

@@ -42,13 +42,24 @@ impl Database {
             return (status, [(LOCATION, "/push")]).into_response();
         }
         if self.position != push["base"] {
-            return (StatusCode::CONFLICT, Json(json!({"position": self.position})))
+            return (
+                StatusCode::CONFLICT,
+                Json(json!({"position": self.position})),
+            )
                 .into_response();
         }
         let records = push["records"].as_array().unwrap().iter();
-        self.pushes.push(records.map(|it| it["value"].as_str().unwrap().to_owned()).collect());
+        self.pushes.push(
+            records
+                .map(|it| it["value"].as_str().unwrap().to_owned())
+                .collect(),
+        );
         self.position = push["next"].clone();
-        ([(CONNECTION, "close")], Json(json!({"position": self.position}))).into_response()
+        (
+            [(CONNECTION, "close")],
+            Json(json!({"position": self.position})),
+        )
+            .into_response()
     }
 }
 
@@ -87,20 +98,29 @@ impl HttpApplication {
         server.spawn(
             axum::serve(listener, Router::new().route("/push", post(handler))).into_future(),
         );
-        Self { target, database, _server: server }
+        Self {
+            target,
+            database,
+            _server: server,
+        }
     }
 
     /// Waits for all records of stream `a`, and returns the number of records in each push.
     async fn wait_for_all(&self, writer: &FakeWriter) -> Vec<usize> {
         let values = writer.values("a");
-        self.database.wait_for("all records", |it| it.pushes.concat() == values).await;
+        self.database
+            .wait_for("all records", |it| it.pushes.concat() == values)
+            .await;
         self.database.lock().pushes.iter().map(Vec::len).collect()
     }
 }
 
 pub(crate) fn config_for(writer: &FakeWriter, application: Target) -> Config {
     let mut config = config(writer, &[]);
-    config.subscriptions = vec![crate::Subscription { name: "s".to_owned(), application }];
+    config.subscriptions = vec![crate::Subscription {
+        name: "s".to_owned(),
+        application,
+    }];
     config.timing.idle_check = LONG_TIMEOUT;
     config
 }
@@ -121,7 +141,11 @@ async fn closed_connections_cause_no_position_checks() {
     application.wait_for_all(&writer).await;
     writer.append("a", &["more"]);
     let sizes = application.wait_for_all(&writer).await;
-    assert_eq!(sizes.iter().filter(|size| **size == 0).count(), 1, "{sizes:?}");
+    assert_eq!(
+        sizes.iter().filter(|size| **size == 0).count(),
+        1,
+        "{sizes:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +161,9 @@ async fn skip_is_suggested_if_a_record_breaks_the_connection() {
     let mut server = JoinSet::new();
     server.spawn(axum::serve(PipeListener(accept), router).into_future());
     let _pusher = start_pusher(&writer, format!("http://{address}/").parse().unwrap()).await;
-    let message = wait_for_report(&writer, "a", "the record", |it| it.record_fails).await.message;
+    let message = wait_for_report(&writer, "a", "the record", |it| it.record_fails)
+        .await
+        .message;
     assert!(message.contains("closed the connection"), "{message}");
     assert!(
         message.ends_with("--offset 0 --reason TEXT`, with --to-offset for a range"),
@@ -166,41 +192,69 @@ async fn bare_200_and_redirects_acknowledge_nothing() {
 #[tokio::test(start_paused = true)]
 async fn pushes_stay_within_their_limits() {
     // A record of 100 bytes counts as 104, and a batch as 34 more.
-    for (push_records_max, push_bytes_max, expected) in
-        [(Some(3), None, 3), (None, Some(242), 2), (None, Some(241), 1), (None, Some(1), 1)]
-    {
-        let (writer, application) =
-            (FakeWriter::with_streams(&["a"]).await, HttpApplication::start().await);
+    for (push_records_max, push_bytes_max, expected) in [
+        (Some(3), None, 3),
+        (None, Some(242), 2),
+        (None, Some(241), 1),
+        (None, Some(1), 1),
+    ] {
+        let (writer, application) = (
+            FakeWriter::with_streams(&["a"]).await,
+            HttpApplication::start().await,
+        );
         writer.assign("s", &["a"]);
         writer.append("a", &vec!["x".repeat(100); 12]);
-        let limits = PushLimits { push_records_max, push_bytes_max };
-        let _pusher = start_pusher(&writer, Target { limits, ..application.target.clone() }).await;
-        assert_eq!(application.wait_for_all(&writer).await.into_iter().max(), Some(expected));
+        let limits = PushLimits {
+            push_records_max,
+            push_bytes_max,
+        };
+        let _pusher = start_pusher(
+            &writer,
+            Target {
+                limits,
+                ..application.target.clone()
+            },
+        )
+        .await;
+        assert_eq!(
+            application.wait_for_all(&writer).await.into_iter().max(),
+            Some(expected)
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn push_over_http_has_at_most_4096_records() {
-    let (writer, application) =
-        (FakeWriter::with_streams(&["a"]).await, HttpApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&["a"]).await,
+        HttpApplication::start().await,
+    );
     writer.assign("s", &["a"]);
     let _pusher = start_pusher(&writer, application.target.clone()).await;
     // The size doubles from 256, and would reach 8,192 with these records.
     for _ in 0..8 {
         writer.append("a", &[""; 4096]);
     }
-    assert_eq!(application.wait_for_all(&writer).await.into_iter().max(), Some(4096));
+    assert_eq!(
+        application.wait_for_all(&writer).await.into_iter().max(),
+        Some(4096)
+    );
 }
 
 /// Uses real sockets, because the error depends on how they order writes, reads and the close.
 #[tokio::test]
 async fn wrong_protocol_is_named() {
     let writer = writer_with_stream().await;
-    let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap())
+        .await
+        .unwrap();
     let address = accept.local_address().unwrap();
     let _grpc = FakeApplication::start_on(accept, address);
     let pusher = start_pusher_over_tcp(&writer, format!("http://{address}").parse().unwrap()).await;
-    wait_for_report(&writer, "a", "HTTP", |it| it.message.contains("not speak HTTP/1.1")).await;
+    wait_for_report(&writer, "a", "HTTP", |it| {
+        it.message.contains("not speak HTTP/1.1")
+    })
+    .await;
     pusher.stop().await;
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -209,7 +263,11 @@ async fn wrong_protocol_is_named() {
     let refuse_all = async {
         loop {
             let mut connection = listener.accept().await.unwrap().0;
-            drop(connection.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await);
+            drop(
+                connection
+                    .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                    .await,
+            );
             drop(connection.read_to_end(&mut Vec::new()).await);
         }
     };
@@ -246,7 +304,10 @@ async fn body_that_does_not_arrive_times_out() {
                    Expect: 100-continue\r\nContent-Length: 5\r\n\r\n";
     let mut connection = connect(pusher.local).await;
     assert_eq!(status_line(&mut connection, request).await, "HTTP/1.1 100");
-    connection.read_exact(&mut [0; " Continue\r\n\r\n".len()]).await.unwrap();
+    connection
+        .read_exact(&mut [0; " Continue\r\n\r\n".len()])
+        .await
+        .unwrap();
     let response = timeout(Duration::from_secs(31), status_line(&mut connection, "")).await;
     assert_eq!(response.unwrap(), "HTTP/1.1 408");
 }
@@ -277,7 +338,11 @@ async fn refusal_before_the_body_announces_the_close() {
     let append = "POST /v1/streams/a/records HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n";
     let cases = [
         ("\r\n", "HTTP/1.1 403", true),
-        ("Pyramid-Version: 1\r\nIf-Match: *\r\n\r\n", "HTTP/1.1 400", true),
+        (
+            "Pyramid-Version: 1\r\nIf-Match: *\r\n\r\n",
+            "HTTP/1.1 400",
+            true,
+        ),
         (
             "Pyramid-Version: 1\r\nContent-Type: application/x-ndjson\r\n\r\n{",
             "HTTP/1.1 400",
@@ -287,7 +352,10 @@ async fn refusal_before_the_body_announces_the_close() {
     ];
     for (rest, status, closes) in cases {
         let mut connection = connect(pusher.local).await;
-        assert_eq!(status_line(&mut connection, &format!("{append}{rest}")).await, status);
+        assert_eq!(
+            status_line(&mut connection, &format!("{append}{rest}")).await,
+            status
+        );
         let head = rest_of_head(&mut connection).await;
         assert_eq!(head.contains("connection: close"), closes, "{rest}: {head}");
     }

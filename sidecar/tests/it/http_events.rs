@@ -46,7 +46,13 @@ async fn read_line(response: &mut BufReader<BoxIo>) -> Option<String> {
 
 impl<'a> EventSource<'a> {
     fn new(pusher: &'a TestPusher, query: &'static str) -> Self {
-        Self { pusher, query, response: None, last_id: None, received: Vec::new() }
+        Self {
+            pusher,
+            query,
+            response: None,
+            last_id: None,
+            received: Vec::new(),
+        }
     }
 
     /// Receives events for at least this long.
@@ -54,7 +60,10 @@ impl<'a> EventSource<'a> {
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
             if self.response.is_none() {
-                let id = self.last_id.as_ref().map(|id| format!("Last-Event-ID: {id}\r\n"));
+                let id = self
+                    .last_id
+                    .as_ref()
+                    .map(|id| format!("Last-Event-ID: {id}\r\n"));
                 let (status, response) =
                     get(self.pusher, self.query, &id.unwrap_or_default()).await;
                 assert_eq!(status, "200");
@@ -84,7 +93,8 @@ impl<'a> EventSource<'a> {
         // The client for Node.js ignores an event without data, and also its id.
         let Some(data) = data else { return };
         self.last_id = id.or(self.last_id.take());
-        self.received.push(name.unwrap_or_else(|| data["value"].as_str().unwrap().to_owned()));
+        self.received
+            .push(name.unwrap_or_else(|| data["value"].as_str().unwrap().to_owned()));
     }
 }
 
@@ -115,10 +125,16 @@ async fn id_advances_past_records_of_other_keys() {
     let (writer, _application, pusher) = start_all().await;
     let mut source = EventSource::new(&pusher, "key=ann&last=0");
     source.listen(10).await;
-    append_with_keys(&writer, &[("anna", "1"), ("ann", "2"), ("", "3"), ("bob", "4")]);
+    append_with_keys(
+        &writer,
+        &[("anna", "1"), ("ann", "2"), ("", "3"), ("bob", "4")],
+    );
     source.listen(10).await;
     assert_eq!(source.received, ["start", "2", "progress"]);
-    assert_eq!(source.last_id.as_ref().unwrap().rsplit(':').next(), Some("44"));
+    assert_eq!(
+        source.last_id.as_ref().unwrap().rsplit(':').next(),
+        Some("44")
+    );
     source.response = None;
     append_with_keys(&writer, &[("bob", "5"), ("ann", "6")]);
     source.listen(10).await;
@@ -137,7 +153,11 @@ async fn busy_stream_gives_one_progress_event_per_second() {
         }
     };
     tokio::join!(source.listen(15), appends);
-    let count = source.received.iter().filter(|it| *it == "progress").count();
+    let count = source
+        .received
+        .iter()
+        .filter(|it| *it == "progress")
+        .count();
     assert!((5..=11).contains(&count), "{:?}", source.received);
 }
 
@@ -145,9 +165,15 @@ async fn busy_stream_gives_one_progress_event_per_second() {
 #[tokio::test(start_paused = true)]
 async fn limited_read_of_a_key_loses_nothing() {
     let (writer, _application, pusher) = start_all().await;
-    append_with_keys(&writer, &[("ann", "1"), ("bob", ""), ("ann", "2"), ("bob", "")]);
+    append_with_keys(
+        &writer,
+        &[("ann", "1"), ("bob", ""), ("ann", "2"), ("bob", "")],
+    );
     // A record of `ann` has 8 bytes.
-    for query in ["key=ann&follow=false&max_records=1", "key=ann&follow=false&max_bytes=9"] {
+    for query in [
+        "key=ann&follow=false&max_records=1",
+        "key=ann&follow=false&max_bytes=9",
+    ] {
         let mut source = EventSource::new(&pusher, query);
         source.listen(10).await;
         source.received.retain(|it| it != "start");
@@ -187,7 +213,10 @@ async fn long_outage_of_the_writer_loses_nothing() {
     let (writer, _application, pusher) = start_all().await;
     let mut before = EventSource::new(&pusher, "last=0");
     before.listen(10).await;
-    let (id, values) = (writer.inspect(|state| state.streams["a"].id), writer.values("a"));
+    let (id, values) = (
+        writer.inspect(|state| state.streams["a"].id),
+        writer.values("a"),
+    );
     let address = writer.stop().await;
     let mut during = EventSource::new(&pusher, "offset=40");
     tokio::join!(before.listen(600), during.listen(600));
@@ -211,7 +240,10 @@ async fn only_a_final_refusal_has_an_error_status() {
         open.push(get(&pusher, "last=0", "").await);
     }
     let (status, mut response) = get(&pusher, "last=0", "").await;
-    let lines = [read_line(&mut response).await, read_line(&mut response).await];
+    let lines = [
+        read_line(&mut response).await,
+        read_line(&mut response).await,
+    ];
     assert_eq!(status, "200");
     assert_eq!(lines.map(Option::unwrap), ["event: error", "retry: 1000"]);
 
@@ -227,5 +259,8 @@ async fn position_as_an_offset_is_refused_with_advice() {
     let (status, mut response) = get(&pusher, "offset=7:0:1", "").await;
     let problem = read_line(&mut response).await.unwrap();
     assert_eq!(status, "400");
-    assert!(problem.contains("to start at a position, use from"), "{problem}");
+    assert!(
+        problem.contains("to start at a position, use from"),
+        "{problem}"
+    );
 }

@@ -90,7 +90,10 @@ async fn burst_leaves_64_idle_calls_and_surplus_ones_expire() {
     writer.change(|state| state.append_delay = TICK);
     // The open call would respond without the delay, so it has to expire first.
     sleep(IDLE_TIMEOUT + TICK).await;
-    assert_eq!(join_all((0..65).map(|_| append(&pusher, "x"))).await, [200; 65]);
+    assert_eq!(
+        join_all((0..65).map(|_| append(&pusher, "x"))).await,
+        [200; 65]
+    );
     assert_eq!(calls(&writer).await, (66, 64));
     for _ in 0..20 {
         sleep(TICK).await;
@@ -128,8 +131,11 @@ async fn many_refusals_do_not_fail_an_append_in_flight() {
     assert_eq!(append(&pusher, "second").await, 200);
     let mut in_flight = send(&pusher, &post("a", "", "slow")).await;
     sleep(TICK).await;
-    let refused =
-        post("a", "Pyramid-Cursor: c\r\nPyramid-Cursor-Base: 1\r\nPyramid-Cursor-Next: 2\r\n", "x");
+    let refused = post(
+        "a",
+        "Pyramid-Cursor: c\r\nPyramid-Cursor-Base: 1\r\nPyramid-Cursor-Next: 2\r\n",
+        "x",
+    );
     for _ in 0..1_200 {
         assert_eq!(exchange(&pusher, &refused).await.0, 409);
     }
@@ -205,16 +211,25 @@ async fn connection_that_breaks_while_idle_fails_no_append() {
 #[tokio::test(start_paused = true)]
 async fn lost_response_is_unknown_unless_there_is_a_producer() {
     let producer = "Pyramid-Producer: 7:0\r\nPyramid-Sequence: 0\r\n";
-    for (headers, expected_status, expected_text) in
-        [("", 500, r#""effect":"UNKNOWN"#), (producer, 200, r#""duplicate":true"#)]
-    {
+    for (headers, expected_status, expected_text) in [
+        ("", 500, r#""effect":"UNKNOWN"#),
+        (producer, 200, r#""duplicate":true"#),
+    ] {
         let (writer, pusher) = start().await;
         writer.change(|state| {
-            state.streams.get_mut("a").unwrap().producers.insert(7, FakeProducer::default());
+            state
+                .streams
+                .get_mut("a")
+                .unwrap()
+                .producers
+                .insert(7, FakeProducer::default());
             state.lose_response_after = Some(1);
         });
         let (status, text) = exchange(&pusher, &post("a", headers, "once")).await;
-        assert!(status == expected_status && text.contains(expected_text), "{text}");
+        assert!(
+            status == expected_status && text.contains(expected_text),
+            "{text}"
+        );
         sleep(TICK).await;
         assert_eq!(append(&pusher, "next").await, 200);
         assert_eq!(writer.values("a"), ["first", "once", "next"]);
@@ -226,6 +241,9 @@ async fn key_in_the_query_of_an_append_points_to_the_header() {
     let (writer, pusher) = start().await;
     let request = post("a", "", "x").replace("/records", "/records?key=ann");
     let (status, text) = exchange(&pusher, &request).await;
-    assert!(status == 400 && text.contains("use the header Pyramid-Key"), "{text}");
+    assert!(
+        status == 400 && text.contains("use the header Pyramid-Key"),
+        "{text}"
+    );
     assert_eq!(writer.values("a"), ["first"]);
 }

@@ -61,10 +61,16 @@ pub(crate) async fn response(connection: &mut BoxIo) -> (u16, String) {
         head.push(connection.read_u8().await.unwrap());
     }
     let head = String::from_utf8(head).unwrap();
-    let len = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+    let len = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: "))
+        .unwrap();
     let mut body = vec![0; len.parse().unwrap()];
     connection.read_exact(&mut body).await.unwrap();
-    (head[9..12].parse().unwrap(), format!("{head}{}", String::from_utf8(body).unwrap()))
+    (
+        head[9..12].parse().unwrap(),
+        format!("{head}{}", String::from_utf8(body).unwrap()),
+    )
 }
 
 /// Sends a request on a new connection, and returns its status and the whole seconds that it took.
@@ -83,11 +89,16 @@ async fn assert_retryable(connection: &mut BoxIo, expected: u16) {
 fn assert_exhausted(status: &Status) {
     let refusal = Refusal::from_trailer(status).unwrap();
     let expected = (Reason::ResourceExhausted, Effect::NoEffect, true);
-    assert_eq!((refusal.reason(), refusal.effect(), refusal.retry), expected);
+    assert_eq!(
+        (refusal.reason(), refusal.effect(), refusal.retry),
+        expected
+    );
 }
 
 fn is_closed(connection: &mut BoxIo) -> bool {
-    tokio::task::unconstrained(connection.read_u8()).now_or_never().is_some_and(|it| it.is_err())
+    tokio::task::unconstrained(connection.read_u8())
+        .now_or_never()
+        .is_some_and(|it| it.is_err())
 }
 
 #[tokio::test(start_paused = true)]
@@ -104,7 +115,9 @@ async fn only_the_longest_idle_connection_makes_room() {
     sleep(STALL_TIMEOUT * 60).await;
     assert!(!idle.iter_mut().any(is_closed));
     assert_eq!(exchange(&pusher, &post(1)).await, (200, 0));
-    let closed: Vec<_> = (0..idle.len()).filter(|index| is_closed(&mut idle[*index])).collect();
+    let closed: Vec<_> = (0..idle.len())
+        .filter(|index| is_closed(&mut idle[*index]))
+        .collect();
     assert_eq!(closed, [1]);
 }
 
@@ -159,9 +172,12 @@ async fn refusal_reaches_a_client_that_first_sends_everything() {
         chunk.repeat(20)
     );
     let invalid = post(20 << 20).replacen("records", "records?a=1", 1);
-    for (request, status) in
-        [(post((4 << 20) + 1), 413), (post(20 << 20), 413), (chunked, 413), (invalid, 400)]
-    {
+    for (request, status) in [
+        (post((4 << 20) + 1), 413),
+        (post(20 << 20), 413),
+        (chunked, 413),
+        (invalid, 400),
+    ] {
         let mut connection = send(&pusher, &request).await;
         assert_eq!(response(&mut connection).await.0, status);
         connection.write_all(post(1).as_bytes()).await.unwrap();
@@ -180,7 +196,10 @@ async fn oversized_body_is_discarded_for_30_seconds() {
     assert!(dripping.read_u8().now_or_never().is_none());
     let last_byte_at = Instant::now();
     assert_eq!(response(&mut dripping).await.0, 413);
-    assert!(last_byte_at.elapsed() < STALL_TIMEOUT - TICK, "it must not wait for a stall");
+    assert!(
+        last_byte_at.elapsed() < STALL_TIMEOUT - TICK,
+        "it must not wait for a stall"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -204,7 +223,10 @@ async fn oversized_body_may_pause_and_holds_no_memory() {
     sleep(STALL_TIMEOUT * 29).await;
     assert_eq!(exchange(&pusher, &post(500_000)).await, (200, 0));
     assert!(paused.read_u8().now_or_never().is_none());
-    paused.write_all(format!("{chunks}0\r\n\r\n").as_bytes()).await.unwrap();
+    paused
+        .write_all(format!("{chunks}0\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
     assert_eq!(response(&mut paused).await.0, 413);
 }
 
@@ -228,7 +250,11 @@ async fn stalled_large_appends_delay_no_small_one() {
     let chunked = "Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n";
     let chunked = format!("POST /v1/streams/b/records {HEADERS}{chunked}");
     assert_eq!(exchange(&pusher, &chunked).await, (200, 0));
-    assert_ne!(exchange(&pusher, &post((64 << 10) + 1)).await, (200, 0), "this one is large");
+    assert_ne!(
+        exchange(&pusher, &post((64 << 10) + 1)).await,
+        (200, 0),
+        "this one is large"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -256,7 +282,10 @@ async fn upload_that_makes_progress_keeps_its_memory() {
         }
     };
     let large = post(500_000);
-    assert_eq!(tokio::join!(progress, exchange(&pusher, &large)).1, (200, 4));
+    assert_eq!(
+        tokio::join!(progress, exchange(&pusher, &large)).1,
+        (200, 4)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -313,7 +342,10 @@ async fn records_that_headers_multiply_need_their_full_memory() {
     );
     let start = Instant::now();
     assert_eq!(exchange(&pusher, &multiplied).await.0, 200);
-    assert!(start.elapsed() >= STALL_TIMEOUT - TICK, "it must wait like a large append");
+    assert!(
+        start.elapsed() >= STALL_TIMEOUT - TICK,
+        "it must wait like a large append"
+    );
     assert_eq!(writer.values("b").len(), 1_000);
 }
 
@@ -324,14 +356,23 @@ async fn waits_are_limited() {
     let mut waiting = join_all((0..256).map(|_| send(&pusher, &wait))).await;
     sleep(TICK).await;
     assert_retryable(&mut send(&pusher, &wait).await, 429).await;
-    let position = Some(pb::Position { stream_id: 1, epoch: 1, offset: 99 });
+    let position = Some(pb::Position {
+        stream_id: 1,
+        epoch: 1,
+        offset: 99,
+    });
     let over_grpc = pb::WaitAppliedRequest {
         stream: "a".to_owned(),
         position,
         timeout_ms: Some(1),
         ..Default::default()
     };
-    assert_exhausted(&local_client(&pusher).wait_applied(over_grpc).await.unwrap_err());
+    assert_exhausted(
+        &local_client(&pusher)
+            .wait_applied(over_grpc)
+            .await
+            .unwrap_err(),
+    );
     for connection in &mut waiting {
         assert_retryable(connection, 504).await;
     }
@@ -345,7 +386,11 @@ async fn stalled_call(channel: Channel, method: &str, len: u32, sent: usize) -> 
     let request = Request::post(format!("http://localhost/pyramid.v1.Local/{method}"))
         .header("content-type", "application/grpc")
         .body(tonic::body::Body::new(Body::from_stream(parts)));
-    let (head, body) = channel.oneshot(request.unwrap()).await.unwrap().into_parts();
+    let (head, body) = channel
+        .oneshot(request.unwrap())
+        .await
+        .unwrap()
+        .into_parts();
     if let Some(status) = Status::from_header_map(&head.headers) {
         return status;
     }
@@ -356,9 +401,19 @@ async fn stalled_call(channel: Channel, method: &str, len: u32, sent: usize) -> 
 /// Opens an `Append` call, which stays open as long as the sender exists.
 async fn open_append(
     local: &mut LocalClient<Channel>,
-) -> (mpsc::Sender<pb::AppendRequest>, Streaming<pb::AppendResponse>) {
+) -> (
+    mpsc::Sender<pb::AppendRequest>,
+    Streaming<pb::AppendResponse>,
+) {
     let (sender, requests) = mpsc::channel(1);
-    (sender, local.append(ReceiverStream::new(requests)).await.unwrap().into_inner())
+    (
+        sender,
+        local
+            .append(ReceiverStream::new(requests))
+            .await
+            .unwrap()
+            .into_inner(),
+    )
 }
 
 async fn next_result(responses: &mut Streaming<pb::AppendResponse>) -> Result<(), Reason> {
@@ -384,7 +439,11 @@ async fn oversized_grpc_request_is_refused_by_its_prefix() {
     for (method, len_max) in [("Append", 4 << 20), ("GetStream", 4 << 10)] {
         assert_exhausted(&stalled_call(local_channel(&pusher), method, len_max, 0).await);
         let status = stalled_call(local_channel(&pusher), method, len_max + 1, 0).await;
-        assert_eq!(Refusal::from_status(&status).reason(), Reason::Invalid, "{method}");
+        assert_eq!(
+            Refusal::from_status(&status).reason(),
+            Reason::Invalid,
+            "{method}"
+        );
     }
 }
 
@@ -417,7 +476,10 @@ async fn calls_beyond_the_memory_are_refused() {
     // 34 MiB hold one connection, and calls of 16 KiB and about 60 bytes of headers.
     let refused = seconds.iter().filter(|seconds| **seconds == 0).count();
     assert!((26..50).contains(&refused), "{refused}");
-    assert!(seconds.contains(&1), "stalled calls must give their memory back");
+    assert!(
+        seconds.contains(&1),
+        "stalled calls must give their memory back"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -451,7 +513,10 @@ async fn unread_responses_hold_no_memory_of_appends() {
     let _responses = unread.append(requests).await.unwrap();
     sleep(STALL_TIMEOUT * 60).await;
     let written = writer.values("b").len();
-    assert!((256..1_000).contains(&written), "the call must pause, but wrote {written}");
+    assert!(
+        (256..1_000).contains(&written),
+        "the call must pause, but wrote {written}"
+    );
     // This body needs all the memory for large appends.
     let body = format!("1\n{}", " ".repeat((4 << 20) - 2));
     let largest = format!(
@@ -466,8 +531,15 @@ async fn replaced_session_leaves_no_gap() {
     let (writer, _application, pusher) = start().await;
     let mut local = local_client(&pusher);
     let (sender, mut responses) = open_append(&mut local).await;
-    let expected_next = Some(pb::Position { stream_id: 2, epoch: 1, offset: 7 });
-    let wrong = pb::AppendRequest { expected_next, ..request("b", "wrong") };
+    let expected_next = Some(pb::Position {
+        stream_id: 2,
+        epoch: 1,
+        offset: 7,
+    });
+    let wrong = pb::AppendRequest {
+        expected_next,
+        ..request("b", "wrong")
+    };
     for request in [request("b", &"x".repeat(100_000)), wrong] {
         sender.send(request).await.unwrap();
     }
@@ -476,10 +548,16 @@ async fn replaced_session_leaves_no_gap() {
     // This upload needs the memory of the session's buffer.
     let _stalled = send(&pusher, &partial_post(4 << 20, 10_000)).await;
     sleep(TICK).await;
-    for request in [request("b", "after the gap"), request("a", "another stream")] {
+    for request in [
+        request("b", "after the gap"),
+        request("a", "another stream"),
+    ] {
         sender.send(request).await.unwrap();
     }
-    assert_eq!(next_result(&mut responses).await, Err(Reason::SessionBroken));
+    assert_eq!(
+        next_result(&mut responses).await,
+        Err(Reason::SessionBroken)
+    );
     assert_eq!(next_result(&mut responses).await, Ok(()));
     assert_eq!(writer.inspect(|state| state.sessions), 2);
 }

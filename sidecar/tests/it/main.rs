@@ -1,7 +1,12 @@
 //! Tests the pusher between a fake Writer and a fake application, in memory and on the paused
 //! clock. The clock only advances while all tasks wait, so no test depends on the machine's speed.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests"
+)]
 
 mod application;
 mod applied;
@@ -101,7 +106,11 @@ fn ports() -> Ports {
         let (address, accept) = listen(ANY_PORT);
         (address, Box::new(accept) as Box<dyn Accept>)
     };
-    Ports { local: Some(open()), ops: Some(open()), local_hosts: Vec::new() }
+    Ports {
+        local: Some(open()),
+        ops: Some(open()),
+        local_hosts: Vec::new(),
+    }
 }
 
 /// Connects to a port of the fake network.
@@ -136,7 +145,12 @@ impl TestPusher {
         let mut task = JoinSet::new();
         task.spawn(run_with(config, environment, ports(), sender, stop.clone()));
         let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
-        Self { local: local.unwrap(), ops: ops.unwrap(), stop, task }
+        Self {
+            local: local.unwrap(),
+            ops: ops.unwrap(),
+            stop,
+            task,
+        }
     }
 
     async fn stop(mut self) {
@@ -148,7 +162,11 @@ impl TestPusher {
 
 /// Waits until a stream of subscription `s` is reported in this state, and returns the message.
 async fn wait_for_state(writer: &FakeWriter, stream: &str, state: PushState) -> String {
-    wait_for_report(writer, stream, state.name(), |report| report.state() == state).await.message
+    wait_for_report(writer, stream, state.name(), |report| {
+        report.state() == state
+    })
+    .await
+    .message
 }
 
 /// Waits until the report on a stream of subscription `s` satisfies the predicate, and returns it.
@@ -159,7 +177,11 @@ async fn wait_for_report(
     predicate: impl Fn(&StreamReport) -> bool,
 ) -> StreamReport {
     let key = ("s".to_owned(), stream.to_owned());
-    writer.wait_for(what, |writer| writer.reports.get(&key).is_some_and(&predicate)).await;
+    writer
+        .wait_for(what, |writer| {
+            writer.reports.get(&key).is_some_and(&predicate)
+        })
+        .await;
     writer.inspect(|writer| writer.reports[&key].clone())
 }
 
@@ -170,7 +192,10 @@ async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
             sleep(POLL_INTERVAL).await;
         }
     };
-    assert!(timeout(DEADLINE, polling).await.is_ok(), "timed out waiting for {what}");
+    assert!(
+        timeout(DEADLINE, polling).await.is_ok(),
+        "timed out waiting for {what}"
+    );
 }
 
 /// Sets the push timeout of `s`, where 0 is the pusher's default. Stream `a` is paused during the

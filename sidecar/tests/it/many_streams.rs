@@ -27,14 +27,22 @@ async fn writer_with_streams(subscription: &str) -> FakeWriter {
 
 async fn wait_for_all(writer: &FakeWriter, state: PushState) {
     let is_reached = |writer: &FakeWriterState| {
-        writer.reports.values().filter(|report| report.state() == state).count() == STREAMS.len()
+        writer
+            .reports
+            .values()
+            .filter(|report| report.state() == state)
+            .count()
+            == STREAMS.len()
     };
     writer.wait_for(state.name(), is_reached).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
-    let (writer, application) = (writer_with_streams("s").await, FakeApplication::start().await);
+    let (writer, application) = (
+        writer_with_streams("s").await,
+        FakeApplication::start().await,
+    );
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.idle_check = Duration::from_millis(1);
     config.timing.check_gap = LONG_TIMEOUT;
@@ -42,13 +50,17 @@ async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
     wait_for_all(&writer, PushState::Waiting).await;
     // Each stream has had its first push, and only one of them a turn.
     let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
-    application.wait_for("a turn", |state| checks(state) > STREAMS.len()).await;
+    application
+        .wait_for("a turn", |state| checks(state) > STREAMS.len())
+        .await;
     assert_eq!(application.inspect(checks), STREAMS.len() + 1);
 
     application.change(|state| state.database = Default::default());
     writer.append("a", &["finds the database empty"]);
     for stream in STREAMS {
-        application.wait_for_values(stream, &writer.values(stream)).await;
+        application
+            .wait_for_values(stream, &writer.values(stream))
+            .await;
     }
     application.check();
 }
@@ -106,6 +118,9 @@ async fn pusher_without_changes_reports_every_ten_seconds() {
     assert!(initial > 0);
     for intervals in 1..=3 {
         sleep(Duration::from_secs(10)).await;
-        assert_eq!(writer.inspect(|state| state.report_messages), initial + intervals);
+        assert_eq!(
+            writer.inspect(|state| state.report_messages),
+            initial + intervals
+        );
     }
 }

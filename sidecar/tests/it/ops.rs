@@ -52,11 +52,14 @@ async fn assert_started(pusher: &TestPusher) {
 /// Returns all series, keyed by unprefixed name and labels.
 async fn scrape(pusher: &TestPusher) -> BTreeMap<String, f64> {
     let (_, text) = get(pusher.ops, "/metrics").await;
-    let series = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
-        let (name, value) = line.rsplit_once(' ').unwrap();
-        let name = name.strip_prefix("pyramid_pusher_").unwrap();
-        (name.to_owned(), value.parse().unwrap())
-    });
+    let series = text
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| {
+            let (name, value) = line.rsplit_once(' ').unwrap();
+            let name = name.strip_prefix("pyramid_pusher_").unwrap();
+            (name.to_owned(), value.parse().unwrap())
+        });
     series.collect()
 }
 
@@ -91,7 +94,10 @@ async fn start(
     writer: &FakeWriter,
     application: &FakeApplication,
 ) -> TestPusher {
-    let config = pyramid_pusher::Config { readiness, ..config(writer, &[("s", application)]) };
+    let config = pyramid_pusher::Config {
+        readiness,
+        ..config(writer, &[("s", application)])
+    };
     TestPusher::start_with(writer, config).await
 }
 
@@ -164,16 +170,28 @@ async fn pushes_and_reads_are_counted() {
     let lag = "stream_lag_records{subscription=\"s\",stream=\"a\"}";
     let all = wait_for_value(&pusher, lag, 0.0).await;
     assert!(all["pushes_total{result=\"accepted\"}"] >= 1.0);
-    assert!(all["empty_pushes_total{result=\"accepted\"}"] >= 1.0, "the first push has no records");
+    assert!(
+        all["empty_pushes_total{result=\"accepted\"}"] >= 1.0,
+        "the first push has no records"
+    );
     assert_eq!(all["pushed_records_total"], values.len() as f64);
     assert!(all["pushed_bytes_total"] > 28.0);
-    assert_eq!(all["push_duration_seconds_count"], all["pushes_total{result=\"accepted\"}"]);
+    assert_eq!(
+        all["push_duration_seconds_count"],
+        all["pushes_total{result=\"accepted\"}"]
+    );
     assert!(
         all["read_bytes_total{source=\"object_store\"}"] > 10.0 * 28.0,
         "two chunks of five batches"
     );
-    assert!(all["read_bytes_total{source=\"writer\"}"] > 5.0 * 28.0, "five live batches");
-    assert_eq!((all["subscriptions"], all["subscriptions_attached"]), (1.0, 1.0));
+    assert!(
+        all["read_bytes_total{source=\"writer\"}"] > 5.0 * 28.0,
+        "five live batches"
+    );
+    assert_eq!(
+        (all["subscriptions"], all["subscriptions_attached"]),
+        (1.0, 1.0)
+    );
     assert_eq!(all["lag_records"], 0.0);
 
     application.set_fault("a", Some(ApplicationFault::FailAlways));
@@ -186,7 +204,11 @@ async fn pushes_and_reads_are_counted() {
     assert!(failing.contains_key("stream_retrying_seconds{subscription=\"s\",stream=\"a\"}"));
     application.set_fault("a", None);
     let accepting = wait_for_value(&pusher, lag, 0.0).await;
-    assert!(!accepting.keys().any(|series| series.starts_with("stream_retrying_seconds")));
+    assert!(
+        !accepting
+            .keys()
+            .any(|series| series.starts_with("stream_retrying_seconds"))
+    );
     pusher.stop().await;
 }
 
@@ -206,11 +228,15 @@ async fn failing_record_is_exported_with_offset_and_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn hanging_push_and_its_waiters_are_reported() {
-    let (writer, application) =
-        (FakeWriter::with_streams(&["a", "b"]).await, FakeApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&["a", "b"]).await,
+        FakeApplication::start().await,
+    );
     writer.assign("s", &["a", "b"]);
-    let config =
-        pyramid_pusher::Config { pushes_max: 1, ..config(&writer, &[("s", &application)]) };
+    let config = pyramid_pusher::Config {
+        pushes_max: 1,
+        ..config(&writer, &[("s", &application)])
+    };
     let pusher = TestPusher::start_with(&writer, config).await;
     let gate = CancellationToken::new();
     application.set_fault("a", Some(ApplicationFault::Gate(gate.clone())));
@@ -225,7 +251,9 @@ async fn hanging_push_and_its_waiters_are_reported() {
     wait_for_value(&pusher, "streams{state=\"RETRYING\"}", 2.0).await;
     gate.cancel();
     for stream in ["a", "b"] {
-        application.wait_for_values(stream, &writer.values(stream)).await;
+        application
+            .wait_for_values(stream, &writer.values(stream))
+            .await;
         wait_for_state(&writer, stream, PushState::Waiting).await;
     }
     pusher.stop().await;
@@ -239,13 +267,17 @@ async fn retried_append_is_reported_until_it_succeeds() {
     let mut local = local_client(&pusher);
     let observed = async {
         let expected = "appends to a are failing: the log is full";
-        writer.wait_for("the error", |state| state.append_error == expected).await;
+        writer
+            .wait_for("the error", |state| state.append_error == expected)
+            .await;
         wait_for_value(&pusher, "appends_failing", 1.0).await;
         writer.change(|state| state.refuse_appends.clear());
     };
     let (results, ()) = tokio::join!(append(&mut local, vec![request("a", "x")]), observed);
     assert_eq!(results, [Ok(40)]);
-    writer.wait_for("no error", |state| state.append_error.is_empty()).await;
+    writer
+        .wait_for("no error", |state| state.append_error.is_empty())
+        .await;
     wait_for_value(&pusher, "appends_failing", 0.0).await;
     pusher.stop().await;
 }
@@ -260,7 +292,10 @@ async fn metrics_reference_is_current() {
     if std::env::var_os("PYRAMID_WRITE_DOCS").is_some() {
         std::fs::write(path, current).unwrap();
     } else {
-        assert!(written == current, "the metrics page is out of date; run `make reference`");
+        assert!(
+            written == current,
+            "the metrics page is out of date; run `make reference`"
+        );
     }
     pusher.stop().await;
 }
@@ -269,7 +304,9 @@ async fn metrics_reference_is_current() {
 async fn unreachable_bucket_is_bypassed_and_reported() {
     let writer = writer_with_stream().await;
     for _ in 0..1_000 {
-        writer.store.fail_next(StoreOperation::Get, Fault::FailBefore);
+        writer
+            .store
+            .fail_next(StoreOperation::Get, Fault::FailBefore);
     }
     let application = FakeApplication::start().await;
     let pusher = TestPusher::start(&writer, &application).await;

@@ -15,7 +15,10 @@ use crate::{TestPusher, wait_for_report, wait_for_state, writer_with_stream};
 async fn writer_with_parking(max_in_a_row: u32) -> FakeWriter {
     let writer = writer_with_stream().await;
     writer.create("p");
-    let parking = pb::Parking { stream: "p".to_owned(), max_in_a_row };
+    let parking = pb::Parking {
+        stream: "p".to_owned(),
+        max_in_a_row,
+    };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     writer
 }
@@ -55,7 +58,9 @@ async fn rejected_record_is_parked_with_its_origin() {
     writer.append("a", &["after it"]);
     let fault = ApplicationFault::RejectEach(vec![17, 19, 40]);
     let (application, pusher) = start_with_fault(&writer, fault).await;
-    application.wait_for_values("a", &values_without(&writer, &[17, 19, 40])).await;
+    application
+        .wait_for_values("a", &values_without(&writer, &[17, 19, 40]))
+        .await;
     let copy = record(&[
         ("type", "order"),
         ("parked-stream", "a"),
@@ -82,7 +87,10 @@ async fn error_or_timeout_parks_nothing() {
         let report = wait_for_message(&writer, "record at offset 0: ").await;
         let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to-offset \
                     for a range";
-        assert!(report.record_fails && report.message.ends_with(skip), "{report:?}");
+        assert!(
+            report.record_fails && report.message.ends_with(skip),
+            "{report:?}"
+        );
         assert_eq!(application.inspect(|state| state.offset("a")), Some(0));
         assert_eq!(writer.inspect(|state| state.sessions), 0);
     }))
@@ -92,7 +100,11 @@ async fn error_or_timeout_parks_nothing() {
 #[tokio::test(start_paused = true)]
 async fn failed_or_unknown_append_is_retried_before_the_skip() {
     let writer = writer_with_parking(1).await;
-    writer.change(|state| state.refuse_appends.extend(vec![refusal(Reason::Internal); 1000]));
+    writer.change(|state| {
+        state
+            .refuse_appends
+            .extend(vec![refusal(Reason::Internal); 1000])
+    });
     let (application, _pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(17)).await;
     let report = wait_for_message(&writer, "record at offset 17: failed to park it in p").await;
     assert_eq!(report.state(), PushState::Retrying);
@@ -103,7 +115,9 @@ async fn failed_or_unknown_append_is_retried_before_the_skip() {
         state.refuse_appends.clear();
         state.lose_response_after = Some(1);
     });
-    application.wait_for_values("a", &values_without(&writer, &[17])).await;
+    application
+        .wait_for_values("a", &values_without(&writer, &[17]))
+        .await;
     let parked = parked_records(&writer);
     assert_eq!(parked, [parked[0].clone(), parked[0].clone()]);
     application.check_moves(&[(17, 18)]);
@@ -113,12 +127,17 @@ async fn failed_or_unknown_append_is_retried_before_the_skip() {
 async fn refusal_halts_until_the_assignment_changes() {
     let writer = writer_with_parking(1).await;
     let set_refusal = |text: &str| {
-        writer.change_assignment("s", |all| text.clone_into(&mut all.streams[0].parking_refusal));
+        writer.change_assignment("s", |all| {
+            text.clone_into(&mut all.streams[0].parking_refusal)
+        });
     };
     set_refusal("more readers");
     let (application, _pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(17)).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
-    assert!(message.contains("not parked, because the Writer refused: more readers;"), "{message}");
+    assert!(
+        message.contains("not parked, because the Writer refused: more readers;"),
+        "{message}"
+    );
     assert_eq!(writer.inspect(|state| state.sessions), 0);
 
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::Denied)));
@@ -127,7 +146,9 @@ async fn refusal_halts_until_the_assignment_changes() {
     assert_eq!(report.state(), PushState::HaltedRejected);
     assert_eq!(application.inspect(|state| state.offset("a")), Some(17));
     retry(&writer);
-    application.wait_for_values("a", &values_without(&writer, &[17])).await;
+    application
+        .wait_for_values("a", &values_without(&writer, &[17]))
+        .await;
     assert_eq!(writer.values("p"), ["1.0.2"]);
 }
 
@@ -153,10 +174,17 @@ async fn too_many_in_a_row_halt_across_restarts() {
 
     // A skip is not an accepted record, so the count continues after it.
     add_skip(&writer, position(&writer, 1, 20), None);
-    assert!(wait_for_message(&writer, "at offset 21").await.message.contains(limit));
+    assert!(
+        wait_for_message(&writer, "at offset 21")
+            .await
+            .message
+            .contains(limit)
+    );
     application.set_fault("a", Some(ApplicationFault::RejectAt(22)));
     retry(&writer);
-    application.wait_for_values("a", &values_without(&writer, &[17, 18, 19, 20, 22])).await;
+    application
+        .wait_for_values("a", &values_without(&writer, &[17, 18, 19, 20, 22]))
+        .await;
     assert_eq!(writer.values("p").len(), 4);
 }
 
@@ -166,7 +194,10 @@ async fn retry_resets_the_count_even_without_a_pusher() {
     let fault = ApplicationFault::RejectEach((17..27).collect());
     let (application, pusher) = start_with_fault(&writer, fault).await;
     let report = wait_for_message(&writer, "rejected the record at offset 20").await;
-    assert!(report.message.ends_with("with --to-offset for a range"), "{report:?}");
+    assert!(
+        report.message.ends_with("with --to-offset for a range"),
+        "{report:?}"
+    );
     retry(&writer);
     wait_for_message(&writer, "rejected the record at offset 23").await;
     pusher.stop().await;
@@ -191,9 +222,13 @@ async fn progress_of_another_pod_does_not_reset_the_count() {
 
 /// Waits for another push with records, and for a position check that shows that it was handled.
 async fn wait_for_rejection(application: &FakeApplication, pushes: usize) {
-    application.wait_for("another push", |state| state.pushes["a"] > pushes).await;
+    application
+        .wait_for("another push", |state| state.pushes["a"] > pushes)
+        .await;
     let checks = application.inspect(|state| state.position_checks["a"]);
-    application.wait_for("a check", |state| state.position_checks["a"] > checks).await;
+    application
+        .wait_for("a check", |state| state.position_checks["a"] > checks)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,6 +237,9 @@ async fn parked_copy_halts_instead_of_being_parked_again() {
     append_record(&writer, record(&[("parked-position", "9:1:0")]));
     let (_application, _pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(40)).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
-    assert!(message.contains("because it is already a parked copy;"), "{message}");
+    assert!(
+        message.contains("because it is already a parked copy;"),
+        "{message}"
+    );
     assert_eq!(parked_records(&writer), []);
 }

@@ -48,13 +48,24 @@ impl Relay {
         mut push: Value,
     ) -> (StatusCode, String) {
         let inputs = push["records"].as_array().unwrap().clone();
-        let padding = " ".repeat(if inputs.is_empty() { 0 } else { self.padding_bytes });
-        push["records"] = inputs.into_iter().flat_map(|input| vec![input; self.copies]).collect();
+        let padding = " ".repeat(if inputs.is_empty() {
+            0
+        } else {
+            self.padding_bytes
+        });
+        push["records"] = inputs
+            .into_iter()
+            .flat_map(|input| vec![input; self.copies])
+            .collect();
         let body = format!("{push}{padding}");
         let len = body.len();
         let request =
             format!("POST /v1/streams/out/push {HEADERS}Content-Length: {len}\r\n\r\n{body}");
-        let address = local.wait_for(Option::is_some).await.map(|it| it.unwrap()).unwrap();
+        let address = local
+            .wait_for(Option::is_some)
+            .await
+            .map(|it| it.unwrap())
+            .unwrap();
         let mut connection = connect(address).await;
         connection.write_all(request.as_bytes()).await.unwrap();
         let (status, text) = response(&mut connection).await;
@@ -64,7 +75,9 @@ impl Relay {
 }
 
 async fn wait_for_outputs(writer: &FakeWriter, count: u64) -> Vec<String> {
-    writer.wait_for("the outputs", |state| state.streams["out"].next() >= count).await;
+    writer
+        .wait_for("the outputs", |state| state.streams["out"].next() >= count)
+        .await;
     writer.values("out")
 }
 
@@ -79,12 +92,20 @@ async fn relay_with_64_shards_is_exact_beyond_the_memory_for_appends() {
     };
     let records = Records::encode(&(0..256).map(record).collect::<Vec<_>>()).unwrap();
     writer.change(|state| state.streams.get_mut("a").unwrap().append(&records));
-    let _relay = Relay { copies: 1, padding_bytes: 100 << 10 }.start(&writer).await;
+    let _relay = Relay {
+        copies: 1,
+        padding_bytes: 100 << 10,
+    }
+    .start(&writer)
+    .await;
     let mut outputs = wait_for_outputs(&writer, 256).await;
     outputs.sort();
     assert_eq!(outputs, writer.values("a"));
     let cursors = writer.inspect(|state| state.streams["out"].cursors.clone());
-    assert!(cursors.len() == 65 && cursors.contains_key("s/a#63/64"), "{cursors:?}");
+    assert!(
+        cursors.len() == 65 && cursors.contains_key("s/a#63/64"),
+        "{cursors:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -94,7 +115,12 @@ async fn outputs_beyond_one_append_survive_a_lost_response() {
     writer.append("a", &["1", "2", "3"]);
     // The first append creates the cursor, and the second has the outputs of two inputs.
     writer.change(|state| state.lose_response_after = Some(2));
-    let _relay = Relay { copies: 1_400, padding_bytes: 0 }.start(&writer).await;
+    let _relay = Relay {
+        copies: 1_400,
+        padding_bytes: 0,
+    }
+    .start(&writer)
+    .await;
     let expected = ["1", "2", "3"].map(|value| vec![value; 1_400]).concat();
     assert_eq!(wait_for_outputs(&writer, 4_200).await, expected);
 }
@@ -104,9 +130,17 @@ async fn missing_output_is_reported_and_retried() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     writer.assign("s", &["a"]);
     writer.append("a", &["1"]);
-    let _relay = Relay { copies: 1, padding_bytes: 0 }.start(&writer).await;
+    let _relay = Relay {
+        copies: 1,
+        padding_bytes: 0,
+    }
+    .start(&writer)
+    .await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
-    assert!(message.contains("424") && message.contains("NOT_FOUND"), "{message}");
+    assert!(
+        message.contains("424") && message.contains("NOT_FOUND"),
+        "{message}"
+    );
     writer.create("out");
     assert_eq!(wait_for_outputs(&writer, 1).await, ["1"]);
 }

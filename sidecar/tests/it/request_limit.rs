@@ -47,14 +47,21 @@ fn serve(refusal: StatusCode) -> (Target, Arc<SharedState<Counts>>, JoinSet<io::
     let router = Router::new().route("/", post(handler));
     let mut server = JoinSet::new();
     server.spawn(axum::serve(PipeListener(accept), router).into_future());
-    (format!("http://{address}/").parse().unwrap(), counts, server)
+    (
+        format!("http://{address}/").parse().unwrap(),
+        counts,
+        server,
+    )
 }
 
 #[tokio::test(start_paused = true)]
 async fn many_streams_cause_few_refusals() {
     let names: Vec<_> = (0..20).map(|number| format!("stream-{number}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
-    for refusal in [StatusCode::PAYLOAD_TOO_LARGE, StatusCode::INTERNAL_SERVER_ERROR] {
+    for refusal in [
+        StatusCode::PAYLOAD_TOO_LARGE,
+        StatusCode::INTERNAL_SERVER_ERROR,
+    ] {
         let writer = FakeWriter::with_streams(&names).await;
         for (number, name) in names.iter().enumerate() {
             // As JSON, 256 records have between 170 and 300 kB.
@@ -63,7 +70,9 @@ async fn many_streams_cause_few_refusals() {
         writer.assign("s", &names);
         let (target, counts, _server) = serve(refusal);
         let _pusher = start_pusher(&writer, target).await;
-        counts.wait_for("all records", |it| it.records == 300 * names.len()).await;
+        counts
+            .wait_for("all records", |it| it.records == 300 * names.len())
+            .await;
         let refusals = counts.lock().refusals;
         assert!((1..=2).contains(&refusals), "{refusals} times {refusal}");
     }
@@ -72,14 +81,20 @@ async fn many_streams_cause_few_refusals() {
 #[tokio::test(start_paused = true)]
 async fn record_that_is_too_large_is_isolated_and_explained() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    writer.append("a", &["before", "x".repeat(REQUEST_BYTES_MAX).as_str(), "after"]);
+    writer.append(
+        "a",
+        &["before", "x".repeat(REQUEST_BYTES_MAX).as_str(), "after"],
+    );
     writer.assign("s", &["a"]);
     let (target, counts, _server) = serve(StatusCode::PAYLOAD_TOO_LARGE);
     let _pusher = start_pusher(&writer, target).await;
     // The refusal of all three records is no failure, so this is the first one.
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.starts_with("record at offset 1: "), "{message}");
-    assert!(message.contains("raise the application's limit"), "{message}");
+    assert!(
+        message.contains("raise the application's limit"),
+        "{message}"
+    );
     assert!(message.contains("pyramid sub skip"), "{message}");
     assert_eq!(counts.lock().records, 1);
 }

@@ -22,8 +22,16 @@ const LONG_LEASE_MS: u32 = 3_600_000;
 
 /// Returns a key that belongs to shard `index % N` of N.
 fn key(index: u32) -> Bytes {
-    let shard = |key: &String| ShardCount::new(64).unwrap().shard_of(KeyHash::of(key.as_bytes()));
-    (0..10_000).map(|n| format!("k{n}")).find(|key| shard(key).index() == index).unwrap().into()
+    let shard = |key: &String| {
+        ShardCount::new(64)
+            .unwrap()
+            .shard_of(KeyHash::of(key.as_bytes()))
+    };
+    (0..10_000)
+        .map(|n| format!("k{n}"))
+        .find(|key| shard(key).index() == index)
+        .unwrap()
+        .into()
 }
 
 /// Appends one batch with these keys to stream `a`. Each value is `KEY:OFFSET`.
@@ -56,13 +64,20 @@ async fn start(shards: u32, batches: usize) -> (FakeWriter, FakeApplication) {
 }
 
 fn seal(writer: &FakeWriter, shards: u32) -> pb::Position {
-    ShardCount::new(shards).unwrap().seal(position(writer, 1, 0).try_into().unwrap()).into()
+    ShardCount::new(shards)
+        .unwrap()
+        .seal(position(writer, 1, 0).try_into().unwrap())
+        .into()
 }
 
 /// Stores a split into four shards at these offsets.
 fn store_shards(writer: &FakeWriter, application: &FakeApplication, offsets: [u64; 4]) {
-    let shards = SHARDS.into_iter().zip(offsets.map(|offset| position(writer, 1, offset)));
-    let rows = shards.chain([("a", seal(writer, 4))]).map(|(name, at)| (name.to_owned(), at));
+    let shards = SHARDS
+        .into_iter()
+        .zip(offsets.map(|offset| position(writer, 1, offset)));
+    let rows = shards
+        .chain([("a", seal(writer, 4))])
+        .map(|(name, at)| (name.to_owned(), at));
     application.change(|state| state.database.positions = rows.collect());
 }
 
@@ -72,7 +87,9 @@ fn database(application: &FakeApplication) -> FakeDatabase {
 
 async fn wait_for_count(application: &FakeApplication, records: usize) {
     let what = format!("{records} records");
-    application.wait_for(&what, |state| state.values("a").len() >= records).await;
+    application
+        .wait_for(&what, |state| state.values("a").len() >= records)
+        .await;
 }
 
 /// Waits until all records except these were applied, once and in order per key.
@@ -101,7 +118,12 @@ async fn wait_for_halt(writer: &FakeWriter, cursor: &str, state: PushState, text
 /// Records a move for all shards that are halted in the first epoch, up to `through`.
 fn add_move(writer: &FakeWriter, through: u64, to: pb::Position) {
     let at = Some(position(writer, 1, 0));
-    let skip = pb::Skip { at, to_offset: through + 1, resume_at: Some(to), ..pb::Skip::default() };
+    let skip = pb::Skip {
+        at,
+        to_offset: through + 1,
+        resume_at: Some(to),
+        ..pb::Skip::default()
+    };
     writer.change_assignment("s", |assignment| assignment.streams[0].skips.push(skip));
 }
 
@@ -111,14 +133,20 @@ async fn latest_is_decided_once_for_all_shards() {
     let lease = |cursors: &[&str]| {
         writer.lease("s", cursors, LONG_LEASE_MS);
         writer.change(|state| {
-            state.assignments.get_mut("s").unwrap().set_start_from(pb::StartFrom::Latest);
+            state
+                .assignments
+                .get_mut("s")
+                .unwrap()
+                .set_start_from(pb::StartFrom::Latest);
         });
     };
     lease(&["a#1/4"]);
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a#1/4", PushState::Waiting).await;
     append(&writer, 1);
-    application.wait_for_values("a", &["1:9".to_owned(), "5:13".to_owned()]).await;
+    application
+        .wait_for_values("a", &["1:9".to_owned(), "5:13".to_owned()])
+        .await;
     wait_for_state(&writer, "a#0/4", PushState::Standby).await;
 
     lease(&SHARDS);
@@ -137,11 +165,24 @@ async fn slow_shard_lags_alone_and_delays_readiness() {
     wait_for_count(&application, 18).await;
     for (cursor, offset) in SHARDS.into_iter().zip([24, 24, 2, 24]) {
         let accepted = Some(position(&writer, 1, offset));
-        wait_for_report(&writer, cursor, "its position", |it| it.accepted == accepted).await;
+        wait_for_report(&writer, cursor, "its position", |it| {
+            it.accepted == accepted
+        })
+        .await;
     }
     let all = wait_for_value(&pusher, "lag_records", 22.0).await;
-    assert_eq!(all.keys().filter(|name| name.starts_with("stream_lag_records")).count(), 1);
-    wait_for_response(&pusher, "/readyz", (503, "no: 1 of 1 streams have not caught up\n")).await;
+    assert_eq!(
+        all.keys()
+            .filter(|name| name.starts_with("stream_lag_records"))
+            .count(),
+        1
+    );
+    wait_for_response(
+        &pusher,
+        "/readyz",
+        (503, "no: 1 of 1 streams have not caught up\n"),
+    )
+    .await;
     opened.cancel();
     wait_for_all(&writer, &application).await;
     wait_for_response(&pusher, "/readyz", (200, "ok\n")).await;
@@ -165,7 +206,10 @@ async fn number_is_raised_under_a_backlog_and_with_two_pushers() {
     wait_for_all(&writer, &application).await;
     let positions = database(&application).positions;
     let seals = [positions["a"], positions["a#0/2"], positions["a#1/2"]];
-    assert_eq!((seals, positions.len()), ([2, 8, 8].map(|count| seal(&writer, count)), 11));
+    assert_eq!(
+        (seals, positions.len()),
+        ([2, 8, 8].map(|count| seal(&writer, count)), 11)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,7 +260,13 @@ async fn too_few_shards_halt_and_name_the_number() {
         let (writer, application) = start(shards, 1).await;
         store_shards(&writer, &application, [0; 4]);
         let _pusher = TestPusher::start(&writer, &application).await;
-        wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, "to at least 4").await;
+        wait_for_halt(
+            &writer,
+            cursor,
+            PushState::HaltedShardMismatch,
+            "to at least 4",
+        )
+        .await;
         writer.assign_shards("s", &["a"], 4);
         wait_for_all(&writer, &application).await;
     }
@@ -227,8 +277,16 @@ async fn missing_position_halts_and_is_never_created() {
     let (writer, application) = start(4, 1).await;
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_all(&writer, &application).await;
-    let lost = application.change(|state| state.database.positions.remove("a#1/4")).unwrap();
-    wait_for_halt(&writer, "a#1/4", PushState::HaltedShardMismatch, "none for shard 1/4").await;
+    let lost = application
+        .change(|state| state.database.positions.remove("a#1/4"))
+        .unwrap();
+    wait_for_halt(
+        &writer,
+        "a#1/4",
+        PushState::HaltedShardMismatch,
+        "none for shard 1/4",
+    )
+    .await;
     append(&writer, 1);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(application.inspect(|state| state.offset("a#1/4")), None);
@@ -278,7 +336,10 @@ async fn shard_without_records_has_no_lag_and_outlives_retention() {
     }
     assert_eq!(stores(), None);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!((stores(), application.inspect(|state| state.offset("a#1/2"))), (Some(1), Some(4)));
+    assert_eq!(
+        (stores(), application.inspect(|state| state.offset("a#1/2"))),
+        (Some(1), Some(4))
+    );
 
     pusher.stop().await;
     writer.trim("a", 4);
@@ -312,7 +373,13 @@ async fn rejected_record_halts_only_its_shard() {
     let (writer, application) = start(4, 3).await;
     application.set_fault("a#1/4", Some(ApplicationFault::RejectAt(13)));
     let _pusher = TestPusher::start(&writer, &application).await;
-    wait_for_halt(&writer, "a#1/4", PushState::HaltedRejected, "--stream a --offset 13").await;
+    wait_for_halt(
+        &writer,
+        "a#1/4",
+        PushState::HaltedRejected,
+        "--stream a --offset 13",
+    )
+    .await;
     let advice = format!("; add --key {} to limit", String::from_utf8_lossy(&key(5)));
     wait_for_halt(&writer, "a#1/4", PushState::HaltedRejected, &advice).await;
     wait_for_all_except(&writer, &application, &[13, 17, 21]).await;
@@ -330,7 +397,12 @@ async fn skip_leaves_out_its_range_or_only_its_key() {
         for (key, skipped) in [(key(3), &[11, 19][..]), (Bytes::new(), &all[..])] {
             let (writer, application) = start(shards, 4).await;
             let at = Some(position(&writer, 1, 4));
-            let skip = pb::Skip { at, to_offset: 20, key, ..pb::Skip::default() };
+            let skip = pb::Skip {
+                at,
+                to_offset: 20,
+                key,
+                ..pb::Skip::default()
+            };
             writer.change_assignment("s", |assignment| assignment.streams[0].skips.push(skip));
             let pusher = TestPusher::start(&writer, &application).await;
             wait_for_all_except(&writer, &application, skipped).await;
@@ -344,7 +416,10 @@ async fn skip_leaves_out_its_range_or_only_its_key() {
 async fn each_shard_counts_its_own_parked_records() {
     let (writer, application) = start(4, 2).await;
     writer.create("p");
-    let parking = pb::Parking { stream: "p".to_owned(), max_in_a_row: 2 };
+    let parking = pb::Parking {
+        stream: "p".to_owned(),
+        max_in_a_row: 2,
+    };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     application.set_fault("a#1/4", Some(ApplicationFault::RejectEach(vec![1, 5, 9])));
     application.set_fault("a#2/4", Some(ApplicationFault::RejectEach(vec![2, 6])));
@@ -381,7 +456,12 @@ async fn no_shard_enters_the_new_epoch_until_all_are_moved() {
     assert_eq!(database(&application), before);
 
     application.change(|state| {
-        state.database.tables.get_mut("a").unwrap().retain(|(offset, _)| *offset < 16);
+        state
+            .database
+            .tables
+            .get_mut("a")
+            .unwrap()
+            .retain(|(offset, _)| *offset < 16);
     });
     // The range also has the position of shard 0, which must not be moved.
     add_move(&writer, 24, position(&writer, 2, 16));
@@ -404,9 +484,17 @@ async fn gate_also_covers_the_shards_of_other_pods_and_a_restore() {
     let expected = [0, 16, 0, 0].map(|offset| position(&writer, 2, offset));
     assert_eq!(SHARDS.map(|cursor| positions[cursor]), expected);
 
-    restored.positions.insert("a#2/4".to_owned(), position(&writer, 1, 9));
+    restored
+        .positions
+        .insert("a#2/4".to_owned(), position(&writer, 1, 9));
     application.change(|state| state.database = restored.clone());
-    wait_for_halt(&writer, "a#1/4", PushState::HaltedEpochChanged, "affected shards: 2;").await;
+    wait_for_halt(
+        &writer,
+        "a#1/4",
+        PushState::HaltedEpochChanged,
+        "affected shards: 2;",
+    )
+    .await;
     assert_eq!(database(&application), restored);
     application.check();
 }
@@ -465,9 +553,20 @@ async fn move_covers_a_shard_that_has_rejected_a_lost_record() {
     application.set_fault("a#0/4", None);
     writer.simulate_data_loss("a", 16);
     append(&writer, 2);
-    wait_for_halt(&writer, "a#1/4", PushState::HaltedEpochChanged, "1:1:20 --through 24").await;
+    wait_for_halt(
+        &writer,
+        "a#1/4",
+        PushState::HaltedEpochChanged,
+        "1:1:20 --through 24",
+    )
+    .await;
     application.change(|state| {
-        state.database.tables.get_mut("a").unwrap().retain(|(offset, _)| *offset < 16);
+        state
+            .database
+            .tables
+            .get_mut("a")
+            .unwrap()
+            .retain(|(offset, _)| *offset < 16);
     });
     add_move(&writer, 24, position(&writer, 2, 16));
     wait_for_all_except(&writer, &application, &[]).await;
@@ -481,7 +580,9 @@ async fn shard_that_is_stuck_on_a_record_outlives_a_trim_before_it() {
         append_keys(&writer, &[0]);
         application.set_fault("a#0/2", Some(fault));
         let pusher = TestPusher::start(&writer, &application).await;
-        application.wait_for("the store", |state| state.offset("a#0/2") == Some(8)).await;
+        application
+            .wait_for("the store", |state| state.offset("a#0/2") == Some(8))
+            .await;
         wait_for_count(&application, 8).await;
         pusher.stop().await;
         writer.trim("a", 8);
@@ -511,8 +612,13 @@ async fn deleted_seal_halts_until_all_positions_are_deleted() {
     wait_for_all(&writer, &application).await;
     application.change(|state| state.database.positions.remove("a"));
     let before = database(&application);
-    wait_for_halt(&writer, "a#0/4", PushState::HaltedShardMismatch, "none of the whole stream")
-        .await;
+    wait_for_halt(
+        &writer,
+        "a#0/4",
+        PushState::HaltedShardMismatch,
+        "none of the whole stream",
+    )
+    .await;
     assert_eq!(database(&application), before);
     application.change(|state| state.database = FakeDatabase::default());
     wait_for_all(&writer, &application).await;
@@ -525,7 +631,13 @@ async fn gate_needs_all_shards_at_each_start_after_a_recovery() {
     application.change(|state| state.database.positions.remove("a#1/4"));
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in SHARDS {
-        wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, "none for shard 1/4").await;
+        wait_for_halt(
+            &writer,
+            cursor,
+            PushState::HaltedShardMismatch,
+            "none for shard 1/4",
+        )
+        .await;
     }
     assert_eq!(application.values("a"), Vec::<String>::new());
 }
@@ -537,8 +649,13 @@ async fn partial_split_names_the_position_to_insert() {
     application.change(|state| state.mistake = Some(HandlerMistake::NeverInserts));
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in SHARDS {
-        wait_for_halt(&writer, cursor, PushState::HaltedShardMismatch, "insert the position 3 (")
-            .await;
+        wait_for_halt(
+            &writer,
+            cursor,
+            PushState::HaltedShardMismatch,
+            "insert the position 3 (",
+        )
+        .await;
     }
     application.change(|state| state.mistake = None);
     store_shards(&writer, &application, [3; 4]);

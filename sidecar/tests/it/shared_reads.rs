@@ -23,8 +23,14 @@ fn one_record_per_shard(count: u32, bytes: usize) -> Records {
     let record = |index| {
         let shard = Shard::new(index, count).unwrap();
         let mut keys = (0..u32::MAX).map(|number| number.to_string());
-        let key = keys.find(|key| shard.contains(KeyHash::of(key.as_bytes()))).unwrap();
-        pb::Record { key: key.into(), value: vec![b'x'; bytes].into(), ..pb::Record::default() }
+        let key = keys
+            .find(|key| shard.contains(KeyHash::of(key.as_bytes())))
+            .unwrap();
+        pb::Record {
+            key: key.into(),
+            value: vec![b'x'; bytes].into(),
+            ..pb::Record::default()
+        }
     };
     Records::encode(&(0..count).map(record).collect::<Vec<_>>()).unwrap()
 }
@@ -44,7 +50,9 @@ async fn start(writer: &FakeWriter, application: &FakeApplication, count: u32) -
 async fn wait_for_records(application: &FakeApplication, count: usize) {
     let what = format!("{count} records");
     application
-        .wait_for(&what, |it| it.database.tables.get("a").map(Vec::len) == Some(count))
+        .wait_for(&what, |it| {
+            it.database.tables.get("a").map(Vec::len) == Some(count)
+        })
         .await;
 }
 
@@ -77,14 +85,19 @@ async fn check_one_live_read(
     wait_for_records(application, applied + 2 * count as usize).await;
     writer.inspect(|state| {
         let batch_bytes = state.streams["a"].batches.last().unwrap().encoded_len();
-        assert_eq!((state.reads, state.sent_bytes), (reads, sent_bytes + batch_bytes));
+        assert_eq!(
+            (state.reads, state.sent_bytes),
+            (reads, sent_bytes + batch_bytes)
+        );
     });
 }
 
 #[tokio::test(start_paused = true)]
 async fn shards_fetch_each_chunk_once_and_share_the_live_read() {
-    let (writer, application) =
-        (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&["a"]).await,
+        FakeApplication::start().await,
+    );
     let records = one_record_per_shard(SHARDS_MAX, 100);
     for _ in 0..4 {
         append(&writer, &records);
@@ -93,7 +106,10 @@ async fn shards_fetch_each_chunk_once_and_share_the_live_read() {
     let store_calls = writer.store.calls();
     let _pusher = start(&writer, &application, SHARDS_MAX).await;
     wait_for_records(&application, 4 * 64).await;
-    assert_eq!(writer.inspect(|state| (state.reads, state.locations)), (1, 4));
+    assert_eq!(
+        writer.inspect(|state| (state.reads, state.locations)),
+        (1, 4)
+    );
     assert_eq!(writer.store.calls() - store_calls, 4);
     check_one_live_read(&writer, &application, SHARDS_MAX, 4 * 64).await;
     check_applied(&writer, &application, SHARDS_MAX);
@@ -101,8 +117,10 @@ async fn shards_fetch_each_chunk_once_and_share_the_live_read() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_shard_stops_no_other_and_rejoins_the_live_read() {
-    let (writer, application) =
-        (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&["a"]).await,
+        FakeApplication::start().await,
+    );
     let records = one_record_per_shard(4, 250_000);
     for _ in 0..4 {
         (0..4).for_each(|_| append(&writer, &records));
@@ -123,8 +141,10 @@ async fn hung_shard_stops_no_other_and_rejoins_the_live_read() {
 
 #[tokio::test(start_paused = true)]
 async fn all_shards_of_a_stream_are_pushed_at_once() {
-    let (writer, application) =
-        (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&["a"]).await,
+        FakeApplication::start().await,
+    );
     append(&writer, &one_record_per_shard(SHARDS_MAX, 30_000));
     let gate = CancellationToken::new();
     for index in 0..SHARDS_MAX {
@@ -132,7 +152,9 @@ async fn all_shards_of_a_stream_are_pushed_at_once() {
         application.set_fault(&format!("a#{index}/{SHARDS_MAX}"), Some(fault));
     }
     let _pusher = start(&writer, &application, SHARDS_MAX).await;
-    application.wait_for("a push of each shard", |state| state.pushes.len() == 64).await;
+    application
+        .wait_for("a push of each shard", |state| state.pushes.len() == 64)
+        .await;
     gate.cancel();
     wait_for_records(&application, 64).await;
     check_applied(&writer, &application, SHARDS_MAX);

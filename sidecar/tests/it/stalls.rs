@@ -32,8 +32,14 @@ fn fill(writer: &FakeWriter, stream: &str, count: usize, bytes: usize) {
 
 /// Starts a Writer whose subscription has the stream `healthy`, and `count` streams with a backlog.
 async fn writer_with_backlogs(count: usize, is_shipped: bool) -> (FakeWriter, Vec<String>) {
-    let backlogs: Vec<_> = (0..count).map(|number| format!("backlog-{number}")).collect();
-    let names: Vec<_> = backlogs.iter().map(String::as_str).chain(["healthy"]).collect();
+    let backlogs: Vec<_> = (0..count)
+        .map(|number| format!("backlog-{number}"))
+        .collect();
+    let names: Vec<_> = backlogs
+        .iter()
+        .map(String::as_str)
+        .chain(["healthy"])
+        .collect();
     let writer = FakeWriter::with_streams(&names).await;
     // Compressed batches would never fill the connection to the Writer.
     writer.change(|state| state.sends_only_plain = true);
@@ -42,8 +48,14 @@ async fn writer_with_backlogs(count: usize, is_shipped: bool) -> (FakeWriter, Ve
         writer.change(|state| {
             // The copies share their memory.
             let batches = &mut state.streams.get_mut(name).unwrap().batches;
-            let copy = |offset| Batch { base_offset: offset, ..batches[0].clone() };
-            *batches = (0..24).map(pyramid_protocol::Offset::new).map(copy).collect();
+            let copy = |offset| Batch {
+                base_offset: offset,
+                ..batches[0].clone()
+            };
+            *batches = (0..24)
+                .map(pyramid_protocol::Offset::new)
+                .map(copy)
+                .collect();
         });
         if is_shipped {
             writer.ship(name).await;
@@ -63,9 +75,17 @@ async fn start_pusher(writer: &FakeWriter, application: &FakeApplication) -> Tes
 async fn check_healthy(writer: &FakeWriter, application: &FakeApplication, pusher: &TestPusher) {
     let started = Instant::now();
     let appended = append(&mut local_client(pusher), vec![request("healthy", "local")]).await;
-    assert!(appended[0].is_ok() && started.elapsed().is_zero(), "{appended:?}");
+    assert!(
+        appended[0].is_ok() && started.elapsed().is_zero(),
+        "{appended:?}"
+    );
     let values = writer.values("healthy");
-    timeout(RELEASE_TIME, application.wait_for_values("healthy", &values)).await.unwrap();
+    timeout(
+        RELEASE_TIME,
+        application.wait_for_values("healthy", &values),
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,7 +109,9 @@ async fn hung_pushes_give_up_their_memory_and_chunks() {
         assert!(application.inspect(|state| backlogs.iter().all(|it| state.pushes[it] == 1)));
         writer.assign("s", &[&backlogs[0]]);
         gate.cancel();
-        application.wait_for_values(&backlogs[0], &writer.values(&backlogs[0])).await;
+        application
+            .wait_for_values(&backlogs[0], &writer.values(&backlogs[0]))
+            .await;
         application.check();
     }
 }
@@ -97,8 +119,10 @@ async fn hung_pushes_give_up_their_memory_and_chunks() {
 #[tokio::test(start_paused = true)]
 async fn streams_that_time_out_leave_half_of_the_slots() {
     let names = ["a", "b", "c", "d", "e", "f", "healthy"];
-    let (writer, application) =
-        (FakeWriter::with_streams(&names).await, FakeApplication::start().await);
+    let (writer, application) = (
+        FakeWriter::with_streams(&names).await,
+        FakeApplication::start().await,
+    );
     for name in &names[..6] {
         writer.append(name, &["1", "2"]);
         application.set_fault(name, Some(ApplicationFault::Hang));
@@ -141,7 +165,11 @@ async fn hung_large_records_stay_within_the_memory_of_pushes() {
     check_healthy(&writer, &application, &pusher).await;
     let read_bytes = writer.inspect(|state| state.sent_bytes);
     sleep(RELEASE_TIME).await;
-    assert_eq!(writer.inspect(|state| state.sent_bytes), read_bytes, "nothing is read in a loop");
+    assert_eq!(
+        writer.inspect(|state| state.sent_bytes),
+        read_bytes,
+        "nothing is read in a loop"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,7 +178,10 @@ async fn record_is_parked_although_its_slow_push_released_it() {
     application.set_fault("healthy", Some(ApplicationFault::RejectAfter(gate.clone())));
     writer.append("healthy", &["bad"]);
     writer.create("parked");
-    let parking = pb::Parking { stream: "parked".to_owned(), max_in_a_row: 1 };
+    let parking = pb::Parking {
+        stream: "parked".to_owned(),
+        max_in_a_row: 1,
+    };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     let streams = writer.inspect(|state| state.assignments["s"].streams.clone());
     writer.assign("s", &["healthy"]);
@@ -160,8 +191,13 @@ async fn record_is_parked_although_its_slow_push_released_it() {
     sleep(RELEASE_TIME).await;
     let reads = writer.inspect(|state| state.reads);
     gate.cancel();
-    application.wait_for("the move", |state| state.offset("healthy") == Some(1)).await;
-    assert!(writer.inspect(|state| state.reads) > reads, "the record must have been released");
+    application
+        .wait_for("the move", |state| state.offset("healthy") == Some(1))
+        .await;
+    assert!(
+        writer.inspect(|state| state.reads) > reads,
+        "the record must have been released"
+    );
     assert_eq!(writer.values("parked"), ["bad"]);
     assert_eq!(application.inspect(|state| state.pushes["healthy"]), 1);
 }
@@ -180,7 +216,9 @@ async fn http_values(mut connection: BoxIo) -> Vec<String> {
     connection.read_to_string(&mut response).await.unwrap();
     let lines = response.split_once("\r\n\r\n").unwrap().1.lines();
     let records = lines.map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
-    records.map(|record| record["value"].as_str().unwrap().to_owned()).collect()
+    records
+        .map(|record| record["value"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Returns a client whose calls buffer only 16 KiB.
@@ -188,22 +226,37 @@ fn small_window_client(pusher: &TestPusher) -> LocalClient<Channel> {
     let address: Arc<str> = pusher.local.to_string().into();
     let connector = tower::service_fn(move |_| {
         let address = Arc::clone(&address);
-        async move { FakeConnect.connect(&address).await.map(hyper_util::rt::TokioIo::new) }
+        async move {
+            FakeConnect
+                .connect(&address)
+                .await
+                .map(hyper_util::rt::TokioIo::new)
+        }
     });
     let endpoint = Endpoint::from_static("http://localhost").initial_stream_window_size(16 << 10);
     LocalClient::new(endpoint.connect_with_connector_lazy(connector))
 }
 
 fn read(stream: &str) -> pb::ReadRequest {
-    pb::ReadRequest { stream: stream.to_owned(), ..pb::ReadRequest::default() }
+    pb::ReadRequest {
+        stream: stream.to_owned(),
+        ..pb::ReadRequest::default()
+    }
 }
 
 async fn grpc_values(mut items: Streaming<pb::ReadResponse>) -> Vec<String> {
     let mut values = Vec::new();
     while let Some(pb::ReadResponse { item }) = items.message().await.unwrap() {
         if let Some(Item::Batches(batches)) = item {
-            let batches = batches.batches.into_iter().map(|it| Batch::decode(it).unwrap());
-            values.extend(batches.flat_map(|it| it.iter()).map(|it| value(&it.unwrap().1)));
+            let batches = batches
+                .batches
+                .into_iter()
+                .map(|it| Batch::decode(it).unwrap());
+            values.extend(
+                batches
+                    .flat_map(|it| it.iter())
+                    .map(|it| value(&it.unwrap().1)),
+            );
         }
     }
     values
@@ -229,8 +282,11 @@ async fn stalled_readers_release_all_and_continue_at_the_same_byte() {
         }
         sleep(Duration::from_millis(100)).await;
         check_healthy(&writer, &application, &pusher).await;
-        let other =
-            timeout(Duration::from_secs(3), http_values(http_read(&pusher, "other").await)).await;
+        let other = timeout(
+            Duration::from_secs(3),
+            http_values(http_read(&pusher, "other").await),
+        )
+        .await;
         assert!(other.unwrap() == writer.values("other"));
         // The first readers were the first to release their records.
         let reads = writer.inspect(|state| state.reads);
@@ -253,7 +309,10 @@ async fn read_that_cannot_continue_inside_a_record_is_aborted() {
     }
     sleep(RELEASE_TIME).await;
     writer.trim("feed", 1);
-    assert!(matches!(calls[0].message().await.unwrap().unwrap().item, Some(Item::Start(_))));
+    assert!(matches!(
+        calls[0].message().await.unwrap().unwrap().item,
+        Some(Item::Start(_))
+    ));
     calls[0].message().await.unwrap_err();
 }
 
@@ -263,12 +322,18 @@ async fn local_reads_are_limited_to_512() {
     let application = FakeApplication::start().await;
     let pusher = start_pusher(&writer, &application).await;
     let (mut local, mut calls) = (local_client(&pusher), Vec::new());
-    let follow = pb::ReadRequest { follow: true, ..read("healthy") };
+    let follow = pb::ReadRequest {
+        follow: true,
+        ..read("healthy")
+    };
     for _ in 0..512 {
         calls.push(local.read(follow.clone()).await.unwrap());
     }
     let refusal = Refusal::from_status(&local.read(follow.clone()).await.unwrap_err());
-    assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
+    assert_eq!(
+        (refusal.reason(), refusal.retry),
+        (Reason::ResourceExhausted, true)
+    );
     check_healthy(&writer, &application, &pusher).await;
     calls.pop();
     sleep(Duration::from_millis(1)).await;
@@ -283,13 +348,27 @@ async fn read_without_a_leader_ends_with_the_cause() {
     let pusher = start_pusher(&writer, &application).await;
     let cause = Refusal::new(Reason::Unavailable, refusal(Reason::NotLeader).message);
     for (follow, seconds) in [(false, 30..=32), (true, 60..=62)] {
-        let (started, request) = (Instant::now(), pb::ReadRequest { follow, ..read("healthy") });
-        let mut items = local_client(&pusher).read(request).await.unwrap().into_inner();
+        let (started, request) = (
+            Instant::now(),
+            pb::ReadRequest {
+                follow,
+                ..read("healthy")
+            },
+        );
+        let mut items = local_client(&pusher)
+            .read(request)
+            .await
+            .unwrap()
+            .into_inner();
         let item = items.message().await.unwrap().unwrap().item;
         assert_eq!(
             (item, items.message().await.unwrap()),
             (Some(Item::Refused(cause.clone())), None)
         );
-        assert!(seconds.contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+        assert!(
+            seconds.contains(&started.elapsed().as_secs()),
+            "{:?}",
+            started.elapsed()
+        );
     }
 }

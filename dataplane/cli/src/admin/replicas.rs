@@ -83,7 +83,9 @@ impl ExpectedMember {
 
 impl Candidate {
     fn accepts(&self, info: &pb::GetInfoResponse) -> bool {
-        self.expected.as_ref().is_none_or(|expected| expected.matches(info))
+        self.expected
+            .as_ref()
+            .is_none_or(|expected| expected.matches(info))
     }
 
     async fn poll_after(mut self, delay: Duration) -> (Self, Result<pb::GetInfoResponse, Status>) {
@@ -104,8 +106,13 @@ type LeaderConnection = (AdminClient<Channel>, pb::GetInfoResponse);
 impl ReplicaClients {
     /// Creates clients that connect on their first call.
     pub(crate) fn new(connect: &Arc<dyn Connect>, addresses: &[String]) -> anyhow::Result<Self> {
-        anyhow::ensure!(!addresses.is_empty(), "--admin requires at least one address");
-        let clients = addresses.iter().map(|it| Ok((it.clone(), admin_client(connect, it)?)));
+        anyhow::ensure!(
+            !addresses.is_empty(),
+            "--admin requires at least one address"
+        );
+        let clients = addresses
+            .iter()
+            .map(|it| Ok((it.clone(), admin_client(connect, it)?)));
         Ok(Self {
             connect: Arc::clone(connect),
             clients: clients.collect::<anyhow::Result<_>>()?,
@@ -116,7 +123,10 @@ impl ReplicaClients {
 
     /// Sets whether the connections have no TLS. Members are then only searched on this machine.
     pub(crate) fn with_plaintext(self, is_plaintext: bool) -> Self {
-        Self { is_plaintext, ..self }
+        Self {
+            is_plaintext,
+            ..self
+        }
     }
 
     /// Returns a client of the replica at `address`, which need not be listed.
@@ -139,14 +149,22 @@ impl ReplicaClients {
 
     /// Returns the status of each replica, in the order of their addresses.
     pub(crate) async fn fetch_statuses(&self) -> Vec<anyhow::Result<pb::GetInfoResponse>> {
-        join_all(self.clients.iter().map(|(_, rpc)| fetch_status(rpc.clone()))).await
+        join_all(
+            self.clients
+                .iter()
+                .map(|(_, rpc)| fetch_status(rpc.clone())),
+        )
+        .await
     }
 
     /// Returns clients of the listed replicas and of all other members that respond, and their
     /// statuses in the same order.
     pub(crate) async fn with_members(&self) -> (Self, Vec<anyhow::Result<pb::GetInfoResponse>>) {
-        let mut queries: FuturesUnordered<_> =
-            self.candidates().into_iter().map(Candidate::with_status).collect();
+        let mut queries: FuturesUnordered<_> = self
+            .candidates()
+            .into_iter()
+            .map(Candidate::with_status)
+            .collect();
         let mut responses = Vec::new();
         while let Some((candidate, info)) = queries.next().await {
             if let Some(info) = info.as_ref().ok().filter(|info| candidate.accepts(info)) {
@@ -165,20 +183,34 @@ impl ReplicaClients {
             let is_new_member = info.as_ref().is_ok_and(|info| {
                 candidate.accepts(info)
                     && info.data_state() == DataState::Member
-                    && infos.iter().flatten().all(|other| other.disk_id != info.disk_id)
+                    && infos
+                        .iter()
+                        .flatten()
+                        .all(|other| other.disk_id != info.disk_id)
             });
             if candidate.expected.is_none() || is_new_member {
                 clients.push((candidate.address, candidate.rpc));
                 infos.push(info);
             }
         }
-        (Self { clients, derived: Arc::default(), ..self.clone() }, infos)
+        (
+            Self {
+                clients,
+                derived: Arc::default(),
+                ..self.clone()
+            },
+            infos,
+        )
     }
 
     /// Returns the listed addresses and those derived so far.
     fn candidates(&self) -> Vec<Candidate> {
         let listed = self.clients.iter().cloned();
-        let listed = listed.map(|(address, rpc)| Candidate { address, rpc, expected: None });
+        let listed = listed.map(|(address, rpc)| Candidate {
+            address,
+            rpc,
+            expected: None,
+        });
         let derived: Vec<_> = self.derived.lock().values().cloned().collect();
         listed.chain(derived).collect()
     }
@@ -188,7 +220,10 @@ impl ReplicaClients {
         let (mut derived, mut new) = (self.derived.lock(), Vec::new());
         for peer in &info.peers {
             let addresses = admin_addresses(&peer.writer_address, &info.writer_address, address);
-            if self.addresses().any(|listed| addresses.iter().any(|it| it == listed)) {
+            if self
+                .addresses()
+                .any(|listed| addresses.iter().any(|it| it == listed))
+            {
                 continue;
             }
             for address in addresses {
@@ -202,7 +237,11 @@ impl ReplicaClients {
                         epoch: info.epoch,
                         node_id: peer.node_id,
                     });
-                    let candidate = Candidate { address: address.clone(), rpc, expected };
+                    let candidate = Candidate {
+                        address: address.clone(),
+                        rpc,
+                        expected,
+                    };
                     derived.insert(address, candidate.clone());
                     new.push(candidate);
                 }
@@ -213,8 +252,11 @@ impl ReplicaClients {
 
     /// Polls each address separately, so that a hung replica does not delay the others.
     async fn wait_for_leader(&self) -> anyhow::Result<LeaderConnection> {
-        let mut polls: FuturesUnordered<_> =
-            self.candidates().into_iter().map(|it| it.poll_after(Duration::ZERO)).collect();
+        let mut polls: FuturesUnordered<_> = self
+            .candidates()
+            .into_iter()
+            .map(|it| it.poll_after(Duration::ZERO))
+            .collect();
         loop {
             let (candidate, result) = polls.next().await.context("no replica is listed")?;
             let is_listed = candidate.expected.is_none();
@@ -245,7 +287,10 @@ impl ReplicaClients {
             && let Some((_, rpc)) = self.clients.first()
         {
             let mut rpc = rpc.clone();
-            let info = rpc.get_info(pb::GetInfoRequest {}).await.map_err(status_error)?;
+            let info = rpc
+                .get_info(pb::GetInfoRequest {})
+                .await
+                .map_err(status_error)?;
             if info.get_ref().peers.is_empty() {
                 return Ok((rpc, info.into_inner()));
             }
@@ -266,7 +311,9 @@ impl ReplicaClients {
             Err(_) => format!("{address} is unreachable"),
         };
         let (members, infos) = self.with_members().await;
-        let advice = no_leader_advice(&infos).map(|it| format!("; {it}")).unwrap_or_default();
+        let advice = no_leader_advice(&infos)
+            .map(|it| format!("; {it}"))
+            .unwrap_or_default();
         let mut states: Vec<_> = members.addresses().zip(infos).map(state).collect();
         let mut others: Vec<_> = self.derived.lock().keys().cloned().collect();
         others.retain(|other| members.addresses().all(|address| address != other));
@@ -298,7 +345,9 @@ impl ReplicaClients {
             cluster_id = info.cluster_id[..].try_into().unwrap_or(cluster_id);
         }
         let bootstrapped = pyramid_membership::bootstrap(cluster_id, &new, progress).await;
-        bootstrapped.map_err(status_error).context("bootstrap the cluster")
+        bootstrapped
+            .map_err(status_error)
+            .context("bootstrap the cluster")
     }
 
     /// Adds and removes members, and returns the status of the leader. See [`MemberChange`].
@@ -311,9 +360,16 @@ impl ReplicaClients {
         // Any member may become the leader during the change.
         let (members, _) = self.with_members().await;
         let members = members.clients.into_iter().map(|(_, rpc)| rpc).collect();
-        let change = MemberChange { members, add: self.new_replicas(add)?, remove };
+        let change = MemberChange {
+            members,
+            add: self.new_replicas(add)?,
+            remove,
+        };
         let changed = change.run(progress).await;
-        if changed.as_ref().is_err_and(|status| Refusal::from_status(status).retry) {
+        if changed
+            .as_ref()
+            .is_err_and(|status| Refusal::from_status(status).retry)
+        {
             // If no leader can be found, this error names the addresses.
             self.leader().await?;
         }
@@ -321,13 +377,19 @@ impl ReplicaClients {
     }
 
     fn new_replicas(&self, addresses: &[ReplicaAddresses]) -> anyhow::Result<Vec<NewReplica>> {
-        let new = addresses.iter().cloned().map(|ReplicaAddresses { writer, raft, admin }| {
-            Ok(NewReplica {
-                admin: self.client(&admin)?,
-                raft_address: raft,
-                writer_address: writer,
-            })
-        });
+        let new = addresses.iter().cloned().map(
+            |ReplicaAddresses {
+                 writer,
+                 raft,
+                 admin,
+             }| {
+                Ok(NewReplica {
+                    admin: self.client(&admin)?,
+                    raft_address: raft,
+                    writer_address: writer,
+                })
+            },
+        );
         new.collect()
     }
 }
@@ -336,14 +398,21 @@ impl ReplicaClients {
 pub(crate) fn no_leader_advice(
     infos: &[anyhow::Result<pb::GetInfoResponse>],
 ) -> Option<&'static str> {
-    let with = |state| infos.iter().flatten().filter(move |info| info.data_state() == state);
+    let with = |state| {
+        infos
+            .iter()
+            .flatten()
+            .filter(move |info| info.data_state() == state)
+    };
     let Some(newest) = with(DataState::Member).max_by_key(|info| info.config_index) else {
         return with(DataState::Empty).next().and(Some(
             "if the Writer is new, run `pyramid replica bootstrap`; if all its disks are lost, run \
              `pyramid recover`",
         ));
     };
-    let running = with(DataState::Member).filter(|it| newest.voters.contains(&it.node_id)).count();
+    let running = with(DataState::Member)
+        .filter(|it| newest.voters.contains(&it.node_id))
+        .count();
     let may_lead = with(DataState::Member).any(|info| info.leader_id != 0 || info.starting);
     (!may_lead && running * 2 <= newest.voters.len()).then_some(
         "start the missing replicas, or, if the disks of a majority are lost for good, run \
@@ -363,21 +432,34 @@ pub(crate) async fn fetch_status(
     mut rpc: AdminClient<Channel>,
 ) -> anyhow::Result<pb::GetInfoResponse> {
     let response = timeout(INFO_TIMEOUT, rpc.get_info(pb::GetInfoRequest {})).await;
-    let response =
-        response.ok().with_context(|| format!("no response within {} s", INFO_TIMEOUT.as_secs()));
+    let response = response
+        .ok()
+        .with_context(|| format!("no response within {} s", INFO_TIMEOUT.as_secs()));
     Ok(response?.map_err(status_error)?.into_inner())
 }
 
 /// Returns where the Admin service of the member at `writer` may listen: at the conventional port,
 /// or as far from its Writer port as that of another replica, which has the `other` addresses.
 fn admin_addresses(writer: &str, other_writer: &str, other_admin: &str) -> Vec<String> {
-    let port = |address: &str| address.rsplit_once(':')?.1.parse::<u16>().ok().map(i32::from);
+    let port = |address: &str| {
+        address
+            .rsplit_once(':')?
+            .1
+            .parse::<u16>()
+            .ok()
+            .map(i32::from)
+    };
     let Some(((host, _), base)) = writer.rsplit_once(':').zip(port(writer)) else {
         return Vec::new();
     };
-    let distance = port(other_admin).zip(port(other_writer)).map(|(admin, writer)| admin - writer);
+    let distance = port(other_admin)
+        .zip(port(other_writer))
+        .map(|(admin, writer)| admin - writer);
     let conventional = i32::from(ADMIN_PORT_OFFSET);
-    let offsets = distance.filter(|it| *it != conventional).into_iter().chain([conventional]);
+    let offsets = distance
+        .filter(|it| *it != conventional)
+        .into_iter()
+        .chain([conventional]);
     let ports = offsets.filter_map(|offset| u16::try_from(base + offset).ok());
     ports.map(|port| format!("{host}:{port}")).collect()
 }
@@ -388,9 +470,18 @@ mod tests {
 
     #[test]
     fn recovered_copy_at_a_members_address_is_not_a_member() {
-        let expected = ExpectedMember { cluster_id: "a".into(), epoch: 1, node_id: 1003 };
-        let cases =
-            [("a", 1, 1003), ("a", 1, 1004), ("a", 0, 1003), ("a", 2, 2001), ("b", 1, 1003)];
+        let expected = ExpectedMember {
+            cluster_id: "a".into(),
+            epoch: 1,
+            node_id: 1003,
+        };
+        let cases = [
+            ("a", 1, 1003),
+            ("a", 1, 1004),
+            ("a", 0, 1003),
+            ("a", 2, 2001),
+            ("b", 1, 1003),
+        ];
         let matches = cases.map(|(cluster_id, epoch, node_id)| {
             let cluster_id = cluster_id.into();
             expected.matches(&pb::GetInfoResponse {
@@ -406,7 +497,10 @@ mod tests {
     #[test]
     fn admin_port_is_conventional_or_like_that_of_another_replica() {
         assert_eq!(admin_addresses("d:7400", "a:7400", "a:7402"), ["d:7402"]);
-        assert_eq!(admin_addresses("[::1]:90", "a:80", "a:70"), ["[::1]:80", "[::1]:92"]);
+        assert_eq!(
+            admin_addresses("[::1]:90", "a:80", "a:70"),
+            ["[::1]:80", "[::1]:92"]
+        );
         assert_eq!(admin_addresses("d:7400", "", "a:9"), ["d:7402"]);
         assert!(admin_addresses("d:65535", "a:1", "a:3").is_empty());
         assert!(admin_addresses("", "a:1", "a:3").is_empty());
@@ -419,18 +513,28 @@ mod tests {
             ..Default::default()
         };
         let peers = vec![peer("remote:7400"), peer("127.0.0.2:7400")];
-        let info = pb::GetInfoResponse { peers, ..Default::default() };
+        let info = pb::GetInfoResponse {
+            peers,
+            ..Default::default()
+        };
         let connect: Arc<dyn Connect> = Arc::new(net::TcpConnect);
         let clients = ReplicaClients::new(&connect, &["127.0.0.1:7402".to_owned()]).unwrap();
         let derived = clients.with_plaintext(true).derive("127.0.0.1:7402", &info);
-        assert_eq!(derived.iter().map(|it| &*it.address).collect::<Vec<_>>(), ["127.0.0.2:7402"]);
+        assert_eq!(
+            derived.iter().map(|it| &*it.address).collect::<Vec<_>>(),
+            ["127.0.0.2:7402"]
+        );
     }
 
     #[test]
     fn advice_without_a_leader_depends_on_the_data_that_is_left() {
         let advice = |members: u64, leader_id| {
             let info = |node_id| {
-                let state = if node_id <= members { DataState::Member } else { DataState::Empty };
+                let state = if node_id <= members {
+                    DataState::Member
+                } else {
+                    DataState::Empty
+                };
                 let (data_state, voters) = (state.into(), vec![1, 2, 3]);
                 Ok(pb::GetInfoResponse {
                     node_id,
@@ -443,7 +547,10 @@ mod tests {
             let text = no_leader_advice(&[1, 2, 3].map(info)).unwrap_or_default();
             text.split('`').skip(1).step_by(2).collect::<Vec<_>>()
         };
-        assert_eq!(advice(0, 0), ["pyramid replica bootstrap", "pyramid recover"]);
+        assert_eq!(
+            advice(0, 0),
+            ["pyramid replica bootstrap", "pyramid recover"]
+        );
         assert_eq!(advice(1, 0), ["pyramid replica continue-from"]);
         assert!(advice(1, 2).is_empty() && advice(2, 0).is_empty());
     }

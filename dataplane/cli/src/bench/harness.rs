@@ -87,7 +87,9 @@ impl Workload {
         progress: &ProgressIndicator,
     ) -> anyhow::Result<AppendStats> {
         let streams: Arc<[StreamName]> = streams.into();
-        let period = self.rate.map(|rate| Duration::from_secs(self.producers.into()) / rate);
+        let period = self
+            .rate
+            .map(|rate| Duration::from_secs(self.producers.into()) / rate);
         let appends: Arc<[Records]> = self.generate_appends()?.into();
         let turns = Arc::new(AtomicUsize::new(0));
         let mut producers = JoinSet::new();
@@ -96,7 +98,10 @@ impl Workload {
             let producer = BenchProducer {
                 client: client.clone(),
                 name: self.is_idempotent.then(|| format!("bench-{number}")),
-                options: Options { in_flight_max: self.in_flight, ..Options::default() },
+                options: Options {
+                    in_flight_max: self.in_flight,
+                    ..Options::default()
+                },
                 streams: Arc::clone(&streams),
                 period,
                 appends: Arc::clone(&appends),
@@ -132,8 +137,10 @@ impl Workload {
         let count = (UNIQUE_BYTES / append_bytes).clamp(1, 4096).min(count_max);
         let append = |_| {
             let values = std::iter::repeat_with(|| value(self.record_bytes));
-            let records =
-                values.map(|value| pb::Record { value: value.into(), ..pb::Record::default() });
+            let records = values.map(|value| pb::Record {
+                value: value.into(),
+                ..pb::Record::default()
+            });
             let records: Vec<_> = records.take(self.records_per_append).collect();
             Records::encode(&records).context("invalid append size")
         };
@@ -157,7 +164,10 @@ pub(super) fn value(len: usize) -> Vec<u8> {
             b'@' => b"etaoinshrdlucmfw",
             _ => std::slice::from_ref(&letter),
         };
-        *byte = alphabet.get(usize::from(*byte) % alphabet.len()).copied().unwrap_or(letter);
+        *byte = alphabet
+            .get(usize::from(*byte) % alphabet.len())
+            .copied()
+            .unwrap_or(letter);
     }
     value
 }
@@ -187,7 +197,10 @@ impl AppendStats {
             }
             Err(refusal) => {
                 self.unknown += u64::from(refusal.effect() == pb::Effect::Unknown);
-                *self.refusals.entry(refusal.reason().as_str_name()).or_default() += 1;
+                *self
+                    .refusals
+                    .entry(refusal.reason().as_str_name())
+                    .or_default() += 1;
                 self.last_refusal.get_or_insert(refusal.message);
                 return false;
             }
@@ -246,7 +259,9 @@ impl BenchProducer {
                     session = self.open().await?;
                 }
             }
-            let Some((records, stream)) = next else { return Ok(appended) };
+            let Some((records, stream)) = next else {
+                return Ok(appended);
+            };
             tokio::select! {
                 biased;
                 Some((response, elapsed, count)) = pending.next(), if !pending.is_empty() => {
@@ -275,14 +290,28 @@ impl BenchProducer {
     }
 
     async fn open(&self) -> anyhow::Result<BenchSession> {
-        let Self { client, name, options, streams, .. } = self;
-        let (stream, options) = (streams.first().context("no stream")?.clone(), options.clone());
+        let Self {
+            client,
+            name,
+            options,
+            streams,
+            ..
+        } = self;
+        let (stream, options) = (
+            streams.first().context("no stream")?.clone(),
+            options.clone(),
+        );
         let Some(name) = name else {
-            return Ok(BenchSession::Plain(AppendSession::new(client.clone(), options)));
+            return Ok(BenchSession::Plain(AppendSession::new(
+                client.clone(),
+                options,
+            )));
         };
         let opened =
             pyramid_client::Producer::open(client, stream, name, ResumeState::New, options);
-        Ok(BenchSession::Idempotent(opened.await.context("open a producer")?))
+        Ok(BenchSession::Idempotent(
+            opened.await.context("open a producer")?,
+        ))
     }
 }
 
@@ -336,7 +365,12 @@ impl TempStream {
         let mut created = Vec::new();
         create_streams(&mut admin, settings, 1, &mut created).await?;
         let stream = created.first().context("no stream was created")?.0.clone();
-        Ok(Self { stream, created, admin, subscription: None })
+        Ok(Self {
+            stream,
+            created,
+            admin,
+            subscription: None,
+        })
     }
 
     /// Creates streams with the Writer's defaults until there are `count`, and returns all names.
@@ -359,7 +393,13 @@ impl TempStream {
         };
         let request = subscription_request(self.stream.to_string(), &self.stream, service_accounts);
         self.subscription = request.object.clone();
-        match self.admin.put_subscriptions(vec![request]).await?.pop().flatten() {
+        match self
+            .admin
+            .put_subscriptions(vec![request])
+            .await?
+            .pop()
+            .flatten()
+        {
             Some(refusal) => Err(anyhow!(refusal.message).context("create subscription")),
             None => Ok(()),
         }
@@ -368,14 +408,19 @@ impl TempStream {
     /// Deletes the subscription and the streams. An error names the one that is left over.
     pub(super) async fn remove(mut self) -> anyhow::Result<()> {
         if let Some(object) = self.subscription {
-            self.admin.delete_subscription(self.stream.as_str(), object).await?;
+            self.admin
+                .delete_subscription(self.stream.as_str(), object)
+                .await?;
         }
         let delete = |(stream, id): (StreamName, u64)| {
             let mut admin = self.admin.clone();
             async move { admin.delete_stream(&stream, id).await }
         };
         let deletions = futures::stream::iter(self.created).map(delete);
-        deletions.buffer_unordered(CONCURRENT_CALLS).try_collect::<Vec<u64>>().await?;
+        deletions
+            .buffer_unordered(CONCURRENT_CALLS)
+            .try_collect::<Vec<u64>>()
+            .await?;
         Ok(())
     }
 }
@@ -393,7 +438,12 @@ async fn create_streams(
     let (mut names, mut requests) = (Vec::new(), Vec::new());
     for _ in 0..count {
         let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
-        requests.push(create_request(stream.to_string(), &stream, settings, permissions.clone()));
+        requests.push(create_request(
+            stream.to_string(),
+            &stream,
+            settings,
+            permissions.clone(),
+        ));
         names.push(stream);
     }
     let outcomes = admin.put_streams(requests).await?;
@@ -423,7 +473,11 @@ impl LatencySummary {
         times.sort_unstable();
         let last = times.len().checked_sub(1)?;
         let at = |percent: usize| times.get(last * percent / 100).copied();
-        Some(Self { p50: at(50)?, p99: at(99)?, max: at(100)? })
+        Some(Self {
+            p50: at(50)?,
+            p99: at(99)?,
+            max: at(100)?,
+        })
     }
 
     /// Returns the percentiles in milliseconds.
@@ -437,7 +491,13 @@ impl fmt::Display for LatencySummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let Self { p50, p99, max } = *self;
-        write!(f, "p50 {:.2} ms, p99 {:.2} ms, max {:.2} ms", ms(p50), ms(p99), ms(max))
+        write!(
+            f,
+            "p50 {:.2} ms, p99 {:.2} ms, max {:.2} ms",
+            ms(p50),
+            ms(p99),
+            ms(max)
+        )
     }
 }
 
@@ -453,7 +513,10 @@ impl Throughput {
     pub(super) fn new(records: u64, record_bytes: usize, elapsed: Duration) -> Self {
         let records_per_second = records as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE);
         let megabytes_per_second = records_per_second * record_bytes as f64 / 1e6;
-        Self { records_per_second, megabytes_per_second }
+        Self {
+            records_per_second,
+            megabytes_per_second,
+        }
     }
 
     pub(super) fn to_json(self) -> Value {
@@ -466,7 +529,11 @@ impl Throughput {
 
 impl fmt::Display for Throughput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.0} records/s, {:.1} MB/s", self.records_per_second, self.megabytes_per_second)
+        write!(
+            f,
+            "{:.0} records/s, {:.1} MB/s",
+            self.records_per_second, self.megabytes_per_second
+        )
     }
 }
 
@@ -498,7 +565,10 @@ mod tests {
         for (len, items) in [(78, 0), (167, 0), (168, 1), (1024, 10)] {
             let text = value(len);
             let order: Value = serde_json::from_slice(&text).unwrap();
-            assert_eq!((text.len(), order["items"].as_array().unwrap().len()), (len, items));
+            assert_eq!(
+                (text.len(), order["items"].as_array().unwrap().len()),
+                (len, items)
+            );
             assert_ne!(text, value(len));
         }
         assert_eq!(value(3), b"{\"i");
@@ -506,16 +576,36 @@ mod tests {
 
     #[test]
     fn no_stream_gets_the_same_records_twice_in_a_row() {
-        let places: Vec<_> = (0..8).map(|turn| place_append(turn, 4, 2).unwrap()).collect();
-        assert_eq!(places, [(0, 0), (1, 1), (2, 0), (3, 1), (0, 1), (1, 0), (2, 1), (3, 0)]);
+        let places: Vec<_> = (0..8)
+            .map(|turn| place_append(turn, 4, 2).unwrap())
+            .collect();
+        assert_eq!(
+            places,
+            [
+                (0, 0),
+                (1, 1),
+                (2, 0),
+                (3, 1),
+                (0, 1),
+                (1, 0),
+                (2, 1),
+                (3, 0)
+            ]
+        );
     }
 
     #[test]
     fn latency_reports_p50_p99_and_max() {
         let times = (0..=100).rev().map(Duration::from_millis).collect();
         let latency = LatencySummary::from_samples(times).unwrap();
-        assert_eq!(latency.to_json(), json!({ "p50": 50.0, "p99": 99.0, "max": 100.0 }));
-        assert_eq!(latency.to_string(), "p50 50.00 ms, p99 99.00 ms, max 100.00 ms");
+        assert_eq!(
+            latency.to_json(),
+            json!({ "p50": 50.0, "p99": 99.0, "max": 100.0 })
+        );
+        assert_eq!(
+            latency.to_string(),
+            "p50 50.00 ms, p99 99.00 ms, max 100.00 ms"
+        );
         assert_eq!(LatencySummary::from_samples(Vec::new()), None);
     }
 

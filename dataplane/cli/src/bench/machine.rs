@@ -83,7 +83,9 @@ fn measure_latency(
 }
 
 fn measure_synced_writes(args: &Args) -> std::io::Result<LatencySummary> {
-    let path = args.dir.join(format!(".pyramid-bench-{}", std::process::id()));
+    let path = args
+        .dir
+        .join(format!(".pyramid-bench-{}", std::process::id()));
     let file = File::create_new(&path)?;
     // The open handle stays writable, and no file is left over if the process is killed.
     fs::remove_file(&path)?;
@@ -107,7 +109,11 @@ fn measure_round_trips() -> std::io::Result<LatencySummary> {
     std::thread::spawn(move || {
         let mut message = [0; MESSAGE_BYTES];
         // The thread exits when the connection closes.
-        while server.read_exact(&mut message).and_then(|()| server.write_all(&message)).is_ok() {}
+        while server
+            .read_exact(&mut message)
+            .and_then(|()| server.write_all(&message))
+            .is_ok()
+        {}
     });
     let mut message = [1; MESSAGE_BYTES];
     measure_latency(|_| {
@@ -118,11 +124,20 @@ fn measure_round_trips() -> std::io::Result<LatencySummary> {
 
 /// Returns the throughput of sealing and of opening chunks, in MB/s of records.
 fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
-    let record = || pb::Record { value: value(RECORD_BYTES).into(), ..pb::Record::default() };
+    let record = || pb::Record {
+        value: value(RECORD_BYTES).into(),
+        ..pb::Record::default()
+    };
     let batches = (0..BATCHES_PER_CHUNK).map(|number| {
-        let records: Vec<_> = std::iter::repeat_with(record).take(RECORDS_PER_BATCH).collect();
+        let records: Vec<_> = std::iter::repeat_with(record)
+            .take(RECORDS_PER_BATCH)
+            .collect();
         let records = Records::encode(&records)?;
-        Ok(Batch::new(Offset::new(number * RECORDS_PER_BATCH as u64), 1, &records))
+        Ok(Batch::new(
+            Offset::new(number * RECORDS_PER_BATCH as u64),
+            1,
+            &records,
+        ))
     });
     let batches: Vec<Batch> = batches.collect::<anyhow::Result<_>>()?;
     let stream_key = StreamKey::random(&SystemEntropy);

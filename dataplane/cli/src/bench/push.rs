@@ -71,7 +71,12 @@ pub(super) async fn run(
     target: &WriterTarget,
     temp: &mut TempStream,
 ) -> anyhow::Result<BenchResult> {
-    let Args { rate, seconds, record_bytes, chunks } = args;
+    let Args {
+        rate,
+        seconds,
+        record_bytes,
+        chunks,
+    } = args;
     let count = u64::from(rate) * u64::from(seconds);
     temp.subscribe().await?;
     let (application, mut reached) = BenchApplication::new();
@@ -82,7 +87,10 @@ pub(super) async fn run(
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         let server = net::server().add_service(service);
-        server.serve_with_incoming(net::incoming(accept)).await.context("serve the application")
+        server
+            .serve_with_incoming(net::incoming(accept))
+            .await
+            .context("serve the application")
     });
     let (ready, _) = oneshot::channel();
     let run = pyramid_pusher::run(config, ready, stop.clone());
@@ -92,9 +100,19 @@ pub(super) async fn run(
     let measured = async {
         wait_for(&mut reached, 0).await?;
         let progress = ProgressIndicator::records(count);
-        let schedule = AppendSchedule { start: Instant::now(), rate, count };
-        let acknowledged =
-            append_all(target, temp, schedule, usize::try_from(record_bytes)?, &progress).await?;
+        let schedule = AppendSchedule {
+            start: Instant::now(),
+            rate,
+            count,
+        };
+        let acknowledged = append_all(
+            target,
+            temp,
+            schedule,
+            usize::try_from(record_bytes)?,
+            &progress,
+        )
+        .await?;
         wait_for(&mut reached, count).await?;
         anyhow::Ok((schedule, acknowledged))
     };
@@ -165,13 +183,19 @@ async fn append_all(
     record_bytes: usize,
     progress: &ProgressIndicator,
 ) -> anyhow::Result<Vec<Duration>> {
-    let record = pb::Record { value: value(record_bytes).into(), ..pb::Record::default() };
+    let record = pb::Record {
+        value: value(record_bytes).into(),
+        ..pb::Record::default()
+    };
     let request = pb::AppendRequest {
         stream: temp.stream.to_string(),
         records: Records::encode(&[record])?.bytes().clone(),
         ..pb::AppendRequest::default()
     };
-    let options = append::Options { in_flight_max: IN_FLIGHT_MAX, ..append::Options::default() };
+    let options = append::Options {
+        in_flight_max: IN_FLIGHT_MAX,
+        ..append::Options::default()
+    };
     let session = AppendSession::new(target.client().await?, options);
     let mut times = Vec::new();
     let mut pending = FuturesUnordered::new();
@@ -196,7 +220,10 @@ async fn append_all(
 
 /// Waits until the application has reached an offset.
 async fn wait_for(reached: &mut watch::Receiver<Option<u64>>, offset: u64) -> anyhow::Result<()> {
-    while reached.borrow_and_update().is_none_or(|reached| reached < offset) {
+    while reached
+        .borrow_and_update()
+        .is_none_or(|reached| reached < offset)
+    {
         let changed = timeout(PUSH_TIMEOUT, reached.changed()).await;
         let changed = changed.with_context(|| {
             let received = reached.borrow().unwrap_or(0);
@@ -229,14 +256,22 @@ impl BenchApplication {
     /// Also returns a receiver of the application's offset, which is `None` before the first push.
     fn new() -> (Self, watch::Receiver<Option<u64>>) {
         let (reached, receiver) = watch::channel(None);
-        (Self { state: Arc::default(), reached }, receiver)
+        (
+            Self {
+                state: Arc::default(),
+                reached,
+            },
+            receiver,
+        )
     }
 
     /// Returns the time from each record's due time to its arrival.
     fn latencies(&self, schedule: AppendSchedule) -> Vec<Duration> {
         let state = self.state.lock();
         let times = (0..).zip(&state.times);
-        times.map(|(record, time)| time.duration_since(schedule.due_time(record))).collect()
+        times
+            .map(|(record, time)| time.duration_since(schedule.due_time(record)))
+            .collect()
     }
 }
 
@@ -262,7 +297,15 @@ impl Consumer for BenchApplication {
         let mut state = self.state.lock();
         let result = state.push(request.into_inner(), now);
         let result = result.map_err(|error| Status::internal(format!("{error:#}")))?;
-        self.reached.send_replace(state.positions.values().map(|position| position.offset).min());
-        Ok(Response::new(PushResponse { result: Some(result) }))
+        self.reached.send_replace(
+            state
+                .positions
+                .values()
+                .map(|position| position.offset)
+                .min(),
+        );
+        Ok(Response::new(PushResponse {
+            result: Some(result),
+        }))
     }
 }

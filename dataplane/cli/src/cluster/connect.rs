@@ -81,7 +81,10 @@ pub(super) async fn connect(
     let connect = tls.connect(Arc::clone(&account.forward) as Arc<dyn Connect>);
     let mut renewal = JoinSet::new();
     renewal.spawn(account.renew(tls));
-    Ok(Arc::new(RenewingConnector { tls: connect, _renewal: renewal }))
+    Ok(Arc::new(RenewingConnector {
+        tls: connect,
+        _renewal: renewal,
+    }))
 }
 
 /// Requests a new certificate, ignoring the cache.
@@ -97,9 +100,17 @@ pub(crate) async fn check_issuer(
 impl AccountCredentials {
     fn new(
         cluster: &Cluster,
-        DiscoveryConfig { bundle_pem, bootstrap }: &DiscoveryConfig,
+        DiscoveryConfig {
+            bundle_pem,
+            bootstrap,
+        }: &DiscoveryConfig,
     ) -> anyhow::Result<Self> {
-        let Cluster { namespace, account, cache, .. } = cluster;
+        let Cluster {
+            namespace,
+            account,
+            cache,
+            ..
+        } = cluster;
         let identity = SpiffeId::service_account(&bootstrap.trust_domain, namespace, account)
             .with_context(|| format!("invalid service account name {account:?}"))?;
         let digest = bundle::digest(bundle_pem)
@@ -193,18 +204,30 @@ impl AccountCredentials {
     }
 
     async fn token(&self) -> anyhow::Result<String> {
-        let Cluster { client, namespace, account, .. } = &self.cluster;
+        let Cluster {
+            client,
+            namespace,
+            account,
+            ..
+        } = &self.cluster;
         let accounts = Api::<ServiceAccount>::namespaced(client.clone(), namespace);
         let spec = TokenRequestSpec {
             audiences: vec![ISSUER_AUDIENCE.to_owned()],
             bound_object_ref: None,
             expiration_seconds: Some(TOKEN_LIFETIME_SECONDS),
         };
-        let request = TokenRequest { spec, ..TokenRequest::default() };
-        let created =
-            accounts.create_token_request(account, &PostParams::default(), &request).await;
+        let request = TokenRequest {
+            spec,
+            ..TokenRequest::default()
+        };
+        let created = accounts
+            .create_token_request(account, &PostParams::default(), &request)
+            .await;
         match created {
-            Ok(TokenRequest { status: Some(status), .. }) => Ok(status.token),
+            Ok(TokenRequest {
+                status: Some(status),
+                ..
+            }) => Ok(status.token),
             Ok(TokenRequest { status: None, .. }) => {
                 bail!("the API server returned no service account token")
             }
@@ -247,8 +270,12 @@ async fn lock(directory: &Path) -> io::Result<File> {
         if let Some(dir) = path.parent() {
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
-        let file =
-            OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(path)?;
         file.lock()?;
         Ok(file)
     });
@@ -291,12 +318,16 @@ impl<'a> ClusterAddress<'a> {
         let port = port.parse().ok()?;
         let labels: Vec<&str> = name.split('.').collect();
         match labels[..] {
-            [service, namespace, "svc", ..] => {
-                Some(Self { namespace, port, host: ClusterHost::Service(service) })
-            }
-            [pod, _, namespace, "svc", ..] => {
-                Some(Self { namespace, port, host: ClusterHost::Pod(pod) })
-            }
+            [service, namespace, "svc", ..] => Some(Self {
+                namespace,
+                port,
+                host: ClusterHost::Service(service),
+            }),
+            [pod, _, namespace, "svc", ..] => Some(Self {
+                namespace,
+                port,
+                host: ClusterHost::Pod(pod),
+            }),
             _ => None,
         }
     }
@@ -304,7 +335,10 @@ impl<'a> ClusterAddress<'a> {
 
 impl PortForwarder {
     pub(super) fn new(cluster: Cluster) -> Self {
-        Self { cluster, failure: Mutex::default() }
+        Self {
+            cluster,
+            failure: Mutex::default(),
+        }
     }
 
     /// Returns and clears the most recent connection error.
@@ -320,7 +354,12 @@ impl PortForwarder {
                 .with_context(|| format!("connect to {address}"));
         }
         let parsed = ClusterAddress::parse(address);
-        let Some(ClusterAddress { namespace, port, host }) = parsed else {
+        let Some(ClusterAddress {
+            namespace,
+            port,
+            host,
+        }) = parsed
+        else {
             anyhow::bail!("{address} is not a Pod or Service address");
         };
         let (pod, port) = match host {
@@ -346,7 +385,9 @@ impl PortForwarder {
             Err(error) => return Err(self.explain(&error, namespace).await),
         };
         let stream = forwarded.take_stream(port);
-        Ok(Box::new(stream.expect("a forwarded port has exactly one stream")))
+        Ok(Box::new(
+            stream.expect("a forwarded port has exactly one stream"),
+        ))
     }
 
     async fn explain(&self, error: &kube::Error, namespace: &str) -> anyhow::Error {
@@ -368,13 +409,19 @@ impl Connect for PortForwarder {
 /// Returns the issuer's port in this Pod, which is configurable in the chart.
 fn issuer_port(pod: &DynamicObject) -> Option<u16> {
     let containers = pod.data.pointer("/spec/containers")?.as_array()?;
-    let mut ports = containers.iter().filter_map(|one| one.get("ports")?.as_array()).flatten();
+    let mut ports = containers
+        .iter()
+        .filter_map(|one| one.get("ports")?.as_array())
+        .flatten();
     let port = ports.find(|port| port.get("name").is_some_and(|name| name == ISSUER_PORT))?;
     port.get("containerPort")?.as_u64()?.try_into().ok()
 }
 
 fn is_ready(pod: &DynamicObject) -> bool {
-    let conditions = pod.data.pointer("/status/conditions").and_then(Value::as_array);
+    let conditions = pod
+        .data
+        .pointer("/status/conditions")
+        .and_then(Value::as_array);
     let mut conditions = conditions.into_iter().flatten();
     conditions.any(|one| {
         one.get("type").is_some_and(|kind| kind == "Ready")
@@ -408,9 +455,15 @@ mod tests {
     fn certificates_are_cached_per_cluster_and_account() {
         let identity = SpiffeId::service_account("cluster.local-x", "shop", "web").unwrap();
         let expected = "cache/pyramid/certificates/cluster.local-x/ns/shop/sa/web";
-        assert_eq!(certificate_dir(Path::new("cache"), &identity), Path::new(expected));
+        assert_eq!(
+            certificate_dir(Path::new("cache"), &identity),
+            Path::new(expected)
+        );
         for account in ["../web", "..", ".", ""] {
-            assert!(SpiffeId::service_account("td", "shop", account).is_err(), "{account}");
+            assert!(
+                SpiffeId::service_account("td", "shop", account).is_err(),
+                "{account}"
+            );
         }
     }
 
@@ -429,7 +482,13 @@ mod tests {
     #[test]
     fn pod_and_service_addresses_are_parsed() {
         let pod = "default-writer-0.default-writer-peers.pyramid-system.svc";
-        let parsed = |port, host| Some(ClusterAddress { namespace: "pyramid-system", port, host });
+        let parsed = |port, host| {
+            Some(ClusterAddress {
+                namespace: "pyramid-system",
+                port,
+                host,
+            })
+        };
         for domain in ["", ".cluster.local"] {
             let address = format!("{pod}{domain}:7400");
             assert_eq!(
@@ -442,7 +501,14 @@ mod tests {
                 parsed(8443, ClusterHost::Service("pyramid-operator"))
             );
         }
-        for address in ["10.0.0.1:7400", "writer:7400", "a.b.svc", "a.b.svc:x", "svc:1", ""] {
+        for address in [
+            "10.0.0.1:7400",
+            "writer:7400",
+            "a.b.svc",
+            "a.b.svc:x",
+            "svc:1",
+            "",
+        ] {
             assert_eq!(ClusterAddress::parse(address), None, "{address}");
         }
     }

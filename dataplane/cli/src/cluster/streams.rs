@@ -49,7 +49,9 @@ pub(crate) async fn list(cluster: &Cluster, namespace: &str) -> anyhow::Result<V
 }
 
 async fn get(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result<Option<Stream>> {
-    Ok(select(cluster, namespace, &name_selector(name)).await?.pop())
+    Ok(select(cluster, namespace, &name_selector(name))
+        .await?
+        .pop())
 }
 
 /// Selects one object by name. A plain GET returns 404 both for a missing object and for a missing
@@ -62,8 +64,12 @@ fn name_selector(name: &str) -> ListParams {
 /// list Streams, so that the Writer decides.
 pub(super) async fn is_unprovisioned(cluster: &Cluster, namespace: &str, name: &str) -> bool {
     let found = api(cluster, namespace).list(&name_selector(name)).await;
-    let has_id =
-        |stream: &Stream| stream.status.as_ref().is_some_and(|status| status.stream_id.is_some());
+    let has_id = |stream: &Stream| {
+        stream
+            .status
+            .as_ref()
+            .is_some_and(|status| status.stream_id.is_some())
+    };
     found.is_ok_and(|found| !found.items.iter().any(has_id))
 }
 
@@ -122,7 +128,10 @@ pub(crate) enum StreamReadiness {
 
 /// Derives the readiness of the current generation from the Stream's conditions.
 pub(crate) fn readiness(stream: &Stream) -> StreamReadiness {
-    let conditions = stream.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    let conditions = stream
+        .status
+        .as_ref()
+        .map_or(&[][..], |status| &status.conditions);
     let Some(ready) = find(conditions, types::READY) else {
         return StreamReadiness::NotReady(
             "the operator has not reconciled the Stream yet".to_owned(),
@@ -139,7 +148,11 @@ pub(crate) fn readiness(stream: &Stream) -> StreamReadiness {
 pub(crate) fn format_condition(
     condition: &k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition,
 ) -> String {
-    let colon = if condition.message.is_empty() { "" } else { ": " };
+    let colon = if condition.message.is_empty() {
+        ""
+    } else {
+        ": "
+    };
     format!("{}{colon}{}", condition.reason, condition.message)
 }
 
@@ -171,10 +184,15 @@ impl Cluster {
         &self,
         prefix: &str,
     ) -> anyhow::Result<(Vec<pb::StreamInfo>, Vec<String>)> {
-        let objects = match Api::all(self.client.clone()).list(&ListParams::default()).await {
+        let objects = match Api::all(self.client.clone())
+            .list(&ListParams::default())
+            .await
+        {
             Ok(found) => found.items,
             Err(error) => {
-                return Err(explain_api_error(self, &error, &ChartRole::VIEW, ALL_NAMESPACES).await);
+                return Err(
+                    explain_api_error(self, &error, &ChartRole::VIEW, ALL_NAMESPACES).await,
+                );
             }
         };
         if objects.is_empty() {
@@ -182,8 +200,14 @@ impl Cluster {
         }
         let lists = group_by_namespace(objects, prefix).into_iter();
         let lists = lists.map(async |(namespace, objects)| {
-            let cluster = Self { namespace, ..self.clone() };
-            let listed = cluster.query_writers(&objects, prefix).await.map(print_notes);
+            let cluster = Self {
+                namespace,
+                ..self.clone()
+            };
+            let listed = cluster
+                .query_writers(&objects, prefix)
+                .await
+                .map(print_notes);
             listed.map_err(|error| format!("list namespace {}: {error:#}", cluster.namespace))
         });
         let mut lists = futures::stream::iter(lists).buffered(CONCURRENT_NAMESPACES_MAX);
@@ -207,10 +231,13 @@ impl Cluster {
         let prefix = qualify_prefix(namespace, prefix);
         let mut found = Vec::new();
         if let Some(discovery) = self.discovery().await? {
-            let Bootstrap { streams, writers, .. } = &discovery.bootstrap;
+            let Bootstrap {
+                streams, writers, ..
+            } = &discovery.bootstrap;
             let others = other_streams(namespace);
-            let matching =
-                streams.iter().filter(|(name, _)| name.starts_with(&prefix) || **name == others);
+            let matching = streams
+                .iter()
+                .filter(|(name, _)| name.starts_with(&prefix) || **name == others);
             let used: BTreeSet<&String> = matching.map(|(_, writer)| writer).collect();
             for address in used.into_iter().filter_map(|writer| writers.get(writer)) {
                 match self.target(&discovery, address).await {
@@ -224,8 +251,10 @@ impl Cluster {
         found.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         let mut notes = Vec::new();
         for object in objects {
-            let name =
-                format!("{namespace}/{}", object.metadata.name.as_deref().unwrap_or_default());
+            let name = format!(
+                "{namespace}/{}",
+                object.metadata.name.as_deref().unwrap_or_default()
+            );
             if !name.starts_with(&prefix)
                 || found.binary_search_by(|info| info.name.cmp(&name)).is_ok()
             {
@@ -254,9 +283,14 @@ impl Cluster {
         let (namespace, local_name) = self.split_name(name);
         let stream = Stream::new(
             local_name,
-            StreamSpec { retention: retention(settings), ..StreamSpec::default() },
+            StreamSpec {
+                retention: retention(settings),
+                ..StreamSpec::default()
+            },
         );
-        let created = api(self, namespace).create(&PostParams::default(), &stream).await;
+        let created = api(self, namespace)
+            .create(&PostParams::default(), &stream)
+            .await;
         let done = match created {
             Ok(_) => "created stream",
             Err(kube::Error::Api(status)) if status.is_already_exists() && if_missing => {
@@ -271,7 +305,10 @@ impl Cluster {
             }
         };
         let stream = wait_until_ready(self, namespace, local_name).await?;
-        output.print(&format!("{done} {namespace}/{local_name}"), &to_json(&stream))
+        output.print(
+            &format!("{done} {namespace}/{local_name}"),
+            &to_json(&stream),
+        )
     }
 
     /// Sets the retention of a Stream and returns its qualified name.
@@ -285,7 +322,10 @@ impl Cluster {
             bail!("{}", unavailable_reason(self, name).await?);
         }
         let change = Patch::Merge(retention_patch(retention(settings).as_ref()));
-        match api(self, namespace).patch(local_name, &PatchParams::default(), &change).await {
+        match api(self, namespace)
+            .patch(local_name, &PatchParams::default(), &change)
+            .await
+        {
             Ok(_) => Ok(format!("{namespace}/{local_name}")),
             Err(error) => Err(explain_api_error(self, &error, &ChartRole::EDIT, namespace).await),
         }
@@ -324,7 +364,9 @@ impl Cluster {
         if !yes {
             confirm(&format!("Remove {full_name}, which {effect} its records?")).await?;
         }
-        if let Err(error) = api(self, namespace).delete(local_name, &DeleteParams::default()).await
+        if let Err(error) = api(self, namespace)
+            .delete(local_name, &DeleteParams::default())
+            .await
         {
             return Err(explain_api_error(self, &error, &ChartRole::EDIT, namespace).await);
         }
@@ -343,7 +385,10 @@ impl Cluster {
 /// Adds the namespace to a prefix. It may already include the namespace, as the output does.
 fn qualify_prefix(namespace: &str, prefix: &str) -> String {
     let qualifier = format!("{namespace}/");
-    format!("{qualifier}{}", prefix.strip_prefix(&qualifier).unwrap_or(prefix))
+    format!(
+        "{qualifier}{}",
+        prefix.strip_prefix(&qualifier).unwrap_or(prefix)
+    )
 }
 
 /// Groups the Streams that match `prefix` by their namespace.
@@ -351,7 +396,10 @@ fn group_by_namespace(objects: Vec<Stream>, prefix: &str) -> BTreeMap<String, Ve
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for object in objects {
         let namespace = object.metadata.namespace.clone().unwrap_or_default();
-        let name = format!("{namespace}/{}", object.metadata.name.as_deref().unwrap_or_default());
+        let name = format!(
+            "{namespace}/{}",
+            object.metadata.name.as_deref().unwrap_or_default()
+        );
         if name.starts_with(&qualify_prefix(&namespace, prefix)) {
             groups.entry(namespace).or_default().push(object);
         }
@@ -379,7 +427,9 @@ async fn wait_until_ready(
             StreamReadiness::NotReady(cause)
                 if start.elapsed() >= NOTICE_DELAY && cause != last_notice =>
             {
-                print_notice(&format!("waiting for {namespace}/{name} to become ready: {cause}"));
+                print_notice(&format!(
+                    "waiting for {namespace}/{name} to become ready: {cause}"
+                ));
                 last_notice = cause;
             }
             StreamReadiness::NotReady(_) => {}
@@ -390,7 +440,11 @@ async fn wait_until_ready(
 
 /// Converts retention settings to the CRD type. `None` means that records are kept forever.
 fn retention(settings: &pb::StreamSettings) -> Option<Retention> {
-    let pb::StreamSettings { retention_ms, retention_bytes, .. } = *settings;
+    let pb::StreamSettings {
+        retention_ms,
+        retention_bytes,
+        ..
+    } = *settings;
     if retention_ms == 0 && retention_bytes == 0 {
         return None;
     }
@@ -404,15 +458,23 @@ fn retention(settings: &pb::StreamSettings) -> Option<Retention> {
 
 /// Formats a size as a Kubernetes quantity, in the largest unit that divides it.
 fn format_quantity(bytes: u64) -> String {
-    let whole = QUANTITY_UNITS.iter().find(|(_, one)| bytes.is_multiple_of(*one));
-    whole.map_or_else(|| bytes.to_string(), |(unit, one)| format!("{}{unit}", bytes / one))
+    let whole = QUANTITY_UNITS
+        .iter()
+        .find(|(_, one)| bytes.is_multiple_of(*one));
+    whole.map_or_else(
+        || bytes.to_string(),
+        |(unit, one)| format!("{}{unit}", bytes / one),
+    )
 }
 
 /// Builds the merge patch. A limit that is not set becomes `null`, which removes it.
 fn retention_patch(retention: Option<&Retention>) -> Value {
-    let retention = retention.map(|Retention { max_age_seconds, max_bytes }| {
-        json!({ "maxAgeSeconds": max_age_seconds, "maxBytes": max_bytes })
-    });
+    let retention = retention.map(
+        |Retention {
+             max_age_seconds,
+             max_bytes,
+         }| { json!({ "maxAgeSeconds": max_age_seconds, "maxBytes": max_bytes }) },
+    );
     json!({ "spec": { "retention": retention } })
 }
 
@@ -469,7 +531,10 @@ mod tests {
 
     #[test]
     fn readiness_refers_to_the_current_generation() {
-        assert_eq!(readiness(&stream(&ready_conditions("True", 2))), StreamReadiness::Ready);
+        assert_eq!(
+            readiness(&stream(&ready_conditions("True", 2))),
+            StreamReadiness::Ready
+        );
         for conditions in [ready_conditions("False", 2), ready_conditions("True", 1)] {
             let not_ready = StreamReadiness::NotReady("Because: of this".to_owned());
             assert_eq!(readiness(&stream(&conditions)), not_ready, "{conditions}");
@@ -482,24 +547,41 @@ mod tests {
     #[test]
     fn retention_is_converted_to_crd_units() {
         let spec = |retention_ms, retention_bytes| {
-            retention(&pb::StreamSettings { retention_ms, retention_bytes, ..Default::default() })
+            retention(&pb::StreamSettings {
+                retention_ms,
+                retention_bytes,
+                ..Default::default()
+            })
         };
         let object = |max_age_seconds, max_bytes: Option<&str>| {
-            Some(Retention { max_age_seconds, max_bytes: max_bytes.map(str::to_owned) })
+            Some(Retention {
+                max_age_seconds,
+                max_bytes: max_bytes.map(str::to_owned),
+            })
         };
         assert_eq!(spec(0, 0), None);
         assert_eq!(spec(90_000, 0), object(Some(90), None));
         assert_eq!(spec(0, 1), object(None, Some("1")));
-        assert_eq!(spec(u64::MAX, 10 << 30), object(Some(18_446_744_073_709_552), Some("10Gi")));
-        for (bytes, text) in [(5_000_000_000, "5G"), (1_024_000, "1000Ki"), (3_000, "3k"), (7, "7")]
-        {
+        assert_eq!(
+            spec(u64::MAX, 10 << 30),
+            object(Some(18_446_744_073_709_552), Some("10Gi"))
+        );
+        for (bytes, text) in [
+            (5_000_000_000, "5G"),
+            (1_024_000, "1000Ki"),
+            (3_000, "3k"),
+            (7, "7"),
+        ] {
             assert_eq!(format_quantity(bytes), text);
         }
     }
 
     #[test]
     fn unset_limit_is_removed_by_the_patch() {
-        let week = Retention { max_age_seconds: Some(604_800), max_bytes: None };
+        let week = Retention {
+            max_age_seconds: Some(604_800),
+            max_bytes: None,
+        };
         let expected = json!({"spec": {"retention": {"maxAgeSeconds": 604_800, "maxBytes": null}}});
         assert_eq!(retention_patch(Some(&week)), expected);
         assert_eq!(retention_patch(None), json!({"spec": {"retention": null}}));

@@ -59,24 +59,43 @@ impl StreamAccess {
     pub(super) fn for_stream(&self, name: StreamName) -> Self {
         let (writers, client) = (self.writers.clone(), self.client.clone());
         let (fetcher, compression) = (self.fetcher.clone(), Mutex::new(None));
-        Self { name, writers, client, fetcher, compression, ..*self }
+        Self {
+            name,
+            writers,
+            client,
+            fetcher,
+            compression,
+            ..*self
+        }
     }
 
     /// Returns how many times smaller the newest chunk is than its records. No chunk is fetched.
     pub(super) async fn compression(&self, info: &pb::StreamInfo) -> anyhow::Result<f64> {
-        if let Some((_, ratio)) = self.compression.lock().filter(|it| it.0 == info.shipped_offset) {
+        if let Some((_, ratio)) = self
+            .compression
+            .lock()
+            .filter(|it| it.0 == info.shipped_offset)
+        {
             return Ok(ratio);
         }
         // This call also makes the client find the leader.
         get_stream(&self.client, &self.name, self.access).await?;
         let request = pb::ReadRequest {
             stream: self.name.to_string(),
-            start: Some(pb::read_request::Start::Offset(info.shipped_offset.saturating_sub(1))),
+            start: Some(pb::read_request::Start::Offset(
+                info.shipped_offset.saturating_sub(1),
+            )),
             chunk_versions: READABLE_VERSIONS.to_vec(),
             max_records: 1,
             ..Default::default()
         };
-        let mut items = self.client.writer().grpc_client().read(request).await?.into_inner();
+        let mut items = self
+            .client
+            .writer()
+            .grpc_client()
+            .read(request)
+            .await?
+            .into_inner();
         while let Some(response) = items.message().await? {
             if let Some(Item::Chunk(chunk)) = response.item {
                 let ratio = chunk.plain_bytes as f64 / chunk.total_len as f64;

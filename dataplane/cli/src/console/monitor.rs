@@ -191,7 +191,11 @@ impl Monitor {
                 within(STATUS_TIMEOUT, self.source.writer()),
                 within(STATUS_TIMEOUT, self.source.subscriptions()),
             );
-            add_histories(&mut histories, subscriptions.as_deref_mut().ok(), SystemClock.wall_ms());
+            add_histories(
+                &mut histories,
+                subscriptions.as_deref_mut().ok(),
+                SystemClock.wall_ms(),
+            );
             self.status.send_replace(Some(json!({
                 "source": self.source.label(),
                 "flags": self.flags,
@@ -206,7 +210,10 @@ impl Monitor {
         let mut previous: Option<Arc<StreamList>> = None;
         loop {
             // After a pause, neither the last list nor a rate since then is current.
-            if timeout(STATUS_TIMEOUT, self.streams_wanted.notified()).await.is_err() {
+            if timeout(STATUS_TIMEOUT, self.streams_wanted.notified())
+                .await
+                .is_err()
+            {
                 previous = None;
                 self.streams.send_replace(None);
                 self.streams_wanted.notified().await;
@@ -215,7 +222,8 @@ impl Monitor {
             let listed = within(STREAMS_TIMEOUT, self.source.streams()).await;
             let list = listed.map(|it| Arc::new(StreamList::new(it, start, previous.as_deref())));
             previous = list.as_ref().ok().cloned();
-            self.streams.send_replace(Some(list.map_err(|error| format!("{error:#}"))));
+            self.streams
+                .send_replace(Some(list.map_err(|error| format!("{error:#}"))));
             pause_after(start).await;
         }
     }
@@ -228,9 +236,19 @@ impl Monitor {
     /// Returns one page of the streams, and the totals of all.
     pub(super) async fn streams(&self, query: &StreamsQuery) -> anyhow::Result<Value> {
         self.streams_wanted.notify_one();
-        let list = latest(&self.streams).await.context("stopped")?.map_err(|it| anyhow!(it))?;
-        let found = if query.totals { Vec::new() } else { list.select(query) };
-        let page = found.iter().skip(query.page.saturating_mul(PAGE_LEN)).take(PAGE_LEN);
+        let list = latest(&self.streams)
+            .await
+            .context("stopped")?
+            .map_err(|it| anyhow!(it))?;
+        let found = if query.totals {
+            Vec::new()
+        } else {
+            list.select(query)
+        };
+        let page = found
+            .iter()
+            .skip(query.page.saturating_mul(PAGE_LEN))
+            .take(PAGE_LEN);
         let rows = join_all(page.map(|(info, rate)| self.row(info, *rate))).await;
         let infos = || list.streams.iter().map(|(info, _)| info);
         Ok(json!({
@@ -248,7 +266,12 @@ impl Monitor {
 
     /// Returns a stream as `pyramid stream info` prints it, and what the page adds to that.
     pub(super) async fn row(&self, info: &pb::StreamInfo, rate: Option<f64>) -> Value {
-        let compression = async { self.open(&info.name.parse()?).await?.compression(info).await };
+        let compression = async {
+            self.open(&info.name.parse()?)
+                .await?
+                .compression(info)
+                .await
+        };
         let compression = match info.chunk_count {
             0 => None,
             _ => within(INTERVAL, compression).await.ok(),
@@ -264,14 +287,24 @@ impl Monitor {
 
     /// Connects to the Writer of a stream, or reuses the last connection.
     pub(super) async fn open(&self, name: &StreamName) -> anyhow::Result<Arc<StreamAccess>> {
-        if let Some(access) = self.open_streams.lock().get(name).filter(|it| it.is_recent()) {
+        if let Some(access) = self
+            .open_streams
+            .lock()
+            .get(name)
+            .filter(|it| it.is_recent())
+        {
             return Ok(Arc::clone(access));
         }
         let (target, full_name) = match &self.source {
             Source::Writer(target) => ((**target).clone(), name.clone()),
             Source::Cluster(cluster, _) => Box::pin(cluster.resolve_stream(name)).await?,
         };
-        let neighbour = self.open_streams.lock().values().find(|it| it.can_serve(&target)).cloned();
+        let neighbour = self
+            .open_streams
+            .lock()
+            .values()
+            .find(|it| it.can_serve(&target))
+            .cloned();
         let access = match neighbour {
             Some(neighbour) => neighbour.for_stream(full_name),
             None => StreamAccess::open(&target, full_name, self.chunks.clone()).await?,
@@ -287,7 +320,12 @@ impl Monitor {
 
 /// Waits for the first sample, and then returns the latest one.
 async fn latest<T: Clone>(samples: &watch::Sender<Option<T>>) -> Option<T> {
-    samples.subscribe().wait_for(Option::is_some).await.ok()?.clone()
+    samples
+        .subscribe()
+        .wait_for(Option::is_some)
+        .await
+        .ok()?
+        .clone()
 }
 
 /// Returns the size of the chunks plus that of the records that are not shipped yet.
@@ -303,7 +341,9 @@ fn add_histories(
     time_ms: u64,
 ) {
     let Some(subscriptions) = subscriptions else {
-        return histories.values_mut().for_each(|history| history.add(time_ms, None));
+        return histories
+            .values_mut()
+            .for_each(|history| history.add(time_ms, None));
     };
     let mut before = std::mem::take(histories);
     for status in subscriptions.iter_mut().filter_map(Value::as_object_mut) {
@@ -322,20 +362,35 @@ impl StreamList {
         previous: Option<&Self>,
     ) -> Self {
         let rate = |info: &pb::StreamInfo| {
-            let Self { streams, listed_at: before, .. } = previous?;
-            let index = streams.binary_search_by(|(old, _)| old.name.cmp(&info.name)).ok();
-            let old = index.and_then(|index| streams.get(index)).map(|(old, _)| old);
+            let Self {
+                streams,
+                listed_at: before,
+                ..
+            } = previous?;
+            let index = streams
+                .binary_search_by(|(old, _)| old.name.cmp(&info.name))
+                .ok();
+            let old = index
+                .and_then(|index| streams.get(index))
+                .map(|(old, _)| old);
             let old = old.filter(|old| old.stream_id == info.stream_id)?;
             let appended = info.next_offset.saturating_sub(old.next_offset);
             Some(appended as f64 / (listed_at - *before).as_secs_f64())
         };
         let streams = infos.into_iter().map(|info| (rate(&info), info));
-        Self { listed_at, streams: streams.map(|(rate, info)| (info, rate)).collect(), notes }
+        Self {
+            listed_at,
+            streams: streams.map(|(rate, info)| (info, rate)).collect(),
+            notes,
+        }
     }
 
     fn select(&self, query: &StreamsQuery) -> Vec<&(pb::StreamInfo, Option<f64>)> {
         let search = query.search.to_lowercase();
-        let found = self.streams.iter().filter(|(it, _)| it.name.to_lowercase().contains(&search));
+        let found = self
+            .streams
+            .iter()
+            .filter(|(it, _)| it.name.to_lowercase().contains(&search));
         let mut found: Vec<_> = found.collect();
         found.sort_by_key(|(info, rate)| {
             std::cmp::Reverse(match query.sort {
@@ -367,8 +422,15 @@ mod tests {
             history.add(second * 1_000, lag);
             assert!(history.points.len() <= HISTORY_LEN_MAX);
         }
-        let unusual = history.points.iter().map(|(_, lag)| *lag).filter(|lag| *lag != Some(1));
-        assert_eq!((history.points[0].0, Vec::from_iter(unusual)), (0, vec![Some(99), None]));
+        let unusual = history
+            .points
+            .iter()
+            .map(|(_, lag)| *lag)
+            .filter(|lag| *lag != Some(1));
+        assert_eq!(
+            (history.points[0].0, Vec::from_iter(unusual)),
+            (0, vec![Some(99), None])
+        );
     }
 
     #[test]
@@ -384,7 +446,12 @@ mod tests {
         let first = list(5, Instant::now(), None);
         let second = list(25, first.listed_at + INTERVAL, Some(&first));
         let search = "stream-7".to_owned();
-        let query = StreamsQuery { search, sort: SortKey::Rate, page: 0, totals: false };
+        let query = StreamsQuery {
+            search,
+            sort: SortKey::Rate,
+            page: 0,
+            totals: false,
+        };
         assert_eq!(first.select(&query)[0].1, None);
         let found = second.select(&query);
         assert_eq!(

@@ -55,12 +55,23 @@ async fn first_cursors(stream: &StreamAccess, info: &pb::StreamInfo) -> anyhow::
     if info.cursor_count == 0 {
         return Ok(json!([]));
     }
-    let request = pb::ListCursorsRequest { stream: stream.name.to_string(), after: String::new() };
+    let request = pb::ListCursorsRequest {
+        stream: stream.name.to_string(),
+        after: String::new(),
+    };
     let mut writer = stream.client.writer().grpc_client();
-    let response = timeout(CURSORS_TIMEOUT, writer.list_cursors(request)).await.ok();
+    let response = timeout(CURSORS_TIMEOUT, writer.list_cursors(request))
+        .await
+        .ok();
     let response = response.context("the Writer did not respond")?;
     let page = response.map_err(|status| anyhow!(pb::Refusal::from_status(&status).message))?;
-    Ok(page.get_ref().cursors.iter().take(CURSORS_SHOWN_MAX).map(cursor::to_json).collect())
+    Ok(page
+        .get_ref()
+        .cursors
+        .iter()
+        .take(CURSORS_SHOWN_MAX)
+        .map(cursor::to_json)
+        .collect())
 }
 
 /// The start is the first of `from`, `offset`, `time_ms` and `last` that is set, or the oldest record.
@@ -104,7 +115,8 @@ impl RecordPage<'_> {
             if contains(&record.value, self.text) && self.selection.admit(offset, time_ms, &record)
             {
                 self.bytes += record.encoded_len();
-                self.records.push(JsonRecord::new(Some(self.next), offset, time_ms, &record));
+                self.records
+                    .push(JsonRecord::new(Some(self.next), offset, time_ms, &record));
             }
             self.next.offset = Offset::new(offset.get().saturating_add(1));
         }
@@ -137,22 +149,43 @@ pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Res
 }
 
 async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
-    let header = query.header.as_deref().map(str::parse::<HeaderFilter>).transpose();
+    let header = query
+        .header
+        .as_deref()
+        .map(str::parse::<HeaderFilter>)
+        .transpose();
     let headers = Vec::from_iter(header.map_err(|error| Refused(error.to_owned()))?);
-    let filter = RecordFilter { key: query.key.clone().map(Bytes::from), headers };
+    let filter = RecordFilter {
+        key: query.key.clone().map(Bytes::from),
+        headers,
+    };
     let stream = monitor.open(&query.stream.parse()?).await?;
     let mut reader = Reader::new(stream.client.clone(), read_options(&stream, query));
-    let Some(ReadEvent::Started { position, first_offset, next_offset, is_stale }) =
-        next_event(&mut reader, &stream).await?
+    let Some(ReadEvent::Started {
+        position,
+        first_offset,
+        next_offset,
+        is_stale,
+    }) = next_event(&mut reader, &stream).await?
     else {
         bail!("the Writer did not start the read");
     };
     let records_max = Some(query.limit.unwrap_or(u64::MAX).min(PAGE_RECORDS_MAX));
     let end_offset = Some(next_offset);
-    let selection = Selection { filter, records_max, end_offset, ..Selection::default() };
+    let selection = Selection {
+        filter,
+        records_max,
+        end_offset,
+        ..Selection::default()
+    };
     let text = normalize(&query.text);
-    let mut page =
-        RecordPage { selection, text: &text, records: Vec::new(), bytes: 0, next: position };
+    let mut page = RecordPage {
+        selection,
+        text: &text,
+        records: Vec::new(),
+        bytes: 0,
+        next: position,
+    };
     let deadline = Instant::now() + SCAN_TIME;
     while !page.is_full() && Instant::now() < deadline {
         match next_event(&mut reader, &stream).await? {
@@ -176,8 +209,12 @@ async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Va
 
 fn read_options(stream: &StreamAccess, query: &RecordsQuery) -> Options {
     let from = query.from.map(|token| token.0);
-    let offset = from.map(|from| from.offset).or(query.offset.map(Offset::new));
-    let start = offset.map(Start::Offset).or(query.time_ms.map(Start::TimeMs));
+    let offset = from
+        .map(|from| from.offset)
+        .or(query.offset.map(Offset::new));
+    let start = offset
+        .map(Start::Offset)
+        .or(query.time_ms.map(Start::TimeMs));
     let start = start.unwrap_or(Start::LastRecords(query.last.unwrap_or(u64::MAX)));
     Options {
         stream_id: from.map(|from| from.stream_id),
@@ -203,9 +240,11 @@ async fn next_event(
     };
     let event = timeout(READ_TIMEOUT, event).await.ok();
     event.context(cause)?.map_err(|error| match error {
-        Error::Refused(refusal) => {
-            Refused(format!("{:#}", explain_refusal(&stream.name, stream.access, &refusal))).into()
-        }
+        Error::Refused(refusal) => Refused(format!(
+            "{:#}",
+            explain_refusal(&stream.name, stream.access, &refusal)
+        ))
+        .into(),
         Error::NoAnswer { .. } => error.into(),
     })
 }

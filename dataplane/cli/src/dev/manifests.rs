@@ -62,8 +62,12 @@ struct Objects {
 impl Manifests {
     pub(super) fn new(args: &PlanArgs) -> Self {
         let (paths, namespace) = (args.files.clone(), args.namespace.clone());
-        let mut manifests =
-            Self { paths, namespace, files: Ok(Files::default()), piped: BTreeMap::new() };
+        let mut manifests = Self {
+            paths,
+            namespace,
+            files: Ok(Files::default()),
+            piped: BTreeMap::new(),
+        };
         manifests.reread();
         manifests
     }
@@ -76,23 +80,34 @@ impl Manifests {
         }
         self.files = files;
         if self.namespace.is_none() {
-            self.namespace = self.objects().ok().and_then(|objects| objects.local_namespace());
+            self.namespace = self
+                .objects()
+                .ok()
+                .and_then(|objects| objects.local_namespace());
         }
         true
     }
 
     fn objects(&self) -> anyhow::Result<Objects> {
         let files = self.files.as_ref().map_err(|error| anyhow!("{error}"))?;
-        let mut objects = Objects { ignored: files.ignored.clone(), ..Objects::default() };
+        let mut objects = Objects {
+            ignored: files.ignored.clone(),
+            ..Objects::default()
+        };
         for (path, text) in &files.texts {
-            objects.parse(text).with_context(|| path.display().to_string())?;
+            objects
+                .parse(text)
+                .with_context(|| path.display().to_string())?;
         }
         Ok(objects)
     }
 
     /// Returns what the manifests declare, and prints what is ignored.
     pub(super) fn plan(&self) -> anyhow::Result<Plan> {
-        let (mut objects, local) = (self.objects()?, self.namespace.as_deref().unwrap_or_default());
+        let (mut objects, local) = (
+            self.objects()?,
+            self.namespace.as_deref().unwrap_or_default(),
+        );
         objects.remove_repeated(local);
         if !objects.ignored.is_empty() {
             let ignored: Vec<_> = objects.ignored.iter().map(String::as_str).collect();
@@ -169,7 +184,9 @@ fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>>
         // Reading a named pipe could block forever.
         let is_special = file.exists() && !file.is_file();
         let is_manifest = !is_special
-            && file.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own == *it));
+            && file
+                .extension()
+                .is_some_and(|own| EXTENSIONS.iter().any(|it| own == *it));
         match (file.is_dir(), is_manifest, is_hidden) {
             (false, true, false) => files.push(file),
             (false, true, true) => ignored.extend([format!("hidden file {}", file.display())]),
@@ -185,8 +202,9 @@ fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>>
 /// Parses YAML documents, or JSON objects that follow each other.
 fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
     let text = text.trim_start_matches('\u{feff}');
-    let as_json: Result<Vec<Value>, _> =
-        serde_json::Deserializer::from_str(text).into_iter::<Value>().collect();
+    let as_json: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text)
+        .into_iter::<Value>()
+        .collect();
     // A rendered chart can have any size, and kubectl is as lenient. The nesting and the expansion
     // of aliases stay limited.
     let options = serde_saphyr::options! {
@@ -202,23 +220,31 @@ fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         ignore_binary_tag_for_string: true,
     };
-    as_json.or_else(|_| serde_saphyr::from_multiple_with_options::<Value>(text, options)).map_err(
-        |error| {
+    as_json
+        .or_else(|_| serde_saphyr::from_multiple_with_options::<Value>(text, options))
+        .map_err(|error| {
             // The rest of the message is a drawing of several lines.
             anyhow!("{}", error.to_string().lines().next().unwrap_or_default())
-        },
-    )
+        })
 }
 
 /// Parses an object. An unknown field is an error, as it is for kubectl. The status is ignored.
 fn parse_strictly<T: DeserializeOwned + Serialize>(mut document: Value) -> anyhow::Result<T> {
-    ensure!(document.pointer("/metadata/name").is_some(), "metadata.name is missing");
+    ensure!(
+        document.pointer("/metadata/name").is_some(),
+        "metadata.name is missing"
+    );
     if let Some(fields) = document.as_object_mut() {
-        if let Some(name) = fields.keys().find(|it| !TOP_LEVEL_FIELDS.contains(&it.as_str())) {
+        if let Some(name) = fields
+            .keys()
+            .find(|it| !TOP_LEVEL_FIELDS.contains(&it.as_str()))
+        {
             bail!("unknown field {name}");
         }
         fields.retain(|name, value| name != "status" && !value.is_null());
-        fields.entry("spec").or_insert_with(|| Value::Object(serde_json::Map::new()));
+        fields
+            .entry("spec")
+            .or_insert_with(|| Value::Object(serde_json::Map::new()));
     }
     let object = T::deserialize(&document)?;
     let known = serde_json::to_value(&object)?;
@@ -232,9 +258,9 @@ fn parse_strictly<T: DeserializeOwned + Serialize>(mut document: Value) -> anyho
 fn unknown_field(given: Option<&Value>, known: Option<&Value>) -> Option<String> {
     let inside = |step: String, given, known| Some(step + &unknown_field(Some(given), known)?);
     match (given?, known) {
-        (Value::Object(fields), Some(known)) => {
-            fields.iter().find_map(|(name, it)| inside(format!(".{name}"), it, known.get(name)))
-        }
+        (Value::Object(fields), Some(known)) => fields
+            .iter()
+            .find_map(|(name, it)| inside(format!(".{name}"), it, known.get(name))),
         (Value::Array(items), Some(known)) => (items.iter().enumerate())
             .find_map(|(index, it)| inside(format!("[{index}]"), it, known.get(index))),
         (Value::Null, None) | (_, Some(_)) => None,
@@ -247,23 +273,35 @@ fn unknown_field(given: Option<&Value>, known: Option<&Value>) -> Option<String>
 
 /// Converts a number that must be positive, as the CRD requires.
 fn positive<T: TryFrom<i64>>(field: &str, number: impl Into<i64>) -> anyhow::Result<T> {
-    let converted = Some(number.into()).filter(|it| *it > 0).and_then(|it| it.try_into().ok());
+    let converted = Some(number.into())
+        .filter(|it| *it > 0)
+        .and_then(|it| it.try_into().ok());
     converted.with_context(|| format!("{field} is out of range"))
 }
 
 impl Objects {
     /// Returns the namespace that `-n` defaults to, unless that would be a guess.
     fn local_namespace(&self) -> Option<String> {
-        self.namespaces.first().filter(|it| it.is_empty() || self.namespaces.len() == 1).cloned()
+        self.namespaces
+            .first()
+            .filter(|it| it.is_empty() || self.namespaces.len() == 1)
+            .cloned()
     }
 
     fn parse(&mut self, text: &str) -> anyhow::Result<()> {
-        parse_documents(text)?.iter().try_for_each(|document| self.add(document))
+        parse_documents(text)?
+            .iter()
+            .try_for_each(|document| self.add(document))
     }
 
     /// Adds an object, or the items of a list.
     fn add(&mut self, document: &Value) -> anyhow::Result<()> {
-        let text = |pointer| document.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        let text = |pointer| {
+            document
+                .pointer(pointer)
+                .and_then(Value::as_str)
+                .unwrap_or_default()
+        };
         let (kind, api_version) = (text("/kind"), text("/apiVersion"));
         if let Some(item_kind) = kind.strip_suffix("List")
             && let Some(items) = document.get("items").and_then(Value::as_array)
@@ -272,39 +310,56 @@ impl Objects {
                 // The items of a StreamList need not repeat their type.
                 if let Some(fields) = item.as_object_mut().filter(|it| !it.contains_key("kind")) {
                     fields.insert("kind".to_owned(), item_kind.into());
-                    fields.entry("apiVersion").or_insert_with(|| api_version.into());
+                    fields
+                        .entry("apiVersion")
+                        .or_insert_with(|| api_version.into());
                 }
                 self.add(&item)
             });
         }
-        let version = api_version.strip_prefix(GROUP).and_then(|it| it.strip_prefix('/'));
+        let version = api_version
+            .strip_prefix(GROUP)
+            .and_then(|it| it.strip_prefix('/'));
         let Some(version) = version.filter(|_| kind != "Writer") else {
             if kind.is_empty() && !document.is_null() {
                 self.ignored.insert("a document without a kind".to_owned());
             } else if !kind.is_empty() {
-                self.ignored.insert(format!("{kind} of apiVersion {api_version:?}"));
+                self.ignored
+                    .insert(format!("{kind} of apiVersion {api_version:?}"));
             }
             return Ok(());
         };
         let label = format!("{kind} {}", text("/metadata/name"));
-        ensure!(version == VERSION, "{label}: unknown apiVersion; expected {GROUP}/{VERSION}");
+        ensure!(
+            version == VERSION,
+            "{label}: unknown apiVersion; expected {GROUP}/{VERSION}"
+        );
         match kind {
-            "Stream" => self.streams.push(parse_strictly(document.clone()).context(label)?),
+            "Stream" => self
+                .streams
+                .push(parse_strictly(document.clone()).context(label)?),
             "Subscription" => {
-                self.subscriptions.push(parse_strictly(document.clone()).context(label)?);
+                self.subscriptions
+                    .push(parse_strictly(document.clone()).context(label)?);
             }
             _ => bail!("{label}: unknown kind; expected Stream, Subscription or Writer"),
         }
-        self.namespaces.insert(text("/metadata/namespace").to_owned());
+        self.namespaces
+            .insert(text("/metadata/namespace").to_owned());
         Ok(())
     }
 
     /// Keeps only the last object of each name, as `kubectl apply` does.
     fn remove_repeated(&mut self, local: &str) {
         let streams = keep_last(&mut self.streams, local);
-        self.ignored.extend(streams.iter().map(|it| format!("an earlier Stream {it}")));
+        self.ignored
+            .extend(streams.iter().map(|it| format!("an earlier Stream {it}")));
         let subscriptions = keep_last(&mut self.subscriptions, local);
-        self.ignored.extend(subscriptions.iter().map(|it| format!("an earlier Subscription {it}")));
+        self.ignored.extend(
+            subscriptions
+                .iter()
+                .map(|it| format!("an earlier Subscription {it}")),
+        );
     }
 
     fn plan(&self, local: &str) -> anyhow::Result<Plan> {
@@ -327,7 +382,10 @@ impl Objects {
         let resolve = |it: &StreamRef| local_name(local, it.namespace_or(&own), &it.name);
         let parking = spec.on_reject.as_ref().map(|it| {
             let max_in_a_row = positive("onReject.maxInARow", it.max_in_a_row)?;
-            anyhow::Ok(pb::Parking { stream: resolve(&it.park_to), max_in_a_row })
+            anyhow::Ok(pb::Parking {
+                stream: resolve(&it.park_to),
+                max_in_a_row,
+            })
         });
         let parking = parking.transpose()?;
         let mut streams: Vec<_> = spec.streams.iter().flatten().map(resolve).collect();
@@ -342,14 +400,19 @@ impl Objects {
         }
         streams.sort_unstable();
         streams.dedup();
-        ensure!(!streams.is_empty(), "it selects no Stream of these manifests");
+        ensure!(
+            !streams.is_empty(),
+            "it selects no Stream of these manifests"
+        );
         let shards = ShardCount::new(positive("delivery.shards", spec.delivery.shards)?)?;
         ensure!(
             streams.len() * shards.shards().count() <= SUBSCRIPTION_STREAMS_MAX,
             "the number of streams times delivery.shards must be at most {SUBSCRIPTION_STREAMS_MAX}"
         );
-        let push_timeout_seconds: u32 =
-            positive("delivery.pushTimeoutSeconds", spec.delivery.push_timeout_seconds)?;
+        let push_timeout_seconds: u32 = positive(
+            "delivery.pushTimeoutSeconds",
+            spec.delivery.push_timeout_seconds,
+        )?;
         let subscription = pb::PutSubscription {
             name: local_name(local, &own, &object.name_any()),
             streams,
@@ -367,7 +430,11 @@ impl Objects {
             shards: shards.get(),
             ..pb::PutSubscription::default()
         };
-        Ok(Delivery { subscription, target: target(object)?, has_manifest: true })
+        Ok(Delivery {
+            subscription,
+            target: target(object)?,
+            has_manifest: true,
+        })
     }
 }
 
@@ -390,13 +457,21 @@ fn namespace_of(object: &impl ResourceExt, local: &str) -> String {
 }
 
 fn local_name(local: &str, namespace: &str, name: &str) -> String {
-    if namespace == local { name.to_owned() } else { format!("{namespace}/{name}") }
+    if namespace == local {
+        name.to_owned()
+    } else {
+        format!("{namespace}/{name}")
+    }
 }
 
 fn settings(stream: &Stream) -> anyhow::Result<pb::StreamSettings> {
     let retention = stream.spec.retention.clone().unwrap_or_default();
-    let seconds = retention.max_age_seconds.map(|it| positive("retention.maxAgeSeconds", it));
-    let bytes = retention.max_bytes.map(|it| quantity::bytes(&it).context("invalid maxBytes"));
+    let seconds = retention
+        .max_age_seconds
+        .map(|it| positive("retention.maxAgeSeconds", it));
+    let bytes = retention
+        .max_bytes
+        .map(|it| quantity::bytes(&it).context("invalid maxBytes"));
     Ok(pb::StreamSettings {
         retention_ms: seconds.transpose()?.unwrap_or(0_u64).saturating_mul(1_000),
         retention_bytes: bytes.transpose()?.unwrap_or(0),
@@ -418,7 +493,10 @@ fn target(object: &Subscription) -> anyhow::Result<Target> {
         push_records_max: limit("delivery.maxPushRecords", delivery.max_push_records)?,
         push_bytes_max: limit("delivery.maxPushBytes", delivery.max_push_bytes)?,
     };
-    Ok(Target { limits, ..text.parse().ok().context("invalid target.path")? })
+    Ok(Target {
+        limits,
+        ..text.parse().ok().context("invalid target.path")?
+    })
 }
 
 #[cfg(test)]
@@ -444,19 +522,49 @@ mod tests {
                     onReject: {parkTo: {name: parked}}, delivery: {maxPushRecords: 5}, skips: [], \
                     target: {protocol: HTTP, port: 8081, path: /push}}";
         let plan = plan(&[
-            ("Stream", "{name: orders, labels: {a: b}}", "spec: {retention: {maxBytes: 2Mi}}"),
-            ("Stream", "{name: parked, namespace: shop, labels: {a: b}}", ""),
-            ("Stream", "{name: other, namespace: bank, labels: {a: b}}", "spec:"),
+            (
+                "Stream",
+                "{name: orders, labels: {a: b}}",
+                "spec: {retention: {maxBytes: 2Mi}}",
+            ),
+            (
+                "Stream",
+                "{name: parked, namespace: shop, labels: {a: b}}",
+                "",
+            ),
+            (
+                "Stream",
+                "{name: other, namespace: bank, labels: {a: b}}",
+                "spec:",
+            ),
             ("Writer", "{name: ignored}", ""),
             ("Subscription", "{name: billing}", spec),
         ]);
-        let Plan { streams, deliveries } = plan.unwrap();
-        let sizes = streams.iter().map(|(name, it)| (name.as_str(), it.unwrap().retention_bytes));
-        assert_eq!(Vec::from_iter(sizes), [("bank/other", 0), ("orders", 2 << 20), ("parked", 0)]);
-        let Delivery { subscription, target, .. } = &deliveries[0];
+        let Plan {
+            streams,
+            deliveries,
+        } = plan.unwrap();
+        let sizes = streams
+            .iter()
+            .map(|(name, it)| (name.as_str(), it.unwrap().retention_bytes));
+        assert_eq!(
+            Vec::from_iter(sizes),
+            [("bank/other", 0), ("orders", 2 << 20), ("parked", 0)]
+        );
+        let Delivery {
+            subscription,
+            target,
+            ..
+        } = &deliveries[0];
         assert_eq!(subscription.streams, ["bank/rates", "orders"]);
         assert_eq!(target.to_string(), "http://127.0.0.1:8081/push");
-        assert_eq!(target.limits, PushLimits { push_records_max: Some(5), push_bytes_max: None });
+        assert_eq!(
+            target.limits,
+            PushLimits {
+                push_records_max: Some(5),
+                push_bytes_max: None
+            }
+        );
     }
 
     #[test]
@@ -467,7 +575,10 @@ mod tests {
         };
         let ours = format!("{GROUP}/{VERSION}");
         let [a, b, c] = ["a", "b", "c"].map(|name| object(&ours, "Stream", name));
-        let (typo, writer) = (object("pyramid.io/v1", "Stream", "d"), object(&ours, "Writer", "w"));
+        let (typo, writer) = (
+            object("pyramid.io/v1", "Stream", "d"),
+            object(&ours, "Writer", "w"),
+        );
         let mut objects = Objects::default();
         objects.parse(&format!("\u{feff}{a}\n{b}{typo}")).unwrap();
         let list =
@@ -495,10 +606,17 @@ mod tests {
         let documents = "---\nkind: Secret\n".repeat(1_100);
         let own = format!("---\napiVersion: {GROUP}/{VERSION}\nkind: StreamList");
         let list = format!("{own}\nitems: [{{metadata: {{name: b}}}}]\n");
-        for other in [aliases.as_str(), documents.as_str(), "a: 1\na: 2", "a: !!binary /w=="] {
+        for other in [
+            aliases.as_str(),
+            documents.as_str(),
+            "a: 1\na: 2",
+            "a: !!binary /w==",
+        ] {
             let mut objects = Objects::default();
             let first = stream("a", "status: {unknown: 1}");
-            objects.parse(&format!("{first}{list}---\nkind: Secret\n{other}\n")).unwrap();
+            objects
+                .parse(&format!("{first}{list}---\nkind: Secret\n{other}\n"))
+                .unwrap();
             let names: Vec<_> = objects.streams.iter().map(ResourceExt::name_any).collect();
             assert_eq!(names, ["a", "b"]);
         }
@@ -506,7 +624,11 @@ mod tests {
 
     #[test]
     fn utf16_is_decoded_by_its_byte_order_mark() {
-        for bytes in [&b"\xff\xfe\xe9\0"[..], b"\xfe\xff\0\xe9", b"\xef\xbb\xbf\xc3\xa9"] {
+        for bytes in [
+            &b"\xff\xfe\xe9\0"[..],
+            b"\xfe\xff\0\xe9",
+            b"\xef\xbb\xbf\xc3\xa9",
+        ] {
             assert_eq!(decode(bytes.to_vec()).unwrap(), "\u{feff}é");
         }
         for bytes in [&b"\xff\xfe\xe9"[..], b"\xff\xfe\0\xd8", b"\xe9\0"] {
@@ -518,21 +640,38 @@ mod tests {
     fn last_object_of_a_name_replaces_earlier_ones() {
         let last = stream("a, namespace: shop", "spec: {retention: {maxBytes: 2Mi}}");
         let subscription = stream("s", "spec: {streams: [{name: a}]}");
-        let subscriptions = subscription.replace("kind: Stream", "kind: Subscription").repeat(2);
+        let subscriptions = subscription
+            .replace("kind: Stream", "kind: Subscription")
+            .repeat(2);
         let mut objects = Objects::default();
-        objects.parse(&[stream("a", ""), last, subscriptions].concat()).unwrap();
+        objects
+            .parse(&[stream("a", ""), last, subscriptions].concat())
+            .unwrap();
         objects.remove_repeated("shop");
-        let Plan { streams, deliveries } = objects.plan("shop").unwrap();
-        let sizes: Vec<_> = streams.values().map(|it| it.unwrap().retention_bytes).collect();
+        let Plan {
+            streams,
+            deliveries,
+        } = objects.plan("shop").unwrap();
+        let sizes: Vec<_> = streams
+            .values()
+            .map(|it| it.unwrap().retention_bytes)
+            .collect();
         assert_eq!((sizes, deliveries.len()), (vec![2 << 20], 1));
         let ignored = Vec::from_iter(objects.ignored);
-        assert_eq!(ignored, ["an earlier Stream a", "an earlier Subscription s"]);
+        assert_eq!(
+            ignored,
+            ["an earlier Stream a", "an earlier Subscription s"]
+        );
     }
 
     #[test]
     fn unknown_fields_outside_the_spec_are_refused() {
         for (metadata, rest, field) in [
-            ("{name: a}", "spec:\nretention: {maxAgeSeconds: 600}", "retention"),
+            (
+                "{name: a}",
+                "spec:\nretention: {maxAgeSeconds: 600}",
+                "retention",
+            ),
             ("{name: a}", "sepc: {}", "sepc"),
             ("{name: a}", "items: []", "items"),
             ("{name: a, namspace: bank}", "", "metadata.namspace"),
@@ -545,11 +684,23 @@ mod tests {
     #[test]
     fn mistakes_name_the_object_and_the_field() {
         for (fields, expected) in [
-            ("target: {protocl: HTTP}", "unknown field spec.target.protocl"),
-            ("target: {protocol: http}", "unknown variant `http`, expected `GRPC` or `HTTP`"),
-            ("target: {path: /a}", "target.path needs target.protocol HTTP"),
+            (
+                "target: {protocl: HTTP}",
+                "unknown field spec.target.protocl",
+            ),
+            (
+                "target: {protocol: http}",
+                "unknown variant `http`, expected `GRPC` or `HTTP`",
+            ),
+            (
+                "target: {path: /a}",
+                "target.path needs target.protocol HTTP",
+            ),
             ("target: {port: 65536}", "target.port is out of range"),
-            ("delivery: {maxPushBytes: 0}", "delivery.maxPushBytes is out of range"),
+            (
+                "delivery: {maxPushBytes: 0}",
+                "delivery.maxPushBytes is out of range",
+            ),
             ("delivery: {shards: 0}", "delivery.shards is out of range"),
             (
                 "delivery: {shards: 3}",

@@ -9,7 +9,9 @@ pub(super) struct Manifests {
 
 impl Manifests {
     pub(super) fn new(args: &PlanArgs) -> Self {
-        Self { has_files: !args.files.is_empty() || args.namespace.is_some() }
+        Self {
+            has_files: !args.files.is_empty() || args.namespace.is_some(),
+        }
     }
 
     pub(super) fn reread(&mut self) -> bool {

@@ -78,15 +78,20 @@ pub(super) struct Delivery {
 }
 
 fn parse_target(text: &str) -> Result<(String, Target), String> {
-    let (name, target) = text.rsplit_once('=').ok_or("expected a name, `=` and a target")?;
-    Ok((name.to_owned(), target.parse().map_err(|error| format!("{error}"))?))
+    let (name, target) = text
+        .rsplit_once('=')
+        .ok_or("expected a name, `=` and a target")?;
+    Ok((
+        name.to_owned(),
+        target.parse().map_err(|error| format!("{error}"))?,
+    ))
 }
 
 fn parse_subscribe(text: &str) -> Result<(StreamName, Target), String> {
     let (stream, target) = parse_target(text)?;
     if stream.contains('*') {
         return Err(
-            "there are no wildcards; use -f with a Subscription that has a streamSelector".into()
+            "there are no wildcards; use -f with a Subscription that has a streamSelector".into(),
         );
     }
     Ok((stream.parse().map_err(|error| format!("{error}"))?, target))
@@ -99,7 +104,11 @@ fn namespace(stream: &str) -> Option<&str> {
 /// Returns the name of a stream's subscription with this number, counted from 1. It is in the
 /// stream's namespace, because a subscription grants no access to streams in other namespaces.
 fn subscription_name(stream: &str, number: usize) -> String {
-    let suffix = if number > 1 { format!("-{number}") } else { String::new() };
+    let suffix = if number > 1 {
+        format!("-{number}")
+    } else {
+        String::new()
+    };
     match stream.rsplit_once('/') {
         Some((namespace, name)) => format!("{namespace}/dev-{name}{suffix}"),
         None => format!("dev-{stream}{suffix}"),
@@ -114,13 +123,19 @@ impl Plan {
             |stream: &StreamName| parking.clone().filter(|it| it.stream != stream.as_str());
         ensure!(
             parking.is_none()
-                || args.subscribe.iter().any(|(stream, _)| parking_of(stream).is_some()),
+                || args
+                    .subscribe
+                    .iter()
+                    .any(|(stream, _)| parking_of(stream).is_some()),
             "--park-to requires --subscribe for another stream"
         );
         let mut plan = from_manifests;
         let mut counts = BTreeMap::new();
         for (stream, target) in &args.subscribe {
-            let number = *counts.entry(stream).and_modify(|count| *count += 1).or_insert(1);
+            let number = *counts
+                .entry(stream)
+                .and_modify(|count| *count += 1)
+                .or_insert(1);
             let subscription = pb::PutSubscription {
                 name: subscription_name(stream.as_str(), number),
                 streams: vec![stream.to_string()],
@@ -136,15 +151,25 @@ impl Plan {
             });
         }
         for (name, target) in &args.targets {
-            let found = plan.deliveries.iter_mut().find(|it| it.subscription.name == *name);
+            let found = plan
+                .deliveries
+                .iter_mut()
+                .find(|it| it.subscription.name == *name);
             let Some(found) = found else { continue };
             // Without a URL, the manifest still decides the protocol.
             found.target.address.clone_from(&target.address);
             found.target.http_path = target.http_path.clone().or(found.target.http_path.take());
         }
         for (index, delivery) in plan.deliveries.iter().enumerate() {
-            let pb::PutSubscription { name, streams, parking, .. } = &delivery.subscription;
-            delivery.check(args.expose).with_context(|| format!("subscription {name}"))?;
+            let pb::PutSubscription {
+                name,
+                streams,
+                parking,
+                ..
+            } = &delivery.subscription;
+            delivery
+                .check(args.expose)
+                .with_context(|| format!("subscription {name}"))?;
             plan.deliveries
                 .iter()
                 .take(index)
@@ -159,7 +184,10 @@ impl Plan {
     /// Fails if a `--target` has no subscription. After a reload, that is only worth a warning.
     pub(super) fn check_targets(&self, args: &PlanArgs) -> anyhow::Result<()> {
         for (name, _) in &args.targets {
-            let is_used = self.deliveries.iter().any(|it| it.subscription.name == *name);
+            let is_used = self
+                .deliveries
+                .iter()
+                .any(|it| it.subscription.name == *name);
             ensure!(is_used, "--target: no subscription is named {name}");
         }
         Ok(())
@@ -167,7 +195,11 @@ impl Plan {
 
     /// Returns the subscriptions as the pusher needs them.
     pub(super) fn routes(&self) -> Vec<pyramid_pusher::config::Subscription> {
-        let route = |Delivery { subscription, target, .. }: &Delivery| {
+        let route = |Delivery {
+                         subscription,
+                         target,
+                         ..
+                     }: &Delivery| {
             let (name, application) = (subscription.name.clone(), target.clone());
             pyramid_pusher::config::Subscription { name, application }
         };
@@ -177,14 +209,23 @@ impl Plan {
 
 impl Delivery {
     fn check(&self, is_exposed: bool) -> anyhow::Result<()> {
-        let Self { subscription, target, .. } = self;
+        let Self {
+            subscription,
+            target,
+            ..
+        } = self;
         ensure!(
             is_exposed || is_loopback(&target.address),
             "{target} is not a loopback address; pass --expose to push there without TLS"
         );
-        let Some(pb::Parking { stream: parked, .. }) = &subscription.parking else { return Ok(()) };
+        let Some(pb::Parking { stream: parked, .. }) = &subscription.parking else {
+            return Ok(());
+        };
         for stream in &subscription.streams {
-            ensure!(stream != parked, "it cannot park in its own stream {stream}; choose another");
+            ensure!(
+                stream != parked,
+                "it cannot park in its own stream {stream}; choose another"
+            );
             ensure!(
                 namespace(stream) == namespace(parked),
                 "the parking stream {parked} must be in the same namespace as stream {stream}"
@@ -224,10 +265,14 @@ mod tests {
 
     /// Returns the routes of these flags as `NAME=TARGET`.
     fn routes(flags: &str) -> Option<String> {
-        let args = Command::try_parse_from(format!("dev {flags}").split(' ')).ok()?.args;
+        let args = Command::try_parse_from(format!("dev {flags}").split(' '))
+            .ok()?
+            .args;
         let plan = Plan::new(&args, Plan::default()).ok()?;
         let routes = plan.check_targets(&args).ok().map(|()| plan.routes())?;
-        let routes = routes.iter().map(|it| format!("{}={}", it.name, it.application));
+        let routes = routes
+            .iter()
+            .map(|it| format!("{}={}", it.name, it.application));
         Some(routes.collect::<Vec<_>>().join(" "))
     }
 
@@ -235,7 +280,10 @@ mod tests {
     fn each_subscribe_flag_gets_a_subscription() {
         for (flags, expected) in [
             ("--subscribe a=b=1", "dev-a=b=127.0.0.1:1"),
-            ("--subscribe shop/a=1 --park-to shop/p", "shop/dev-a=127.0.0.1:1"),
+            (
+                "--subscribe shop/a=1 --park-to shop/p",
+                "shop/dev-a=127.0.0.1:1",
+            ),
             (
                 "--subscribe a=1 --subscribe a=http://localhost:2 --target dev-a-2=3",
                 "dev-a=127.0.0.1:1 dev-a-2=http://127.0.0.1:3/",
@@ -250,8 +298,11 @@ mod tests {
     fn subscription_of_the_parking_stream_does_not_park() {
         let flags = "dev --subscribe a=1 --subscribe p=1 --park-to p";
         let plan = Plan::new(&Command::parse_from(flags.split(' ')).args, Plan::default()).unwrap();
-        let parks: Vec<_> =
-            plan.deliveries.iter().map(|it| it.subscription.parking.is_some()).collect();
+        let parks: Vec<_> = plan
+            .deliveries
+            .iter()
+            .map(|it| it.subscription.parking.is_some())
+            .collect();
         assert_eq!(parks, [true, false]);
     }
 

@@ -35,9 +35,13 @@ impl SharedListener {
         address: SocketAddr,
         configure: fn(TcpAccept) -> TcpAccept,
     ) -> anyhow::Result<Self> {
-        let accept =
-            TcpAccept::bind(address).await.with_context(|| format!("listen on {address}"))?;
-        Ok(Self { address: accept.local_address()?, accept: Arc::new(configure(accept)) })
+        let accept = TcpAccept::bind(address)
+            .await
+            .with_context(|| format!("listen on {address}"))?;
+        Ok(Self {
+            address: accept.local_address()?,
+            accept: Arc::new(configure(accept)),
+        })
     }
 
     fn lend(&self) -> Option<BoundListener> {
@@ -81,16 +85,26 @@ impl Reloader {
         if let Err(error) = plan.check_targets(&self.args) {
             print_notice(&format!("warning: {error}"));
         }
-        let applied =
-            subscriptions::apply(&mut self.admin, &plan, Some(&self.plan), &self.pusher_identity);
+        let applied = subscriptions::apply(
+            &mut self.admin,
+            &plan,
+            Some(&self.plan),
+            &self.pusher_identity,
+        );
         for stream in applied.await? {
             let is_declared = plan.streams.get(&stream).is_some_and(Option::is_some);
-            let note = if is_declared { "" } else { ", which no manifest declares" };
+            let note = if is_declared {
+                ""
+            } else {
+                ", which no manifest declares"
+            };
             print_notice(&format!("created stream {stream}{note}"));
         }
         let streams = pluralize(plan.streams.len() as u64, "stream");
         let subscriptions = pluralize(plan.deliveries.len() as u64, "subscription");
-        print_notice(&format!("reloaded the manifests: {streams}, {subscriptions}"));
+        print_notice(&format!(
+            "reloaded the manifests: {streams}, {subscriptions}"
+        ));
         self.plan = plan;
         Ok(())
     }
@@ -111,12 +125,23 @@ impl DevPusher {
         mut reloader: Reloader,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let hosts: Vec<_> =
-            reloader.args.allowed_hosts.iter().map(|it| it.to_lowercase()).collect();
+        let hosts: Vec<_> = reloader
+            .args
+            .allowed_hosts
+            .iter()
+            .map(|it| it.to_lowercase())
+            .collect();
         while !stop.is_cancelled() {
-            let config = Config { subscriptions: reloader.plan.routes(), ..self.config.clone() };
+            let config = Config {
+                subscriptions: reloader.plan.routes(),
+                ..self.config.clone()
+            };
             let (local, ops) = (self.local.lend(), self.ops.lend());
-            let ports = Ports { local, ops, local_hosts: hosts.clone() };
+            let ports = Ports {
+                local,
+                ops,
+                local_hosts: hosts.clone(),
+            };
             let (replace, (ready, _)) = (stop.child_token(), oneshot::channel());
             let environment = self.environment.clone();
             let pusher =

@@ -36,19 +36,29 @@ pub(super) async fn apply(
             created.push(stream.clone());
         }
     }
-    for Delivery { subscription, has_manifest, .. } in &plan.deliveries {
+    for Delivery {
+        subscription,
+        has_manifest,
+        ..
+    } in &plan.deliveries
+    {
         let name = &subscription.name;
         let uid = format!("{UID_PREFIX}{name}");
         let wanted = pb::PutSubscription {
-            object: Some(pb::ObjectRef { uid, ..pb::ObjectRef::default() }),
+            object: Some(pb::ObjectRef {
+                uid,
+                ..pb::ObjectRef::default()
+            }),
             service_accounts: vec![pusher.to_owned()],
             shards: shards_to_declare(admin, subscription).await?,
             ..subscription.clone()
         };
         writer::declare(admin, &wanted).await?;
         // `pyramid sub pause` and `resume` hold until the next start, or until the manifest changes.
-        let mut before =
-            previous.into_iter().flat_map(|it| &it.deliveries).map(|it| &it.subscription);
+        let mut before = previous
+            .into_iter()
+            .flat_map(|it| &it.deliveries)
+            .map(|it| &it.subscription);
         if *has_manifest && !before.any(|it| it.name == *name && it.paused == subscription.paused) {
             writer::set_paused(admin, name, subscription.paused).await?;
         }
@@ -62,7 +72,9 @@ pub(super) async fn apply(
     // This comes last, so that a refused declaration removes nothing.
     // The data must stay readable even if the Writer cannot write, for example on a full disk.
     if let Err(error) = remove_earlier(admin, plan, pusher).await {
-        print_notice(&format!("subscriptions of earlier runs were not removed: {error:#}"));
+        print_notice(&format!(
+            "subscriptions of earlier runs were not removed: {error:#}"
+        ));
     }
     Ok(created)
 }
@@ -96,9 +108,20 @@ async fn declare_stream(
 ) -> anyhow::Result<bool> {
     let put = match (admin.stream_config(stream).await?, settings) {
         (Some(_), None) => return Ok(false),
-        (Some(config), Some(pb::StreamSettings { retention_ms, retention_bytes, .. })) => {
+        (
+            Some(config),
+            Some(pb::StreamSettings {
+                retention_ms,
+                retention_bytes,
+                ..
+            }),
+        ) => {
             let old = config.stream.and_then(|it| it.settings).unwrap_or_default();
-            let mut new = pb::StreamSettings { retention_ms, retention_bytes, ..old };
+            let mut new = pb::StreamSettings {
+                retention_ms,
+                retention_bytes,
+                ..old
+            };
             if is_reload && let Some(records) = keep_longer_retention(&mut new, &old) {
                 print_notice(&format!(
                     "warning: a reload does not shorten the retention of stream {stream}; a \
@@ -158,9 +181,15 @@ async fn remove_earlier(
     plan: &Plan,
     pusher: &str,
 ) -> anyhow::Result<()> {
-    let request = pb::ListSubscriptionStatsRequest { streams_max: 1, ..Default::default() };
+    let request = pb::ListSubscriptionStatsRequest {
+        streams_max: 1,
+        ..Default::default()
+    };
     for pb::SubscriptionStats { name, object, .. } in admin.subscription_stats(request).await? {
-        let is_planned = plan.deliveries.iter().any(|it| it.subscription.name == name);
+        let is_planned = plan
+            .deliveries
+            .iter()
+            .any(|it| it.subscription.name == name);
         if is_planned || !object.is_some_and(|it| it.uid.starts_with(UID_PREFIX)) {
             continue;
         }
@@ -175,8 +204,12 @@ async fn remove_earlier(
                  delete it with `pyramid sub rm {quoted}`"
             ));
         } else {
-            admin.delete_subscription(&name, declared.object.unwrap_or_default()).await?;
-            print_notice(&format!("removed subscription {name}, which is no longer declared"));
+            admin
+                .delete_subscription(&name, declared.object.unwrap_or_default())
+                .await?;
+            print_notice(&format!(
+                "removed subscription {name}, which is no longer declared"
+            ));
         }
     }
     Ok(())
@@ -194,15 +227,33 @@ mod tests {
             ..pb::StreamSettings::default()
         };
         for (old, wanted, kept, saved) in [
-            ((0, 0), (6_000, 9), (0, 0), Some("older than 6 s or beyond the newest 9 bytes")),
+            (
+                (0, 0),
+                (6_000, 9),
+                (0, 0),
+                Some("older than 6 s or beyond the newest 9 bytes"),
+            ),
             ((6_001, 9), (6_000, 10), (6_001, 9), Some("older than 6 s")),
-            ((6_000, 9), (0, 8), (6_000, 9), Some("beyond the newest 8 bytes")),
-            ((6_000, 0), (0, 8), (6_000, 0), Some("beyond the newest 8 bytes")),
+            (
+                (6_000, 9),
+                (0, 8),
+                (6_000, 9),
+                Some("beyond the newest 8 bytes"),
+            ),
+            (
+                (6_000, 0),
+                (0, 8),
+                (6_000, 0),
+                Some("beyond the newest 8 bytes"),
+            ),
             ((6_000, 9), (6_000, 9), (6_000, 9), None),
             ((6_000, 9), (7_000, 0), (7_000, 0), None),
         ] {
             let mut new = settings(wanted);
-            assert_eq!(keep_longer_retention(&mut new, &settings(old)).as_deref(), saved);
+            assert_eq!(
+                keep_longer_retention(&mut new, &settings(old)).as_deref(),
+                saved
+            );
             assert_eq!(new, settings(kept));
         }
     }

@@ -104,7 +104,11 @@ impl Supervisor {
         let count = u8::try_from(self.replicas.len())?;
         let (mut children, mut starts, mut turns) = (JoinSet::new(), Vec::new(), Vec::new());
         for replica in self.replicas.iter().cloned() {
-            let spec = ChildSpec { replica, count, object_store: self.object_store.clone() };
+            let spec = ChildSpec {
+                replica,
+                count,
+                object_store: self.object_store.clone(),
+            };
             let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
             arguments.extend(["--as-replica".into(), serde_json::to_string(&spec)?.into()]);
             let (started, start) = oneshot::channel();
@@ -130,7 +134,9 @@ impl Supervisor {
         // The leader stops first, because it needs a majority to record the pushers' positions.
         let leader_stops = async {
             let infos = self.clients.fetch_statuses().await;
-            let leader = infos.iter().position(|info| info.as_ref().is_ok_and(|it| it.leader))?;
+            let leader = infos
+                .iter()
+                .position(|info| info.as_ref().is_ok_and(|it| it.leader))?;
             turns.get(leader)?.cancel();
             children.join_next().await
         };
@@ -188,7 +194,10 @@ impl Supervisor {
         if infos.iter().flatten().any(|info| info.voters.len() > 1) {
             return Ok(());
         }
-        ensure!(have_all_started, "a replica failed to start; see its error above");
+        ensure!(
+            have_all_started,
+            "a replica failed to start; see its error above"
+        );
         layout::write_membership(&self.data_dir, &self.replicas)?;
         let voters: Vec<_> = self.replicas.iter().map(addresses).collect();
         self.clients.bootstrap(&voters, |_| {}).await.map(drop)
@@ -213,8 +222,10 @@ impl Supervisor {
                 "{} has lost its log; replacing that replica",
                 replica.data_dir.display()
             ));
-            if let Err(error) =
-                self.clients.change(&[addresses(replica)], Vec::new(), print_notice).await
+            if let Err(error) = self
+                .clients
+                .change(&[addresses(replica)], Vec::new(), print_notice)
+                .await
             {
                 print_notice(&format!("{error:#}; retrying"));
             }
@@ -225,7 +236,11 @@ impl Supervisor {
 fn addresses(replica: &ReplicaInfo) -> ReplicaAddresses {
     let [writer, raft, admin] =
         [replica.writer, replica.raft, replica.admin].map(|it| it.to_string());
-    ReplicaAddresses { writer, raft, admin }
+    ReplicaAddresses {
+        writer,
+        raft,
+        admin,
+    }
 }
 
 /// Reports replicas that fail permanently, and completes once they are the majority.
@@ -238,7 +253,10 @@ async fn wait_for_majority_failure(children: &mut JoinSet<anyhow::Result<()>>) -
             print_notice(&format!("{error:#}"));
         }
     }
-    anyhow!("{} of {count} replicas have failed, so there is no majority", count - children.len())
+    anyhow!(
+        "{} of {count} replicas have failed, so there is no majority",
+        count - children.len()
+    )
 }
 
 /// Runs and restarts the process of one replica.
@@ -276,7 +294,12 @@ impl ReplicaProcess {
                 return Ok(());
             }
             print_notice(&format!("replica {id} exited ({status}); restarting it"));
-            if self.stop.run_until_cancelled(sleep(RESTART_DELAY)).await.is_none() {
+            if self
+                .stop
+                .run_until_cancelled(sleep(RESTART_DELAY))
+                .await
+                .is_none()
+            {
                 return Ok(());
             }
         }
@@ -292,7 +315,10 @@ impl ReplicaProcess {
         // The children get their own process group so that Ctrl-C does not stop them before the
         // pusher.
         let mut child = command.process_group(0).spawn()?;
-        let stdout = child.stdout.take().context("standard output is not piped")?;
+        let stdout = child
+            .stdout
+            .take()
+            .context("standard output is not piped")?;
         let stderr = child.stderr.take().context("standard error is not piped")?;
         let pid = child.id().context("the process has no id")?;
         let report_start = async {
@@ -304,8 +330,11 @@ impl ReplicaProcess {
                 }
             }
         };
-        let (status, (), ()) =
-            tokio::join!(self.wait(&mut child, pid), report_start, self.forward_log(stderr));
+        let (status, (), ()) = tokio::join!(
+            self.wait(&mut child, pid),
+            report_start,
+            self.forward_log(stderr)
+        );
         status
     }
 
@@ -332,7 +361,10 @@ impl ReplicaProcess {
             if self.stop.is_cancelled() && line.contains("pyramid_writer::log::raft::") {
                 continue;
             }
-            match line.strip_prefix('{').filter(|_| self.log_format == LogFormat::Json) {
+            match line
+                .strip_prefix('{')
+                .filter(|_| self.log_format == LogFormat::Json)
+            {
                 Some(fields) => print_notice(&format!("{{\"dev_replica\":{id},{fields}")),
                 None => print_notice(&format!("replica {id}: {line}")),
             }

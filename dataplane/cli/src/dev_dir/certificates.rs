@@ -74,7 +74,11 @@ pub(crate) fn tls(data_dir: &Path) -> PathBuf {
 
 /// Returns the identity of the CLI.
 pub(crate) fn user(trust_domain: &str) -> anyhow::Result<SpiffeId> {
-    Ok(SpiffeId::service_account(trust_domain, DEV_NAMESPACE, "user")?)
+    Ok(SpiffeId::service_account(
+        trust_domain,
+        DEV_NAMESPACE,
+        "user",
+    )?)
 }
 
 /// Returns the identity that all replicas of the Writer share.
@@ -84,7 +88,11 @@ pub(crate) fn writer(trust_domain: &str) -> anyhow::Result<SpiffeId> {
 
 /// Returns the identity of the pusher and its applications.
 pub(crate) fn pusher(trust_domain: &str) -> anyhow::Result<SpiffeId> {
-    Ok(SpiffeId::service_account(trust_domain, DEV_NAMESPACE, "pusher")?)
+    Ok(SpiffeId::service_account(
+        trust_domain,
+        DEV_NAMESPACE,
+        "pusher",
+    )?)
 }
 
 /// The CA of a data directory and the certificates that it keeps renewed.
@@ -126,7 +134,12 @@ impl DevCertificates {
             (directories.user.clone(), client(user(&trust_domain)?)),
             (directories.pusher.clone(), client(pusher(&trust_domain)?)),
         ];
-        let mut certificates = Self { directories, authority, clock, managed };
+        let mut certificates = Self {
+            directories,
+            authority,
+            clock,
+            managed,
+        };
         certificates.renew()?;
         // Always reissue the Writer's certificate, because the host's names may have changed.
         let directory = certificates.directories.writer.clone();
@@ -166,7 +179,9 @@ impl DevCertificates {
     }
 
     fn is_fresh(&self, directory: &Path, request: &Request) -> bool {
-        let Ok(tls) = Tls::open(directory, Arc::clone(&self.clock)) else { return false };
+        let Ok(tls) = Tls::open(directory, Arc::clone(&self.clock)) else {
+            return false;
+        };
         let status = tls.status();
         let validity = status.validity();
         *tls.identity() == request.identity
@@ -254,7 +269,11 @@ fn load_or_create_ca(
             authority.trust_domain()
         );
     }
-    if clock.wall_ms() >= authority.not_after_ms().saturating_sub(millis(ROOT_EXPIRY_MARGIN)) {
+    if clock.wall_ms()
+        >= authority
+            .not_after_ms()
+            .saturating_sub(millis(ROOT_EXPIRY_MARGIN))
+    {
         bail!("the CA in {at} has expired, or the system clock is wrong; {hint}");
     }
     if let Some(valid_from) = authority.valid_from(clock) {
@@ -281,19 +300,28 @@ pub(crate) fn load_ca(data_dir: &Path) -> anyhow::Result<Authority> {
 /// Returns the DNS names and IP addresses for the Writer's certificate.
 fn subject_alt_names(listen: &[SocketAddr]) -> (Vec<String>, Vec<IpAddr>) {
     let mut dns_names = BTreeSet::from(["localhost".to_owned()]);
-    let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+    let host = nix::unistd::gethostname()
+        .ok()
+        .and_then(|name| name.into_string().ok());
     let is_dns = |name: &str| {
         let is_label = |label: &str| {
             (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+                && label
+                    .bytes()
+                    .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
         name.len() <= 253 && name.split('.').all(is_label)
     };
-    dns_names.extend(host.map(|name| name.to_ascii_lowercase()).filter(|name| is_dns(name)));
-    let mut addresses =
-        BTreeSet::from([IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)]);
+    dns_names.extend(
+        host.map(|name| name.to_ascii_lowercase())
+            .filter(|name| is_dns(name)),
+    );
+    let mut addresses = BTreeSet::from([
+        IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpAddr::V6(Ipv6Addr::LOCALHOST),
+    ]);
     for ip in listen.iter().map(SocketAddr::ip) {
         if ip.is_unspecified() {
             addresses.extend(interface_addresses().take(ADDRESSES_MAX));
@@ -301,7 +329,10 @@ fn subject_alt_names(listen: &[SocketAddr]) -> (Vec<String>, Vec<IpAddr>) {
             addresses.insert(ip);
         }
     }
-    (dns_names.into_iter().collect(), addresses.into_iter().collect())
+    (
+        dns_names.into_iter().collect(),
+        addresses.into_iter().collect(),
+    )
 }
 
 /// Limits the number of interface addresses in a certificate, to keep it small.
@@ -311,8 +342,14 @@ fn interface_addresses() -> impl Iterator<Item = IpAddr> {
     let interfaces = nix::ifaddrs::getifaddrs().ok().into_iter().flatten();
     interfaces.filter_map(|interface| {
         let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
+        let v4 = address
+            .as_sockaddr_in()
+            .map(|address| IpAddr::V4(address.ip()));
+        v4.or_else(|| {
+            address
+                .as_sockaddr_in6()
+                .map(|address| IpAddr::V6(address.ip()))
+        })
     })
 }
 
@@ -346,9 +383,14 @@ impl IdentityArg {
             bail!("invalid identity {text:?}; expected spiffe://TRUST-DOMAIN/PATH");
         };
         let identity = SpiffeId::service_account(trust_domain, DEV_NAMESPACE, text);
-        identity.ok().filter(|_| !text.contains('/')).with_context(|| {
-            format!("invalid identity name {text:?}; use only letters, digits, '.', '-' and '_'")
-        })
+        identity
+            .ok()
+            .filter(|_| !text.contains('/'))
+            .with_context(|| {
+                format!(
+                    "invalid identity name {text:?}; use only letters, digits, '.', '-' and '_'"
+                )
+            })
     }
 }
 
@@ -396,11 +438,17 @@ mod tests {
     impl Fixture {
         fn new() -> Self {
             let clock = Arc::new(ManualClock(AtomicU64::new(1_800_000_000_000)));
-            Self { dir: tempfile::tempdir().unwrap(), clock }
+            Self {
+                dir: tempfile::tempdir().unwrap(),
+                clock,
+            }
         }
 
         fn open(&self) -> anyhow::Result<DevCertificates> {
-            let listen = ["10.1.2.3:0".parse().unwrap(), "127.0.0.1:0".parse().unwrap()];
+            let listen = [
+                "10.1.2.3:0".parse().unwrap(),
+                "127.0.0.1:0".parse().unwrap(),
+            ];
             DevCertificates::open(
                 self.dir.path(),
                 &listen,
@@ -434,11 +482,22 @@ mod tests {
     fn identities_are_issued_with_private_keys() {
         let fixture = Fixture::new();
         let domain = fixture.open().unwrap().trust_domain().to_owned();
-        assert_eq!(fixture.read(TRUST_DOMAIN), format!("{domain}\n").into_bytes());
+        assert_eq!(
+            fixture.read(TRUST_DOMAIN),
+            format!("{domain}\n").into_bytes()
+        );
         let identities = ["writer", "operator", "user", "pusher"]
             .map(|name| fixture.tls(name).identity().as_str().to_owned());
-        let paths = ["ns/dev/writer/dev", "operator", "ns/dev/sa/user", "ns/dev/sa/pusher"];
-        assert_eq!(identities, paths.map(|path| format!("spiffe://{domain}/{path}")));
+        let paths = [
+            "ns/dev/writer/dev",
+            "operator",
+            "ns/dev/sa/user",
+            "ns/dev/sa/pusher",
+        ];
+        assert_eq!(
+            identities,
+            paths.map(|path| format!("spiffe://{domain}/{path}"))
+        );
         let mode = |path: &str| {
             let path = fixture.dir.path().join(path);
             fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -462,7 +521,12 @@ mod tests {
         fixture.advance(Duration::from_secs(1));
         fixture.open().unwrap();
         let second = fixture.serials();
-        assert!(first.iter().zip(&second).all(|(first, second)| first != second));
+        assert!(
+            first
+                .iter()
+                .zip(&second)
+                .all(|(first, second)| first != second)
+        );
         // By now all certificates have expired.
         fixture.advance(days(400));
         fixture.open().unwrap();
@@ -479,7 +543,12 @@ mod tests {
         fixture.rewind_clock(days(1));
         fixture.open().unwrap();
         let renewed = fixture.serials();
-        assert!(ahead.iter().zip(&renewed).all(|(ahead, renewed)| ahead != renewed));
+        assert!(
+            ahead
+                .iter()
+                .zip(&renewed)
+                .all(|(ahead, renewed)| ahead != renewed)
+        );
         // The CA is unchanged, so existing clients still trust it.
         assert_eq!(fixture.read("tls/ca/ca.crt"), root);
     }
@@ -517,7 +586,10 @@ mod tests {
         fs::create_dir(at("tls/pusher")).unwrap();
         fixture.open().unwrap();
         assert_eq!(
-            (fixture.tls("user").identity(), fixture.tls("pusher").status().reloads),
+            (
+                fixture.tls("user").identity(),
+                fixture.tls("pusher").status().reloads
+            ),
             (&user, 0)
         );
 
@@ -536,15 +608,25 @@ mod tests {
             fixture.open().unwrap();
             break_it(&fixture, &tls(fixture.dir.path()).join("ca"));
             let before = fixture.read("tls/ca/ca.crt");
-            let error = fixture.open().err().map(|error| format!("{error:#}")).unwrap();
+            let error = fixture
+                .open()
+                .err()
+                .map(|error| format!("{error:#}"))
+                .unwrap();
             assert!(
                 error.contains(expected) && error.contains("recreate all certificates"),
                 "{error}"
             );
             assert_eq!(fixture.read("tls/ca/ca.crt"), before);
         };
-        assert_rejected(&|_, ca| fs::write(ca.join("ca.key"), "no key").unwrap(), "damaged");
-        assert_rejected(&|_, ca| fs::remove_file(ca.join("ca.key")).unwrap(), "its key is missing");
+        assert_rejected(
+            &|_, ca| fs::write(ca.join("ca.key"), "no key").unwrap(),
+            "damaged",
+        );
+        assert_rejected(
+            &|_, ca| fs::remove_file(ca.join("ca.key")).unwrap(),
+            "its key is missing",
+        );
         assert_rejected(&|fixture, _| fixture.advance(CA_LIFETIME), "has expired");
         let change_domain = |fixture: &Fixture, _: &Path| {
             fs::write(fixture.dir.path().join(TRUST_DOMAIN), "other.pyramid\n").unwrap();
@@ -557,8 +639,15 @@ mod tests {
         let fixture = Fixture::new();
         fixture.open().unwrap();
         fs::write(fixture.dir.path().join(TRUST_DOMAIN), "No Domain").unwrap();
-        let error = fixture.open().err().map(|error| format!("{error:#}")).unwrap();
-        assert!(error.contains("does not contain a valid trust domain"), "{error}");
+        let error = fixture
+            .open()
+            .err()
+            .map(|error| format!("{error:#}"))
+            .unwrap();
+        assert!(
+            error.contains("does not contain a valid trust domain"),
+            "{error}"
+        );
     }
 
     #[test]

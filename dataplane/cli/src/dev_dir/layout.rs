@@ -50,14 +50,23 @@ pub(crate) struct ReplicaInfo {
 impl ReplicaInfo {
     /// Returns the id of the replica's process, or `None` if it is not running.
     pub(crate) fn pid(&self) -> Option<u32> {
-        dev_dir::is_locked(&self.data_dir).ok().filter(|is_locked| *is_locked)?;
-        fs::read_to_string(self.data_dir.join(PID_FILE)).ok()?.trim().parse().ok()
+        dev_dir::is_locked(&self.data_dir)
+            .ok()
+            .filter(|is_locked| *is_locked)?;
+        fs::read_to_string(self.data_dir.join(PID_FILE))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     /// Records the id of this process. Errors are ignored, because a replica must start even if the
     /// disk is full.
     pub(crate) fn write_pid(&self) {
-        drop(fs::write(self.data_dir.join(PID_FILE), format!("{}\n", std::process::id())));
+        drop(fs::write(
+            self.data_dir.join(PID_FILE),
+            format!("{}\n", std::process::id()),
+        ));
     }
 }
 
@@ -92,8 +101,16 @@ pub(crate) fn plan_replicas(
 ) -> anyhow::Result<Vec<ReplicaInfo>> {
     // `pyramid recover` restores a single replica, even where there used to be several.
     let is_single = data_dir.join(IDENTITY_FILE).exists();
-    let recorded = if is_single { None } else { read_membership(data_dir)? };
-    let existing = if is_single { Some(1) } else { recorded.map(|it| it.replicas) };
+    let recorded = if is_single {
+        None
+    } else {
+        read_membership(data_dir)?
+    };
+    let existing = if is_single {
+        Some(1)
+    } else {
+        recorded.map(|it| it.replicas)
+    };
     let count = requested.or(existing).unwrap_or(1);
     if let Some(existing) = existing.filter(|existing| *existing != count) {
         bail!(
@@ -106,15 +123,21 @@ pub(crate) fn plan_replicas(
         return Ok(Vec::new());
     }
     let ListenAddresses { writer, admin, ops } = listen;
-    for (flag, address) in [("--listen", writer), ("--admin-listen", admin), ("--ops-listen", ops)]
-    {
+    for (flag, address) in [
+        ("--listen", writer),
+        ("--admin-listen", admin),
+        ("--ops-listen", ops),
+    ] {
         ensure!(
             address.ip() == Ipv4Addr::LOCALHOST,
             "{flag} {address}: the replicas listen on 127.0.0.1, so only the port can be \
              changed; to use several machines, see `pyramid replica bootstrap --help`"
         );
     }
-    if let Some(Membership { first_writer_port, .. }) = recorded {
+    if let Some(Membership {
+        first_writer_port, ..
+    }) = recorded
+    {
         ensure!(
             [0, first_writer_port].contains(&writer.port()),
             "--listen {writer}: the replicas in {} keep the port of their first start; pass \
@@ -122,8 +145,9 @@ pub(crate) fn plan_replicas(
             data_dir.display()
         );
     }
-    let (writer, raft) =
-        recorded.map_or((writer.port(), 0), |it| (it.first_writer_port, it.first_raft_port));
+    let (writer, raft) = recorded.map_or((writer.port(), 0), |it| {
+        (it.first_writer_port, it.first_raft_port)
+    });
     let [writer, admin, raft, ops] = pick_ports([writer, admin.port(), raft, ops.port()], count)?;
     let replica = |id| ReplicaInfo {
         id,
@@ -138,7 +162,9 @@ pub(crate) fn plan_replicas(
 
 /// Records the number of replicas and their ports. Call this once they are listening.
 pub(crate) fn write_membership(data_dir: &Path, replicas: &[ReplicaInfo]) -> anyhow::Result<()> {
-    let Some(first) = replicas.first() else { return Ok(()) };
+    let Some(first) = replicas.first() else {
+        return Ok(());
+    };
     let record = Membership {
         replicas: u8::try_from(replicas.len())?,
         first_writer_port: first.writer.port(),
@@ -153,7 +179,10 @@ fn read_membership(data_dir: &Path) -> anyhow::Result<Option<Membership>> {
     let path = data_dir.join(MEMBERSHIP_FILE);
     match fs::read(&path) {
         Ok(json) => serde_json::from_slice(&json).map(Some).with_context(|| {
-            format!("{} is damaged or from another version; use a new --data-dir", path.display())
+            format!(
+                "{} is damaged or from another version; use a new --data-dir",
+                path.display()
+            )
         }),
         // Starting without the file would hide the existing log behind a new one.
         Err(error) if error.kind() == ErrorKind::NotFound && !any_has_log(data_dir) => Ok(None),
@@ -167,17 +196,23 @@ fn replica_dir(data_dir: &Path, id: u8) -> PathBuf {
 
 /// Returns a replica's address, given the same service's port on the first replica.
 fn address(id: u8, first_port: u16) -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, first_port + u16::from(id - 1) * PORT_STEP))
+    SocketAddr::from((
+        Ipv4Addr::LOCALHOST,
+        first_port + u16::from(id - 1) * PORT_STEP,
+    ))
 }
 
 /// Returns whether these ports of the first replica give all replicas valid and distinct ports.
 /// Port 0 is ignored.
 fn ports_fit(first_ports: impl IntoIterator<Item = u16>, count: u8) -> bool {
     let mut used = BTreeSet::new();
-    first_ports.into_iter().filter(|first| *first != 0).all(|first| {
-        let mut ports = (0..u16::from(count)).map(|index| first.checked_add(index * PORT_STEP));
-        ports.all(|port| port.is_some_and(|port| used.insert(port)))
-    })
+    first_ports
+        .into_iter()
+        .filter(|first| *first != 0)
+        .all(|first| {
+            let mut ports = (0..u16::from(count)).map(|index| first.checked_add(index * PORT_STEP));
+            ports.all(|port| port.is_some_and(|port| used.insert(port)))
+        })
 }
 
 /// Replaces each 0 among the first replica's ports, so that the ports of all replicas are free.
@@ -191,12 +226,18 @@ fn pick_ports(mut ports: [u16; 4], count: u8) -> anyhow::Result<[u16; 4]> {
         let span = u64::from(PORT_RANGE.end - PORT_RANGE.start);
         let candidate = PORT_RANGE.start + u16::try_from(SystemEntropy.u64() % span)?;
         let fits = ports_fit(ports.into_iter().chain([candidate]), count);
-        let Some(port) = ports.iter_mut().find(|port| **port == 0) else { return Ok(ports) };
+        let Some(port) = ports.iter_mut().find(|port| **port == 0) else {
+            return Ok(ports);
+        };
         if fits && is_free(candidate, count)? {
             *port = candidate;
         }
     }
-    bail!("no free port was found between {} and {}", PORT_RANGE.start, PORT_RANGE.end)
+    bail!(
+        "no free port was found between {} and {}",
+        PORT_RANGE.start,
+        PORT_RANGE.end
+    )
 }
 
 fn is_free(first_port: u16, count: u8) -> anyhow::Result<bool> {
@@ -216,11 +257,18 @@ mod tests {
 
     fn listen_addresses(writer: &str) -> ListenAddresses {
         let free = address(1, 0);
-        ListenAddresses { writer: writer.parse().unwrap(), admin: free, ops: free }
+        ListenAddresses {
+            writer: writer.parse().unwrap(),
+            admin: free,
+            ops: free,
+        }
     }
 
     fn plan_error(data_dir: &Path, requested: Option<u8>, writer: &str) -> String {
-        format!("{:#}", plan_replicas(data_dir, requested, listen_addresses(writer)).unwrap_err())
+        format!(
+            "{:#}",
+            plan_replicas(data_dir, requested, listen_addresses(writer)).unwrap_err()
+        )
     }
 
     #[test]
@@ -231,7 +279,10 @@ mod tests {
         let first = plan_replicas(dir, Some(3), free).unwrap();
         write_membership(dir, &first).unwrap();
         let members = |replicas: &[ReplicaInfo]| -> Vec<_> {
-            replicas.iter().map(|it| (it.id, it.writer, it.raft)).collect()
+            replicas
+                .iter()
+                .map(|it| (it.id, it.writer, it.raft))
+                .collect()
         };
         for writer in ["127.0.0.1:0", &first[0].writer.to_string()] {
             assert_eq!(
@@ -255,8 +306,15 @@ mod tests {
     fn replicas_share_one_address_on_separate_ports() {
         let dir = tempfile::tempdir().unwrap();
         let replicas = plan_replicas(dir.path(), Some(3), listen_addresses("127.0.0.1:7400"));
-        let writers: Vec<_> = replicas.unwrap().iter().map(|it| it.writer.to_string()).collect();
-        assert_eq!(writers, ["127.0.0.1:7400", "127.0.0.1:7500", "127.0.0.1:7600"]);
+        let writers: Vec<_> = replicas
+            .unwrap()
+            .iter()
+            .map(|it| it.writer.to_string())
+            .collect();
+        assert_eq!(
+            writers,
+            ["127.0.0.1:7400", "127.0.0.1:7500", "127.0.0.1:7600"]
+        );
     }
 
     #[test]
@@ -279,7 +337,10 @@ mod tests {
     fn replica_logs_without_the_record_prevent_startup() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(replica_dir(dir.path(), 2)).unwrap();
-        assert_eq!(plan_replicas(dir.path(), None, listen_addresses("127.0.0.1:0")).unwrap(), []);
+        assert_eq!(
+            plan_replicas(dir.path(), None, listen_addresses("127.0.0.1:0")).unwrap(),
+            []
+        );
         fs::write(replica_dir(dir.path(), 2).join(IDENTITY_FILE), "").unwrap();
         assert!(plan_error(dir.path(), None, "127.0.0.1:0").contains(MEMBERSHIP_FILE));
     }

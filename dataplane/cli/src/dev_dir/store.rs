@@ -64,7 +64,11 @@ fn absolute_url(url: &str) -> anyhow::Result<String> {
 /// Returns the name under which the store from the flags is recorded.
 fn name(object_store: Option<&str>, prefix: &str) -> anyhow::Result<String> {
     let url = object_store.map_or_else(|| Ok(DEFAULT_STORE.to_owned()), absolute_url)?;
-    Ok(if prefix.is_empty() { url } else { format!("{url}{PREFIX_SEPARATOR}{prefix}") })
+    Ok(if prefix.is_empty() {
+        url
+    } else {
+        format!("{url}{PREFIX_SEPARATOR}{prefix}")
+    })
 }
 
 /// Records the store from the flags in the data directory.
@@ -73,7 +77,11 @@ pub(crate) fn record(
     object_store: Option<&str>,
     objects: &ObjectArgs,
 ) -> anyhow::Result<()> {
-    write(data_dir, &name(object_store, &objects.store_prefix)?, objects)
+    write(
+        data_dir,
+        &name(object_store, &objects.store_prefix)?,
+        objects,
+    )
 }
 
 fn write(data_dir: &Path, name: &str, objects: &ObjectArgs) -> anyhow::Result<()> {
@@ -81,10 +89,22 @@ fn write(data_dir: &Path, name: &str, objects: &ObjectArgs) -> anyhow::Result<()
     let flags = [
         ("--store-endpoint", objects.store_endpoint.clone()),
         ("--store-region", objects.store_region.clone()),
-        ("--store-ca", objects.store_ca.as_ref().map(absolute).transpose()?),
-        ("--store-credentials", objects.store_credentials.as_ref().map(absolute).transpose()?),
+        (
+            "--store-ca",
+            objects.store_ca.as_ref().map(absolute).transpose()?,
+        ),
+        (
+            "--store-credentials",
+            objects
+                .store_credentials
+                .as_ref()
+                .map(absolute)
+                .transpose()?,
+        ),
     ];
-    let flags = flags.into_iter().filter_map(|(flag, value)| Some(format!("{flag}={}\n", value?)));
+    let flags = flags
+        .into_iter()
+        .filter_map(|(flag, value)| Some(format!("{flag}={}\n", value?)));
     let text = format!("{name}\n{}", flags.collect::<String>());
     let path = data_dir.join(STORE_FILE);
     dev_dir::write(&path, text.as_bytes()).with_context(|| format!("write {}", path.display()))
@@ -104,12 +124,24 @@ pub(crate) fn merge_recorded_flags(
     let name = lines.first().map_or(DEFAULT_STORE, String::as_str);
     let (url, prefix) = name.rsplit_once(PREFIX_SEPARATOR).unwrap_or((name, ""));
     let value = |flag: &str| {
-        lines.iter().find_map(|line| line.strip_prefix(flag)?.strip_prefix('=')).map(str::to_owned)
+        lines
+            .iter()
+            .find_map(|line| line.strip_prefix(flag)?.strip_prefix('='))
+            .map(str::to_owned)
     };
-    let ObjectArgs { store_prefix, store_endpoint, store_region, store_ca, store_credentials } =
-        given;
+    let ObjectArgs {
+        store_prefix,
+        store_endpoint,
+        store_region,
+        store_ca,
+        store_credentials,
+    } = given;
     let objects = ObjectArgs {
-        store_prefix: if store_prefix.is_empty() { prefix.to_owned() } else { store_prefix },
+        store_prefix: if store_prefix.is_empty() {
+            prefix.to_owned()
+        } else {
+            store_prefix
+        },
         store_endpoint: store_endpoint.or_else(|| value("--store-endpoint")),
         store_region: store_region.or_else(|| value("--store-region")),
         store_ca: store_ca.or_else(|| value("--store-ca").map(PathBuf::from)),
@@ -150,20 +182,33 @@ pub(crate) struct SelectedStore {
 impl SelectedStore {
     /// Selects the store and fails if it differs from the recorded one.
     pub(crate) fn choose(args: Args, dir: &DevDir) -> anyhow::Result<Self> {
-        let Args { object_store, objects } = args;
+        let Args {
+            object_store,
+            objects,
+        } = args;
         let recorded = name(object_store.as_deref(), &objects.store_prefix)?;
         let url = object_store.unwrap_or_else(|| format!("file:{}", dir.objects.display()));
         let url = absolute_url(&url)?;
         let directory = url.strip_prefix("file:").map(PathBuf::from);
-        let is_plain_http =
-            objects.store_endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-        let store = Self { url, objects, directory, is_plain_http, recorded_name: recorded };
+        let is_plain_http = objects
+            .store_endpoint
+            .as_ref()
+            .is_some_and(|endpoint| endpoint.starts_with("http://"));
+        let store = Self {
+            url,
+            objects,
+            directory,
+            is_plain_http,
+            recorded_name: recorded,
+        };
         store.ensure_unchanged(&dir.path)?;
         Ok(store)
     }
 
     fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let Some(previous) = read_store_file(data_dir)?.into_iter().next() else { return Ok(()) };
+        let Some(previous) = read_store_file(data_dir)?.into_iter().next() else {
+            return Ok(());
+        };
         if previous == self.recorded_name {
             return Ok(());
         }
@@ -226,7 +271,9 @@ impl SelectedStore {
         let checking = async {
             match probe {
                 Some(probe) => probe.run(Occasion::FirstStart).await,
-                None => check_access(store, &self.objects.store_prefix).await.map(drop),
+                None => check_access(store, &self.objects.store_prefix)
+                    .await
+                    .map(drop),
             }
         };
         match timeout(PROBE_TIMEOUT, Box::pin(checking)).await {
@@ -247,23 +294,46 @@ mod tests {
     use crate::dev_dir::IDENTITY_FILE;
 
     fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<SelectedStore> {
-        let objects = ObjectArgs { store_prefix: prefix.to_owned(), ..ObjectArgs::default() };
-        SelectedStore::choose(Args { object_store: url.map(str::to_owned), objects }, dir)
+        let objects = ObjectArgs {
+            store_prefix: prefix.to_owned(),
+            ..ObjectArgs::default()
+        };
+        SelectedStore::choose(
+            Args {
+                object_store: url.map(str::to_owned),
+                objects,
+            },
+            dir,
+        )
     }
 
     #[tokio::test]
     async fn changing_the_object_store_is_rejected() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DevDir::open(temporary.path()).await.unwrap();
-        for (url, prefix) in [(Some("s3://orders"), "a"), (None, ""), (Some("s3://orders"), "")] {
+        for (url, prefix) in [
+            (Some("s3://orders"), "a"),
+            (None, ""),
+            (Some("s3://orders"), ""),
+        ] {
             // No store has been recorded yet.
             choose(&dir, url, prefix).unwrap();
         }
-        choose(&dir, Some("s3://orders"), "").unwrap().record(&dir.path).unwrap();
+        choose(&dir, Some("s3://orders"), "")
+            .unwrap()
+            .record(&dir.path)
+            .unwrap();
         choose(&dir, Some("s3://orders"), "").unwrap();
-        for (url, prefix) in [(Some("s3://other"), ""), (Some("s3://orders"), "a"), (None, "")] {
+        for (url, prefix) in [
+            (Some("s3://other"), ""),
+            (Some("s3://orders"), "a"),
+            (None, ""),
+        ] {
             let error = choose(&dir, url, prefix).unwrap_err().to_string();
-            assert!(error.contains("stores its chunks in s3://orders"), "{error}");
+            assert!(
+                error.contains("stores its chunks in s3://orders"),
+                "{error}"
+            );
             assert!(error.contains("pass --object-store as before"), "{error}");
         }
         // The error advises this for objects that were moved.
@@ -287,8 +357,13 @@ mod tests {
         // This refers to the default store, not to `objects` in the working directory.
         fs::write(temporary.path().join(STORE_FILE), "file:objects below eu\n").unwrap();
         choose(&dir, None, "eu").unwrap();
-        let error = choose(&dir, Some("file:objects"), "eu").unwrap_err().to_string();
-        assert!(error.contains("and pass --store-prefix as before"), "{error}");
+        let error = choose(&dir, Some("file:objects"), "eu")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("and pass --store-prefix as before"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -312,7 +387,10 @@ mod tests {
         check(None, none(), (Some("s3://orders"), all("eu")));
         check(None, all("us"), (Some("s3://orders"), all("us")));
         check(Some("s3://backup"), none(), (Some("s3://backup"), none()));
-        let only_prefix = ObjectArgs { store_prefix: "eu".to_owned(), ..none() };
+        let only_prefix = ObjectArgs {
+            store_prefix: "eu".to_owned(),
+            ..none()
+        };
         record(dir.path(), None, &only_prefix).unwrap();
         check(None, none(), (None, only_prefix));
     }

@@ -105,10 +105,21 @@ fn disruption(pod: &Pod, event: Option<&Event>, now_ms: i64) -> Option<Disruptio
     let has_ended = pod.metadata.deletion_timestamp.is_some()
         || status.phase.as_deref() == Some("Succeeded")
         || status.reason.as_deref() == Some("Evicted");
-    let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
-    let restarts = containers.flatten().filter(|_| !has_ended).filter_map(|it| restart(it, now_ms));
+    let containers = status
+        .init_container_statuses
+        .iter()
+        .chain(&status.container_statuses);
+    let restarts = containers
+        .flatten()
+        .filter(|_| !has_ended)
+        .filter_map(|it| restart(it, now_ms));
     let (kind, cause) = restarts.chain(eviction(status, event, now_ms)).min()?;
-    Some(Disruption { kind, namespace: pod.namespace()?, pod: pod.name_any(), cause })
+    Some(Disruption {
+        kind,
+        namespace: pod.namespace()?,
+        pod: pod.name_any(),
+        cause,
+    })
 }
 
 fn eviction(
@@ -118,7 +129,9 @@ fn eviction(
 ) -> Option<(DisruptionKind, String)> {
     let (time, message) = if status.reason.as_deref() == Some("Evicted") {
         let conditions = status.conditions.iter().flatten();
-        let time = conditions.filter_map(|it| it.last_transition_time.as_ref()).max();
+        let time = conditions
+            .filter_map(|it| it.last_transition_time.as_ref())
+            .max();
         (time.or(status.start_time.as_ref()), &status.message)
     } else {
         event.map(|event| (event.last_timestamp.as_ref(), &event.message))?
@@ -128,7 +141,14 @@ fn eviction(
     } else {
         DisruptionKind::OldEviction
     };
-    Some((kind, message.as_deref().unwrap_or("cause unknown").trim().to_owned()))
+    Some((
+        kind,
+        message
+            .as_deref()
+            .unwrap_or("cause unknown")
+            .trim()
+            .to_owned(),
+    ))
 }
 
 fn restart(container: &ContainerStatus, now_ms: i64) -> Option<(DisruptionKind, String)> {
@@ -138,7 +158,10 @@ fn restart(container: &ContainerStatus, now_ms: i64) -> Option<(DisruptionKind, 
         _ => DisruptionKind::ApplicationRestart,
     };
     let reason = exit.reason.as_deref().unwrap_or("Unknown");
-    let cause = format!("{} exited with {}, {reason}", container.name, exit.exit_code);
+    let cause = format!(
+        "{} exited with {}, {reason}",
+        container.name, exit.exit_code
+    );
     is_recent(exit.finished_at.as_ref(), now_ms).then_some((kind, cause))
 }
 
@@ -151,24 +174,45 @@ fn is_recent(time: Option<&Time>, now_ms: i64) -> bool {
 fn findings(disruptions: Vec<Disruption>) -> Vec<CheckFinding> {
     let mut by_kind = BTreeMap::new();
     for disruption in disruptions {
-        by_kind.entry(disruption.kind).or_insert((disruption, 0_usize)).1 += 1;
+        by_kind
+            .entry(disruption.kind)
+            .or_insert((disruption, 0_usize))
+            .1 += 1;
     }
     let findings = by_kind.into_values().map(|(first, count)| {
-        let Disruption { kind, namespace, pod, cause } = first;
+        let Disruption {
+            kind,
+            namespace,
+            pod,
+            cause,
+        } = first;
         let (state, text) = match kind {
             DisruptionKind::Eviction => (CheckStatus::Failed, "Pods with a pusher were evicted"),
             DisruptionKind::PusherRestart => (CheckStatus::Failed, "pushers have restarted"),
-            DisruptionKind::ApplicationRestart => {
-                (CheckStatus::Failed, "applications with a pusher have restarted")
-            }
-            DisruptionKind::OldEviction => {
-                (CheckStatus::Info, "Pods with a pusher were evicted some time ago")
-            }
+            DisruptionKind::ApplicationRestart => (
+                CheckStatus::Failed,
+                "applications with a pusher have restarted",
+            ),
+            DisruptionKind::OldEviction => (
+                CheckStatus::Info,
+                "Pods with a pusher were evicted some time ago",
+            ),
         };
-        let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        let more = if count > 1 {
+            format!(" and {} more", count - 1)
+        } else {
+            String::new()
+        };
         let message = format!("{text}: {namespace}/{pod} ({cause}){more}");
-        let fix = Some(format!("kubectl describe pod {pod} --namespace {namespace}"));
-        CheckFinding { check: CHECK_NAME, state, message, fix }
+        let fix = Some(format!(
+            "kubectl describe pod {pod} --namespace {namespace}"
+        ));
+        CheckFinding {
+            check: CHECK_NAME,
+            state,
+            message,
+            fix,
+        }
     });
     findings.collect()
 }

@@ -20,14 +20,19 @@ pub(super) const CHECK_NAME: &str = "pods";
 
 /// Checks the Pods of the namespace. Reports nothing if all are as they should be.
 pub(super) async fn check(cluster: &Cluster) -> kube::Result<Vec<CheckFinding>> {
-    let Cluster { client, namespace, .. } = cluster;
+    let Cluster {
+        client, namespace, ..
+    } = cluster;
     let running = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
     let api = Api::<Pod>::namespaced(client.clone(), namespace);
     let pods = api.list_metadata(&running).await?.items;
     let pods: Vec<_> = pods.into_iter().map(|pod| pod.metadata).collect();
     let api = Api::<Subscription>::namespaced(client.clone(), namespace);
     let listed = api.list_metadata(&ListParams::default()).await?.items;
-    let subscriptions: BTreeSet<_> = listed.into_iter().filter_map(|it| it.metadata.name).collect();
+    let subscriptions: BTreeSet<_> = listed
+        .into_iter()
+        .filter_map(|it| it.metadata.name)
+        .collect();
     Ok(findings(namespace, &pods, &subscriptions))
 }
 
@@ -38,16 +43,24 @@ enum PodProblem<'a> {
 }
 
 fn problems<'a>(pod: &'a ObjectMeta, subscriptions: &BTreeSet<String>) -> Vec<PodProblem<'a>> {
-    let Some(annotations) = &pod.annotations else { return Vec::new() };
+    let Some(annotations) = &pod.annotations else {
+        return Vec::new();
+    };
     let is_requested = annotations.contains_key(SUBSCRIPTIONS) || annotations.contains_key(APPEND);
-    let opts_out = annotations.get(INJECT).is_some_and(|value| value.trim() == FALSE);
+    let opts_out = annotations
+        .get(INJECT)
+        .is_some_and(|value| value.trim() == FALSE);
     if !is_requested || opts_out || pod.deletion_timestamp.is_some() {
         return Vec::new();
     }
     if !annotations.contains_key(INJECTED_BY) {
         return vec![PodProblem::PusherMissing];
     }
-    let names = annotations.get(SUBSCRIPTIONS).map_or("", String::as_str).split(',').map(str::trim);
+    let names = annotations
+        .get(SUBSCRIPTIONS)
+        .map_or("", String::as_str)
+        .split(',')
+        .map(str::trim);
     let missing = names.filter(|name| !name.is_empty() && !subscriptions.contains(*name));
     missing.map(PodProblem::SubscriptionMissing).collect()
 }
@@ -68,16 +81,26 @@ fn findings(
     let mut findings = Vec::new();
     for (problem, (first, count)) in affected {
         let (text, fix) = match problem {
-            PodProblem::PusherMissing => {
-                ("request a pusher but have none".to_owned(), "rollout restart deployment/NAME")
-            }
-            PodProblem::SubscriptionMissing(name) => {
-                (format!("reference the missing Subscription {name}"), "get psub")
-            }
+            PodProblem::PusherMissing => (
+                "request a pusher but have none".to_owned(),
+                "rollout restart deployment/NAME",
+            ),
+            PodProblem::SubscriptionMissing(name) => (
+                format!("reference the missing Subscription {name}"),
+                "get psub",
+            ),
         };
-        let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        let more = if count > 1 {
+            format!(" and {} more", count - 1)
+        } else {
+            String::new()
+        };
         let fix = format!("kubectl {fix} --namespace {namespace}");
-        findings.push(CheckFinding::failed(CHECK_NAME, format!("Pods {text}: {first}{more}"), fix));
+        findings.push(CheckFinding::failed(
+            CHECK_NAME,
+            format!("Pods {text}: {first}{more}"),
+            fix,
+        ));
     }
     findings
 }

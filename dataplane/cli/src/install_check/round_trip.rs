@@ -66,8 +66,10 @@ async fn create(cluster: &Cluster, api: &Api<Stream>) -> anyhow::Result<()> {
     loop {
         let cause = match explain(cluster, api.get_opt(STREAM_NAME).await).await? {
             None => {
-                let spec =
-                    StreamSpec { deletion_policy: DeletionPolicy::Delete, ..StreamSpec::default() };
+                let spec = StreamSpec {
+                    deletion_policy: DeletionPolicy::Delete,
+                    ..StreamSpec::default()
+                };
                 let stream = Stream::new(STREAM_NAME, spec);
                 explain(cluster, api.create(&PostParams::default(), &stream).await).await?;
                 "it has just been created".to_owned()
@@ -80,7 +82,10 @@ async fn create(cluster: &Cluster, api: &Api<Stream>) -> anyhow::Result<()> {
                 StreamReadiness::NotReady(cause) => cause,
             },
         };
-        ensure!(start.elapsed() < STEP_TIMEOUT, "the Stream is not ready: {cause}");
+        ensure!(
+            start.elapsed() < STEP_TIMEOUT,
+            "the Stream is not ready: {cause}"
+        );
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -93,14 +98,26 @@ async fn append_and_read(cluster: &Cluster) -> anyhow::Result<()> {
     let request = Records::from_values([STREAM_NAME])?.request(name.as_str());
     let appended = session.append(request).await.await;
     let appended = appended.map_err(|refusal| anyhow!("append: {}", refusal.message))?;
-    let offset = Offset::new(appended.first_offset.context("append: no offset was returned")?);
-    let mut reader = Reader::new(client, read::Options::new(name, read::Start::Offset(offset)));
+    let offset = Offset::new(
+        appended
+            .first_offset
+            .context("append: no offset was returned")?,
+    );
+    let mut reader = Reader::new(
+        client,
+        read::Options::new(name, read::Start::Offset(offset)),
+    );
     while let Some(event) = reader.next().await {
-        let read::ReadEvent::Batches(found) = event.context("read")? else { continue };
+        let read::ReadEvent::Batches(found) = event.context("read")? else {
+            continue;
+        };
         let first = found.batches.iter().find_map(|batch| batch.iter().next());
         let (at, record) = first.context("read: no record was returned")??;
         let is_same = at == offset && record.value == STREAM_NAME.as_bytes();
-        ensure!(is_same, "read: the record differs from the one that was appended");
+        ensure!(
+            is_same,
+            "read: the record differs from the one that was appended"
+        );
         return Ok(());
     }
     bail!("read: the record was not found")
@@ -112,9 +129,16 @@ async fn delete(cluster: &Cluster, api: &Api<Stream>) -> anyhow::Result<()> {
     let start = Instant::now();
     while let Some(stream) = explain(cluster, api.get_opt(STREAM_NAME).await).await? {
         if stream.metadata.deletion_timestamp.is_none() {
-            explain(cluster, api.delete(STREAM_NAME, &DeleteParams::default()).await).await?;
+            explain(
+                cluster,
+                api.delete(STREAM_NAME, &DeleteParams::default()).await,
+            )
+            .await?;
         }
-        ensure!(start.elapsed() < STEP_TIMEOUT, "the Stream is still being deleted");
+        ensure!(
+            start.elapsed() < STEP_TIMEOUT,
+            "the Stream is still being deleted"
+        );
         sleep(POLL_INTERVAL).await;
     }
     Ok(())

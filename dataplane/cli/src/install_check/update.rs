@@ -55,13 +55,23 @@ pub(super) async fn wait(cluster: &Cluster, system: &str, timeout: Duration) -> 
 }
 
 async fn poll(cluster: &Cluster, system: &str) -> kube::Result<Option<UpdateProblem>> {
-    let deployment = cluster.untyped_api::<Deployment>(system).get(OPERATOR_DEPLOYMENT).await?;
-    let checksum = deployment.data.pointer(CHECKSUM_POINTER).and_then(Value::as_str);
+    let deployment = cluster
+        .untyped_api::<Deployment>(system)
+        .get(OPERATOR_DEPLOYMENT)
+        .await?;
+    let checksum = deployment
+        .data
+        .pointer(CHECKSUM_POINTER)
+        .and_then(Value::as_str);
     let mut problems = Vec::new();
     for namespace in BTreeSet::from([system, cluster.namespace.as_str()]) {
         let api = Api::<Writer>::namespaced(cluster.client.clone(), namespace);
         let writers = api.list(&ListParams::default()).await?.items;
-        problems.extend(writers.iter().filter_map(|writer| writer_problem(writer, checksum)));
+        problems.extend(
+            writers
+                .iter()
+                .filter_map(|writer| writer_problem(writer, checksum)),
+        );
     }
     Ok(problems.into_iter().max_by_key(|problem| problem.is_final))
 }
@@ -90,7 +100,10 @@ fn writer_problem(writer: &Writer, checksum: Option<&str>) -> Option<UpdateProbl
         (Some(stalled), _) => (true, format_condition(stalled)),
         (None, Some(progress)) if progress.reason == reasons::STABLE => return None,
         (None, Some(progress)) => (progress.status != "True", format_condition(progress)),
-        (None, None) => (false, "the operator has not seen the latest change".to_owned()),
+        (None, None) => (
+            false,
+            "the operator has not seen the latest change".to_owned(),
+        ),
     };
     let (namespace, name) = (writer.namespace().unwrap_or_default(), writer.name_any());
     let fix = format!("kubectl describe pwr {name} --namespace {namespace}");

@@ -31,7 +31,11 @@ const WARNINGS: [(&str, &str, &str); 7] = [
     (types::STALLED, "True", "The Writer is stalled"),
     (types::KEY_BACKED_UP, "False", "The key is not backed up"),
     (types::STORAGE_READY, "False", "A volume needs attention"),
-    (types::REPLICAS_SPREAD, "False", "The replicas are not spread"),
+    (
+        types::REPLICAS_SPREAD,
+        "False",
+        "The replicas are not spread",
+    ),
     (types::DRAINED, "False", "The drain has not finished"),
     (types::PAUSED, "True", "The Writer is paused"),
     (types::DELETING, "False", "The Writer waits to be deleted"),
@@ -53,7 +57,14 @@ impl Cluster {
             notes.join("; ")
         );
         let rows = status.members.iter().map(|member| {
-            let Member { name, id, node_name, image, lag_entries, .. } = member.clone();
+            let Member {
+                name,
+                id,
+                node_name,
+                image,
+                lag_entries,
+                ..
+            } = member.clone();
             let cells = [
                 Some(id),
                 Some(name),
@@ -62,11 +73,16 @@ impl Cluster {
                 node_name,
                 image,
             ];
-            cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
+            cells
+                .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+                .to_vec()
         });
         let heading = ["ID", "POD", "ROLE", "LAG", "NODE", "IMAGE"];
         let table = format_table(heading.len(), &heading, &rows.collect::<Vec<_>>());
-        output.print_all(table.into_iter().chain(notes), status.members.iter().map(replica_status))
+        output.print_all(
+            table.into_iter().chain(notes),
+            status.members.iter().map(replica_status),
+        )
     }
 
     pub(crate) async fn replica_report(&self, name: Option<&str>) -> anyhow::Result<WriterReport> {
@@ -76,7 +92,13 @@ impl Cluster {
         let drained = find(&status.conditions, types::DRAINED).filter(|it| it.status == "True");
         notes.extend(drained.map(format_condition));
         Ok(WriterReport {
-            replicas: json!(status.members.iter().map(replica_status).collect::<Vec<_>>()),
+            replicas: json!(
+                status
+                    .members
+                    .iter()
+                    .map(replica_status)
+                    .collect::<Vec<_>>()
+            ),
             notes,
             append_error: condition_error(&status, types::READY),
             warnings: warnings(&status),
@@ -98,14 +120,26 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
         let (namespace, name) = (writer.namespace().unwrap_or_default(), writer.name_any());
-        let members = writer.status.clone().map(|status| status.members).unwrap_or_default();
+        let members = writer
+            .status
+            .clone()
+            .map(|status| status.members)
+            .unwrap_or_default();
         let (from, successor) = choose_successor(&members, to)?;
         let start = Instant::now();
-        self.annotate(&writer, annotation::TRANSFER_LEADERSHIP, Some(&successor.name)).await?;
+        self.annotate(
+            &writer,
+            annotation::TRANSFER_LEADERSHIP,
+            Some(&successor.name),
+        )
+        .await?;
         let mut requested_at = start;
         while start.elapsed() < TRANSFER_TIMEOUT {
             let writer = self.read_writer(&namespace, &name).await?;
-            if writer.annotations().contains_key(annotation::TRANSFER_LEADERSHIP) {
+            if writer
+                .annotations()
+                .contains_key(annotation::TRANSFER_LEADERSHIP)
+            {
                 requested_at = Instant::now();
             } else if writer.status.and_then(|it| it.leader).as_ref() == Some(&successor.name) {
                 return print_transfer(node_id(from), node_id(successor), start, output);
@@ -130,12 +164,20 @@ impl Cluster {
         drained: bool,
     ) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
-        self.annotate(&writer, annotation::DRAIN, drained.then_some(annotation::TRUE)).await?;
+        self.annotate(
+            &writer,
+            annotation::DRAIN,
+            drained.then_some(annotation::TRUE),
+        )
+        .await?;
         let (namespace, mut notices) =
             (writer.namespace().unwrap_or_default(), DelayNotices::new());
         let started = Instant::now();
         loop {
-            let status = self.read_writer(&namespace, &writer.name_any()).await?.status;
+            let status = self
+                .read_writer(&namespace, &writer.name_any())
+                .await?
+                .status;
             let conditions = status.map(|status| status.conditions).unwrap_or_default();
             let found = find(&conditions, types::DRAINED);
             if found.map(|it| &*it.status) == drained.then_some("True") {
@@ -143,7 +185,10 @@ impl Cluster {
             }
             if let Some(lost) = found.filter(|it| drained && it.reason == reasons::RECORDS_LOST) {
                 // The condition may be from before the loss was accepted or restored.
-                ensure!(started.elapsed() < STATUS_DELAY_MAX, loss_error(&lost.message));
+                ensure!(
+                    started.elapsed() < STATUS_DELAY_MAX,
+                    loss_error(&lost.message)
+                );
             }
             notices.print(found.map_or("the operator has not reacted yet", |it| &it.message));
             sleep(POLL_INTERVAL).await;
@@ -152,7 +197,12 @@ impl Cluster {
 
     /// Returns the keys of a Writer as last seen by the operator.
     pub(crate) async fn keys(&self, name: Option<&str>) -> anyhow::Result<Vec<pb::KekInfo>> {
-        let keys = self.select_writer(name).await?.status.unwrap_or_default().keys;
+        let keys = self
+            .select_writer(name)
+            .await?
+            .status
+            .unwrap_or_default()
+            .keys;
         ensure!(!keys.is_empty(), NO_LEADER);
         Ok(keys.into_iter().map(kek_info).collect())
     }
@@ -162,7 +212,8 @@ impl Cluster {
         let writer = self.select_writer(name).await?;
         let before = writer.status.clone().unwrap_or_default();
         let token = before.recovery_window_token.context(NO_LEADER)?;
-        self.annotate(&writer, annotation::END_RECOVERY_WINDOW, Some(&token)).await?;
+        self.annotate(&writer, annotation::END_RECOVERY_WINDOW, Some(&token))
+            .await?;
         let (namespace, mut notices) =
             (writer.namespace().unwrap_or_default(), DelayNotices::new());
         loop {
@@ -191,7 +242,10 @@ impl Cluster {
         let namespace = writer.namespace().unwrap_or_default();
         let patch = Patch::Merge(json!({"metadata": {"annotations": {key: value}}}));
         let api = Api::<Writer>::namespaced(self.client.clone(), &namespace);
-        match api.patch(&writer.name_any(), &PatchParams::default(), &patch).await {
+        match api
+            .patch(&writer.name_any(), &PatchParams::default(), &patch)
+            .await
+        {
             Ok(_) => Ok(()),
             Err(error) => Err(explain_api_error(self, &error, &ChartRole::ADMIN, &namespace).await),
         }
@@ -204,7 +258,10 @@ impl Cluster {
             None => match &self.nearby_writers().await[..] {
                 [] => format!("{SYSTEM_NAMESPACE}/{DEFAULT_NAME}"),
                 [only] => only.clone(),
-                several => bail!("there are several Writers; add one of {}", several.join(", ")),
+                several => bail!(
+                    "there are several Writers; add one of {}",
+                    several.join(", ")
+                ),
             },
         };
         let (namespace, name) = name.split_once('/').unwrap_or((&self.namespace, &name));
@@ -215,16 +272,26 @@ impl Cluster {
     /// permission for either.
     async fn nearby_writers(&self) -> Vec<String> {
         let api = Api::<Writer>::namespaced(self.client.clone(), &self.namespace);
-        let own = api.list(&ListParams::default()).await.map(|list| list.items).unwrap_or_default();
+        let own = api
+            .list(&ListParams::default())
+            .await
+            .map(|list| list.items)
+            .unwrap_or_default();
         if !own.is_empty() {
             return own.iter().map(full_name).collect();
         }
         let discovery = self.discovery().await.ok().flatten();
-        discovery.into_iter().flat_map(|it| it.bootstrap.writers.into_keys()).collect()
+        discovery
+            .into_iter()
+            .flat_map(|it| it.bootstrap.writers.into_keys())
+            .collect()
     }
 
     async fn read_writer(&self, namespace: &str, name: &str) -> anyhow::Result<Writer> {
-        match Api::<Writer>::namespaced(self.client.clone(), namespace).get_opt(name).await {
+        match Api::<Writer>::namespaced(self.client.clone(), namespace)
+            .get_opt(name)
+            .await
+        {
             Ok(writer) => writer.with_context(|| {
                 format!(
                     "Writer {namespace}/{name} does not exist; list them with `kubectl get pwr -A`"
@@ -240,19 +307,33 @@ impl Cluster {
 /// Returns why a condition is false. The text is empty if it is true, and `None` if it is unknown.
 fn condition_error(status: &WriterStatus, kind: &str) -> Option<String> {
     let condition = find(&status.conditions, kind).filter(|it| it.status != "Unknown")?;
-    Some(if condition.status == "True" { String::new() } else { format_condition(condition) })
+    Some(if condition.status == "True" {
+        String::new()
+    } else {
+        format_condition(condition)
+    })
 }
 
 fn problems(status: &WriterStatus) -> Vec<String> {
     let mut notes: Vec<_> = status
         .members
         .iter()
-        .filter_map(|member| Some(format!("replica {}: {}", member.id, member.message.as_ref()?)))
+        .filter_map(|member| {
+            Some(format!(
+                "replica {}: {}",
+                member.id,
+                member.message.as_ref()?
+            ))
+        })
         .collect();
     let ready = find(&status.conditions, types::READY).filter(|it| it.status != "True");
     notes.extend(ready.map(|it| format!("the Writer is not ready: {}", format_condition(it))));
     let degraded = find(&status.conditions, types::DEGRADED).filter(|it| it.status == "True");
-    notes.extend(degraded.filter(|_| ready.is_none()).map(|it| it.message.clone()));
+    notes.extend(
+        degraded
+            .filter(|_| ready.is_none())
+            .map(|it| it.message.clone()),
+    );
     notes
 }
 
@@ -263,7 +344,9 @@ fn warnings(status: &WriterStatus) -> Vec<(&'static str, String)> {
         let condition = find(&status.conditions, kind).filter(|it| it.status == value)?;
         Some((title, format_condition(condition)))
     });
-    found.filter(|(_, text)| ready.as_ref() != Some(text)).collect()
+    found
+        .filter(|(_, text)| ready.as_ref() != Some(text))
+        .collect()
 }
 
 fn kek_info(key: KeyStatus) -> pb::KekInfo {
@@ -300,7 +383,11 @@ fn replica_status(member: &Member) -> ReplicaStatus {
 }
 
 fn full_name(writer: &Writer) -> String {
-    format!("{}/{}", writer.namespace().unwrap_or_default(), writer.name_any())
+    format!(
+        "{}/{}",
+        writer.namespace().unwrap_or_default(),
+        writer.name_any()
+    )
 }
 
 fn node_id(member: &Member) -> u64 {
@@ -352,7 +439,10 @@ mod tests {
             });
             serde_json::from_value(condition).unwrap()
         });
-        WriterStatus { conditions: conditions.collect(), ..WriterStatus::default() }
+        WriterStatus {
+            conditions: conditions.collect(),
+            ..WriterStatus::default()
+        }
     }
 
     #[test]
@@ -371,12 +461,18 @@ mod tests {
             json!([problems(&status), warnings(&status)])
         };
         let (ready, stalled) = (["Ready", "True", "Ready"], ["Stalled", "True", "KeyLost"]);
-        assert_eq!(report(&[ready, ["KeyBackedUp", "True", "BackupConfirmed"]]), json!([[], []]));
+        assert_eq!(
+            report(&[ready, ["KeyBackedUp", "True", "BackupConfirmed"]]),
+            json!([[], []])
+        );
         assert_eq!(
             report(&[ready, ["KeyBackedUp", "False", "BackupUnconfirmed"]]),
             json!([[], [["The key is not backed up", "BackupUnconfirmed"]]])
         );
-        assert_eq!(report(&[ready, stalled]), json!([[], [["The Writer is stalled", "KeyLost"]]]));
+        assert_eq!(
+            report(&[ready, stalled]),
+            json!([[], [["The Writer is stalled", "KeyLost"]]])
+        );
         assert_eq!(
             report(&[["Ready", "False", "KeyLost"], stalled]),
             json!([["the Writer is not ready: KeyLost"], []])
@@ -402,9 +498,15 @@ mod tests {
         };
         assert_eq!(choose(&members, None), "w-1 to w-2");
         assert_eq!(choose(&members, Some(7)), "w-1 to w-2");
-        assert_eq!(choose(&members, Some(1)), "replica 1 cannot lead: it is starting");
+        assert_eq!(
+            choose(&members, Some(1)),
+            "replica 1 cannot lead: it is starting"
+        );
         assert!(choose(&members, Some(3)).starts_with("there is no replica 3"));
         assert!(choose(&members[..2], None).starts_with("no follower is healthy"));
-        assert_eq!(choose(&members[1..2], None), "this Writer has a single replica");
+        assert_eq!(
+            choose(&members[1..2], None),
+            "this Writer has a single replica"
+        );
     }
 }

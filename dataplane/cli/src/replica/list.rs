@@ -60,19 +60,28 @@ pub(crate) struct WriterReport {
 
 pub(super) async fn run(target: &WriterTarget, output: &mut Output) -> anyhow::Result<()> {
     let (replicas, notes, _) = fetch(target).await?;
-    let heading = ["ID", "ADDRESS", "ROLE", "TERM", "MATCHED", "LAG", "CONTACT", "PID"];
+    let heading = [
+        "ID", "ADDRESS", "ROLE", "TERM", "MATCHED", "LAG", "CONTACT", "PID",
+    ];
     let has_pids = replicas.iter().any(|replica| replica.pid.is_some());
-    let heading: Vec<_> = heading.into_iter().filter(|name| has_pids || *name != "PID").collect();
+    let heading: Vec<_> = heading
+        .into_iter()
+        .filter(|name| has_pids || *name != "PID")
+        .collect();
     let rows: Vec<_> = replicas.iter().map(ReplicaStatus::cells).collect();
-    output.print_all(format_table(3, &heading, &rows).into_iter().chain(notes), &replicas)
+    output.print_all(
+        format_table(3, &heading, &rows).into_iter().chain(notes),
+        &replicas,
+    )
 }
 
 pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport> {
     let (replicas, notes, leader) = fetch(target).await?;
     let append_error = append_error(&replicas, leader.as_ref());
     let shares = leader.iter().flat_map(|it| &it.tenant_shares);
-    let tenants =
-        shares.map(|it| share_json(&it.tenant, &it.pool, it.used_percent.into())).collect();
+    let tenants = shares
+        .map(|it| share_json(&it.tenant, &it.pool, it.used_percent.into()))
+        .collect();
     let (store, store_error) = (target.object_store(), leader.map(|it| it.shipping_error));
     Ok(WriterReport {
         replicas: json!(replicas),
@@ -107,7 +116,11 @@ async fn fetch(
 ) -> anyhow::Result<(Vec<ReplicaStatus>, Vec<String>, Option<pb::GetInfoResponse>)> {
     let (clients, _) = target.replica_clients().await?;
     let (clients, infos) = clients.with_members().await;
-    let newest = infos.iter().flatten().max_by_key(|it| (it.leader, it.config_index)).cloned();
+    let newest = infos
+        .iter()
+        .flatten()
+        .max_by_key(|it| (it.leader, it.config_index))
+        .cloned();
     let (advice, has_failures) = (no_leader_advice(&infos), infos.iter().any(Result::is_err));
     let (mut members, mut notes) = (Vec::new(), Vec::new());
     for (address, info) in clients.addresses().zip(infos) {
@@ -140,12 +153,21 @@ async fn fetch(
         replica.address = Some(address.clone());
     }
     for replica in &mut replicas {
-        replica.pid = replica.address.as_ref().and_then(|address| target.pid(address));
+        replica.pid = replica
+            .address
+            .as_ref()
+            .and_then(|address| target.pid(address));
         notes.extend(
-            replica.problems.iter().map(|problem| format!("replica {}: {problem}", replica.id)),
+            replica
+                .problems
+                .iter()
+                .map(|problem| format!("replica {}: {problem}", replica.id)),
         );
     }
-    let leader = members.into_iter().filter(|info| info.leader).max_by_key(|info| info.term);
+    let leader = members
+        .into_iter()
+        .filter(|info| info.leader)
+        .max_by_key(|info| info.term);
     Ok((replicas, notes, leader))
 }
 
@@ -194,19 +216,30 @@ impl ReplicaStatus {
             contact,
             number(self.pid.map(u64::from)),
         ];
-        cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
+        cells
+            .into_iter()
+            .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+            .collect()
     }
 }
 
 /// Combines the reports of the members that responded into one status per member, ordered by id.
 /// `has_failures` says that some listed address did not respond.
 fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaStatus> {
-    let leader = members.iter().filter(|info| info.leader).max_by_key(|info| info.term);
+    let leader = members
+        .iter()
+        .filter(|info| info.leader)
+        .max_by_key(|info| info.term);
     let peers = || members.iter().flat_map(|info| &info.peers);
     // Followers may still list a replica that has been removed.
-    let listing =
-        || members.iter().filter(|info| leader.is_none_or(|it| it.node_id == info.node_id));
-    let listed = listing().flat_map(|info| &info.peers).map(|peer| peer.node_id);
+    let listing = || {
+        members
+            .iter()
+            .filter(|info| leader.is_none_or(|it| it.node_id == info.node_id))
+    };
+    let listed = listing()
+        .flat_map(|info| &info.peers)
+        .map(|peer| peer.node_id);
     let ids = members.iter().map(|info| info.node_id).chain(listed);
     let newest = leader.or(members.iter().max_by_key(|info| info.config_index));
     let status = |id: u64| {
@@ -214,8 +247,11 @@ fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaS
         let progress = leader.and_then(|it| it.peers.iter().find(|peer| peer.node_id == id));
         let committed = leader.map(|leader| leader.committed_index);
         let is_leader = leader.is_some_and(|leader| leader.node_id == id);
-        let matched_index =
-            if is_leader { committed } else { progress.and_then(|peer| peer.matched_index) };
+        let matched_index = if is_leader {
+            committed
+        } else {
+            progress.and_then(|peer| peer.matched_index)
+        };
         let is_voter = newest
             .filter(|it| !it.voters.is_empty())
             .map(|it| it.voters.contains(&id) || it.outgoing_voters.contains(&id));
@@ -229,18 +265,26 @@ fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaS
             Some(_) => "leaderless",
             None => "unknown",
         };
-        let from_peer =
-            progress.or(peers().find(|it| it.node_id == id)).map(|it| &it.writer_address);
+        let from_peer = progress
+            .or(peers().find(|it| it.node_id == id))
+            .map(|it| &it.writer_address);
         let address = from_peer.or(own.map(|info| &info.writer_address));
         // The leader notices only after a moment that a replica has stopped.
         let is_lost = progress.is_some_and(|peer| !peer.can_acknowledge);
         let is_silent = own.is_none() && (has_failures || is_lost);
-        let lag = committed.zip(matched_index).map(|(all, matched)| all.saturating_sub(matched));
+        let lag = committed
+            .zip(matched_index)
+            .map(|(all, matched)| all.saturating_sub(matched));
         let mut problems = problems(own, progress);
         problems.extend(is_silent.then(|| SILENT.to_owned()));
-        let budget = newest.and_then(|it| it.smallest_wal_budget).filter(|it| it.node_id == id);
+        let budget = newest
+            .and_then(|it| it.smallest_wal_budget)
+            .filter(|it| it.node_id == id);
         problems.extend(budget.map(|it| {
-            format!("limits the WAL budget of all replicas to {}", format_bytes(it.bytes))
+            format!(
+                "limits the WAL budget of all replicas to {}",
+                format_bytes(it.bytes)
+            )
         }));
         ReplicaStatus {
             id,
@@ -256,15 +300,26 @@ fn statuses(members: &[pb::GetInfoResponse], has_failures: bool) -> Vec<ReplicaS
             ..ReplicaStatus::default()
         }
     };
-    ids.collect::<BTreeSet<u64>>().into_iter().map(status).collect()
+    ids.collect::<BTreeSet<u64>>()
+        .into_iter()
+        .map(status)
+        .collect()
 }
 
 /// Returns the problems of a replica, from its own report and from the leader's view of it.
 fn problems(own: Option<&pb::GetInfoResponse>, peer: Option<&pb::PeerInfo>) -> Vec<String> {
-    let faults = own.map(|info| &info.faults).or(peer.map(|peer| &peer.faults));
-    let mut problems: Vec<_> =
-        faults.into_iter().flatten().map(|it| format!("should not lead: {}", it.message)).collect();
-    problems.extend(own.map(|info| info.fence.clone()).filter(|fence| !fence.is_empty()));
+    let faults = own
+        .map(|info| &info.faults)
+        .or(peer.map(|peer| &peer.faults));
+    let mut problems: Vec<_> = faults
+        .into_iter()
+        .flatten()
+        .map(|it| format!("should not lead: {}", it.message))
+        .collect();
+    problems.extend(
+        own.map(|info| info.fence.clone())
+            .filter(|fence| !fence.is_empty()),
+    );
     let Some(peer) = peer else { return problems };
     if !peer.error.is_empty() {
         problems.push(format!("does not receive the log: {}", peer.error));
@@ -277,7 +332,10 @@ fn problems(own: Option<&pb::GetInfoResponse>, peer: Option<&pb::PeerInfo>) -> V
         );
     }
     if !peer.different_settings.is_empty() {
-        problems.push(format!("differs from the leader in {}", peer.different_settings.join(" ")));
+        problems.push(format!(
+            "differs from the leader in {}",
+            peer.different_settings.join(" ")
+        ));
     }
     problems
 }
@@ -311,7 +369,10 @@ mod tests {
     }
 
     fn lines(members: &[pb::GetInfoResponse]) -> Vec<String> {
-        statuses(members, false).iter().map(|status| status.cells().join(" ")).collect()
+        statuses(members, false)
+            .iter()
+            .map(|status| status.cells().join(" "))
+            .collect()
     }
 
     #[test]
@@ -326,8 +387,11 @@ mod tests {
 
     #[test]
     fn last_running_replica_is_listed_with_its_address() {
-        let expected =
-            ["1 h1:1 unknown - - - - -", "2 h2:1 leaderless 7 - - - -", "3 h3:1 unknown - - - - -"];
+        let expected = [
+            "1 h1:1 unknown - - - - -",
+            "2 h2:1 leaderless 7 - - - -",
+            "3 h3:1 unknown - - - - -",
+        ];
         assert_eq!(lines(&[member(2, 0, 7)]), expected);
     }
 
@@ -337,16 +401,25 @@ mod tests {
             let replicas = statuses(std::slice::from_ref(&only), true);
             append_error(&replicas, only.leader.then_some(&only))
         };
-        let full = pb::GetInfoResponse { append_refusal: "full".to_owned(), ..member(1, 1, 7) };
+        let full = pb::GetInfoResponse {
+            append_refusal: "full".to_owned(),
+            ..member(1, 1, 7)
+        };
         assert_eq!(error(member(1, 1, 7)).as_deref(), Some(""));
         assert_eq!(error(full).as_deref(), Some("full"));
         assert_eq!(error(member(1, 2, 7)), None);
-        assert_eq!(error(member(1, 0, 7)).as_deref(), Some("the Writer has no leader"));
+        assert_eq!(
+            error(member(1, 0, 7)).as_deref(),
+            Some("the Writer has no leader")
+        );
     }
 
     #[test]
     fn only_the_leader_of_the_newest_term_is_listed() {
-        let stale = pb::GetInfoResponse { too_far_behind: true, ..member(3, 2, 7) };
+        let stale = pb::GetInfoResponse {
+            too_far_behind: true,
+            ..member(3, 2, 7)
+        };
         let statuses = statuses(&[member(1, 1, 6), member(2, 2, 7), stale], false);
         let roles: Vec<_> = statuses.iter().map(|status| status.role).collect();
         assert_eq!(roles, ["leaderless", "leader", "installing"]);
@@ -354,13 +427,25 @@ mod tests {
 
     #[test]
     fn replica_with_the_smallest_budget_is_named() {
-        let smallest_wal_budget = Some(pb::WalBudget { node_id: 2, bytes: 1 << 30 });
-        let leader = pb::GetInfoResponse { smallest_wal_budget, ..member(1, 1, 7) };
+        let smallest_wal_budget = Some(pb::WalBudget {
+            node_id: 2,
+            bytes: 1 << 30,
+        });
+        let leader = pb::GetInfoResponse {
+            smallest_wal_budget,
+            ..member(1, 1, 7)
+        };
         let statuses = statuses(&[leader, member(2, 1, 7), member(3, 1, 7)], false);
-        let budgets: Vec<_> = statuses.iter().map(|it| it.smallest_wal_budget_bytes).collect();
+        let budgets: Vec<_> = statuses
+            .iter()
+            .map(|it| it.smallest_wal_budget_bytes)
+            .collect();
         assert_eq!(budgets, [None, Some(1 << 30), None]);
         let problems: Vec<_> = statuses.iter().map(|it| it.problems.concat()).collect();
-        let problem = format!("limits the WAL budget of all replicas to {}", format_bytes(1 << 30));
+        let problem = format!(
+            "limits the WAL budget of all replicas to {}",
+            format_bytes(1 << 30)
+        );
         assert_eq!(problems, ["", problem.as_str(), ""]);
     }
 
@@ -376,7 +461,11 @@ mod tests {
             let status = statuses(&[leader], has_failures).remove(2);
             (status.lag_entries, status.problems)
         };
-        assert_eq!(third(true, false), (Some(0), vec![]), "it is only not listed");
+        assert_eq!(
+            third(true, false),
+            (Some(0), vec![]),
+            "it is only not listed"
+        );
         assert_eq!(third(true, true), (None, vec![SILENT.to_owned()]));
         assert_eq!(third(false, false), (None, vec![SILENT.to_owned()]));
     }

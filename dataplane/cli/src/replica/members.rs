@@ -142,16 +142,25 @@ impl PortArgs {
         }
         let complete = |(index, writer): (usize, &String)| {
             let listed = |list: &[String], offset| {
-                list.get(index).cloned().map_or_else(|| shift_port(writer, offset), Ok)
+                list.get(index)
+                    .cloned()
+                    .map_or_else(|| shift_port(writer, offset), Ok)
             };
             let (raft, admin) = (
                 listed(&self.raft, RAFT_PORT_OFFSET)?,
                 listed(&self.new_admin, ADMIN_PORT_OFFSET)?,
             );
-            Ok(ReplicaAddresses { writer: writer.clone(), raft, admin })
+            Ok(ReplicaAddresses {
+                writer: writer.clone(),
+                raft,
+                admin,
+            })
         };
-        let all: Vec<_> =
-            writers.iter().enumerate().map(complete).collect::<anyhow::Result<_>>()?;
+        let all: Vec<_> = writers
+            .iter()
+            .enumerate()
+            .map(complete)
+            .collect::<anyhow::Result<_>>()?;
         let mut seen = BTreeSet::new();
         for address in all.iter().flat_map(|it| [&it.writer, &it.raft, &it.admin]) {
             ensure!(
@@ -165,13 +174,19 @@ impl PortArgs {
 
 fn shift_port(address: &str, offset: u16) -> anyhow::Result<String> {
     let shifted = address.rsplit_once(':').and_then(|(host, port)| {
-        Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(offset)?))
+        Some(format!(
+            "{host}:{}",
+            port.parse::<u16>().ok()?.checked_add(offset)?
+        ))
     });
     shifted.with_context(|| format!("invalid address {address:?}; expected host:port"))
 }
 
 fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let host = address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
@@ -181,7 +196,10 @@ pub(super) async fn find_leader(
 ) -> anyhow::Result<(AdminClient<Channel>, pb::GetInfoResponse)> {
     let (rpc, info) = clients.leader().await?;
     ensure!(info.fence.is_empty(), "{}", info.fence);
-    ensure!(info.leader, "the listed replica is not the leader; list all replicas in --admin");
+    ensure!(
+        info.leader,
+        "the listed replica is not the leader; list all replicas in --admin"
+    );
     Ok((rpc, info))
 }
 
@@ -206,8 +224,10 @@ pub(super) async fn bootstrap(
         admins > 1 || args.raft.is_empty(),
         "one replica needs no --raft; before it grows, run `pyramid replica set-address`"
     );
-    let ports =
-        PortArgs { raft: args.raft, new_admin: clients.addresses().map(str::to_owned).collect() };
+    let ports = PortArgs {
+        raft: args.raft,
+        new_admin: clients.addresses().map(str::to_owned).collect(),
+    };
     let voters = ports.complete(target.writers())?;
     for (ReplicaAddresses { writer, admin, .. }, info) in
         voters.iter().zip(clients.fetch_statuses().await)
@@ -231,12 +251,19 @@ pub(super) async fn replace(
     target: &WriterTarget,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let ReplaceArgs { id, address, mut ports } = args;
+    let ReplaceArgs {
+        id,
+        address,
+        mut ports,
+    } = args;
     let (_, leader) = find_leader(&target.replica_clients().await?.0).await?;
     let address = match (find_member(&leader, id)?, address) {
         (_, Some(address)) => address,
         (Some(old), None) => {
-            ensure!(!old.writer_address.is_empty(), "give the address of the new replica");
+            ensure!(
+                !old.writer_address.is_empty(),
+                "give the address of the new replica"
+            );
             if ports.raft.is_empty() {
                 ports.raft.push(old.raft_address);
             }
@@ -257,9 +284,18 @@ async fn join(
     let (clients, _) = target.replica_clients().await?;
     let (mut rpc, leader) = find_leader(&clients).await?;
     let members = plan::members(&leader);
-    let mut voters: Vec<u64> =
-        leader.voters.iter().copied().filter(|id| Some(*id) != replaced).collect();
-    for ReplicaAddresses { writer, raft, admin } in &new {
+    let mut voters: Vec<u64> = leader
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| Some(*id) != replaced)
+        .collect();
+    for ReplicaAddresses {
+        writer,
+        raft,
+        admin,
+    } in &new
+    {
         let info = fetch_status(clients.client(admin)?).await;
         let info =
             info.with_context(|| format!("query the replica at {admin}; see --new-admin"))?;
@@ -269,13 +305,17 @@ async fn join(
             is_empty || info.cluster_id == leader.cluster_id,
             "the replica at {writer} belongs to another cluster; use an empty data directory"
         );
-        ensure!(!has_lost_its_id(&info, &leader), "the replica at {writer} {LOST_ID}");
+        ensure!(
+            !has_lost_its_id(&info, &leader),
+            "the replica at {writer} {LOST_ID}"
+        );
         ensure!(
             is_empty || Some(id) != replaced,
             "the replica at {writer} still has the data of replica {id}; stop it, empty its data directory and start it again"
         );
-        let at_address =
-            members.iter().find(|it| it.raft_address == *raft && voters.contains(&it.node_id));
+        let at_address = members
+            .iter()
+            .find(|it| it.raft_address == *raft && voters.contains(&it.node_id));
         match at_address.map(|member| member.node_id) {
             Some(other) if other != id => bail!(
                 "{raft} is the address of replica {other}; if its disk is lost, run `pyramid replica replace {other}`"
@@ -287,7 +327,10 @@ async fn join(
             None => voters.push(id),
         }
     }
-    ensure!(voters.len() <= VOTERS_MAX, "a Writer has at most {VOTERS_MAX} voters");
+    ensure!(
+        voters.len() <= VOTERS_MAX,
+        "a Writer has at most {VOTERS_MAX} voters"
+    );
     if leader.raft_address.is_empty() {
         let own = own_addresses(&leader, target.writers(), &new)?;
         let set = pyramid_membership::call(&mut rpc, &leader, Step::SetAddress(own))
@@ -297,7 +340,9 @@ async fn join(
             format!("replica {} needs --raft-listen, and `pyramid replica set-address` if its Raft port is not the next one", leader.node_id)
         })?);
     }
-    let changed = clients.change(&new, Vec::from_iter(replaced), print_notice).await;
+    let changed = clients
+        .change(&new, Vec::from_iter(replaced), print_notice)
+        .await;
     print_members(
         &changed.context("the change is unfinished; fix the cause and repeat the command")?,
         output,
@@ -318,8 +363,10 @@ fn own_addresses(
     new: &[ReplicaAddresses],
 ) -> anyhow::Result<pb::Replica> {
     let (node_id, is_local) = (leader.node_id, new.iter().all(|it| is_loopback(&it.writer)));
-    let own: Vec<_> =
-        writers.iter().filter(|address| new.iter().all(|it| it.writer != **address)).collect();
+    let own: Vec<_> = writers
+        .iter()
+        .filter(|address| new.iter().all(|it| it.writer != **address))
+        .collect();
     match own[..] {
         [own] if is_local || !is_loopback(own) => Ok(pb::Replica {
             node_id,
@@ -344,7 +391,10 @@ pub(super) async fn remove(
         find_member(&leader, *id)?;
     }
     print_members(
-        &clients.change(&[], args.ids, print_notice).await.context("remove the replicas")?,
+        &clients
+            .change(&[], args.ids, print_notice)
+            .await
+            .context("remove the replicas")?,
         output,
     )
 }
@@ -360,8 +410,14 @@ pub(super) async fn set_address(
     let raft_address = raft.map_or_else(|| shift_port(&address, RAFT_PORT_OFFSET), Ok)?;
     probe(target, &address, &old.disk_id).await?;
     let json = json!({ "id": id, "address": address, "raft_address": raft_address });
-    let step = Step::SetAddress(pb::Replica { raft_address, writer_address: address, ..old });
-    let set = pyramid_membership::call(&mut rpc, &leader, step).await.map_err(status_error);
+    let step = Step::SetAddress(pb::Replica {
+        raft_address,
+        writer_address: address,
+        ..old
+    });
+    let set = pyramid_membership::call(&mut rpc, &leader, step)
+        .await
+        .map_err(status_error);
     output.print(&set.context("set the address")?, &json)
 }
 
@@ -371,7 +427,9 @@ fn find_member(leader: &pb::GetInfoResponse, id: u64) -> anyhow::Result<Option<p
         (1..leader.next_node_id).contains(&id),
         "there is no replica {id}; see `pyramid replica list`"
     );
-    let member = plan::members(leader).into_iter().find(|member| member.node_id == id);
+    let member = plan::members(leader)
+        .into_iter()
+        .find(|member| member.node_id == id);
     if member.is_none() {
         print_notice(&format!("replica {id} is not a member any more"));
     }
@@ -402,10 +460,13 @@ mod tests {
     #[test]
     fn other_ports_follow_the_writer_port_and_must_be_distinct() {
         let complete = |ports: &PortArgs, writers: [&str; 2]| {
-            let all =
-                ports.complete(&writers.map(str::to_owned)).map_err(|error| error.to_string())?;
+            let all = ports
+                .complete(&writers.map(str::to_owned))
+                .map_err(|error| error.to_string())?;
             Ok::<_, String>(
-                all.iter().map(|it| format!("{} {}", it.raft, it.admin)).collect::<Vec<_>>(),
+                all.iter()
+                    .map(|it| format!("{} {}", it.raft, it.admin))
+                    .collect::<Vec<_>>(),
             )
         };
         let default = PortArgs::default();
@@ -414,12 +475,23 @@ mod tests {
             ["a:7401 a:7402", "[::1]:10 [::1]:11"]
         );
         assert!(
-            complete(&default, ["a:7400", "a:7401"]).unwrap_err().contains("a:7401 is used twice")
+            complete(&default, ["a:7400", "a:7401"])
+                .unwrap_err()
+                .contains("a:7401 is used twice")
         );
-        assert!(complete(&default, ["a:7400", "b:65535"]).unwrap_err().contains("invalid address"));
-        let one = PortArgs { raft: vec!["a:9".to_owned()], ..default };
         assert!(
-            complete(&one, ["a:7400", "b:7400"]).unwrap_err().contains("one Raft address for each")
+            complete(&default, ["a:7400", "b:65535"])
+                .unwrap_err()
+                .contains("invalid address")
+        );
+        let one = PortArgs {
+            raft: vec!["a:9".to_owned()],
+            ..default
+        };
+        assert!(
+            complete(&one, ["a:7400", "b:7400"])
+                .unwrap_err()
+                .contains("one Raft address for each")
         );
     }
 }

@@ -60,10 +60,15 @@ pub(super) async fn run(
     let (clients, _) = target.replica_clients().await?;
     let (clients, _) = clients.with_members().await;
     let survivors = fetch_survivors(&clients).await;
-    let best = survivors.iter().map(|(_, info)| info).max_by_key(|info| advancement(info));
+    let best = survivors
+        .iter()
+        .map(|(_, info)| info)
+        .max_by_key(|info| advancement(info));
     let best =
         best.context("no replica with data responds; if all are lost, run `pyramid recover`")?;
-    let Some(id) = args.id else { return print_survivors(&survivors, best, output) };
+    let Some(id) = args.id else {
+        return print_survivors(&survivors, best, output);
+    };
     let chosen = survivors.iter().find(|(_, info)| info.node_id == id);
     let (address, info) = chosen
         .with_context(|| format!("replica {id} does not respond, or is not listed in --admin"))?;
@@ -85,10 +90,15 @@ pub(super) async fn run(
             epoch: info.epoch,
             allow_loss: args.allow_loss,
         };
-        let requested = rpc.continue_from_survivor(request).await.map_err(status_error);
+        let requested = rpc
+            .continue_from_survivor(request)
+            .await
+            .map_err(status_error);
         requested.with_context(|| format!("continue from replica {id}"))?;
     }
-    let info = wait(&rpc).await.with_context(|| format!("continue from replica {id}"))?;
+    let info = wait(&rpc)
+        .await
+        .with_context(|| format!("continue from replica {id}"))?;
     print_result(&info, is_refused, output)
 }
 
@@ -120,7 +130,10 @@ async fn wait(rpc: &AdminClient<Channel>) -> anyhow::Result<pb::GetInfoResponse>
         let pb::Recovery { step, error, .. } = info.recovery.clone().unwrap_or_default();
         ensure!(error.is_empty(), "{error}");
         if step.is_empty() && !info.starting {
-            ensure!(info.peers.is_empty(), "the replica has restarted; repeat the command");
+            ensure!(
+                info.peers.is_empty(),
+                "the replica has restarted; repeat the command"
+            );
             return Ok(info);
         }
         if step != last_step && !step.is_empty() {
@@ -137,10 +150,14 @@ fn print_survivors(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     if let Some((_, leader)) = survivors.iter().find(|(_, info)| info.leader) {
-        let advice = leader.smallest_wal_budget.map_or_else(String::new, |budget| {
-            let node_id = budget.node_id;
-            format!("; if the log of replica {node_id} is full, first raise its --max-wal-bytes")
-        });
+        let advice = leader
+            .smallest_wal_budget
+            .map_or_else(String::new, |budget| {
+                let node_id = budget.node_id;
+                format!(
+                    "; if the log of replica {node_id} is full, first raise its --max-wal-bytes"
+                )
+            });
         bail!(
             "replica {} leads a majority; replace the lost replicas with `pyramid replica \
              replace`{advice}",
@@ -148,7 +165,11 @@ fn print_survivors(
         );
     }
     let row = |(address, info): &(&str, pb::GetInfoResponse)| {
-        let numbers = [info.last_log_term, info.last_log_index, info.committed_index];
+        let numbers = [
+            info.last_log_term,
+            info.last_log_index,
+            info.committed_index,
+        ];
         [info.node_id.to_string(), (*address).to_owned()]
             .into_iter()
             .chain(numbers.map(|it| it.to_string()))
@@ -170,7 +191,10 @@ fn print_survivors(
             "most_advanced": info.node_id == id,
         })
     });
-    output.print_all(lines.into_iter().chain(advice.lines().map(str::to_owned)), json)
+    output.print_all(
+        lines.into_iter().chain(advice.lines().map(str::to_owned)),
+        json,
+    )
 }
 
 fn print_result(
@@ -179,26 +203,48 @@ fn print_result(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (id, epoch) = (info.node_id, info.epoch);
-    let pb::Recovery { streams, stream_count, .. } = info.recovery.clone().unwrap_or_default();
+    let pb::Recovery {
+        streams,
+        stream_count,
+        ..
+    } = info.recovery.clone().unwrap_or_default();
     let next_step = if was_refused {
         "restart it without --read-only"
     } else {
         "grow it with `pyramid replica add`"
     };
-    let mut lines = vec![format!("replica {id} is the only voter of epoch {epoch}; {next_step}")];
-    for pb::RecoveredStream { name, next_offset, newest_ms, loss, .. } in &streams {
+    let mut lines = vec![format!(
+        "replica {id} is the only voter of epoch {epoch}; {next_step}"
+    )];
+    for pb::RecoveredStream {
+        name,
+        next_offset,
+        newest_ms,
+        loss,
+        ..
+    } in &streams
+    {
         let since = if *newest_ms == 0 {
             String::new()
         } else {
             format!(", appended after {},", format_time(*newest_ms))
         };
-        let doubt = if loss.is_empty() { String::new() } else { format!("; {loss}") };
+        let doubt = if loss.is_empty() {
+            String::new()
+        } else {
+            format!("; {loss}")
+        };
         lines.push(format!(
             "{name}: records from offset {next_offset} on{since} are lost if there were any{doubt}"
         ));
     }
-    if let Some(more) = stream_count.checked_sub(streams.len() as u64).filter(|more| *more > 0) {
-        lines.push(format!("the log of replica {id} lists the other {more} streams"));
+    if let Some(more) = stream_count
+        .checked_sub(streams.len() as u64)
+        .filter(|more| *more > 0)
+    {
+        lines.push(format!(
+            "the log of replica {id} lists the other {more} streams"
+        ));
     }
     let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "last_time_ms": known_time(it.newest_ms), "loss": it.loss });
     let streams: Vec<_> = streams.iter().map(to_json).collect();

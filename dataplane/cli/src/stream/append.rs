@@ -160,11 +160,20 @@ pub(super) async fn run(
     if matches!(source, InputSource::StandardInput) && std::io::stdin().is_terminal() {
         print_notice("reading one record per line; press Ctrl-D to finish");
     }
-    let formats =
-        [(import, LineFormat::Records), (jsonl, LineFormat::Json), (binary, LineFormat::Binary)];
-    let format = formats.into_iter().find_map(|(is_set, format)| is_set.then_some(format));
+    let formats = [
+        (import, LineFormat::Records),
+        (jsonl, LineFormat::Json),
+        (binary, LineFormat::Binary),
+    ];
+    let format = formats
+        .into_iter()
+        .find_map(|(is_set, format)| is_set.then_some(format));
     let rules = LineRules::new(format.unwrap_or(LineFormat::Text), template.value_len_max());
-    let rules = LineRules { needs_newline: producer.is_some(), key_field, ..rules };
+    let rules = LineRules {
+        needs_newline: producer.is_some(),
+        key_field,
+        ..rules
+    };
     let input = LineStream::open(source, rules).await?;
     if condition.is_set() {
         drop(progress);
@@ -178,7 +187,15 @@ pub(super) async fn run(
     let mut batches = LineBatcher::new(input, template, written);
     let start = Instant::now();
     let mut totals = AppendTotals::default();
-    let outcome = append_all(&mut batches, appender, &name, &mut totals, &progress, access).await;
+    let outcome = append_all(
+        &mut batches,
+        appender,
+        &name,
+        &mut totals,
+        &progress,
+        access,
+    )
+    .await;
     drop(progress);
     let (next_offset, records_text) = (totals.next_offset, pluralize(totals.records, "record"));
     outcome.map_err(|failure| match (failure, next_offset) {
@@ -200,9 +217,15 @@ pub(super) async fn run(
 /// otherwise use up its retries. A final refusal is left to the append, which explains it.
 async fn wait_for_pusher(client: &Client, name: &StreamName) -> anyhow::Result<()> {
     let deadline = Instant::now() + PUSHER_START_TIMEOUT;
-    let request = pb::GetStreamRequest { stream: name.to_string() };
+    let request = pb::GetStreamRequest {
+        stream: name.to_string(),
+    };
     while let Err(ClientError::NoAnswer { last, .. }) = client.get_stream(request.clone()).await {
-        ensure!(Instant::now() < deadline, "no records were appended: {}", last.message);
+        ensure!(
+            Instant::now() < deadline,
+            "no records were appended: {}",
+            last.message
+        );
         print_notice(&format!("waiting for the pusher: {}", last.message));
         sleep(Duration::from_millis(last.retry_after_ms.into())).await;
     }
@@ -217,7 +240,12 @@ fn report(
     elapsed: Duration,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let AppendTotals { records, bytes: len, first_offset, next_offset } = *totals;
+    let AppendTotals {
+        records,
+        bytes: len,
+        first_offset,
+        next_offset,
+    } = *totals;
     let (skipped, unfinished) = (batches.skipped, batches.input.unterminated_line());
     let records_text = pluralize(records, "record");
     let rate = u128::from(records) * 1_000_000 / elapsed.as_micros().max(1);
@@ -230,7 +258,9 @@ fn report(
         _ => format!("appended {records_text} to {name}"),
     };
     if skipped > 0 {
-        text.push_str(&format!("; skipped {skipped} that this producer had already written"));
+        text.push_str(&format!(
+            "; skipped {skipped} that this producer had already written"
+        ));
     }
     if let Some(line) = unfinished {
         text.push_str(&format!(
@@ -284,8 +314,10 @@ async fn append_all(
     progress: &ProgressIndicator,
     access: AccessMethod,
 ) -> Result<(), AppendError> {
-    let (start, interrupt) =
-        (Instant::now(), ShutdownSignal::listen().map_err(AppendError::Input)?);
+    let (start, interrupt) = (
+        Instant::now(),
+        ShutdownSignal::listen().map_err(AppendError::Input)?,
+    );
     let mut waiting: VecDeque<(InputBatch, PendingAppend)> = VecDeque::new();
     // The batch that is waiting for an in-flight slot.
     let mut next: Option<InputBatch> = None;
@@ -386,7 +418,11 @@ fn refusal_error(
 
 /// Appends records through a plain session or an exactly-once producer.
 enum Appender {
-    Plain { session: AppendSession, stream: StreamName, stream_id: u64 },
+    Plain {
+        session: AppendSession,
+        stream: StreamName,
+        stream_id: u64,
+    },
     ExactlyOnce(Producer),
 }
 
@@ -399,12 +435,18 @@ impl Appender {
         is_first_run: bool,
         access: AccessMethod,
     ) -> anyhow::Result<(Self, PriorProgress)> {
-        let options =
-            append::Options { in_flight_bytes_max: IN_FLIGHT_BYTES, ..append::Options::default() };
+        let options = append::Options {
+            in_flight_bytes_max: IN_FLIGHT_BYTES,
+            ..append::Options::default()
+        };
         let Some(producer) = producer else {
             let stream_id = get_stream(client, name, access).await?.stream_id;
             let session = AppendSession::new(client.clone(), options);
-            let plain = Self::Plain { session, stream: name.clone(), stream_id };
+            let plain = Self::Plain {
+                session,
+                stream: name.clone(),
+                stream_id,
+            };
             return Ok((plain, PriorProgress::default()));
         };
         let producer =
@@ -421,13 +463,17 @@ impl Appender {
         // A refused run leaves an empty producer, so it proves nothing that the name is known.
         if producer.next_sequence() == 0 && !is_first_run {
             ensure!(
-                !get_stream(client, name, access).await?.has_forgotten_producers,
+                !get_stream(client, name, access)
+                    .await?
+                    .has_forgotten_producers,
                 "this stream has forgotten old producer names, and this may be one of them; \
                  nothing was appended; if the name is new, pass --first-run"
             );
         }
-        let written =
-            PriorProgress { records: producer.next_sequence(), crc32c: producer.written_crc32c() };
+        let written = PriorProgress {
+            records: producer.next_sequence(),
+            crc32c: producer.written_crc32c(),
+        };
         Ok((Self::ExactlyOnce(producer), written))
     }
 
@@ -435,7 +481,11 @@ impl Appender {
     async fn append(&mut self, records: &Records) -> PendingAppend {
         match self {
             Self::ExactlyOnce(producer) => producer.append(records).await,
-            Self::Plain { session, stream, stream_id } => {
+            Self::Plain {
+                session,
+                stream,
+                stream_id,
+            } => {
                 let request = pb::AppendRequest {
                     stream: stream.to_string(),
                     stream_id: Some(*stream_id),
@@ -624,7 +674,10 @@ impl LineBatcher {
         self.open_bytes = 0;
         let input_bytes = mem::take(&mut self.open_input_bytes);
         let records = Records::encode(&mem::take(&mut self.open))?;
-        Ok(InputBatch { records, input_bytes })
+        Ok(InputBatch {
+            records,
+            input_bytes,
+        })
     }
 }
 
@@ -636,15 +689,25 @@ impl RecordTemplate {
     /// Fails if there are too many headers, or if they are too large in total.
     pub(super) fn new(key: Bytes, headers: Vec<(String, String)>) -> anyhow::Result<Self> {
         let headers = headers.into_iter();
-        let headers = headers.map(|(name, value)| pb::Header { name, value: value.into() });
-        let record = pb::Record { key, value: Bytes::new(), headers: headers.collect() };
+        let headers = headers.map(|(name, value)| pb::Header {
+            name,
+            value: value.into(),
+        });
+        let record = pb::Record {
+            key,
+            value: Bytes::new(),
+            headers: headers.collect(),
+        };
         Records::encode(std::slice::from_ref(&record)).context("--header")?;
         Ok(Self(record))
     }
 
     /// Builds a record with this key and these headers.
     pub(super) fn record(&self, value: Bytes) -> pb::Record {
-        pb::Record { value, ..self.0.clone() }
+        pb::Record {
+            value,
+            ..self.0.clone()
+        }
     }
 
     /// Returns the maximum length of a value that fits into such a record.
@@ -655,13 +718,19 @@ impl RecordTemplate {
             let value = available.saturating_sub(1 + length);
             (length_delimiter_len(value) <= length).then_some(value)
         };
-        (1..=length_delimiter_len(RECORD_BYTES_MAX)).find_map(fits).unwrap_or(0)
+        (1..=length_delimiter_len(RECORD_BYTES_MAX))
+            .find_map(fits)
+            .unwrap_or(0)
     }
 }
 
 /// An empty key is probably an unset shell variable.
 fn require_key(key: Bytes) -> Result<Bytes, &'static str> {
-    if key.is_empty() { Err("the key is empty; leave out --key for no key") } else { Ok(key) }
+    if key.is_empty() {
+        Err("the key is empty; leave out --key for no key")
+    } else {
+        Ok(key)
+    }
 }
 
 /// Parses `NAME=VALUE`.
@@ -670,7 +739,10 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     let header = (name.to_owned(), value.to_owned());
     let record = pb::Record {
         value: Vec::new().into(),
-        headers: vec![pb::Header { name: name.to_owned(), value: value.to_owned().into() }],
+        headers: vec![pb::Header {
+            name: name.to_owned(),
+            value: value.to_owned().into(),
+        }],
         ..pb::Record::default()
     };
     match Records::encode(&[record]) {
@@ -678,9 +750,9 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
         Err(records::Error::HeaderName { .. }) if name.is_empty() => {
             Err("the header name is empty; expected NAME=VALUE".to_owned())
         }
-        Err(records::Error::HeaderName { .. }) => {
-            Err(format!("header name {name:?} is reserved; choose another name"))
-        }
+        Err(records::Error::HeaderName { .. }) => Err(format!(
+            "header name {name:?} is reserved; choose another name"
+        )),
         Err(_) => Err(format!("header {name:?} is too long")),
     }
 }
@@ -698,12 +770,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn name_that_may_be_forgotten_needs_a_confirmation() {
         let writer = FakeWriter::with_streams(&["a"]).await;
-        let options =
-            Options { connect: Arc::new(FakeConnect), ..Options::tcp(writer.addresses()) };
+        let options = Options {
+            connect: Arc::new(FakeConnect),
+            ..Options::tcp(writer.addresses())
+        };
         let client = Client::new(options).unwrap();
         let stream: StreamName = "a".parse().unwrap();
         let open = |name: &'static str, is_first_run: bool| {
-            Appender::open(&client, &stream, Some(name), is_first_run, AccessMethod::Direct)
+            Appender::open(
+                &client,
+                &stream,
+                Some(name),
+                is_first_run,
+                AccessMethod::Direct,
+            )
         };
         open("old", false).await.unwrap();
         writer.change(|state| {
@@ -729,7 +809,9 @@ mod tests {
         let rules = LineRules::new(LineFormat::Text, len_max);
         let written = lines.iter().take(usize::try_from(records).unwrap());
         let crc32c = Records::from_values(written).map_or(0, |written| written.crc32c());
-        let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
+        let input = LineStream::open(InputSource::Lines(lines), rules)
+            .await
+            .unwrap();
         let mut batches = LineBatcher::new(input, template, PriorProgress { records, crc32c });
         let mut all = Vec::new();
         loop {
@@ -750,7 +832,10 @@ mod tests {
         let (batches, end) = collect_batches(vec!["x".to_owned(); 2001], 0).await;
         end.unwrap();
         assert_eq!(record_counts(&batches), [1000, 1000, 1]);
-        assert_eq!(batches.iter().map(|batch| batch.input_bytes).sum::<u64>(), 2 * 2001);
+        assert_eq!(
+            batches.iter().map(|batch| batch.input_bytes).sum::<u64>(),
+            2 * 2001
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -767,17 +852,32 @@ mod tests {
     async fn already_written_records_are_skipped() {
         for (skip, expected) in [(0, vec![3]), (2, vec![1]), (3, vec![]), (4, vec![])] {
             let (batches, end) = collect_batches(vec!["x".to_owned(); 3], skip).await;
-            assert_eq!((record_counts(&batches), end.is_ok()), (expected, skip < 4), "{skip}");
+            assert_eq!(
+                (record_counts(&batches), end.is_ok()),
+                (expected, skip < 4),
+                "{skip}"
+            );
         }
     }
 
     #[test]
     fn invalid_headers_are_rejected() {
-        assert_eq!(parse_header("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
+        assert_eq!(
+            parse_header("a=b=c"),
+            Ok(("a".to_owned(), "b=c".to_owned()))
+        );
         assert_eq!(parse_header("a="), Ok(("a".to_owned(), String::new())));
         assert!(parse_header("=x").unwrap_err().contains("is empty"));
-        assert!(parse_header("pyramid.x=1").unwrap_err().contains("\"pyramid.x\" is reserved"));
-        assert!(parse_header(&format!("a={}", "x".repeat(40_000))).unwrap_err().contains("\"a\""));
+        assert!(
+            parse_header("pyramid.x=1")
+                .unwrap_err()
+                .contains("\"pyramid.x\" is reserved")
+        );
+        assert!(
+            parse_header(&format!("a={}", "x".repeat(40_000)))
+                .unwrap_err()
+                .contains("\"a\"")
+        );
         parse_header("a").unwrap_err();
     }
 

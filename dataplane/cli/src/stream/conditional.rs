@@ -51,9 +51,19 @@ pub(super) async fn append(
     name: &StreamName,
     access: AccessMethod,
 ) -> anyhow::Result<AppendTotals> {
-    let ConditionArgs { unchanged_since, cursor, base, next } = condition;
-    let records = read_all(batches).await.context("no records were appended")?;
-    ensure!(records.is_some() || cursor.is_some(), "the input is empty; nothing was appended");
+    let ConditionArgs {
+        unchanged_since,
+        cursor,
+        base,
+        next,
+    } = condition;
+    let records = read_all(batches)
+        .await
+        .context("no records were appended")?;
+    ensure!(
+        records.is_some() || cursor.is_some(),
+        "the input is empty; nothing was appended"
+    );
     let cursor = cursor.map(|name| pb::CursorUpdate {
         name,
         base: base.unwrap_or_default(),
@@ -62,7 +72,10 @@ pub(super) async fn append(
     });
     let request = pb::AppendRequest {
         stream: name.to_string(),
-        records: records.as_ref().map(|it| it.bytes().clone()).unwrap_or_default(),
+        records: records
+            .as_ref()
+            .map(|it| it.bytes().clone())
+            .unwrap_or_default(),
         records_crc32c: records.as_ref().map(Records::crc32c),
         unchanged_since: unchanged_since.map(|token| token.0.into()),
         cursor,
@@ -107,7 +120,15 @@ fn explain(name: &StreamName, access: AccessMethod, refusal: &pb::Refusal) -> an
             "{message}; repeat this command unchanged, which writes the records at most once; if \
              it is then refused, check with `pyramid stream tail {quoted}` whether they are written"
         ),
-        (_, _, Some(Detail::WaitFor(pb::Position { stream_id, epoch, offset }))) => anyhow!(
+        (
+            _,
+            _,
+            Some(Detail::WaitFor(pb::Position {
+                stream_id,
+                epoch,
+                offset,
+            })),
+        ) => anyhow!(
             "a key may have changed, so nothing was appended; read its records, decide again, and \
              pass --unchanged-since {stream_id}:{epoch}:{offset} or a later position that you have \
              read up to"

@@ -98,7 +98,11 @@ pub(super) async fn create(
             let has_settings =
                 chunk_bytes.is_some() || chunk_age.is_some() || no_default_permissions;
             if has_settings || !permissions.is_empty() {
-                let all = names.iter().map(StreamName::as_str).collect::<Vec<_>>().join(" ");
+                let all = names
+                    .iter()
+                    .map(StreamName::as_str)
+                    .collect::<Vec<_>>()
+                    .join(" ");
                 bail!(
                     "permissions and chunk settings cannot be set by flags on a Kubernetes \
                      cluster; create the stream without them, then run `kubectl edit pstr {all}`"
@@ -118,7 +122,9 @@ pub(super) async fn create(
     };
     let mut refusals = Vec::new();
     for names in names.chunks(CREATE_BATCH_LEN) {
-        let put = admin.put_streams(names.iter().map(request_for).collect()).await;
+        let put = admin
+            .put_streams(names.iter().map(request_for).collect())
+            .await;
         let put = put.context("create streams")?;
         for (name, put) in names.iter().zip(put) {
             let refusal = match put {
@@ -137,7 +143,10 @@ pub(super) async fn create(
                      keep the existing stream"
                 ));
             } else {
-                let found = admin.stream_config(name).await?.and_then(|found| found.stream);
+                let found = admin
+                    .stream_config(name)
+                    .await?
+                    .and_then(|found| found.stream);
                 let info = found.ok_or_else(|| explain_missing(name))?;
                 let exists = format!("stream {name} already exists");
                 ignore_closed(output.print(&exists, &created_json(&info)))?;
@@ -163,7 +172,9 @@ async fn create_objects(
     let cluster = cluster.open().await?;
     let mut refusals = Vec::new();
     for name in names {
-        let created = cluster.create_stream(name, settings, if_not_exists, output).await;
+        let created = cluster
+            .create_stream(name, settings, if_not_exists, output)
+            .await;
         if let Err(error) = ignore_closed(created) {
             refusals.push(format!("{error:#}"));
         }
@@ -178,7 +189,11 @@ pub(crate) struct ErrorList(pub(crate) Vec<String>);
 
 impl ErrorList {
     fn check(errors: Vec<String>) -> anyhow::Result<()> {
-        if errors.is_empty() { Ok(()) } else { Err(Self(errors).into()) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(Self(errors).into())
+        }
     }
 }
 
@@ -188,8 +203,13 @@ pub(crate) async fn get_stream(
     name: &StreamName,
     access: AccessMethod,
 ) -> anyhow::Result<pb::StreamInfo> {
-    let request = pb::GetStreamRequest { stream: name.to_string() };
-    client.get_stream(request).await.map_err(|error| explain(name, access, error))
+    let request = pb::GetStreamRequest {
+        stream: name.to_string(),
+    };
+    client
+        .get_stream(request)
+        .await
+        .map_err(|error| explain(name, access, error))
 }
 
 #[derive(Debug, clap::Args)]
@@ -220,7 +240,10 @@ pub(super) async fn seal(
     } else {
         format!("sealed {name} up to offset {sealed}")
     };
-    output.print(&text, &json!({ "stream": name.as_str(), "sealed_offset": sealed }))
+    output.print(
+        &text,
+        &json!({ "stream": name.as_str(), "sealed_offset": sealed }),
+    )
 }
 
 /// Seals the open chunk and, with `wait`, waits until it is uploaded. Returns the sealed offset.
@@ -231,8 +254,14 @@ pub(crate) async fn seal_stream(
     wait: bool,
 ) -> anyhow::Result<u64> {
     let stream_id = get_stream(client, name, access).await?.stream_id;
-    let request = pb::SealRequest { stream: name.to_string(), stream_id: Some(stream_id) };
-    let sealed = client.seal(request).await.map_err(|error| explain(name, access, error))?;
+    let request = pb::SealRequest {
+        stream: name.to_string(),
+        stream_id: Some(stream_id),
+    };
+    let sealed = client
+        .seal(request)
+        .await
+        .map_err(|error| explain(name, access, error))?;
     let sealed = sealed.sealed_offset;
     if !wait {
         return Ok(sealed);
@@ -284,7 +313,11 @@ pub(super) async fn trim(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let TrimArgs { name, first_offset, yes } = args;
+    let TrimArgs {
+        name,
+        first_offset,
+        yes,
+    } = args;
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let info = get_stream(&client, &name, access).await?;
@@ -294,9 +327,15 @@ pub(super) async fn trim(
         confirm(&trim_question(&info, first_offset)).await?;
     }
     let stream_id = info.stream_id;
-    let request =
-        pb::TrimRequest { stream: name.to_string(), stream_id: Some(stream_id), first_offset };
-    let trimmed = client.trim(request).await.map_err(|error| explain(&name, access, error))?;
+    let request = pb::TrimRequest {
+        stream: name.to_string(),
+        stream_id: Some(stream_id),
+        first_offset,
+    };
+    let trimmed = client
+        .trim(request)
+        .await
+        .map_err(|error| explain(&name, access, error))?;
     let first_offset = trimmed.first_offset;
     output.print(
         &format!(
@@ -309,9 +348,19 @@ pub(super) async fn trim(
 }
 
 fn trim_question(info: &pb::StreamInfo, first_offset: u64) -> String {
-    let before = |offset: u64| offset.min(info.next_offset).saturating_sub(info.first_offset);
-    let (discarded, all) = (before(first_offset), pluralize(before(info.next_offset), "record"));
-    format!("Trim {} to offset {first_offset}, which discards {discarded} of {all}?", info.name)
+    let before = |offset: u64| {
+        offset
+            .min(info.next_offset)
+            .saturating_sub(info.first_offset)
+    };
+    let (discarded, all) = (
+        before(first_offset),
+        pluralize(before(info.next_offset), "record"),
+    );
+    format!(
+        "Trim {} to offset {first_offset}, which discards {discarded} of {all}?",
+        info.name
+    )
 }
 
 #[derive(Debug, clap::Args)]
@@ -342,13 +391,24 @@ pub(super) async fn remove(
     let target = match backend.resolve()? {
         Backend::Writer(target) => target,
         Backend::Cluster(cluster) => {
-            return cluster.open().await?.remove_stream(&name, yes, output).await;
+            return cluster
+                .open()
+                .await?
+                .remove_stream(&name, yes, output)
+                .await;
         }
     };
     let mut admin = target.admin().await?;
-    let found = admin.stream_config(&name).await?.and_then(|found| found.stream);
-    let pb::StreamInfo { stream_id, first_offset, next_offset, .. } =
-        found.ok_or_else(|| explain_missing(&name))?;
+    let found = admin
+        .stream_config(&name)
+        .await?
+        .and_then(|found| found.stream);
+    let pb::StreamInfo {
+        stream_id,
+        first_offset,
+        next_offset,
+        ..
+    } = found.ok_or_else(|| explain_missing(&name))?;
     if !yes {
         let records = pluralize(next_offset.saturating_sub(first_offset), "record");
         confirm(&format!("Remove {name}, which discards {records}?")).await?;
@@ -367,8 +427,9 @@ pub(super) async fn remove(
             pluralize(remaining, "object")
         ),
     };
-    let mut sentences =
-        vec![format!("removed stream {name}; its records are no longer readable, and {objects}")];
+    let mut sentences = vec![format!(
+        "removed stream {name}; its records are no longer readable, and {objects}"
+    )];
     // Records that are in no chunk yet are in the archive.
     if next_offset > 0 {
         sentences.push(undo_hint(name.as_str()));
@@ -404,26 +465,36 @@ pub(super) async fn list(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let ListArgs { prefix, all_namespaces } = args;
+    let ListArgs {
+        prefix,
+        all_namespaces,
+    } = args;
     let (streams, errors) = match backend.resolve()? {
         Backend::Writer(target) => (target.list_streams(&prefix).await?, Vec::new()),
         Backend::Cluster(cluster) if all_namespaces => {
             cluster.open().await?.list_all_streams(&prefix).await?
         }
-        Backend::Cluster(cluster) => {
-            (cluster.open().await?.list_streams(&prefix).await?, Vec::new())
-        }
+        Backend::Cluster(cluster) => (
+            cluster.open().await?.list_streams(&prefix).await?,
+            Vec::new(),
+        ),
     };
     let heading = ["NAME", "FIRST", "NEXT", "CHUNKS", "SHIPPED", "UNSHIPPED"];
     let rows: Vec<_> = streams.iter().map(table_row).collect();
-    output.print_all(format_table(1, &heading, &rows), streams.iter().map(to_json))?;
+    output.print_all(
+        format_table(1, &heading, &rows),
+        streams.iter().map(to_json),
+    )?;
     ErrorList::check(errors)
 }
 
 fn table_row(info: &pb::StreamInfo) -> Vec<String> {
     let closed = if info.closed { " (closed)" } else { "" };
     vec![
-        format!("{}{closed}", truncate_with_ellipsis(&info.name, NAME_CHARS_MAX)),
+        format!(
+            "{}{closed}",
+            truncate_with_ellipsis(&info.name, NAME_CHARS_MAX)
+        ),
         info.first_offset.to_string(),
         info.next_offset.to_string(),
         info.chunk_count.to_string(),
@@ -464,14 +535,25 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         time_ms => format_time(time_ms),
     };
     let cursors = if info.has_lost_cursors {
-        format!("{}; the others were lost, so {LOST_ADVICE}", info.cursor_count)
+        format!(
+            "{}; the others were lost, so {LOST_ADVICE}",
+            info.cursor_count
+        )
     } else {
         info.cursor_count.to_string()
     };
     let rows = [
         ("name", info.name.clone()),
         ("id", info.stream_id.to_string()),
-        ("state", if info.closed { "closed for appends" } else { "open" }.to_owned()),
+        (
+            "state",
+            if info.closed {
+                "closed for appends"
+            } else {
+                "open"
+            }
+            .to_owned(),
+        ),
         ("epoch", info.epoch.to_string()),
         ("first offset", info.first_offset.to_string()),
         ("next offset", info.next_offset.to_string()),
@@ -479,15 +561,31 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
         ("producers", info.producer_count.to_string()),
         ("cursors", cursors),
         ("shipped", format!("up to offset {}", info.shipped_offset)),
-        ("chunks", format!("{}, {}", info.chunk_count, format_bytes(info.shipped_bytes))),
+        (
+            "chunks",
+            format!("{}, {}", info.chunk_count, format_bytes(info.shipped_bytes)),
+        ),
         ("unshipped", format_bytes(info.unshipped_bytes)),
-        ("chunk size", or_default(settings.chunk_bytes, format_bytes(settings.chunk_bytes))),
-        ("chunk age", or_default(settings.chunk_age_ms, format!("{} ms", settings.chunk_age_ms))),
+        (
+            "chunk size",
+            or_default(settings.chunk_bytes, format_bytes(settings.chunk_bytes)),
+        ),
+        (
+            "chunk age",
+            or_default(
+                settings.chunk_age_ms,
+                format!("{} ms", settings.chunk_age_ms),
+            ),
+        ),
         ("retention", retention_text(&settings)),
     ];
     let lost = super::loss::describe(info).map(|text| ("lost", text));
-    let accepted = (info.accepted_lost_records > 0)
-        .then(|| ("accepted loss", pluralize(info.accepted_lost_records, "record")));
+    let accepted = (info.accepted_lost_records > 0).then(|| {
+        (
+            "accepted loss",
+            pluralize(info.accepted_lost_records, "record"),
+        )
+    });
     rows.iter()
         .chain(&lost)
         .chain(&accepted)
@@ -579,11 +677,17 @@ pub(super) async fn set_retention(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let SetRetentionArgs { name, retention, forever } = args;
+    let SetRetentionArgs {
+        name,
+        retention,
+        forever,
+    } = args;
     let is_limited = retention.max_age.is_some() || retention.max_bytes.is_some();
     if !is_limited && !forever {
         let advice = "specify --max-age, --max-bytes or both, or --forever";
-        bail!(UsageError(format!("no retention limit was given; {advice}")));
+        bail!(UsageError(format!(
+            "no retention limit was given; {advice}"
+        )));
     }
     let change = |settings: &mut pb::StreamSettings| {
         settings.retention_ms = retention.age_ms();
@@ -598,7 +702,14 @@ pub(super) async fn set_retention(
         Backend::Cluster(cluster) => {
             let mut settings = pb::StreamSettings::default();
             change(&mut settings);
-            (cluster.open().await?.set_retention(&name, &settings).await?, settings)
+            (
+                cluster
+                    .open()
+                    .await?
+                    .set_retention(&name, &settings)
+                    .await?,
+                settings,
+            )
         }
     };
     output.print(
@@ -647,7 +758,12 @@ mod tests {
     #[test]
     fn trim_question_counts_only_retained_records() {
         let name = "orders".to_owned();
-        let info = pb::StreamInfo { name, first_offset: 10, next_offset: 15, ..Default::default() };
+        let info = pb::StreamInfo {
+            name,
+            first_offset: 10,
+            next_offset: 15,
+            ..Default::default()
+        };
         for (offset, count) in [(9, 0), (10, 0), (11, 1), (15, 5), (16, 5)] {
             assert_eq!(
                 trim_question(&info, offset),

@@ -154,17 +154,31 @@ async fn list(args: ListArgs, backend: Backend, output: &mut Output) -> anyhow::
         // A reader has no access to the Admin service, and an administrator may have no permission.
         Backend::Writer(target) => match CursorClient::writer(&target, args.stream.clone()).await {
             Ok(stream) => stream,
-            Err(error) => CursorClient::admin(&target, args.stream).await.map_err(|_| error)?,
+            Err(error) => CursorClient::admin(&target, args.stream)
+                .await
+                .map_err(|_| error)?,
         },
         cluster @ Backend::Cluster(_) => CursorClient::open(cluster, args.stream).await?,
     };
     let cursors = stream.list().await?;
     if stream.has_lost_cursors {
-        print_notice(&format!("{} has lost its cursors, so {LOST_ADVICE}", stream.name));
+        print_notice(&format!(
+            "{} has lost its cursors, so {LOST_ADVICE}",
+            stream.name
+        ));
     }
     let row = |cursor: &pb::Cursor| {
-        let owner = if cursor.owner.is_empty() { "-" } else { cursor.owner.as_str() };
-        vec![cursor.name.clone(), cursor.value.clone(), owner.into(), format_time(cursor.time_ms)]
+        let owner = if cursor.owner.is_empty() {
+            "-"
+        } else {
+            cursor.owner.as_str()
+        };
+        vec![
+            cursor.name.clone(),
+            cursor.value.clone(),
+            owner.into(),
+            format_time(cursor.time_ms),
+        ]
     };
     let rows: Vec<Vec<String>> = cursors.iter().map(row).collect();
     let table = format_table(3, &["NAME", "VALUE", "OWNER", "CHANGED"], &rows);
@@ -172,34 +186,62 @@ async fn list(args: ListArgs, backend: Backend, output: &mut Output) -> anyhow::
 }
 
 pub(crate) fn to_json(cursor: &pb::Cursor) -> Value {
-    let pb::Cursor { name, value, owner, time_ms } = cursor;
+    let pb::Cursor {
+        name,
+        value,
+        owner,
+        time_ms,
+    } = cursor;
     json!({ "name": name, "value": value, "owner": owner, "time_ms": time_ms })
 }
 
 async fn set(args: SetArgs, backend: Backend, output: &mut Output) -> anyhow::Result<()> {
-    let SetArgs { stream, name, value, owner, file, yes } = args;
+    let SetArgs {
+        stream,
+        name,
+        value,
+        owner,
+        file,
+        yes,
+    } = args;
     let changes = match file {
         Some(file) => read_file(&file).with_context(|| format!("read {}", file.display()))?,
-        None => vec![pb::SetCursor { name: name.unwrap_or_default(), value, owner: None }],
+        None => vec![pb::SetCursor {
+            name: name.unwrap_or_default(),
+            value,
+            owner: None,
+        }],
     };
     let mut stream = CursorClient::open(backend, stream).await?;
     let owner = owner.map(|owner| stream.resolve_owner(owner)).transpose()?;
     let stored = stream.list().await?;
     let replaced = check_changes(&stored, &changes)?;
     if let Some(first) = replaced.first().filter(|_| !yes) {
-        let more = if replaced.len() > 1 { ", and more values" } else { "" };
-        confirm(&format!("Change {first}{more}? Its producer repeats or leaves out input."))
-            .await?;
+        let more = if replaced.len() > 1 {
+            ", and more values"
+        } else {
+            ""
+        };
+        confirm(&format!(
+            "Change {first}{more}? Its producer repeats or leaves out input."
+        ))
+        .await?;
     }
     let mut changed = 0;
     for change in changes {
         let action = format!("set cursor {} of {}", change.name, stream.name);
-        let change = pb::SetCursor { owner: owner.clone().or(change.owner), ..change };
+        let change = pb::SetCursor {
+            owner: owner.clone().or(change.owner),
+            ..change
+        };
         stream.change(Change::Set(change)).await.context(action)?;
         changed += 1;
     }
     let text = format!("set {} of {}", pluralize(changed, "cursor"), stream.name);
-    output.print(&text, &json!({ "stream": stream.name.as_str(), "changed_cursor_count": changed }))
+    output.print(
+        &text,
+        &json!({ "stream": stream.name.as_str(), "changed_cursor_count": changed }),
+    )
 }
 
 /// Checks the changes before any is made, and describes those that replace a value.
@@ -211,7 +253,10 @@ fn check_changes(stored: &[pb::Cursor], changes: &[pb::SetCursor]) -> anyhow::Re
             .and_then(|()| value.as_deref().map_or(Ok(()), validate_value))
             .map_err(|refusal| anyhow!("{}; nothing was changed", refusal.message))?;
         let old = stored.get(name).copied();
-        ensure!(old.is_some() || value.is_some(), "cursor {name:?} is new, so it needs a value");
+        ensure!(
+            old.is_some() || value.is_some(),
+            "cursor {name:?} is new, so it needs a value"
+        );
         if let Some((old, new)) = old.zip(value.as_ref()).filter(|(old, new)| old != new) {
             replaced.push(format!("{name} from {old} to {new}"));
         }
@@ -232,10 +277,17 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<pb::SetCursor>> {
     for line in serde_json::Deserializer::from_str(&text).into_iter::<CursorLine>() {
         let CursorLine { name, value, owner } =
             line.context("expected the output of `pyramid stream cursor ls --output json`")?;
-        changes.push(pb::SetCursor { name, value: Some(value), owner });
+        changes.push(pb::SetCursor {
+            name,
+            value: Some(value),
+            owner,
+        });
     }
     // A filter that matched nothing would let the producers start again.
-    ensure!(!changes.is_empty(), "it has no cursors; if the old stream had none, skip this step");
+    ensure!(
+        !changes.is_empty(),
+        "it has no cursors; if the old stream had none, skip this step"
+    );
     Ok(changes)
 }
 
@@ -244,7 +296,9 @@ async fn remove(args: RemoveArgs, backend: Backend, output: &mut Output) -> anyh
     let mut stream = CursorClient::open(backend, stream).await?;
     let stored = stream.list().await?;
     ensure!(
-        stored.iter().any(|it| it.name == name || without_shard(&it.name) == name),
+        stored
+            .iter()
+            .any(|it| it.name == name || without_shard(&it.name) == name),
         "{} has no cursor {name:?}; nothing was removed",
         stream.name
     );
@@ -254,11 +308,22 @@ async fn remove(args: RemoveArgs, backend: Backend, output: &mut Output) -> anyh
         } else {
             "its relay halts until you set it again"
         };
-        confirm(&format!("Remove cursor {name} of {}, so that {effect}?", stream.name)).await?;
+        confirm(&format!(
+            "Remove cursor {name} of {}, so that {effect}?",
+            stream.name
+        ))
+        .await?;
     }
     let removed = stream.change(Change::Remove(name)).await?;
-    let text = format!("removed {} from {}", pluralize(removed, "cursor"), stream.name);
-    output.print(&text, &json!({ "stream": stream.name.as_str(), "removed_cursor_count": removed }))
+    let text = format!(
+        "removed {} from {}",
+        pluralize(removed, "cursor"),
+        stream.name
+    );
+    output.print(
+        &text,
+        &json!({ "stream": stream.name.as_str(), "removed_cursor_count": removed }),
+    )
 }
 
 async fn allow_new(args: AllowArgs, backend: Backend, output: &mut Output) -> anyhow::Result<()> {
@@ -306,15 +371,28 @@ impl CursorClient {
 
     async fn admin(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
         let mut admin = target.admin().await?;
-        let found = admin.stream_config(&name).await?.and_then(|found| found.stream);
-        let has_lost_cursors = found.ok_or_else(|| explain_missing(&name))?.has_lost_cursors;
-        Ok(Self { name, has_lost_cursors, service: CursorService::Admin(Box::new(admin)) })
+        let found = admin
+            .stream_config(&name)
+            .await?
+            .and_then(|found| found.stream);
+        let has_lost_cursors = found
+            .ok_or_else(|| explain_missing(&name))?
+            .has_lost_cursors;
+        Ok(Self {
+            name,
+            has_lost_cursors,
+            service: CursorService::Admin(Box::new(admin)),
+        })
     }
 
     async fn writer(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
         let (access, client) = (target.access(), target.client().await?);
         let has_lost_cursors = get_stream(&client, &name, access).await?.has_lost_cursors;
-        Ok(Self { name, has_lost_cursors, service: CursorService::Writer(client, access) })
+        Ok(Self {
+            name,
+            has_lost_cursors,
+            service: CursorService::Writer(client, access),
+        })
     }
 
     /// Expands a short name of `pyramid dev`. An empty owner stays empty.
@@ -342,13 +420,17 @@ impl CursorClient {
 
     /// Returns the number of cursors that were set or removed.
     async fn change(&mut self, change: Change) -> anyhow::Result<u64> {
-        let request =
-            pb::ChangeCursorsRequest { stream: self.name.to_string(), change: Some(change) };
+        let request = pb::ChangeCursorsRequest {
+            stream: self.name.to_string(),
+            change: Some(change),
+        };
         match &mut self.service {
             CursorService::Admin(admin) => admin.change_cursors(request).await,
             CursorService::Writer(client, access) => {
                 let response = client.change_cursors(request).await;
-                Ok(response.map_err(|error| explain(&self.name, *access, error))?.changed)
+                Ok(response
+                    .map_err(|error| explain(&self.name, *access, error))?
+                    .changed)
             }
         }
     }

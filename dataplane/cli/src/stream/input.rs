@@ -125,7 +125,9 @@ impl LineStream {
         let read: Box<dyn FnOnce() + Send> = match source {
             InputSource::Lines(lines) => {
                 // Arguments are few and already in memory, so they are validated here.
-                let lines = (1..).zip(lines).filter(|(_, line)| !rules.skips(line.as_bytes()));
+                let lines = (1..)
+                    .zip(lines)
+                    .filter(|(_, line)| !rules.skips(line.as_bytes()));
                 let lines = lines.map(|(number, line)| rules.parse_line(number, line.into()));
                 let lines = lines.collect::<anyhow::Result<_>>()?;
                 Box::new(move || drop(sender.blocking_send(Ok(InputEvent::Lines(lines)))))
@@ -151,7 +153,10 @@ impl LineStream {
         // The thread exits at the end of the input or when the receiver is dropped. `main` does not
         // wait for it.
         drop(tokio::task::spawn_blocking(read));
-        Ok(Self { messages, unfinished: None })
+        Ok(Self {
+            messages,
+            unfinished: None,
+        })
     }
 
     /// Returns the next block of lines. This method is cancel safe.
@@ -216,9 +221,17 @@ fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
 impl LineRules {
     /// Returns the rules for values of at most `value_len_max` bytes.
     pub(crate) fn new(format: LineFormat, value_len_max: usize) -> Self {
-        let len_max =
-            if format == LineFormat::Records { RECORD_LINE_LEN_MAX } else { value_len_max };
-        Self { format, len_max, needs_newline: false, key_field: None }
+        let len_max = if format == LineFormat::Records {
+            RECORD_LINE_LEN_MAX
+        } else {
+            value_len_max
+        };
+        Self {
+            format,
+            len_max,
+            needs_newline: false,
+            key_field: None,
+        }
     }
 
     fn is_json(&self) -> bool {
@@ -241,19 +254,29 @@ impl LineRules {
         }
         if is_cut {
             let max = self.len_max;
-            return Err(anyhow!("line {number} is too long; a record holds at most {max} bytes"));
+            return Err(anyhow!(
+                "line {number} is too long; a record holds at most {max} bytes"
+            ));
         }
         if self.is_json()
             && let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&line)
         {
             let (reason, column) = (without_location(&error), error.column());
-            return Err(anyhow!("line {number} is not JSON: {reason}, at column {column}"));
+            return Err(anyhow!(
+                "line {number} is not JSON: {reason}, at column {column}"
+            ));
         }
         let input_len = line.len() + 1;
-        let pb::Record { key, value, headers } = match self.format {
-            LineFormat::Binary | LineFormat::Text | LineFormat::Json => {
-                pb::Record { key: self.key_of(number, &line)?, value: line, headers: Vec::new() }
-            }
+        let pb::Record {
+            key,
+            value,
+            headers,
+        } = match self.format {
+            LineFormat::Binary | LineFormat::Text | LineFormat::Json => pb::Record {
+                key: self.key_of(number, &line)?,
+                value: line,
+                headers: Vec::new(),
+            },
             LineFormat::Records => parse_record(&line).map_err(|error| {
                 anyhow!(
                     "line {number} is not a record as `pyramid stream read --output json` prints \
@@ -262,17 +285,31 @@ impl LineRules {
                 )
             })?,
         };
-        Ok(InputLine { number, key, value, headers, input_len })
+        Ok(InputLine {
+            number,
+            key,
+            value,
+            headers,
+            input_len,
+        })
     }
 
     /// Returns the key in the line's `key_field`, and checks that the record has room for it.
     fn key_of(&self, number: u64, line: &[u8]) -> anyhow::Result<Bytes> {
-        let Some(field) = &self.key_field else { return Ok(Bytes::new()) };
+        let Some(field) = &self.key_field else {
+            return Ok(Bytes::new());
+        };
         let key = key::from_field(line, field)
             .with_context(|| format!("line {number} has no valid key in the field {field:?}"))?;
-        let only_key = pb::Record { key, ..pb::Record::default() };
+        let only_key = pb::Record {
+            key,
+            ..pb::Record::default()
+        };
         let max = self.len_max.saturating_sub(only_key.encoded_len());
-        ensure!(line.len() <= max, "line {number} is too long; a record holds at most {max} bytes");
+        ensure!(
+            line.len() <= max,
+            "line {number} is too long; a record holds at most {max} bytes"
+        );
         Ok(only_key.key)
     }
 }
@@ -286,7 +323,10 @@ fn parse_record(line: &[u8]) -> anyhow::Result<pb::Record> {
 /// Strips the JSON parser's line number, which is always 1 and would be confusing.
 fn without_location(error: &impl ToString) -> String {
     let error = error.to_string();
-    error.split_once(" at line ").map_or(error.as_str(), |(reason, _)| reason).to_owned()
+    error
+        .split_once(" at line ")
+        .map_or(error.as_str(), |(reason, _)| reason)
+        .to_owned()
 }
 
 struct LineSplitter<R> {
@@ -300,7 +340,12 @@ struct LineSplitter<R> {
 impl<R: Read> LineSplitter<R> {
     fn new(input: R, rules: LineRules) -> Self {
         let input = BufReader::with_capacity(BLOCK_LEN, input);
-        Self { input, rules, number: 0, unfinished: None }
+        Self {
+            input,
+            rules,
+            number: 0,
+            unfinished: None,
+        }
     }
 
     /// Waits for one line and returns it with all further buffered lines. Also returns the final
@@ -326,12 +371,18 @@ impl<R: Read> LineSplitter<R> {
     }
 
     fn read_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let LineRules { len_max, needs_newline, .. } = self.rules;
+        let LineRules {
+            len_max,
+            needs_newline,
+            ..
+        } = self.rules;
         let json = self.rules.is_json();
         let mut value = Vec::new();
         // Read just enough to detect a line that is too long.
         let read_max = u64::try_from(len_max.saturating_add(FRAMING_LEN_MAX)).unwrap_or(u64::MAX);
-        let read = (&mut self.input).take(read_max).read_until(b'\n', &mut value)?;
+        let read = (&mut self.input)
+            .take(read_max)
+            .read_until(b'\n', &mut value)?;
         if read == 0 {
             return Ok(None);
         }
@@ -363,7 +414,14 @@ mod tests {
     const LEN_MAX: usize = 24;
 
     fn rules(json: bool) -> LineRules {
-        LineRules::new(if json { LineFormat::Json } else { LineFormat::Text }, LEN_MAX)
+        LineRules::new(
+            if json {
+                LineFormat::Json
+            } else {
+                LineFormat::Text
+            },
+            LEN_MAX,
+        )
     }
 
     /// Returns the lines of the input and its final result.
@@ -386,16 +444,29 @@ mod tests {
     fn line(number: u64, value: &[u8]) -> InputLine {
         let input_len = value.len() + 1;
         let (key, value) = (Bytes::new(), Bytes::copy_from_slice(value));
-        InputLine { number, key, value, headers: Vec::new(), input_len }
+        InputLine {
+            number,
+            key,
+            value,
+            headers: Vec::new(),
+            input_len,
+        }
     }
 
     #[test]
     fn empty_and_unterminated_lines_are_records() {
         assert_eq!(lines(b"", false), (vec![], Ok(())));
         assert_eq!(lines(b"\n", false), (vec![line(1, b"")], Ok(())));
-        let expected =
-            vec![line(1, b"a"), line(2, b""), line(3, b"longer than a block\r"), line(4, b"last")];
-        assert_eq!(lines(b"a\n\nlonger than a block\r\nlast", false), (expected, Ok(())));
+        let expected = vec![
+            line(1, b"a"),
+            line(2, b""),
+            line(3, b"longer than a block\r"),
+            line(4, b"last"),
+        ];
+        assert_eq!(
+            lines(b"a\n\nlonger than a block\r\nlast", false),
+            (expected, Ok(()))
+        );
     }
 
     #[test]
@@ -421,7 +492,10 @@ mod tests {
         for (bad, reason) in cases {
             let input = format!("{{}}\n{bad}\n{{}}");
             let error = format!("line 2 is not JSON: {reason}");
-            assert_eq!(lines(input.as_bytes(), true), (vec![line(1, b"{}")], Err(error)));
+            assert_eq!(
+                lines(input.as_bytes(), true),
+                (vec![line(1, b"{}")], Err(error))
+            );
             assert_eq!(lines(input.as_bytes(), false).1, Ok(()));
         }
     }
@@ -430,7 +504,10 @@ mod tests {
     async fn json_mode_skips_blank_lines() {
         for blank in ["", "\r", " \t"] {
             let input = format!("{blank}\n1\n{blank}\n2\n{blank}\n{blank}");
-            assert_eq!(lines(input.as_bytes(), true), (vec![line(2, b"1"), line(4, b"2")], Ok(())));
+            assert_eq!(
+                lines(input.as_bytes(), true),
+                (vec![line(2, b"1"), line(4, b"2")], Ok(()))
+            );
             let arguments = InputSource::Lines(vec![blank.to_owned(), "1".to_owned()]);
             let mut input = LineStream::open(arguments, rules(true)).await.unwrap();
             assert_eq!(input.next().await.unwrap().unwrap(), [line(2, b"1")]);
@@ -449,7 +526,11 @@ mod tests {
         assert_eq!(lines(input.as_bytes(), true), (expected, Ok(())));
         // Without JSON mode, the bytes are kept and reported as anomalies.
         let (plain, _) = lines(b"\xef\xbb\xbfa\nb\r\nc\n", false);
-        let anomalies = ["starts with a byte order mark", "ends with a carriage return"].map(Some);
+        let anomalies = [
+            "starts with a byte order mark",
+            "ends with a carriage return",
+        ]
+        .map(Some);
         assert_eq!(
             plain.iter().map(InputLine::anomaly).collect::<Vec<_>>(),
             [anomalies[0], anomalies[1], None]
@@ -458,7 +539,10 @@ mod tests {
 
     #[test]
     fn key_from_a_field_needs_room_in_the_record() {
-        let rules = LineRules { key_field: Some("k".to_owned()), ..rules(true) };
+        let rules = LineRules {
+            key_field: Some("k".to_owned()),
+            ..rules(true)
+        };
         let parse = |len: usize| rules.parse_line(1, format!("{:len$}", r#"{"k":"ab"}"#).into());
         // The key takes 4 bytes.
         assert_eq!(parse(LEN_MAX - 4).unwrap().key, "ab");
@@ -470,9 +554,17 @@ mod tests {
     fn input_that_is_not_text_yields_no_line() {
         let read =
             |input, format| LineSplitter::new(input, LineRules::new(format, LEN_MAX)).read_block();
-        for input in [&b"\x1f\x8b\x08\n"[..], b"a\0\n\0", b"%PDF-1.4\n%\xe2\xe3\n", b"caf\xe9\n"] {
+        for input in [
+            &b"\x1f\x8b\x08\n"[..],
+            b"a\0\n\0",
+            b"%PDF-1.4\n%\xe2\xe3\n",
+            b"caf\xe9\n",
+        ] {
             let (taken, end) = read(input, LineFormat::Text);
-            assert!(taken.is_empty() && end.unwrap().unwrap_err().is::<NotText>(), "{input:?}");
+            assert!(
+                taken.is_empty() && end.unwrap().unwrap_err().is::<NotText>(),
+                "{input:?}"
+            );
             assert!(!read(input, LineFormat::Binary).0.is_empty());
         }
         let error = lines("é".repeat(LEN_MAX).as_bytes(), false).1.unwrap_err();
@@ -484,8 +576,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = || InputSource::File(file.path().to_owned());
         let take_all = async |needs_newline: bool| {
-            let mut input =
-                LineStream::open(path(), LineRules { needs_newline, ..rules(true) }).await?;
+            let mut input = LineStream::open(
+                path(),
+                LineRules {
+                    needs_newline,
+                    ..rules(true)
+                },
+            )
+            .await?;
             let mut all = Vec::new();
             while let Some(lines) = input.next().await {
                 all.extend(lines?);
@@ -494,7 +592,10 @@ mod tests {
         };
         file.as_file().write_all(b"{\"n\":1}\n{\"n\":").unwrap();
         let first = line(1, b"{\"n\":1}");
-        assert_eq!(take_all(true).await.unwrap(), (vec![first.clone()], Some(2)));
+        assert_eq!(
+            take_all(true).await.unwrap(),
+            (vec![first.clone()], Some(2))
+        );
         take_all(false).await.unwrap_err();
         file.as_file().write_all(b"2}\n").unwrap();
         let both = vec![first, line(2, b"{\"n\":2}")];

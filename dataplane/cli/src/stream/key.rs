@@ -13,7 +13,10 @@ pub(super) fn flag_parser() -> impl TypedValueParser<Value = Bytes> {
 
 fn check_len(key: Vec<u8>) -> anyhow::Result<Bytes> {
     let len = key.len();
-    ensure!(len <= KEY_BYTES_MAX, "the key has {len} bytes, but the limit is {KEY_BYTES_MAX}");
+    ensure!(
+        len <= KEY_BYTES_MAX,
+        "the key has {len} bytes, but the limit is {KEY_BYTES_MAX}"
+    );
     Ok(key.into())
 }
 
@@ -24,11 +27,23 @@ fn check_len(key: Vec<u8>) -> anyhow::Result<Bytes> {
 /// fraction, which has many spellings.
 pub(super) fn from_field(json: &[u8], field: &str) -> anyhow::Result<Bytes> {
     let json: Value = serde_json::from_slice(json)?;
-    let nested = || field.split('.').try_fold(&json, |parent, name| parent.get(name));
-    let value = json.get(field).or_else(nested).context("the field is missing")?;
+    let nested = || {
+        field
+            .split('.')
+            .try_fold(&json, |parent, name| parent.get(name))
+    };
+    let value = json
+        .get(field)
+        .or_else(nested)
+        .context("the field is missing")?;
     let digits = (value.is_i64() || value.is_u64()).then(|| value.to_string());
-    let key = digits.or_else(|| value.as_str().map(str::to_owned)).unwrap_or_default();
-    ensure!(!key.is_empty(), "expected a string that is not empty, or a 64-bit integer");
+    let key = digits
+        .or_else(|| value.as_str().map(str::to_owned))
+        .unwrap_or_default();
+    ensure!(
+        !key.is_empty(),
+        "expected a string that is not empty, or a 64-bit integer"
+    );
     check_len(key.into_bytes())
 }
 
@@ -45,10 +60,24 @@ mod tests {
         ] {
             assert_eq!(from_field(json.as_bytes(), "a.b").unwrap(), expected);
         }
-        for value in ["null", "\"\"", "1.0", "18446744073709551616", "true", "[1]", "{}"] {
-            assert!(from_field(format!("{{\"a\":{value}}}").as_bytes(), "a").is_err(), "{value}");
+        for value in [
+            "null",
+            "\"\"",
+            "1.0",
+            "18446744073709551616",
+            "true",
+            "[1]",
+            "{}",
+        ] {
+            assert!(
+                from_field(format!("{{\"a\":{value}}}").as_bytes(), "a").is_err(),
+                "{value}"
+            );
         }
-        assert_eq!(from_field(b"[1]", "a").unwrap_err().to_string(), "the field is missing");
+        assert_eq!(
+            from_field(b"[1]", "a").unwrap_err().to_string(),
+            "the field is missing"
+        );
     }
 
     #[test]
@@ -57,6 +86,9 @@ mod tests {
             |len: usize| from_field(format!("{{\"a\":\"{}\"}}", "k".repeat(len)).as_bytes(), "a");
         assert_eq!(key(KEY_BYTES_MAX).unwrap().len(), KEY_BYTES_MAX);
         let error = key(KEY_BYTES_MAX + 1).unwrap_err();
-        assert_eq!(error.to_string(), "the key has 257 bytes, but the limit is 256");
+        assert_eq!(
+            error.to_string(),
+            "the key has 257 bytes, but the limit is 256"
+        );
     }
 }

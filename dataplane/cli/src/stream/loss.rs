@@ -54,8 +54,10 @@ pub(super) async fn accept(
         stream_id: Some(info.stream_id),
         lost_records: info.lost_records,
     };
-    let response =
-        client.accept_loss(request).await.map_err(|error| explain(&name, access, error))?;
+    let response = client
+        .accept_loss(request)
+        .await
+        .map_err(|error| explain(&name, access, error))?;
     ensure!(
         response.lost_records == 0,
         "nothing was accepted, because the number of lost records has changed to {}; run the \
@@ -67,6 +69,9 @@ pub(super) async fn accept(
 
 /// Describes the known losses of a stream that are not accepted, if it has any.
 pub(super) fn describe(info: &pb::StreamInfo) -> Option<String> {
-    let (records, first) = (pluralize(info.lost_records, "record"), info.first_lost_offset);
+    let (records, first) = (
+        pluralize(info.lost_records, "record"),
+        info.first_lost_offset,
+    );
     (info.lost_records > 0).then(|| format!("{records} in total, the first at offset {first}"))
 }

@@ -63,7 +63,10 @@ impl OffsetArg {
             Self::Position(position) if position.epoch < epoch => position,
             Self::Position(_) | Self::Offset(_) => return self,
         };
-        let end = Position { offset: Offset::new(self.get().saturating_add(records)), ..position };
+        let end = Position {
+            offset: Offset::new(self.get().saturating_add(records)),
+            ..position
+        };
         let give_up_after = Some(DISCONNECT_TIMEOUT);
         let options = Options {
             max_records: 1,
@@ -72,7 +75,13 @@ impl OffsetArg {
         };
         let mut reader = Reader::new(client.clone(), options);
         while let Some(Ok(event)) = reader.next().await {
-            if matches!(event, ReadEvent::Started { is_stale: false, .. }) {
+            if matches!(
+                event,
+                ReadEvent::Started {
+                    is_stale: false,
+                    ..
+                }
+            ) {
                 return Self::Position(Position { epoch, ..position });
             }
         }
@@ -83,7 +92,11 @@ impl OffsetArg {
     pub(crate) fn resolve(self, stream_id: u64, epoch: u32) -> anyhow::Result<u64> {
         let offset = self.get();
         ensure!(
-            self.matches(pb::Position { stream_id, epoch, offset }),
+            self.matches(pb::Position {
+                stream_id,
+                epoch,
+                offset
+            }),
             "the position is not in the current stream and epoch, where this offset may be another \
              record; check the record at {stream_id}:{epoch}:{offset}, and pass that position"
         );
@@ -110,8 +123,14 @@ mod tests {
         writer.simulate_data_loss("a", 2);
         writer.append("a", &["new", "new"]);
         let options = connection::Options::tcp(writer.addresses());
-        let options = connection::Options { connect: Arc::new(FakeConnect), ..options };
-        let (client, stream) = (Client::new(options).unwrap(), "a".parse::<StreamName>().unwrap());
+        let options = connection::Options {
+            connect: Arc::new(FakeConnect),
+            ..options
+        };
+        let (client, stream) = (
+            Client::new(options).unwrap(),
+            "a".parse::<StreamName>().unwrap(),
+        );
         for (text, records, expected) in [
             ("1:1:1", 1, Some(1)),
             ("1:1:2", 1, None),
@@ -119,8 +138,11 @@ mod tests {
             ("1:1:3", 0, None),
             ("9:1:1", 0, None),
         ] {
-            let arg =
-                text.parse::<OffsetArg>().unwrap().in_epoch(&client, &stream, 2, records).await;
+            let arg = text
+                .parse::<OffsetArg>()
+                .unwrap()
+                .in_epoch(&client, &stream, 2, records)
+                .await;
             assert_eq!(arg.resolve(1, 2).ok(), expected, "{text} {records}");
         }
     }
@@ -128,7 +150,10 @@ mod tests {
     #[test]
     fn position_needs_its_stream_and_epoch() {
         let resolve = |text: &str| text.parse::<OffsetArg>().unwrap().resolve(7, 2).ok();
-        assert_eq!(["5", "7:2:5", "7:1:5", "8:2:5"].map(resolve), [Some(5), Some(5), None, None]);
+        assert_eq!(
+            ["5", "7:2:5", "7:1:5", "8:2:5"].map(resolve),
+            [Some(5), Some(5), None, None]
+        );
         for text in ["", "-1", "7:5", "0:2:5"] {
             assert!(text.parse::<OffsetArg>().is_err(), "{text}");
         }

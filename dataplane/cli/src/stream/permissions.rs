@@ -85,8 +85,9 @@ impl PermissionArgs {
     /// Resolves the arguments to full SPIFFE IDs.
     pub(super) fn resolve(&self, admin: &AdminConnection) -> anyhow::Result<pb::StreamPermissions> {
         let resolve_all = |names: &[IdentityArg]| -> anyhow::Result<Vec<String>> {
-            let ids =
-                names.iter().map(|name| Ok(admin.resolve_identity(name)?.as_str().to_owned()));
+            let ids = names
+                .iter()
+                .map(|name| Ok(admin.resolve_identity(name)?.as_str().to_owned()));
             ids.collect()
         };
         Ok(pb::StreamPermissions {
@@ -170,11 +171,17 @@ pub(super) async fn update_stream(
     change: impl Fn(&mut pb::StreamSettings, &mut pb::StreamPermissions),
 ) -> anyhow::Result<(pb::StreamSettings, pb::StreamPermissions)> {
     for _ in 0..ATTEMPTS_MAX {
-        let pb::GetStreamConfigResponse { stream, object, permissions } =
-            get_config(admin, name).await?;
+        let pb::GetStreamConfigResponse {
+            stream,
+            object,
+            permissions,
+        } = get_config(admin, name).await?;
         let stream = stream.context("the Writer returned no stream configuration")?;
         let object = object.context("the Writer returned no object reference for the stream")?;
-        let before = (stream.settings.unwrap_or_default(), permissions.unwrap_or_default());
+        let before = (
+            stream.settings.unwrap_or_default(),
+            permissions.unwrap_or_default(),
+        );
         let mut after = before.clone();
         change(&mut after.0, &mut after.1);
         if after == before {
@@ -194,7 +201,10 @@ async fn get_config(
     admin: &mut AdminConnection,
     name: &StreamName,
 ) -> anyhow::Result<pb::GetStreamConfigResponse> {
-    admin.stream_config(name).await?.ok_or_else(|| explain_missing(name))
+    admin
+        .stream_config(name)
+        .await?
+        .ok_or_else(|| explain_missing(name))
 }
 
 fn print_permissions(
@@ -202,12 +212,24 @@ fn print_permissions(
     permissions: &pb::StreamPermissions,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let pb::StreamPermissions { appenders, readers, managers } = permissions;
+    let pb::StreamPermissions {
+        appenders,
+        readers,
+        managers,
+    } = permissions;
     let mut lines = vec![format!("stream {name}")];
-    for (permission, list) in [("append", appenders), ("read", readers), ("manage", managers)] {
+    for (permission, list) in [
+        ("append", appenders),
+        ("read", readers),
+        ("manage", managers),
+    ] {
         let first = list.first().map_or("<none>", String::as_str);
         lines.push(format!("  {permission:<8}{first}"));
-        lines.extend(list.iter().skip(1).map(|identity| format!("{:10}{identity}", "")));
+        lines.extend(
+            list.iter()
+                .skip(1)
+                .map(|identity| format!("{:10}{identity}", "")),
+        );
     }
     let json = json!({
         "stream": name.as_str(),
@@ -224,7 +246,10 @@ mod tests {
     use crate::admin::grant_all;
 
     fn ids(names: &[&str]) -> Vec<String> {
-        names.iter().map(|name| format!("spiffe://td/{name}")).collect()
+        names
+            .iter()
+            .map(|name| format!("spiffe://td/{name}"))
+            .collect()
     }
 
     #[test]
@@ -238,23 +263,38 @@ mod tests {
 
     #[test]
     fn grant_all_adds_each_permission_once() {
-        let mut permissions =
-            pb::StreamPermissions { readers: ids(&["a"]), ..pb::StreamPermissions::default() };
+        let mut permissions = pb::StreamPermissions {
+            readers: ids(&["a"]),
+            ..pb::StreamPermissions::default()
+        };
         grant_all(&mut permissions, &"spiffe://td/a".parse().unwrap());
         let (appenders, readers, managers) = (ids(&["a"]), ids(&["a"]), ids(&["a"]));
-        assert_eq!(permissions, pb::StreamPermissions { appenders, readers, managers });
+        assert_eq!(
+            permissions,
+            pb::StreamPermissions {
+                appenders,
+                readers,
+                managers
+            }
+        );
     }
 
     #[test]
     fn update_request_expects_the_current_generation() {
-        let object =
-            |generation| pb::ObjectRef { uid: "u".to_owned(), generation, ..Default::default() };
+        let object = |generation| pb::ObjectRef {
+            uid: "u".to_owned(),
+            generation,
+            ..Default::default()
+        };
         let put = update_request(
             &"a".parse().unwrap(),
             None,
             object(4),
             pb::StreamPermissions::default(),
         );
-        assert_eq!((put.object, put.expected), (Some(object(5)), Some(object(4))));
+        assert_eq!(
+            (put.object, put.expected),
+            (Some(object(5)), Some(object(4)))
+        );
     }
 }

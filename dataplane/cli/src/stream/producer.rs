@@ -50,32 +50,62 @@ pub(super) async fn remove(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let RemoveArgs { mut stream, producer, all, owner, yes } = args;
+    let RemoveArgs {
+        mut stream,
+        producer,
+        all,
+        owner,
+        yes,
+    } = args;
     let backend = backend.resolve()?;
     let name = producer.clone().unwrap_or_default();
     let identity = owner.clone().unwrap_or_default();
     if !yes {
-        let which = if all { "all producers".to_owned() } else { format!("producer {name}") };
-        confirm(&format!("Remove {which} of {stream}, which then cannot resume?")).await?;
+        let which = if all {
+            "all producers".to_owned()
+        } else {
+            format!("producer {name}")
+        };
+        confirm(&format!(
+            "Remove {which} of {stream}, which then cannot resume?"
+        ))
+        .await?;
     }
-    let request = pb::RemoveProducersRequest { stream: stream.to_string(), name, all, identity };
+    let request = pb::RemoveProducersRequest {
+        stream: stream.to_string(),
+        name,
+        all,
+        identity,
+    };
     let removed = match backend {
         Backend::Writer(target) => target.admin().await?.remove_producers(request).await?,
         // On a cluster, only the operator may call the Admin service.
         Backend::Cluster(cluster) => {
             let (target, full_name) = cluster.open().await?.resolve_stream(&stream).await?;
             let (access, client) = (target.access(), target.client().await?);
-            let request = pb::RemoveProducersRequest { stream: full_name.to_string(), ..request };
+            let request = pb::RemoveProducersRequest {
+                stream: full_name.to_string(),
+                ..request
+            };
             let response = client.remove_producers(request).await;
             stream.clone_from(&full_name);
-            response.map_err(|error| explain(&full_name, access, error))?.removed
+            response
+                .map_err(|error| explain(&full_name, access, error))?
+                .removed
         }
     };
     if removed == 0 && (producer.is_some() || owner.is_some()) {
-        let name = producer.map(|name| format!(" {name:?}")).unwrap_or_default();
-        let owner = owner.map(|owner| format!(" of {owner}")).unwrap_or_default();
+        let name = producer
+            .map(|name| format!(" {name:?}"))
+            .unwrap_or_default();
+        let owner = owner
+            .map(|owner| format!(" of {owner}"))
+            .unwrap_or_default();
         bail!("{stream} has no producer{name}{owner}; nothing was removed");
     }
     let text = format!("removed {} from {stream}", pluralize(removed, "producer"));
-    output.print(&text, &json!({ "stream": stream.as_str(), "removed_producer_count": removed }))
+    output.print(
+        &text,
+        &json!({ "stream": stream.as_str(), "removed_producer_count": removed }),
+    )
 }

@@ -123,8 +123,14 @@ pub(super) async fn tail(
 ) -> anyhow::Result<()> {
     let TailArgs { name, last, common } = args;
     let last = Some(last);
-    let args =
-        ReadArgs { name, from_offset: None, from_time: None, last, max_records: None, common };
+    let args = ReadArgs {
+        name,
+        from_offset: None,
+        from_time: None,
+        last,
+        max_records: None,
+        common,
+    };
     read(args, backend, output).await
 }
 
@@ -134,13 +140,29 @@ pub(super) async fn read(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     check_usage(&args, &backend)?;
-    let ReadArgs { name, from_offset, from_time, last, max_records, common } = args;
-    let CommonArgs { to_offset, to_time, key, headers, follow, chunks } = common;
+    let ReadArgs {
+        name,
+        from_offset,
+        from_time,
+        last,
+        max_records,
+        common,
+    } = args;
+    let CommonArgs {
+        to_offset,
+        to_time,
+        key,
+        headers,
+        follow,
+        chunks,
+    } = common;
     let (target, name) = backend.resolve_stream(name).await?;
     let client = target.client().await?;
     if let Some(end @ OffsetArg::Position(_)) = to_offset {
         let info = get_stream(&client, &name, target.access()).await?;
-        end.in_epoch(&client, &name, info.epoch, 0).await.resolve(info.stream_id, info.epoch)?;
+        end.in_epoch(&client, &name, info.epoch, 0)
+            .await
+            .resolve(info.stream_id, info.epoch)?;
     }
     let options = match (from_offset, from_time) {
         (Some(OffsetArg::Position(position)), _) => Options::from_position(name, position),
@@ -153,7 +175,11 @@ pub(super) async fn read(
     };
     // Fetch chunks directly if possible, so that they do not pass through the Writer.
     let fetcher = Some(target.fetcher(chunks)?);
-    let options = Options { fetcher, follow, ..options };
+    let options = Options {
+        fetcher,
+        follow,
+        ..options
+    };
     let mut scanner = Scanner::new(client, options, target.access());
     let mut selection = Selection {
         filter: RecordFilter { key, headers },
@@ -182,10 +208,15 @@ pub(super) async fn read(
     if follow {
         return Ok(());
     }
-    Err(match scanner.next_offset().filter(|_| selection.records_to_skip == 0) {
-        Some(next) => anyhow!("resume with --from-offset {next}").context(InterruptedError),
-        None => InterruptedError.into(),
-    })
+    Err(
+        match scanner
+            .next_offset()
+            .filter(|_| selection.records_to_skip == 0)
+        {
+            Some(next) => anyhow!("resume with --from-offset {next}").context(InterruptedError),
+            None => InterruptedError.into(),
+        },
+    )
 }
 
 fn check_usage(args: &ReadArgs, backend: &BackendArgs) -> Result<(), UsageError> {
@@ -196,9 +227,13 @@ fn check_usage(args: &ReadArgs, backend: &BackendArgs) -> Result<(), UsageError>
         )));
     }
     let is_reversed = |start: Option<u64>, end| start.zip(end).is_some_and(|(a, b)| a > b);
-    if is_reversed(args.from_offset.map(OffsetArg::get), args.common.to_offset.map(OffsetArg::get))
-    {
-        return Err(UsageError("--from-offset is after --to-offset; swap them".to_owned()));
+    if is_reversed(
+        args.from_offset.map(OffsetArg::get),
+        args.common.to_offset.map(OffsetArg::get),
+    ) {
+        return Err(UsageError(
+            "--from-offset is after --to-offset; swap them".to_owned(),
+        ));
     }
     if is_reversed(args.from_time, args.common.to_time) {
         return Err(UsageError(

@@ -51,8 +51,11 @@ struct StreamBounds {
 impl Scanner {
     pub(super) fn new(client: Client, options: Options, access: AccessMethod) -> Self {
         let follow = options.follow;
-        let notices =
-            ConnectionReporter { client: client.clone(), follow, printed_reasons: Vec::new() };
+        let notices = ConnectionReporter {
+            client: client.clone(),
+            follow,
+            printed_reasons: Vec::new(),
+        };
         Self {
             client,
             options,
@@ -75,7 +78,11 @@ impl Scanner {
 
     /// Returns the offset at which the next scan starts, if it is known yet.
     pub(super) fn next_offset(&self) -> Option<Offset> {
-        if let Start::Offset(offset) = self.options.start { Some(offset) } else { None }
+        if let Start::Offset(offset) = self.options.start {
+            Some(offset)
+        } else {
+            None
+        }
     }
 
     /// Moves the cursor and adjusts `selection`, so that the next scan starts with the last `count`
@@ -86,14 +93,26 @@ impl Scanner {
         selection: &mut Selection,
     ) -> anyhow::Result<()> {
         // An empty scan makes the Writer resolve the end to an offset.
-        self.options.start = selection.end_time_ms.map_or(Start::LastRecords(0), Start::TimeMs);
-        self.scan(&mut Selection { records_max: Some(0), ..Selection::default() }, None).await?;
+        self.options.start = selection
+            .end_time_ms
+            .map_or(Start::LastRecords(0), Start::TimeMs);
+        self.scan(
+            &mut Selection {
+                records_max: Some(0),
+                ..Selection::default()
+            },
+            None,
+        )
+        .await?;
         let found = self.bounds.zip(self.next_offset());
         let (bounds, end) = found.context("the Writer did not report the end of the stream")?;
         if !self.is_following() && !bounds.is_stale {
             selection.end_before(end);
         }
-        let end = selection.end_offset.map_or(end, |given| given.min(end)).max(bounds.first);
+        let end = selection
+            .end_offset
+            .map_or(end, |given| given.min(end))
+            .max(bounds.first);
         let before = |offset: Offset, records| {
             Offset::new(offset.get().saturating_sub(records)).max(bounds.first)
         };
@@ -106,10 +125,17 @@ impl Scanner {
         while matches < count && unsearched_end > bounds.first {
             let from = before(unsearched_end, range_len);
             let (filter, end_offset) = (selection.filter.clone(), Some(unsearched_end));
-            let mut range = Selection { filter, end_offset, ..Selection::default() };
+            let mut range = Selection {
+                filter,
+                end_offset,
+                ..Selection::default()
+            };
             self.options.start = Start::Offset(from);
             self.scan(&mut range, None).await?;
-            (start, matches) = (range.first_selected.unwrap_or(start), matches + range.selected);
+            (start, matches) = (
+                range.first_selected.unwrap_or(start),
+                matches + range.selected,
+            );
             (unsearched_end, range_len) = (from, range_len.saturating_mul(2));
         }
         selection.records_to_skip = matches.saturating_sub(count);
@@ -126,7 +152,10 @@ impl Scanner {
     ) -> anyhow::Result<()> {
         let follow = self.options.follow;
         let give_up_after = (!follow).then_some(DISCONNECT_TIMEOUT);
-        let options = Options { give_up_after, ..self.options.clone() };
+        let options = Options {
+            give_up_after,
+            ..self.options.clone()
+        };
         let mut reader = Reader::new(self.client.clone(), options);
         // A terminal shows the records, and so may the reader of a pipe.
         let is_file = output.as_ref().is_some_and(|output| output.is_file());
@@ -134,15 +163,23 @@ impl Scanner {
         while let Some(item) = reader.next().await {
             match item.map_err(|error| read_error(&self.options.stream, self.access, error))? {
                 // This item is repeated after each reconnect.
-                ReadEvent::Started { position, first_offset, next_offset, is_stale } => {
+                ReadEvent::Started {
+                    position,
+                    first_offset,
+                    next_offset,
+                    is_stale,
+                } => {
                     progress = None;
                     self.notices.report_started(position.offset, is_stale);
                     self.start = Some(position);
                     self.options.stream_id = Some(position.stream_id);
                     self.options.epoch = Some(position.epoch);
                     self.options.start = Start::Offset(position.offset);
-                    self.bounds =
-                        Some(StreamBounds { first: first_offset, next: next_offset, is_stale });
+                    self.bounds = Some(StreamBounds {
+                        first: first_offset,
+                        next: next_offset,
+                        is_stale,
+                    });
                     // Stop at the current end, or the read might never finish on a busy stream.
                     if !follow && !is_stale {
                         selection.end_before(next_offset);
@@ -171,7 +208,10 @@ impl Scanner {
                 }
                 ReadEvent::CaughtUp(_) => {}
             }
-            if self.next_offset().is_some_and(|next| selection.is_complete_at(next)) {
+            if self
+                .next_offset()
+                .is_some_and(|next| selection.is_complete_at(next))
+            {
                 break;
             }
         }
@@ -210,7 +250,9 @@ impl Scanner {
     /// Returns how many of the records that existed at the start may still have to be read.
     fn unread_records(&self, selection: &Selection) -> u64 {
         let known = self.bounds.zip(self.next_offset());
-        known.map_or(0, |(bounds, next)| selection.records_left(next, bounds.next))
+        known.map_or(0, |(bounds, next)| {
+            selection.records_left(next, bounds.next)
+        })
     }
 }
 
@@ -245,7 +287,10 @@ impl ConnectionReporter {
         }
         let action = match self.follow {
             true => "reconnecting".to_owned(),
-            false => format!("reconnecting for up to {} seconds", DISCONNECT_TIMEOUT.as_secs()),
+            false => format!(
+                "reconnecting for up to {} seconds",
+                DISCONNECT_TIMEOUT.as_secs()
+            ),
         };
         print_notice(&format!("read interrupted, {action}: {reason}"));
         self.printed_reasons.push(reason);
@@ -253,7 +298,9 @@ impl ConnectionReporter {
 }
 
 fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::Error {
-    let Error::Refused(refusal) = error else { return error.into() };
+    let Error::Refused(refusal) = error else {
+        return error.into();
+    };
     match (refusal.reason(), &refusal.detail) {
         (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
             anyhow!("{}; resume with --from-offset {first}", refusal.message)

@@ -17,11 +17,16 @@ impl FromStr for HeaderFilter {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, value) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (name, value) = text
+            .split_once('=')
+            .map_or((text, None), |(a, b)| (a, Some(b)));
         if name.is_empty() {
             return Err("the header name is empty; expected NAME or NAME=VALUE");
         }
-        Ok(Self { name: name.to_owned(), value: value.map(str::to_owned) })
+        Ok(Self {
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+        })
     }
 }
 
@@ -30,7 +35,10 @@ impl HeaderFilter {
     fn matches(&self, record: &pb::Record) -> bool {
         record.headers.iter().any(|header| {
             header.name == self.name
-                && self.value.as_ref().is_none_or(|value| header.value == value.as_bytes())
+                && self
+                    .value
+                    .as_ref()
+                    .is_none_or(|value| header.value == value.as_bytes())
         })
     }
 }
@@ -91,7 +99,9 @@ impl Selection {
 
     /// Returns how many of the records from `next` to `stream_end` may have to be read.
     pub(crate) fn records_left(&self, next: Offset, stream_end: Offset) -> u64 {
-        let end = self.end_offset.map_or(stream_end, |end| end.min(stream_end));
+        let end = self
+            .end_offset
+            .map_or(stream_end, |end| end.min(stream_end));
         let left = end.get().saturating_sub(next.get());
         match self.records_max.map(|max| max - self.selected) {
             Some(wanted) if wanted == 0 || self.filter.is_empty() => left.min(wanted),
@@ -106,7 +116,9 @@ impl Selection {
             self.end_before(offset);
         }
         if self.is_complete_at(offset)
-            || self.start_time_ms.is_some_and(|start_ms| time_ms < start_ms)
+            || self
+                .start_time_ms
+                .is_some_and(|start_ms| time_ms < start_ms)
             || !self.filter.matches(record)
         {
             return false;
@@ -141,10 +153,14 @@ mod tests {
             if selection.is_complete_at(Offset::new(next)) {
                 break;
             }
-            let headers = headers
-                .iter()
-                .map(|&(name, value)| pb::Header { name: name.to_owned(), value: value.into() });
-            let record = pb::Record { headers: headers.collect(), ..pb::Record::default() };
+            let headers = headers.iter().map(|&(name, value)| pb::Header {
+                name: name.to_owned(),
+                value: value.into(),
+            });
+            let record = pb::Record {
+                headers: headers.collect(),
+                ..pb::Record::default()
+            };
             if selection.admit(Offset::new(next), 100 + next, &record) {
                 selected.push(next);
             }
@@ -154,8 +170,14 @@ mod tests {
     }
 
     fn with_headers(filters: &[&str]) -> Selection {
-        let headers = filters.iter().map(|filter| filter.parse().unwrap()).collect();
-        Selection { filter: RecordFilter { key: None, headers }, ..Selection::default() }
+        let headers = filters
+            .iter()
+            .map(|filter| filter.parse().unwrap())
+            .collect();
+        Selection {
+            filter: RecordFilter { key: None, headers },
+            ..Selection::default()
+        }
     }
 
     #[test]
@@ -177,19 +199,41 @@ mod tests {
 
     #[test]
     fn limit_and_skip_count_matching_records() {
-        let limited = || Selection { records_max: Some(2), ..with_headers(&["a"]) };
+        let limited = || Selection {
+            records_max: Some(2),
+            ..with_headers(&["a"])
+        };
         assert_eq!(select(limited()), (vec![1, 2], 3));
-        assert_eq!(select(Selection { records_to_skip: 1, ..limited() }), (vec![2, 3], 4));
+        assert_eq!(
+            select(Selection {
+                records_to_skip: 1,
+                ..limited()
+            }),
+            (vec![2, 3], 4)
+        );
     }
 
     #[test]
     fn start_is_inclusive_and_ends_are_exclusive() {
-        let by_offset = Selection { end_offset: Some(Offset::new(2)), ..Selection::default() };
+        let by_offset = Selection {
+            end_offset: Some(Offset::new(2)),
+            ..Selection::default()
+        };
         assert_eq!(select(by_offset), (vec![0, 1], 2));
         let (start_time_ms, end_time_ms) = (Some(101), Some(103));
-        let by_time = Selection { start_time_ms, end_time_ms, ..Selection::default() };
+        let by_time = Selection {
+            start_time_ms,
+            end_time_ms,
+            ..Selection::default()
+        };
         assert_eq!(select(by_time), (vec![1, 2], 4));
         // A record ends the read even if it does not match.
-        assert_eq!(select(Selection { end_time_ms, ..with_headers(&["c"]) }), (vec![], 4));
+        assert_eq!(
+            select(Selection {
+                end_time_ms,
+                ..with_headers(&["c"])
+            }),
+            (vec![], 4)
+        );
     }
 }

@@ -19,7 +19,10 @@ pub(super) enum SubscriptionClient {
 
 #[cfg_attr(
     not(feature = "kubernetes"),
-    expect(unused_variables, reason = "a Writer lists the subscriptions of all namespaces")
+    expect(
+        unused_variables,
+        reason = "a Writer lists the subscriptions of all namespaces"
+    )
 )]
 impl SubscriptionClient {
     pub(super) async fn open(backend: BackendArgs) -> anyhow::Result<Self> {
@@ -42,7 +45,10 @@ impl SubscriptionClient {
             #[cfg(feature = "kubernetes")]
             Self::Cluster(cluster) => {
                 let (namespace, name) = name.split_once('/').unwrap_or((&cluster.namespace, name));
-                SubscriptionName { name: name.to_owned(), namespace: Some(namespace.to_owned()) }
+                SubscriptionName {
+                    name: name.to_owned(),
+                    namespace: Some(namespace.to_owned()),
+                }
             }
         }
     }
@@ -54,7 +60,10 @@ impl SubscriptionClient {
             #[cfg(feature = "kubernetes")]
             Self::Cluster(cluster) => {
                 let all = objects::list(cluster, all_namespaces, 0).await?;
-                Ok(all.into_iter().map(|subscription| subscription.summary).collect())
+                Ok(all
+                    .into_iter()
+                    .map(|subscription| subscription.summary)
+                    .collect())
             }
         }
     }
@@ -92,9 +101,11 @@ impl SubscriptionClient {
         stream: &str,
     ) -> anyhow::Result<bool> {
         match self {
-            Self::Writer(_, admin) => {
-                Ok(writer::declaration(admin, name).await?.streams.iter().any(|it| it == stream))
-            }
+            Self::Writer(_, admin) => Ok(writer::declaration(admin, name)
+                .await?
+                .streams
+                .iter()
+                .any(|it| it == stream)),
             #[cfg(feature = "kubernetes")]
             Self::Cluster(cluster) => objects::has_stream(cluster, name, stream).await,
         }

@@ -125,7 +125,10 @@ pub(crate) struct ParkingArgs {
 impl ParkingArgs {
     pub(crate) fn to_request(&self) -> Option<pb::Parking> {
         let stream = self.park_to.as_ref()?.to_string();
-        Some(pb::Parking { stream, max_in_a_row: self.park_max_in_a_row })
+        Some(pb::Parking {
+            stream,
+            max_in_a_row: self.park_max_in_a_row,
+        })
     }
 }
 
@@ -186,7 +189,15 @@ pub(super) async fn apply(
     mut admin: AdminConnection,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let ApplyArgs { name, streams, attach, mode, shards, start_from, parking } = args;
+    let ApplyArgs {
+        name,
+        streams,
+        attach,
+        mode,
+        shards,
+        start_from,
+        parking,
+    } = args;
     ensure!(
         !attach.is_empty() || *admin.caller() == CallerIdentity::Anonymous,
         "no pusher could attach; pass --attach with the identity in its certificate"
@@ -202,7 +213,10 @@ pub(super) async fn apply(
         StartFrom::Latest => pb::StartFrom::Latest,
     };
     let wanted = pb::PutSubscription {
-        object: Some(pb::ObjectRef { uid: name.clone(), ..Default::default() }),
+        object: Some(pb::ObjectRef {
+            uid: name.clone(),
+            ..Default::default()
+        }),
         name: name.clone(),
         streams: streams.iter().map(StreamName::to_string).collect(),
         start_from: start_from.into(),
@@ -214,8 +228,10 @@ pub(super) async fn apply(
     };
     let is_new = writer::declare(&mut admin, &wanted).await?;
     let verb = if is_new { "created" } else { "updated" };
-    output
-        .print(&format!("{verb} subscription {name}"), &json!({ "name": name, "created": is_new }))
+    output.print(
+        &format!("{verb} subscription {name}"),
+        &json!({ "name": name, "created": is_new }),
+    )
 }
 
 pub(super) async fn scale(
@@ -240,11 +256,17 @@ pub(super) async fn scale(
     let changed = client.update(&name, &Change::RaiseShards(shards)).await?;
     let count = pluralize(shards.into(), "shard");
     let lines = if changed {
-        vec![format!("raised subscription {name} to {count}"), next_steps(&summary)]
+        vec![
+            format!("raised subscription {name} to {count}"),
+            next_steps(&summary),
+        ]
     } else {
         vec![format!("subscription {name} already has {count}")]
     };
-    output.print_all(lines, [name.to_json(&json!({ "changed": changed, "shard_count": shards }))])
+    output.print_all(
+        lines,
+        [name.to_json(&json!({ "changed": changed, "shard_count": shards }))],
+    )
 }
 
 /// The API server cannot check this limit for a selector, and would not let the raise be undone.
@@ -265,10 +287,16 @@ pub(super) async fn remove(
 ) -> anyhow::Result<()> {
     let mut client = SubscriptionClient::open(backend).await?;
     let name = client.resolve(&args.name);
-    let skips = if args.yes { 0 } else { client.get(&name, 1).await?.skips.len() as u64 };
+    let skips = if args.yes {
+        0
+    } else {
+        client.get(&name, 1).await?.skips.len() as u64
+    };
     if skips > 0 {
         let skips = pluralize(skips, "skip");
-        print_notice(&format!("This deletes {skips}, so a later replay delivers those records."));
+        print_notice(&format!(
+            "This deletes {skips}, so a later replay delivers those records."
+        ));
         confirm(&format!("Remove subscription {name}?")).await?;
     }
     let skips = client.remove(&name).await?;
@@ -297,7 +325,10 @@ pub(super) async fn set_paused(
         (false, true) => format!("resumed subscription {name}"),
         (false, false) => format!("subscription {name} is not paused"),
     };
-    output.print(&text, &name.to_json(&json!({ "changed": changed, "paused": paused })))
+    output.print(
+        &text,
+        &name.to_json(&json!({ "changed": changed, "paused": paused })),
+    )
 }
 
 pub(super) async fn retry(
@@ -315,7 +346,14 @@ pub(super) async fn retry(
         ));
     }
     let token = format_time(SystemClock.wall_ms());
-    client.update(&name, &Change::Retry { token: token.clone() }).await?;
+    client
+        .update(
+            &name,
+            &Change::Retry {
+                token: token.clone(),
+            },
+        )
+        .await?;
     let lines = [
         format!("requested a retry of subscription {name}"),
         "Its pushers deliver rejected records again, and end their backoffs.".to_owned(),
@@ -345,7 +383,13 @@ mod tests {
     fn shards_are_limited_alone_and_in_total() {
         let valid = ["0", "1", "3", "64", "128"].map(|text| parse_shards(text).is_ok());
         assert_eq!(valid, [false, true, false, true, false]);
-        let with = |count| Summary { stream_count: Some(count), ..Summary::default() };
-        assert_eq!([16, 17].map(|count| check_total(&with(count), 64).is_ok()), [true, false]);
+        let with = |count| Summary {
+            stream_count: Some(count),
+            ..Summary::default()
+        };
+        assert_eq!(
+            [16, 17].map(|count| check_total(&with(count), 64).is_ok()),
+            [true, false]
+        );
     }
 }

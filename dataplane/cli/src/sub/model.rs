@@ -53,7 +53,10 @@ impl SubscriptionName {
     }
 
     pub(super) fn not_found(&self) -> anyhow::Error {
-        let flag = self.namespace.as_ref().map(|it| format!(" -n {}", argument(it)));
+        let flag = self
+            .namespace
+            .as_ref()
+            .map(|it| format!(" -n {}", argument(it)));
         let flag = flag.unwrap_or_default();
         anyhow!("subscription {self} not found; list subscriptions with `pyramid sub ls{flag}`")
     }
@@ -70,7 +73,11 @@ pub(super) fn argument(name: &str) -> String {
 
 /// Formats a position as `STREAM_ID:EPOCH:OFFSET`.
 pub(super) fn token(position: pb::Position) -> String {
-    let pb::Position { stream_id, epoch, offset } = position;
+    let pb::Position {
+        stream_id,
+        epoch,
+        offset,
+    } = position;
     format!("{stream_id}:{epoch}:{offset}")
 }
 
@@ -112,10 +119,16 @@ impl Summary {
             (self.paused, "PAUSED"),
             (self.has_retrying_stream, "RETRYING"),
             (self.pushers == Some(0), "NO_PUSHER"),
-            (self.has_stale_stream || self.lag_records.is_none(), "UNKNOWN"),
+            (
+                self.has_stale_stream || self.lag_records.is_none(),
+                "UNKNOWN",
+            ),
             (self.lag_records == Some(0), "CAUGHT_UP"),
         ];
-        states.into_iter().find(|(applies, _)| *applies).map_or("DELIVERING", |(_, state)| state)
+        states
+            .into_iter()
+            .find(|(applies, _)| *applies)
+            .map_or("DELIVERING", |(_, state)| state)
     }
 }
 
@@ -134,21 +147,32 @@ impl Subscription {
     pub(super) fn is_left_over(&self, skip: &Skip) -> bool {
         let may_need = |it: &StreamProgress| {
             it.needs_move()
-                || it.accepted().map_or(!it.is(PushState::Standby), |at| skip.contains(at))
+                || it
+                    .accepted()
+                    .map_or(!it.is(PushState::Standby), |at| skip.contains(at))
         };
         // Halted rows come first.
         let may_omit_halts =
             self.streams_omitted > 0 && self.streams.last().is_none_or(StreamProgress::is_halted);
         skip.resume_at.is_some()
             && !may_omit_halts
-            && !self.streams.iter().any(|it| it.stream == skip.stream && may_need(it))
+            && !self
+                .streams
+                .iter()
+                .any(|it| it.stream == skip.stream && may_need(it))
     }
 
     /// Returns whether a move is left over and its stream is known to be delivered again.
     pub(super) fn has_finished_move(&self, skip: &Skip) -> bool {
-        let Self { summary, streams, streams_omitted, .. } = self;
-        let mut rows =
-            streams.iter().filter(|it| it.stream == skip.stream && !it.is(PushState::Standby));
+        let Self {
+            summary,
+            streams,
+            streams_omitted,
+            ..
+        } = self;
+        let mut rows = streams
+            .iter()
+            .filter(|it| it.stream == skip.stream && !it.is(PushState::Standby));
         let is_complete = if *streams_omitted == 0 {
             rows.clone().next().is_some()
         } else {
@@ -196,7 +220,11 @@ impl StreamProgress {
     /// Returns the position that the application has stored.
     pub(super) fn accepted(&self) -> Option<pb::Position> {
         let offset = self.accepted_offset?;
-        Some(pb::Position { stream_id: self.stream_id?, epoch: self.epoch?, offset })
+        Some(pb::Position {
+            stream_id: self.stream_id?,
+            epoch: self.epoch?,
+            offset,
+        })
     }
 
     pub(super) fn is(&self, state: PushState) -> bool {
@@ -204,7 +232,9 @@ impl StreamProgress {
     }
 
     pub(super) fn is_halted(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.starts_with("HALTED"))
+        self.state
+            .as_ref()
+            .is_some_and(|state| state.starts_with("HALTED"))
     }
 
     /// Returns whether delivery is halted because the stream lacks the application's position.
@@ -255,19 +285,27 @@ impl Skip {
 
     /// Returns whether both would move one position to different targets.
     fn contradicts(&self, other: &Self) -> bool {
-        self.resume_at.zip(other.resume_at).is_some_and(|(one, other)| one != other)
+        self.resume_at
+            .zip(other.resume_at)
+            .is_some_and(|(one, other)| one != other)
             && (self.contains(other.at) || other.contains(self.at))
     }
 
     /// Returns `prefix` and the key as an argument of a command, or nothing without a key.
     pub(super) fn key_after(&self, prefix: &str) -> String {
-        let key = self.key_text().map(|key| format!("{prefix}{}", argument(&key)));
+        let key = self
+            .key_text()
+            .map(|key| format!("{prefix}{}", argument(&key)));
         key.unwrap_or_default()
     }
 
     /// Returns the command that removes this entry, in backticks.
     pub(super) fn unskip_command(&self, name: &SubscriptionName) -> String {
-        let (stream, at, key) = (argument(&self.stream), token(self.at), self.key_after(" --key "));
+        let (stream, at, key) = (
+            argument(&self.stream),
+            token(self.at),
+            self.key_after(" --key "),
+        );
         format!("`pyramid sub unskip {name} --stream {stream} --offset {at}{key}`")
     }
 
@@ -299,7 +337,14 @@ impl Skip {
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let Self { stream, at, to_offset, resume_at, reason, .. } = self;
+        let Self {
+            stream,
+            at,
+            to_offset,
+            resume_at,
+            reason,
+            ..
+        } = self;
         let resume_at = resume_at.map(token);
         json!({
             "stream": stream, "stream_id": at.stream_id, "epoch": at.epoch, "offset": at.offset,
@@ -344,7 +389,8 @@ impl Change {
                 new.shards = *shards;
             }
             Self::AddSkip(skip) if is_new_skip(name, &old.skips, skip)? => {
-                new.skips.retain(|existing| !existing.is_replaced_by(skip, &old.skips));
+                new.skips
+                    .retain(|existing| !existing.is_replaced_by(skip, &old.skips));
                 new.skips.push(skip.clone());
             }
             Self::RaiseShards(_) | Self::AddSkip(_) => {}
@@ -374,8 +420,14 @@ pub(super) fn is_new_skip(
     if skips.iter().any(|existing| existing.covers(skip)) {
         return Ok(false);
     }
-    let kept: Vec<_> = skips.iter().filter(|it| !it.is_replaced_by(skip, skips)).collect();
-    if let Some(existing) = kept.iter().find(|it| it.is_same_entry(skip) || it.contradicts(skip)) {
+    let kept: Vec<_> = skips
+        .iter()
+        .filter(|it| !it.is_replaced_by(skip, skips))
+        .collect();
+    if let Some(existing) = kept
+        .iter()
+        .find(|it| it.is_same_entry(skip) || it.contradicts(skip))
+    {
         bail!(
             "subscription {name} already has another skip or move at this position; start after it, \
              or remove it with {}",
@@ -396,16 +448,30 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::sub) fn name() -> SubscriptionName {
-        SubscriptionName { name: "billing".to_owned(), namespace: None }
+        SubscriptionName {
+            name: "billing".to_owned(),
+            namespace: None,
+        }
     }
 
     pub(in crate::sub) fn at(offset: u64) -> pb::Position {
-        pb::Position { stream_id: 7, epoch: 1, offset }
+        pb::Position {
+            stream_id: 7,
+            epoch: 1,
+            offset,
+        }
     }
 
     pub(in crate::sub) fn skip(offset: u64) -> Skip {
         let (stream, reason) = ("orders".to_owned(), "bad".to_owned());
-        Skip { stream, at: at(offset), to_offset: None, key: Bytes::new(), resume_at: None, reason }
+        Skip {
+            stream,
+            at: at(offset),
+            to_offset: None,
+            key: Bytes::new(),
+            resume_at: None,
+            reason,
+        }
     }
 
     pub(in crate::sub) fn progress(state: PushState, accepted: u64) -> StreamProgress {
@@ -422,14 +488,19 @@ pub(super) mod tests {
     }
 
     fn with_skips(count: usize) -> Settings {
-        Settings { skips: (0..).take(count).map(skip).collect(), ..Settings::default() }
+        Settings {
+            skips: (0..).take(count).map(skip).collect(),
+            ..Settings::default()
+        }
     }
 
     #[test]
     fn every_change_is_idempotent() {
         for change in [
             Change::SetPaused(true),
-            Change::Retry { token: "1".to_owned() },
+            Change::Retry {
+                token: "1".to_owned(),
+            },
             Change::AddSkip(skip(5)),
             Change::RemoveSkip(skip(0)),
             Change::RaiseShards(4),
@@ -442,20 +513,32 @@ pub(super) mod tests {
     #[test]
     fn full_list_refuses_only_new_skips() {
         let add = |count, offset| Change::AddSkip(skip(offset)).apply(&name(), &with_skips(count));
-        assert_eq!(add(SKIPS_MAX - 1, 500).unwrap().unwrap().skips.len(), SKIPS_MAX);
+        assert_eq!(
+            add(SKIPS_MAX - 1, 500).unwrap().unwrap().skips.len(),
+            SKIPS_MAX
+        );
         assert_eq!(add(SKIPS_MAX, 0).unwrap(), None);
         let error = add(SKIPS_MAX, 500).unwrap_err().to_string();
-        assert!(error.contains("`pyramid sub unskip billing --stream"), "{error}");
+        assert!(
+            error.contains("`pyramid sub unskip billing --stream"),
+            "{error}"
+        );
     }
 
     #[test]
     fn range_replaces_the_skips_in_it_in_a_full_list() {
-        let range = Skip { to_offset: Some(99), ..skip(1) };
+        let range = Skip {
+            to_offset: Some(99),
+            ..skip(1)
+        };
         let add = |skip, old: &Settings| Change::AddSkip(skip).apply(&name(), old).unwrap();
         let new = add(range.clone(), &with_skips(SKIPS_MAX)).unwrap();
         assert_eq!(new.skips, [skip(0), skip(99), range]);
         assert_eq!(add(skip(98), &new), None);
-        let later = Skip { at: pb::Position { epoch: 2, ..at(5) }, ..skip(5) };
+        let later = Skip {
+            at: pb::Position { epoch: 2, ..at(5) },
+            ..skip(5)
+        };
         assert_eq!(add(later, &new).unwrap().skips.len(), 4);
     }
 
@@ -466,7 +549,11 @@ pub(super) mod tests {
             ..Settings::default()
         };
         let add = |first| {
-            Change::AddSkip(Skip { to_offset: Some(70), ..skip(first) }).apply(&name(), &old)
+            Change::AddSkip(Skip {
+                to_offset: Some(70),
+                ..skip(first)
+            })
+            .apply(&name(), &old)
         };
         let new = add(0).unwrap().unwrap();
         let undone = Change::RemoveSkip(skip(0)).apply(&name(), &new).unwrap();
@@ -476,46 +563,97 @@ pub(super) mod tests {
 
     #[test]
     fn move_does_not_replace_a_skip() {
-        let change = Change::AddSkip(Skip { resume_at: Some(at(9)), ..skip(0) });
-        let error = change.apply(&name(), &with_skips(1)).unwrap_err().to_string();
-        assert!(error.ends_with("unskip billing --stream orders --offset 7:1:0`"), "{error}");
+        let change = Change::AddSkip(Skip {
+            resume_at: Some(at(9)),
+            ..skip(0)
+        });
+        let error = change
+            .apply(&name(), &with_skips(1))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.ends_with("unskip billing --stream orders --offset 7:1:0`"),
+            "{error}"
+        );
     }
 
     fn added(skips: &[Skip], skip: &Skip) -> anyhow::Result<Option<Vec<Skip>>> {
-        let old = Settings { skips: skips.to_vec(), ..Settings::default() };
-        Ok(Change::AddSkip(skip.clone()).apply(&name(), &old)?.map(|new| new.skips))
+        let old = Settings {
+            skips: skips.to_vec(),
+            ..Settings::default()
+        };
+        Ok(Change::AddSkip(skip.clone())
+            .apply(&name(), &old)?
+            .map(|new| new.skips))
     }
 
     #[test]
     fn skip_of_a_key_covers_only_that_key() {
-        let range = |key: &'static str| Skip { to_offset: Some(9), key: key.into(), ..skip(1) };
+        let range = |key: &'static str| Skip {
+            to_offset: Some(9),
+            key: key.into(),
+            ..skip(1)
+        };
         let (all, a, b) = (range(""), range("a"), range("b"));
         let skips = [a.clone(), skip(5)];
-        assert_eq!(added(&skips, &b).unwrap(), Some(vec![a.clone(), skip(5), b.clone()]));
-        assert_eq!(added(&skips, &all).unwrap(), Some(vec![a.clone(), skip(5), all.clone()]));
-        let full: Vec<_> = skips.into_iter().chain((9..).map(skip)).take(SKIPS_MAX).collect();
+        assert_eq!(
+            added(&skips, &b).unwrap(),
+            Some(vec![a.clone(), skip(5), b.clone()])
+        );
+        assert_eq!(
+            added(&skips, &all).unwrap(),
+            Some(vec![a.clone(), skip(5), all.clone()])
+        );
+        let full: Vec<_> = skips
+            .into_iter()
+            .chain((9..).map(skip))
+            .take(SKIPS_MAX)
+            .collect();
         let replaced = [&full[2..], std::slice::from_ref(&all)].concat();
         assert_eq!(added(&full, &all).unwrap(), Some(replaced));
         assert!(added(&full, &b).is_err());
         assert_eq!(added(&[all], &a).unwrap(), None);
-        let old = Settings { skips: vec![a.clone(), b.clone()], ..Settings::default() };
-        assert_eq!(Change::RemoveSkip(a).apply(&name(), &old).unwrap().unwrap().skips, [b]);
+        let old = Settings {
+            skips: vec![a.clone(), b.clone()],
+            ..Settings::default()
+        };
+        assert_eq!(
+            Change::RemoveSkip(a)
+                .apply(&name(), &old)
+                .unwrap()
+                .unwrap()
+                .skips,
+            [b]
+        );
     }
 
     #[test]
     fn moves_overlap_only_with_the_same_target() {
-        let moved =
-            |from, end, to| Skip { to_offset: Some(end), resume_at: Some(at(to)), ..skip(from) };
+        let moved = |from, end, to| Skip {
+            to_offset: Some(end),
+            resume_at: Some(at(to)),
+            ..skip(from)
+        };
         let existing = [moved(3, 6, 50)];
         assert_eq!(added(&existing, &moved(4, 6, 50)).unwrap(), None);
-        assert_eq!(added(&existing, &moved(2, 9, 50)).unwrap(), Some(vec![moved(2, 9, 50)]));
+        assert_eq!(
+            added(&existing, &moved(2, 9, 50)).unwrap(),
+            Some(vec![moved(2, 9, 50)])
+        );
         let is_refused = |(from, end)| added(&existing, &moved(from, end, 60)).is_err();
-        assert_eq!([(0, 3), (0, 4), (5, 9), (6, 9)].map(is_refused), [false, true, true, false]);
+        assert_eq!(
+            [(0, 3), (0, 4), (5, 9), (6, 9)].map(is_refused),
+            [false, true, true, false]
+        );
     }
 
     #[test]
     fn move_is_left_over_once_no_application_needs_it() {
-        let moved = Skip { to_offset: Some(6), resume_at: Some(at(9)), ..skip(4) };
+        let moved = Skip {
+            to_offset: Some(6),
+            resume_at: Some(at(9)),
+            ..skip(4)
+        };
         let with = |row, streams_omitted| Subscription {
             streams: vec![progress(PushState::Waiting, 9), row],
             streams_omitted,
@@ -524,12 +662,18 @@ pub(super) mod tests {
         let is_left_over = |row| with(row, 0).is_left_over(&moved);
         let paused = [5, 6].map(|offset| progress(PushState::Paused, offset));
         assert_eq!(paused.map(is_left_over), [false, true]);
-        let unknown = |state| StreamProgress { accepted_offset: None, ..progress(state, 0) };
+        let unknown = |state| StreamProgress {
+            accepted_offset: None,
+            ..progress(state, 0)
+        };
         let unknown = [PushState::Asking, PushState::Standby].map(unknown);
         assert_eq!(unknown.map(is_left_over), [false, true]);
         let halted = progress(PushState::HaltedEpochChanged, 2);
         assert!(!is_left_over(halted.clone()));
-        let other = StreamProgress { stream: "other".to_owned(), ..halted };
+        let other = StreamProgress {
+            stream: "other".to_owned(),
+            ..halted
+        };
         assert!(!with(other.clone(), 1).is_left_over(&moved));
         assert!(!with(other.clone(), 0).is_left_over(&skip(4)));
         assert!(is_left_over(other));
@@ -537,10 +681,17 @@ pub(super) mod tests {
 
     #[test]
     fn move_is_finished_only_if_delivery_is_known_to_continue() {
-        let moved = Skip { resume_at: Some(at(9)), ..skip(4) };
+        let moved = Skip {
+            resume_at: Some(at(9)),
+            ..skip(4)
+        };
         let is_finished = |change: fn(&mut Subscription), streams_omitted| {
             let mut subscription = Subscription {
-                summary: Summary { pushers: Some(1), lag_records: Some(0), ..Summary::default() },
+                summary: Summary {
+                    pushers: Some(1),
+                    lag_records: Some(0),
+                    ..Summary::default()
+                },
                 streams: vec![progress(PushState::Waiting, 9)],
                 streams_omitted,
                 ..Subscription::default()
@@ -553,9 +704,18 @@ pub(super) mod tests {
         assert!(!is_finished(|it| it.summary.pushers = Some(0), 0));
         assert!(!is_finished(|it| it.streams.clear(), 0));
         assert!(!is_finished(|it| it.streams[0].state = None, 0));
-        assert!(!is_finished(|it| it.streams.push(progress(PushState::Asking, 9)), 0));
-        assert!(!is_finished(|it| it.streams.push(progress(PushState::Pushing, 4)), 0));
-        assert!(!is_finished(|it| it.streams.push(progress(PushState::HaltedRejected, 9)), 0));
+        assert!(!is_finished(
+            |it| it.streams.push(progress(PushState::Asking, 9)),
+            0
+        ));
+        assert!(!is_finished(
+            |it| it.streams.push(progress(PushState::Pushing, 4)),
+            0
+        ));
+        assert!(!is_finished(
+            |it| it.streams.push(progress(PushState::HaltedRejected, 9)),
+            0
+        ));
         assert!(is_finished(|it| it.summary.has_stale_stream = true, 0));
         assert!(!is_finished(|it| it.summary.has_stale_stream = true, 1));
         assert!(!is_finished(|it| it.summary.has_retrying_stream = true, 1));
@@ -571,16 +731,25 @@ pub(super) mod tests {
 
     #[test]
     fn only_a_missing_position_needs_a_move() {
-        let states =
-            [PushState::HaltedTrimmed, PushState::HaltedRejected, PushState::HaltedShardMismatch];
-        assert_eq!(states.map(|state| progress(state, 0).needs_move()), [true, false, false]);
+        let states = [
+            PushState::HaltedTrimmed,
+            PushState::HaltedRejected,
+            PushState::HaltedShardMismatch,
+        ];
+        assert_eq!(
+            states.map(|state| progress(state, 0).needs_move()),
+            [true, false, false]
+        );
     }
 
     #[test]
     fn only_a_fresh_lag_of_zero_is_caught_up() {
         let state = |change: fn(&mut Summary)| {
-            let mut summary =
-                Summary { pushers: Some(1), lag_records: Some(0), ..Summary::default() };
+            let mut summary = Summary {
+                pushers: Some(1),
+                lag_records: Some(0),
+                ..Summary::default()
+            };
             change(&mut summary);
             summary.state()
         };
@@ -592,6 +761,9 @@ pub(super) mod tests {
         assert_eq!(state(|it| it.has_retrying_stream = true), "RETRYING");
         assert_eq!(state(|it| it.paused = true), "PAUSED");
         assert_eq!(state(|it| it.is_not_ready = true), "NOT_READY");
-        assert_eq!(state(|it| (it.paused, it.has_halted_stream) = (true, true)), "HALTED");
+        assert_eq!(
+            state(|it| (it.paused, it.has_halted_stream) = (true, true)),
+            "HALTED"
+        );
     }
 }

@@ -37,11 +37,18 @@ pub(super) async fn list(
     all_namespaces: bool,
     streams_max: u32,
 ) -> anyhow::Result<Vec<Subscription>> {
-    let namespace = if all_namespaces { ALL_NAMESPACES } else { &cluster.namespace };
+    let namespace = if all_namespaces {
+        ALL_NAMESPACES
+    } else {
+        &cluster.namespace
+    };
     let found = list_quietly(cluster, namespace, streams_max).await?;
     if found.is_empty() {
-        let scope =
-            if all_namespaces { "any namespace".into() } else { format!("namespace {namespace}") };
+        let scope = if all_namespaces {
+            "any namespace".into()
+        } else {
+            format!("namespace {namespace}")
+        };
         print_notice(&format!("no subscriptions found in {scope}"));
     }
     Ok(found)
@@ -62,7 +69,10 @@ pub(super) async fn list_quietly(
             return Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await);
         }
     };
-    found.iter().map(|object| to_subscription(object, streams_max)).collect()
+    found
+        .iter()
+        .map(|object| to_subscription(object, streams_max))
+        .collect()
 }
 
 async fn fetch(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<Object> {
@@ -109,9 +119,13 @@ pub(super) async fn has_stream(
         return Ok(false);
     };
     let selector = Selector::try_from(selector).context("parse spec.streamSelector")?;
-    let params =
-        ListParams::default().labels_from(&selector).fields(&format!("metadata.name={local_name}"));
-    match Api::<Stream>::namespaced(cluster.client.clone(), own).list(&params).await {
+    let params = ListParams::default()
+        .labels_from(&selector)
+        .fields(&format!("metadata.name={local_name}"));
+    match Api::<Stream>::namespaced(cluster.client.clone(), own)
+        .list(&params)
+        .await
+    {
         Ok(found) => Ok(!found.items.is_empty()),
         Err(error) => Err(explain_api_error(cluster, &error, &ChartRole::VIEW, own).await),
     }
@@ -122,17 +136,24 @@ pub(super) async fn update(
     name: &SubscriptionName,
     change: &Change,
 ) -> anyhow::Result<bool> {
-    let params =
-        PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
+    let params = PatchParams {
+        field_manager: Some(FIELD_MANAGER.to_owned()),
+        ..PatchParams::default()
+    };
     let untyped = cluster.untyped_api::<Object>(namespace(name));
     for _ in 0..UPDATE_ATTEMPTS_MAX {
         let object = match untyped.get(&name.name).await {
             Ok(object) => object,
             Err(error) => return Err(explain(cluster, name, &error, &ChartRole::VIEW).await),
         };
-        let typed: Object = object.clone().try_parse().context("parse the Subscription")?;
+        let typed: Object = object
+            .clone()
+            .try_parse()
+            .context("parse the Subscription")?;
         let old = to_settings(&typed)?;
-        let Some(new) = change.apply(name, &old)? else { return Ok(false) };
+        let Some(new) = change.apply(name, &old)? else {
+            return Ok(false);
+        };
         let patch = Patch::Merge(settings_patch(&object, &old, &new));
         match api(cluster, name).patch(&name.name, &params, &patch).await {
             Ok(_) => return Ok(true),
@@ -145,7 +166,10 @@ pub(super) async fn update(
 
 pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<usize> {
     let object = fetch(cluster, name).await?;
-    let same_object = Preconditions { uid: object.uid(), resource_version: None };
+    let same_object = Preconditions {
+        uid: object.uid(),
+        resource_version: None,
+    };
     let params = DeleteParams::default().preconditions(same_object);
     match api(cluster, name).delete(&name.name, &params).await {
         Ok(_) => Ok(object.spec.skips.len()),
@@ -157,12 +181,22 @@ pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow
 /// it must fail if the object has changed since it was read.
 fn settings_patch(object: &DynamicObject, old: &Settings, new: &Settings) -> Value {
     let (mut metadata, mut spec) = (Map::new(), Map::new());
-    metadata.insert("resourceVersion".to_owned(), json!(object.resource_version()));
+    metadata.insert(
+        "resourceVersion".to_owned(),
+        json!(object.resource_version()),
+    );
     if new.retry_token != old.retry_token {
-        metadata.insert("annotations".to_owned(), json!({ annotation::RETRY: new.retry_token }));
+        metadata.insert(
+            "annotations".to_owned(),
+            json!({ annotation::RETRY: new.retry_token }),
+        );
     }
     if new.paused != old.paused {
-        let state = if new.paused { State::Paused } else { State::Active };
+        let state = if new.paused {
+            State::Paused
+        } else {
+            State::Active
+        };
         spec.insert("state".to_owned(), json!(state));
     }
     if new.shards != old.shards {
@@ -172,23 +206,41 @@ fn settings_patch(object: &DynamicObject, old: &Settings, new: &Settings) -> Val
         // Existing entries stay as they were written, so that they still match their manifest, and
         // keep the fields of later versions. Without those, a skip could cover more records.
         let written = object.data.pointer("/spec/skips").and_then(Value::as_array);
-        let mut existing: Vec<_> = old.skips.iter().zip(written.into_iter().flatten()).collect();
+        let mut existing: Vec<_> = old
+            .skips
+            .iter()
+            .zip(written.into_iter().flatten())
+            .collect();
         let entry = |skip: &Skip| match existing.iter().position(|(old, _)| *old == skip) {
             Some(index) => existing.remove(index).1.clone(),
             None => new_entry(skip, &object.namespace().unwrap_or_default()),
         };
         let entries: Vec<_> = new.skips.iter().map(entry).collect();
-        spec.insert("skips".to_owned(), json!((!entries.is_empty()).then_some(entries)));
+        spec.insert(
+            "skips".to_owned(),
+            json!((!entries.is_empty()).then_some(entries)),
+        );
     }
     json!({ "metadata": metadata, "spec": spec })
 }
 
 fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
-    let Skip { stream, at, to_offset, resume_at, reason, .. } = skip;
+    let Skip {
+        stream,
+        at,
+        to_offset,
+        resume_at,
+        reason,
+        ..
+    } = skip;
     let (namespace, stream) = stream.split_once('/').unwrap_or((own_namespace, stream));
-    let resume_at = resume_at.map(|pb::Position { stream_id, epoch, offset }| {
-        json!({ "streamID": stream_id, "epoch": epoch, "offset": offset })
-    });
+    let resume_at = resume_at.map(
+        |pb::Position {
+             stream_id,
+             epoch,
+             offset,
+         }| { json!({ "streamID": stream_id, "epoch": epoch, "offset": offset }) },
+    );
     let mut entry = json!({
         "stream": stream, "namespace": (namespace != own_namespace).then_some(namespace),
         "streamID": at.stream_id, "epoch": at.epoch, "offset": at.offset,
@@ -204,7 +256,11 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
     let own = object.namespace().unwrap_or_default();
     let position = |stream_id: i64, epoch: i64, offset: i64| {
         let (stream_id, epoch) = (stream_id.try_into().ok()?, epoch.try_into().ok()?);
-        Some(pb::Position { stream_id, epoch, offset: offset.try_into().ok()? })
+        Some(pb::Position {
+            stream_id,
+            epoch,
+            offset: offset.try_into().ok()?,
+        })
     };
     let to_skip = |skip: &crd::Skip| {
         Some(Skip {
@@ -220,10 +276,19 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
         })
     };
     let skips = object.spec.skips.iter().map(to_skip).collect::<Option<_>>();
-    let invalid = || anyhow!("spec.skips of {own}/{} has an invalid position", object.name_any());
+    let invalid = || {
+        anyhow!(
+            "spec.skips of {own}/{} has an invalid position",
+            object.name_any()
+        )
+    };
     Ok(Settings {
         paused: object.spec.state == State::Paused,
-        retry_token: object.annotations().get(annotation::RETRY).cloned().unwrap_or_default(),
+        retry_token: object
+            .annotations()
+            .get(annotation::RETRY)
+            .cloned()
+            .unwrap_or_default(),
         shards: object.spec.delivery.shards.try_into().unwrap_or(1),
         skips: skips.ok_or_else(invalid)?,
     })
@@ -234,12 +299,20 @@ fn to_count(number: Option<impl TryInto<u64>>) -> Option<u64> {
 }
 
 fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscription> {
-    let Settings { paused, shards, skips, .. } = to_settings(object)?;
+    let Settings {
+        paused,
+        shards,
+        skips,
+        ..
+    } = to_settings(object)?;
     let status = object.status.clone().unwrap_or_default();
     let mut streams: Vec<_> = status.streams.iter().map(to_progress).collect();
     let condition = |kind| find(&status.conditions, kind).map(|it| it.status.as_str());
     let summary = Summary {
-        name: SubscriptionName { name: object.name_any(), namespace: object.namespace() },
+        name: SubscriptionName {
+            name: object.name_any(),
+            namespace: object.namespace(),
+        },
         paused,
         is_not_ready: condition(types::READY) != Some("True"),
         // The status lists halted and retrying streams first, so these cover omitted ones too.
@@ -253,7 +326,12 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
         lag_seconds: to_count(status.lag_seconds),
         // The operator leaves both out if the Writer has not responded.
         parked_records: to_count(status.parked_records),
-        parked_time_ms: to_count(status.last_parked_time.as_ref().map(|it| it.0.as_millisecond())),
+        parked_time_ms: to_count(
+            status
+                .last_parked_time
+                .as_ref()
+                .map(|it| it.0.as_millisecond()),
+        ),
         message: message(&status),
     };
     let rows = (summary.stream_count.unwrap_or(0) * u64::from(shards)).max(streams.len() as u64);
@@ -270,11 +348,16 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
 }
 
 fn to_progress(stream: &StreamLag) -> StreamProgress {
-    let (accepted_offset, lag_records) =
-        (to_count(stream.accepted_offset), to_count(stream.lag_records));
+    let (accepted_offset, lag_records) = (
+        to_count(stream.accepted_offset),
+        to_count(stream.lag_records),
+    );
     let name = format!("{}/{}", stream.namespace, stream.name);
     let mut progress = StreamProgress {
-        cursor: stream.shard.as_ref().map_or_else(|| name.clone(), |it| format!("{name}#{it}")),
+        cursor: stream
+            .shard
+            .as_ref()
+            .map_or_else(|| name.clone(), |it| format!("{name}#{it}")),
         stream: name,
         pod: stream.pod.clone(),
         state: stream.state.clone(),
@@ -291,7 +374,9 @@ fn to_progress(stream: &StreamLag) -> StreamProgress {
     };
     // The lag is not the distance to the end if the stream lacks the application's position.
     if !progress.needs_move() {
-        progress.next_offset = accepted_offset.zip(lag_records).map(|(a, b)| a.saturating_add(b));
+        progress.next_offset = accepted_offset
+            .zip(lag_records)
+            .map(|(a, b)| a.saturating_add(b));
     }
     progress
 }
@@ -310,11 +395,20 @@ fn message(status: &SubscriptionStatus) -> String {
         .or_else(|| with(types::CAUGHT_UP, "Unknown"))
         .or_else(|| with(types::PARKING_READY, "False"));
     let is_in_a_row = |message: &str| {
-        let mut rows = status.streams.iter().filter_map(|stream| stream.message.as_deref());
+        let mut rows = status
+            .streams
+            .iter()
+            .filter_map(|stream| stream.message.as_deref());
         rows.any(|row| !row.is_empty() && message.ends_with(row))
     };
-    let problem = problem.filter(|it| !is_in_a_row(&it.message)).map(format_condition);
-    problem.into_iter().chain(status.append_error.clone()).collect::<Vec<_>>().join("; ")
+    let problem = problem
+        .filter(|it| !is_in_a_row(&it.message))
+        .map(format_condition);
+    problem
+        .into_iter()
+        .chain(status.append_error.clone())
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 #[cfg(test)]
@@ -349,7 +443,9 @@ mod tests {
             "pusherCount": 1, "lagRecords": 0, "streams": streams,
             "conditions": conditions.collect::<Vec<_>>(),
         });
-        let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
+        let summary = to_subscription(&object(&json!({}), &status), 0)
+            .unwrap()
+            .summary;
         (summary.state(), summary.message)
     }
 
@@ -361,12 +457,32 @@ mod tests {
         ]);
         let unseen = "the operator has not reconciled the Subscription yet";
         for (streams, conditions, state, message) in [
-            (&none, &[ready, ("CaughtUp", "True", "")][..], "CAUGHT_UP", ""),
-            (&none, &[ready, ("CaughtUp", "Unknown", "stale")], "UNKNOWN", "Why: stale"),
+            (
+                &none,
+                &[ready, ("CaughtUp", "True", "")][..],
+                "CAUGHT_UP",
+                "",
+            ),
+            (
+                &none,
+                &[ready, ("CaughtUp", "Unknown", "stale")],
+                "UNKNOWN",
+                "Why: stale",
+            ),
             (&none, &[ready], "UNKNOWN", ""),
-            (&none, &[("Ready", "False", "no stream")], "NOT_READY", "Why: no stream"),
+            (
+                &none,
+                &[("Ready", "False", "no stream")],
+                "NOT_READY",
+                "Why: no stream",
+            ),
             (&none, &[], "NOT_READY", unseen),
-            (&halted, &[ready, ("Delivering", "False", "Stream x: bad")], "HALTED", ""),
+            (
+                &halted,
+                &[ready, ("Delivering", "False", "Stream x: bad")],
+                "HALTED",
+                "",
+            ),
         ] {
             assert_eq!(describe(streams, conditions), (state, message.to_owned()));
         }
@@ -375,14 +491,18 @@ mod tests {
     #[test]
     fn append_error_is_in_the_message() {
         let status = json!({"streamCount": 1, "appendError": "Pod p: cause"});
-        let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
+        let summary = to_subscription(&object(&json!({}), &status), 0)
+            .unwrap()
+            .summary;
         assert_eq!(summary.message, "Pod p: cause");
     }
 
     #[test]
     fn parked_records_are_unknown_without_statistics() {
         let parked = |status: Value| {
-            let summary = to_subscription(&object(&json!({}), &status), 0).unwrap().summary;
+            let summary = to_subscription(&object(&json!({}), &status), 0)
+                .unwrap()
+                .summary;
             (summary.parked_records, summary.parked_time_ms)
         };
         assert_eq!(parked(json!({})), (None, None));
@@ -409,7 +529,10 @@ mod tests {
         let status = json!({"streamCount": 2, "streams": [row]});
         let object = object(&json!({"delivery": {"shards": 32}}), &status);
         let found = to_subscription(&object, 10).unwrap();
-        assert_eq!((&*found.streams[0].cursor, found.streams_omitted), ("shop/x#5/32", 63));
+        assert_eq!(
+            (&*found.streams[0].cursor, found.streams_omitted),
+            ("shop/x#5/32", 63)
+        );
     }
 
     #[test]
@@ -435,16 +558,35 @@ mod tests {
         let patch = |old: &Settings, new: Settings| settings_patch(&object, old, &new);
         let (none, metadata) = (Settings::default(), json!({"resourceVersion": "41"}));
         assert_eq!(
-            patch(&none, Settings { paused: true, ..Settings::default() }),
+            patch(
+                &none,
+                Settings {
+                    paused: true,
+                    ..Settings::default()
+                }
+            ),
             json!({"metadata": metadata, "spec": {"state": "Paused"}})
         );
         assert_eq!(
-            patch(&none, Settings { shards: 8, ..Settings::default() }),
+            patch(
+                &none,
+                Settings {
+                    shards: 8,
+                    ..Settings::default()
+                }
+            ),
             json!({"metadata": metadata, "spec": {"delivery": {"shards": 8}}})
         );
         let stream = "bank/orders".to_owned();
-        let skips = vec![Skip { stream, resume_at: Some(at(9)), ..skip(3) }];
-        let moved = Settings { skips, ..Settings::default() };
+        let skips = vec![Skip {
+            stream,
+            resume_at: Some(at(9)),
+            ..skip(3)
+        }];
+        let moved = Settings {
+            skips,
+            ..Settings::default()
+        };
         let entry = json!({
             "stream": "orders", "namespace": "bank", "streamID": 7, "epoch": 1, "offset": 3,
             "reason": "bad", "resumeAt": {"streamID": 7, "epoch": 1, "offset": 9},
@@ -453,6 +595,9 @@ mod tests {
             patch(&none, moved.clone()),
             json!({"metadata": metadata, "spec": {"skips": [entry]}})
         );
-        assert_eq!(patch(&moved, none), json!({"metadata": metadata, "spec": {"skips": null}}));
+        assert_eq!(
+            patch(&moved, none),
+            json!({"metadata": metadata, "spec": {"skips": null}})
+        );
     }
 }

@@ -31,9 +31,17 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The result of looking for a record.
 #[derive(Debug)]
 pub(super) enum RecordLookup {
-    Found { at: pb::Position, time_ms: u64, record: pb::Record },
-    Trimmed { first_offset: u64 },
-    NotAppended { next_offset: u64 },
+    Found {
+        at: pb::Position,
+        time_ms: u64,
+        record: pb::Record,
+    },
+    Trimmed {
+        first_offset: u64,
+    },
+    NotAppended {
+        next_offset: u64,
+    },
 }
 
 /// The positions that a stream contains.
@@ -51,7 +59,11 @@ async fn open(
     max_records: u64,
 ) -> anyhow::Result<Reader> {
     let give_up_after = Some(DISCONNECT_TIMEOUT);
-    let options = Options { max_records, give_up_after, ..Options::new(stream.clone(), start) };
+    let options = Options {
+        max_records,
+        give_up_after,
+        ..Options::new(stream.clone(), start)
+    };
     Ok(Reader::new(target.client().await?, options))
 }
 
@@ -78,7 +90,9 @@ pub(super) async fn read_record(
         match event {
             Ok(ReadEvent::Started { is_stale: true, .. }) => return Err(no_leader()),
             Ok(ReadEvent::Started { next_offset, .. }) if next_offset.get() <= offset => {
-                return Ok(RecordLookup::NotAppended { next_offset: next_offset.get() });
+                return Ok(RecordLookup::NotAppended {
+                    next_offset: next_offset.get(),
+                });
             }
             Ok(ReadEvent::Started { position, .. }) => started = Some(position.into()),
             Ok(ReadEvent::Batches(batches)) => {
@@ -87,7 +101,11 @@ pub(super) async fn read_record(
                         let (found, record) = record?;
                         if let Some(at) = started.filter(|_| found.get() == offset) {
                             let time_ms = batch.append_time_ms;
-                            return Ok(RecordLookup::Found { at, time_ms, record });
+                            return Ok(RecordLookup::Found {
+                                at,
+                                time_ms,
+                                record,
+                            });
                         }
                     }
                 }
@@ -113,7 +131,10 @@ pub(super) async fn count_key(
     let mut reader = open(target, stream, start, 0).await?;
     let deadline = Instant::now() + COUNT_TIMEOUT;
     let mut count = 0;
-    while let Some(event) = timeout_at(deadline, reader.next()).await.context("read the range")? {
+    while let Some(event) = timeout_at(deadline, reader.next())
+        .await
+        .context("read the range")?
+    {
         match event.map_err(|error| explain(target, stream, error))? {
             ReadEvent::Started { is_stale: true, .. } => return Err(no_leader()),
             ReadEvent::Batches(batches) => {
@@ -134,7 +155,9 @@ pub(super) async fn count_key(
 }
 
 fn missing_record(error: &Error) -> Option<RecordLookup> {
-    let Error::Refused(refusal) = error else { return None };
+    let Error::Refused(refusal) = error else {
+        return None;
+    };
     match (refusal.reason(), refusal.detail.as_ref()?) {
         (Reason::Trimmed, &Detail::FirstOffset(first_offset)) => {
             Some(RecordLookup::Trimmed { first_offset })
@@ -154,9 +177,20 @@ pub(super) async fn read_range(
     while let Some(event) = reader.next().await {
         match event.map_err(|error| explain(target, stream, error))? {
             ReadEvent::Started { is_stale: true, .. } => return Err(no_leader()),
-            ReadEvent::Started { position, first_offset, next_offset, .. } => {
-                let first = pb::Position { offset: first_offset.get(), ..position.into() };
-                return Ok(StreamRange { first, next_offset: next_offset.get() });
+            ReadEvent::Started {
+                position,
+                first_offset,
+                next_offset,
+                ..
+            } => {
+                let first = pb::Position {
+                    offset: first_offset.get(),
+                    ..position.into()
+                };
+                return Ok(StreamRange {
+                    first,
+                    next_offset: next_offset.get(),
+                });
             }
             ReadEvent::Batches(_) | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_) => {}
         }
@@ -182,10 +216,19 @@ pub(super) fn describe(at: pb::Position, time_ms: u64, record: &pb::Record) -> V
         lines.push(format!("header    {name}: {value}"));
     }
     if let omitted @ 1.. = record.headers.len().saturating_sub(HEADERS_MAX) {
-        lines.push(format!("          {} omitted", pluralize(omitted as u64, "more header")));
+        lines.push(format!(
+            "          {} omitted",
+            pluralize(omitted as u64, "more header")
+        ));
     }
-    lines.push(format!("value     {}", text(&record.value, VALUE_CHARS_MAX)));
-    lines.iter().map(|line| format!("  {}", escape_for_terminal(line))).collect()
+    lines.push(format!(
+        "value     {}",
+        text(&record.value, VALUE_CHARS_MAX)
+    ));
+    lines
+        .iter()
+        .map(|line| format!("  {}", escape_for_terminal(line)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -194,7 +237,10 @@ mod tests {
     use crate::sub::model::tests::at;
 
     fn lines(value: &str, header: &str, header_count: usize) -> Vec<String> {
-        let header = pb::Header { name: header.to_owned(), value: header.to_owned().into() };
+        let header = pb::Header {
+            name: header.to_owned(),
+            value: header.to_owned().into(),
+        };
         let record = pb::Record {
             value: value.to_owned().into(),
             headers: vec![header; header_count],
@@ -211,7 +257,10 @@ mod tests {
 
     #[test]
     fn key_is_shown_and_escaped() {
-        let record = pb::Record { key: "a\nb".into(), ..pb::Record::default() };
+        let record = pb::Record {
+            key: "a\nb".into(),
+            ..pb::Record::default()
+        };
         assert_eq!(describe(at(3), 0, &record)[3], r"  key       a\nb");
     }
 
@@ -220,9 +269,15 @@ mod tests {
         let count = |more: usize, pattern: &str| {
             let [value, header] =
                 [VALUE_CHARS_MAX, HEADER_CHARS_MAX].map(|it| "x".repeat(it + more));
-            lines(&value, &header, HEADERS_MAX + more).concat().matches(pattern).count()
+            lines(&value, &header, HEADERS_MAX + more)
+                .concat()
+                .matches(pattern)
+                .count()
         };
         assert_eq!((count(0, "…"), count(0, "omitted")), (0, 0));
-        assert_eq!((count(1, "…"), count(1, "1 more header omitted")), (2 * HEADERS_MAX + 1, 1));
+        assert_eq!(
+            (count(1, "…"), count(1, "1 more header omitted")),
+            (2 * HEADERS_MAX + 1, 1)
+        );
     }
 }

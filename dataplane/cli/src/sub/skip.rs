@@ -156,7 +156,9 @@ fn parse_key(text: &str) -> Result<Bytes, String> {
 
 fn parse_reason(text: &str) -> Result<String, String> {
     if text.trim().is_empty() || text.len() > SKIP_REASON_BYTES_MAX {
-        return Err(format!("expected a reason of 1 to {SKIP_REASON_BYTES_MAX} bytes"));
+        return Err(format!(
+            "expected a reason of 1 to {SKIP_REASON_BYTES_MAX} bytes"
+        ));
     }
     if text == "TEXT" {
         return Err("replace TEXT with the reason, which is kept for the audit".to_owned());
@@ -177,12 +179,22 @@ impl SubscribedStream {
         let name = client.resolve(&args.name);
         let stream: StreamName = name.qualify(args.stream.as_str()).parse()?;
         let mut subscription = client.get(&name, STREAM_ROWS_MAX).await?;
-        subscription.streams.retain(|progress| progress.stream == stream.as_str());
-        Ok(Self { client, subscription, stream })
+        subscription
+            .streams
+            .retain(|progress| progress.stream == stream.as_str());
+        Ok(Self {
+            client,
+            subscription,
+            stream,
+        })
     }
 
     async fn ensure_subscribed(&mut self) -> anyhow::Result<()> {
-        let Self { client, subscription, stream } = self;
+        let Self {
+            client,
+            subscription,
+            stream,
+        } = self;
         let name = &subscription.summary.name;
         ensure!(
             client.has_stream(name, stream.as_str()).await?,
@@ -194,15 +206,25 @@ impl SubscribedStream {
 
     /// Shows the record at `offset` and returns its position, and its key if it can be read.
     async fn show_record(&self, offset: u64) -> anyhow::Result<(pb::Position, Option<Bytes>)> {
-        let Self { client, subscription, stream } = self;
+        let Self {
+            client,
+            subscription,
+            stream,
+        } = self;
         let name = &subscription.summary.name;
         let lookup = async {
             record::read_record(&client.stream_target(name, stream).await?, stream, offset).await
         };
         match lookup.await {
-            Ok(RecordLookup::Found { at, time_ms, record }) => {
+            Ok(RecordLookup::Found {
+                at,
+                time_ms,
+                record,
+            }) => {
                 print_notice(&format!("record at offset {offset} of stream {stream}:"));
-                record::describe(at, time_ms, &record).iter().for_each(|line| print_notice(line));
+                record::describe(at, time_ms, &record)
+                    .iter()
+                    .for_each(|line| print_notice(line));
                 Ok((at, Some(record.key)))
             }
             Ok(RecordLookup::NotAppended { next_offset }) => bail!(
@@ -224,7 +246,10 @@ impl SubscribedStream {
                     );
                 };
                 print_notice(&format!("warning: the record cannot be shown: {cause}"));
-                print_notice(&format!("using position {} from the subscription", token(at)));
+                print_notice(&format!(
+                    "using position {} from the subscription",
+                    token(at)
+                ));
                 Ok((at, None))
             }
         }
@@ -241,23 +266,43 @@ impl SubscribedStream {
         if let Ok(offset) = offset.resolve(at.stream_id, at.epoch) {
             return Ok(offset);
         }
-        let Self { client, subscription, stream } = self;
-        let target = client.stream_target(&subscription.summary.name, stream).await?;
-        let offset = offset.in_epoch(&target.client().await?, stream, at.epoch, records).await;
+        let Self {
+            client,
+            subscription,
+            stream,
+        } = self;
+        let target = client
+            .stream_target(&subscription.summary.name, stream)
+            .await?;
+        let offset = offset
+            .in_epoch(&target.client().await?, stream, at.epoch, records)
+            .await;
         offset.resolve(at.stream_id, at.epoch)
     }
 
     /// Returns the end of a range that starts at `at`. It must not cover future records.
     async fn check_end(&self, at: pb::Position, to_offset: OffsetArg) -> anyhow::Result<u64> {
-        let Self { client, subscription, stream } = self;
+        let Self {
+            client,
+            subscription,
+            stream,
+        } = self;
         let end = self.resolve(to_offset, at, 0).await?;
-        ensure!(end > at.offset, "--to-offset is exclusive, so it must be above {}", at.offset);
+        ensure!(
+            end > at.offset,
+            "--to-offset is exclusive, so it must be above {}",
+            at.offset
+        );
         let name = &subscription.summary.name;
         let range =
             async { record::read_range(&client.stream_target(name, stream).await?, stream).await };
         let next_offset = match range.await {
             Ok(range) => range.next_offset,
-            Err(error) => subscription.streams.iter().find_map(|it| it.next_offset).ok_or(error)?,
+            Err(error) => subscription
+                .streams
+                .iter()
+                .find_map(|it| it.next_offset)
+                .ok_or(error)?,
         };
         ensure!(
             end <= next_offset,
@@ -269,9 +314,15 @@ impl SubscribedStream {
 
     /// Shows how many records of a range have the key. Fails if none has it, as after a typo.
     async fn show_matches(&self, offsets: Range<u64>, key: &[u8]) -> anyhow::Result<()> {
-        let Self { client, subscription, stream } = self;
+        let Self {
+            client,
+            subscription,
+            stream,
+        } = self;
         let count = async {
-            let target = client.stream_target(&subscription.summary.name, stream).await?;
+            let target = client
+                .stream_target(&subscription.summary.name, stream)
+                .await?;
             record::count_key(&target, stream, offsets, key).await
         };
         let key = key_argument(key);
@@ -293,17 +344,31 @@ impl SubscribedStream {
 
     /// Shows the records on both sides of the end of a range, so that a wrong end is noticed.
     async fn show_end(&self, first: u64, end: u64, has_key: bool) {
-        let Self { client, subscription, stream } = self;
+        let Self {
+            client,
+            subscription,
+            stream,
+        } = self;
         // It may have another key, and is then delivered.
-        let last = if has_key { "last record of the range" } else { "last skipped record" };
+        let last = if has_key {
+            "last record of the range"
+        } else {
+            "last skipped record"
+        };
         let sides = [(last, end - 1), ("first record after the range", end)];
         for (what, offset) in sides.into_iter().filter(|(_, offset)| *offset > first) {
             let lookup = async {
-                let target = client.stream_target(&subscription.summary.name, stream).await?;
+                let target = client
+                    .stream_target(&subscription.summary.name, stream)
+                    .await?;
                 record::read_record(&target, stream, offset).await
             };
             match lookup.await {
-                Ok(RecordLookup::Found { at, time_ms, record }) => {
+                Ok(RecordLookup::Found {
+                    at,
+                    time_ms,
+                    record,
+                }) => {
                     print_notice(&format!("{what}, at offset {offset}:"));
                     record::describe(at, time_ms, &record)
                         .iter()
@@ -336,12 +401,18 @@ impl SubscribedStream {
         if let Some(question) = question {
             confirm(question).await?;
         }
-        self.client.update(name, &Change::AddSkip(skip.clone())).await
+        self.client
+            .update(name, &Change::AddSkip(skip.clone()))
+            .await
     }
 
     /// Removes a move once it has ended a halt. Returns whether it was removed.
     async fn finish_move(&mut self, skip: &Skip) -> bool {
-        let Self { client, subscription, .. } = self;
+        let Self {
+            client,
+            subscription,
+            ..
+        } = self;
         // Without a halt that can be seen to end, a stale status would look like success.
         if !subscription.summary.is_active()
             || !subscription.streams.iter().any(StreamProgress::needs_move)
@@ -355,7 +426,11 @@ impl SubscribedStream {
             MOVE_WAIT_MAX.as_secs(),
             skip.unskip_command(name)
         ));
-        if !wait_for_move(skip, async || Box::pin(client.get(name, STREAM_ROWS_MAX)).await).await {
+        if !wait_for_move(skip, async || {
+            Box::pin(client.get(name, STREAM_ROWS_MAX)).await
+        })
+        .await
+        {
             return false;
         }
         let removed = client.update(name, &Change::RemoveSkip(skip.clone())).await;
@@ -385,7 +460,13 @@ pub(super) async fn skip(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let SkipArgs { target, offset, to_offset, key, confirm: ConfirmArgs { reason, yes } } = args;
+    let SkipArgs {
+        target,
+        offset,
+        to_offset,
+        key,
+        confirm: ConfirmArgs { reason, yes },
+    } = args;
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
     let (at, first_key) = target.show_record(offset.get()).await?;
@@ -406,14 +487,33 @@ pub(super) async fn skip(
     } else if let Some(mismatch) = &mismatch {
         bail!("{mismatch}, so nothing would be skipped; pass --to-offset for a range");
     }
-    let Subscription { summary, streams, skips, .. } = &target.subscription;
+    let Subscription {
+        summary,
+        streams,
+        skips,
+        ..
+    } = &target.subscription;
     let (name, stream) = (summary.name.clone(), target.stream.to_string());
     let only_key = key.clone().or(first_key.filter(|_| to_offset.is_none()));
-    let cursors = affected_cursors(&stream, ShardCount::new(summary.shards)?, only_key.as_deref());
-    let reports: Vec<_> =
-        streams.iter().filter(|it| cursors.contains(&it.cursor)).cloned().collect();
+    let cursors = affected_cursors(
+        &stream,
+        ShardCount::new(summary.shards)?,
+        only_key.as_deref(),
+    );
+    let reports: Vec<_> = streams
+        .iter()
+        .filter(|it| cursors.contains(&it.cursor))
+        .cloned()
+        .collect();
     let key = key.unwrap_or_default();
-    let skip = Skip { stream: stream.clone(), at, to_offset, key, resume_at: None, reason };
+    let skip = Skip {
+        stream: stream.clone(),
+        at,
+        to_offset,
+        key,
+        resume_at: None,
+        reason,
+    };
     let is_sharded_range = summary.shards > 1 && to_offset.is_some();
     let notices = [
         to_offset.map(|_| range_notice(&skip, skips)),
@@ -425,7 +525,9 @@ pub(super) async fn skip(
     let notices: Vec<_> = notices.into_iter().flatten().collect();
     let offsets = extent(&skip);
     let question = format!("Never deliver {offsets} to subscription {name}?");
-    let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
+    let changed = target
+        .add(&skip, &notices, (!yes).then_some(&question))
+        .await?;
     let done = if changed {
         let rest = if skip.key.is_empty() {
             format!("then the records from offset {}", skip.end())
@@ -451,12 +553,26 @@ pub(super) async fn move_position(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let MoveArgs { target, from, through, to, confirm: ConfirmArgs { reason, yes } } = args;
+    let MoveArgs {
+        target,
+        from,
+        through,
+        to,
+        confirm: ConfirmArgs { reason, yes },
+    } = args;
     ensure!(from != to, "--from and --to are the same position");
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
-    let SubscribedStream { client, subscription, stream } = &target;
-    let (name, at, resume_at) = (subscription.summary.name.clone(), from.0.into(), to.0.into());
+    let SubscribedStream {
+        client,
+        subscription,
+        stream,
+    } = &target;
+    let (name, at, resume_at) = (
+        subscription.summary.name.clone(),
+        from.0.into(),
+        to.0.into(),
+    );
     let skip = Skip {
         stream: stream.to_string(),
         at,
@@ -467,7 +583,10 @@ pub(super) async fn move_position(
     };
     let mut notices = vec![move_consequence(at, resume_at)];
     notices.extend(through.map(|through| {
-        format!("Shards that are halted later, up to offset {}, continue there too.", through.get())
+        format!(
+            "Shards that are halted later, up to offset {}, continue there too.",
+            through.get()
+        )
     }));
     // An existing move stays valid after its target has been trimmed.
     if is_new_skip(&name, &subscription.skips, &skip)? {
@@ -482,7 +601,10 @@ pub(super) async fn move_position(
         }
     }
     let mut halted = subscription.streams.iter().filter(|it| it.needs_move());
-    if !halted.any(|it| it.accepted().is_some_and(|position| skip.contains(position))) {
+    if !halted.any(|it| {
+        it.accepted()
+            .is_some_and(|position| skip.contains(position))
+    }) {
         notices.push(format!(
             "warning: no application is reported as halted at {from} by a position that the stream \
              lacks; the move has no effect until one is"
@@ -490,7 +612,9 @@ pub(super) async fn move_position(
     }
     let positions = format!("{} to {to} in stream {stream}", skip.origin());
     let question = format!("Move subscription {name} {positions}?");
-    let changed = target.add(&skip, &notices, (!yes).then_some(&question)).await?;
+    let changed = target
+        .add(&skip, &notices, (!yes).then_some(&question))
+        .await?;
     // A wider move may already cover this one.
     let stored = target.subscription.skips.iter().find(|it| it.covers(&skip));
     let stored = stored.unwrap_or(&skip).clone();
@@ -523,13 +647,21 @@ pub(super) async fn unskip(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let UnskipArgs { target, offset, key } = args;
-    let SubscribedStream { mut client, subscription, stream } =
-        SubscribedStream::open(&target, backend).await?;
+    let UnskipArgs {
+        target,
+        offset,
+        key,
+    } = args;
+    let SubscribedStream {
+        mut client,
+        subscription,
+        stream,
+    } = SubscribedStream::open(&target, backend).await?;
     let inside = offset.get()..offset.get().saturating_add(1);
     if !subscription.skips.iter().any(|it| offset.matches(it.at))
-        && let Some(skips) =
-            list_skips(&subscription.skips, &inside, |it| it.stream == stream.as_str())
+        && let Some(skips) = list_skips(&subscription.skips, &inside, |it| {
+            it.stream == stream.as_str()
+        })
     {
         bail!(
             "no skip starts there, but these contain the offset: {skips}; pass one's position, and \
@@ -537,32 +669,47 @@ pub(super) async fn unskip(
         );
     }
     let key = key.unwrap_or_default();
-    let skip = find_skip(&subscription, stream.as_str(), &key, |at| offset.matches(at))?;
+    let skip = find_skip(&subscription, stream.as_str(), &key, |at| {
+        offset.matches(at)
+    })?;
     let name = &subscription.summary.name;
-    let changed = client.update(name, &Change::RemoveSkip(skip.clone())).await?;
+    let changed = client
+        .update(name, &Change::RemoveSkip(skip.clone()))
+        .await?;
     // A record that survived a recovery can be skipped in both epochs.
     let is_twin = |it: &&Skip| {
         it.at != skip.at
             && it.key == skip.key
-            && pb::Position { epoch: skip.at.epoch, ..it.at } == skip.at
+            && pb::Position {
+                epoch: skip.at.epoch,
+                ..it.at
+            } == skip.at
     };
-    let effect =
-        match (subscription.skips.iter().find(is_twin), overlaps(&subscription.skips, skip)) {
-            (_, Some(others)) => format!("these skips overlap it, and still apply: {others}"),
-            (Some(twin), None) => {
-                format!("the skip at {} may name the same record", token(twin.at))
-            }
-            (None, None) if skip.to_offset.is_some() && skip.resume_at.is_none() => {
-                format!("an application that reaches them now gets all records at {}", extent(skip))
-            }
-            (None, None) => {
-                "it no longer applies to an application that reaches that position".to_owned()
-            }
-        };
+    let effect = match (
+        subscription.skips.iter().find(is_twin),
+        overlaps(&subscription.skips, skip),
+    ) {
+        (_, Some(others)) => format!("these skips overlap it, and still apply: {others}"),
+        (Some(twin), None) => {
+            format!("the skip at {} may name the same record", token(twin.at))
+        }
+        (None, None) if skip.to_offset.is_some() && skip.resume_at.is_none() => {
+            format!(
+                "an application that reaches them now gets all records at {}",
+                extent(skip)
+            )
+        }
+        (None, None) => {
+            "it no longer applies to an application that reaches that position".to_owned()
+        }
+    };
     let at = token(skip.at);
     let text =
         format!("removed the skip at {at} of stream {stream} from subscription {name}; {effect}");
-    output.print(&text, &name.to_json(&json!({ "changed": changed, "skip": skip.to_json() })))
+    output.print(
+        &text,
+        &name.to_json(&json!({ "changed": changed, "skip": skip.to_json() })),
+    )
 }
 
 fn key_argument(key: &[u8]) -> String {
@@ -571,11 +718,17 @@ fn key_argument(key: &[u8]) -> String {
 
 /// Describes how the key of a record differs from the wanted one, if both are known.
 fn key_mismatch(offset: u64, found: Option<&[u8]>, wanted: Option<&[u8]>) -> Option<String> {
-    let (found, wanted) = found.zip(wanted).filter(|(found, wanted)| found != wanted)?;
+    let (found, wanted) = found
+        .zip(wanted)
+        .filter(|(found, wanted)| found != wanted)?;
     let has = if found.is_empty() {
         "no key".to_owned()
     } else {
-        format!("the key {}, not {}", key_argument(found), key_argument(wanted))
+        format!(
+            "the key {}, not {}",
+            key_argument(found),
+            key_argument(wanted)
+        )
     };
     Some(format!("the record at offset {offset} has {has}"))
 }
@@ -583,11 +736,15 @@ fn key_mismatch(offset: u64, found: Option<&[u8]>, wanted: Option<&[u8]>) -> Opt
 /// Describes a range of records, and the existing skips that it replaces.
 fn range_notice(range: &Skip, existing: &[Skip]) -> String {
     let records = pluralize(range.end() - range.at.offset, "record");
-    let replaced = list_skips(existing, &(0..u64::MAX), |it| it.is_replaced_by(range, existing));
+    let replaced = list_skips(existing, &(0..u64::MAX), |it| {
+        it.is_replaced_by(range, existing)
+    });
     let warning = replaced.map(|skips| {
         format!(" It replaces skips in the full list, and unskip will not restore them: {skips}")
     });
-    let among = range.key_text().map(|key| format!("those with key {} among ", argument(&key)));
+    let among = range
+        .key_text()
+        .map(|key| format!("those with key {} among ", argument(&key)));
     format!(
         "The skip covers {}{records}, at {}.{}",
         among.unwrap_or_default(),
@@ -638,14 +795,20 @@ fn move_end(from: pb::Position, through: OffsetArg) -> anyhow::Result<u64> {
 
 /// Returns the cursors that receive the records with this key, or all of the stream's cursors.
 fn affected_cursors(stream: &str, count: ShardCount, key: Option<&[u8]>) -> Vec<String> {
-    let shards = count.shards().filter(|it| key.is_none_or(|key| it.contains(KeyHash::of(key))));
-    shards.map(|shard| cursor_name(stream, shard.to_field())).collect()
+    let shards = count
+        .shards()
+        .filter(|it| key.is_none_or(|key| it.contains(KeyHash::of(key))));
+    shards
+        .map(|shard| cursor_name(stream, shard.to_field()))
+        .collect()
 }
 
 /// Returns a warning unless the reports show that none of these shards has passed `offset`. The
 /// status of a cluster omits the shards that have come furthest.
 fn shard_warning(reports: &[StreamProgress], cursors: &[String], offset: u64) -> Option<String> {
-    let positions = reports.iter().filter_map(|it| Some((it.accepted_offset?, &it.cursor)));
+    let positions = reports
+        .iter()
+        .filter_map(|it| Some((it.accepted_offset?, &it.cursor)));
     let cause = match positions.clone().max() {
         Some((furthest, cursor)) if furthest > offset => {
             format!("shard {} is already at offset {furthest}", argument(cursor))
@@ -656,7 +819,9 @@ fn shard_warning(reports: &[StreamProgress], cursors: &[String], offset: u64) ->
             format!("the status has no position for shard {}", argument(unknown))
         }
     };
-    Some(format!("warning: {cause}; it may have applied part of the range, which stays applied"))
+    Some(format!(
+        "warning: {cause}; it may have applied part of the range, which stays applied"
+    ))
 }
 
 /// Returns the only skip of a stream and key whose position is wanted.
@@ -680,7 +845,11 @@ fn find_skip<'a>(
         ),
         ref several => bail!(
             "several skips have this offset; pass --offset with one of {}",
-            several.iter().map(|skip| token(skip.at)).collect::<Vec<_>>().join(", ")
+            several
+                .iter()
+                .map(|skip| token(skip.at))
+                .collect::<Vec<_>>()
+                .join(", ")
         ),
     }
 }
@@ -692,13 +861,20 @@ fn position_without_record(
     stream: &str,
     offset: u64,
 ) -> Option<pb::Position> {
-    subscription.streams.iter().filter(|it| !it.needs_move()).find_map(|progress| {
-        let accepted = progress.accepted()?;
-        let at = pb::Position { offset, ..accepted };
-        let is_skipped = subscription.skips.iter().any(|it| it.stream == stream && it.at == at);
-        let fails = progress.is(PushState::HaltedRejected) || progress.record_fails;
-        (is_skipped || (fails && accepted == at)).then_some(at)
-    })
+    subscription
+        .streams
+        .iter()
+        .filter(|it| !it.needs_move())
+        .find_map(|progress| {
+            let accepted = progress.accepted()?;
+            let at = pb::Position { offset, ..accepted };
+            let is_skipped = subscription
+                .skips
+                .iter()
+                .any(|it| it.stream == stream && it.at == at);
+            let fails = progress.is(PushState::HaltedRejected) || progress.record_fails;
+            (is_skipped || (fails && accepted == at)).then_some(at)
+        })
 }
 
 /// Returns a warning unless one of the reports on a stream shows a failure within the skip.
@@ -737,15 +913,24 @@ fn has_unknown_position(it: &StreamProgress) -> bool {
 fn divergence_warning(reports: &[StreamProgress], skip: &Skip) -> Option<String> {
     let furthest = reports.iter().find_map(|it| {
         let first_skipped = it.accepted_offset?.max(skip.at.offset);
-        it.furthest_offset.filter(|furthest| first_skipped < skip.end().min(*furthest))
+        it.furthest_offset
+            .filter(|furthest| first_skipped < skip.end().min(*furthest))
     });
-    let has_peer =
-        |it: &StreamProgress| reports.iter().filter(|other| other.cursor == it.cursor).count() > 1;
+    let has_peer = |it: &StreamProgress| {
+        reports
+            .iter()
+            .filter(|other| other.cursor == it.cursor)
+            .count()
+            > 1
+    };
     let cause = match furthest {
         Some(furthest) => {
             format!("another Pod is already at offset {furthest}, and may have applied")
         }
-        None if reports.iter().any(|it| has_unknown_position(it) && has_peer(it)) => {
+        None if reports
+            .iter()
+            .any(|it| has_unknown_position(it) && has_peer(it)) =>
+        {
             "the position of a Pod is unknown, so only some Pods may have applied".to_owned()
         }
         None => return None,
@@ -764,7 +949,10 @@ fn check_move_target(range: StreamRange, to: pb::Position) -> anyhow::Result<()>
         "the stream does not contain position {}; pass --to with a position from {} to {}",
         token(to),
         token(first),
-        token(pb::Position { offset: next_offset, ..first })
+        token(pb::Position {
+            offset: next_offset,
+            ..first
+        })
     );
     Ok(())
 }
@@ -779,7 +967,12 @@ fn move_consequence(from: pb::Position, to: pb::Position) -> String {
              Offsets are used again, so first remove or change rows that are keyed by offset."
         );
     }
-    let gap = |count| format!("never receives the {} before that", pluralize(count, "record"));
+    let gap = |count| {
+        format!(
+            "never receives the {} before that",
+            pluralize(count, "record")
+        )
+    };
     let lost = "keeps what it stored from records that the stream has lost";
     let effect = match (start.checked_sub(from.offset), from.epoch == to.epoch) {
         (Some(count), true) => gap(count),
@@ -803,18 +996,26 @@ mod tests {
 
     #[test]
     fn placeholder_is_not_a_reason() {
-        assert_eq!(["TEXT", "bad TEXT"].map(|it| parse_reason(it).is_ok()), [false, true]);
+        assert_eq!(
+            ["TEXT", "bad TEXT"].map(|it| parse_reason(it).is_ok()),
+            [false, true]
+        );
     }
 
     #[test]
     fn skip_warns_unless_delivery_fails_at_the_record() {
         let warned = |report: StreamProgress| -> Vec<u64> {
             let reports = [report];
-            (4..9).filter(|&offset| skip_warning(&reports, &skip(offset)).is_some()).collect()
+            (4..9)
+                .filter(|&offset| skip_warning(&reports, &skip(offset)).is_some())
+                .collect()
         };
         assert_eq!(warned(progress(PushState::HaltedRejected, 5)), [4, 6, 7, 8]);
         assert_eq!(warned(progress(PushState::Retrying, 5)), [4, 6, 7, 8]);
-        let three = StreamProgress { push_records: Some(3), ..progress(PushState::Retrying, 5) };
+        let three = StreamProgress {
+            push_records: Some(3),
+            ..progress(PushState::Retrying, 5)
+        };
         assert_eq!(warned(three), [4, 8]);
         assert_eq!(warned(progress(PushState::Pushing, 5)), [4, 5, 6, 7, 8]);
         assert!(skip_warning(&[], &skip(5)).is_some());
@@ -822,21 +1023,38 @@ mod tests {
 
     #[test]
     fn range_needs_a_failure_anywhere_in_it() {
-        let range = Skip { to_offset: Some(9), ..skip(5) };
+        let range = Skip {
+            to_offset: Some(9),
+            ..skip(5)
+        };
         let warns = |at| skip_warning(&[progress(PushState::HaltedRejected, at)], &range).is_some();
         assert_eq!([4, 5, 8, 9].map(warns), [true, false, false, true]);
         let inside = skip_warning(&[progress(PushState::Pushing, 8)], &range).unwrap();
-        assert!(inside.ends_with("offsets 5 to 8; the application is at offset 8"), "{inside}");
+        assert!(
+            inside.ends_with("offsets 5 to 8; the application is at offset 8"),
+            "{inside}"
+        );
     }
 
     #[test]
     fn skip_warns_if_only_some_pods_have_passed_the_record() {
-        let reports =
-            [StreamProgress { furthest_offset: Some(7), ..progress(PushState::Retrying, 5) }];
+        let reports = [StreamProgress {
+            furthest_offset: Some(7),
+            ..progress(PushState::Retrying, 5)
+        }];
         let warns = |skip: Skip| divergence_warning(&reports, &skip).is_some();
-        assert_eq!([4, 5, 6, 7].map(skip).map(warns), [false, true, true, false]);
-        assert!(warns(Skip { to_offset: Some(6), ..skip(0) }));
-        assert_eq!(divergence_warning(&[progress(PushState::Retrying, 5)], &skip(5)), None);
+        assert_eq!(
+            [4, 5, 6, 7].map(skip).map(warns),
+            [false, true, true, false]
+        );
+        assert!(warns(Skip {
+            to_offset: Some(6),
+            ..skip(0)
+        }));
+        assert_eq!(
+            divergence_warning(&[progress(PushState::Retrying, 5)], &skip(5)),
+            None
+        );
     }
 
     #[test]
@@ -849,9 +1067,15 @@ mod tests {
     #[test]
     fn key_affects_one_shard() {
         let count = ShardCount::new(32).unwrap();
-        assert_eq!(affected_cursors("orders", count, Some(b"customer-17")), ["orders#27/32"]);
+        assert_eq!(
+            affected_cursors("orders", count, Some(b"customer-17")),
+            ["orders#27/32"]
+        );
         assert_eq!(affected_cursors("orders", count, None).len(), 32);
-        assert_eq!(affected_cursors("orders", ShardCount::ONE, Some(b"a")), ["orders"]);
+        assert_eq!(
+            affected_cursors("orders", ShardCount::ONE, Some(b"a")),
+            ["orders"]
+        );
     }
 
     #[test]
@@ -867,22 +1091,45 @@ mod tests {
         };
         assert_eq!(warning(&[5, 3]), "");
         let (passed, omitted) = (warning(&[5, 6]), warning(&[5]));
-        assert!(passed.contains("#1/2") && passed.contains("already at offset 6;"), "{passed}");
-        assert!(omitted.contains("#1/2") && omitted.contains("has no position"), "{omitted}");
+        assert!(
+            passed.contains("#1/2") && passed.contains("already at offset 6;"),
+            "{passed}"
+        );
+        assert!(
+            omitted.contains("#1/2") && omitted.contains("has no position"),
+            "{omitted}"
+        );
     }
 
     #[test]
     fn through_is_inclusive() {
         let end = |text: &str| move_end(at(5), text.parse().unwrap()).ok();
-        assert_eq!(["4", "5", "7:1:9", "7:2:9"].map(end), [None, Some(6), Some(10), None]);
+        assert_eq!(
+            ["4", "5", "7:1:9", "7:2:9"].map(end),
+            [None, Some(6), Some(10), None]
+        );
     }
 
     #[test]
     fn skip_warns_if_a_pod_has_vanished() {
-        let other = |state| StreamProgress { accepted_offset: None, ..progress(state, 0) };
-        let reports = [progress(PushState::Waiting, 9), other(PushState::Unspecified)];
-        assert!(divergence_warning(&reports, &skip(5)).unwrap().contains("is unknown"));
-        assert!(skip_warning(&reports, &skip(5)).unwrap().ends_with("retrying at offset 5"));
+        let other = |state| StreamProgress {
+            accepted_offset: None,
+            ..progress(state, 0)
+        };
+        let reports = [
+            progress(PushState::Waiting, 9),
+            other(PushState::Unspecified),
+        ];
+        assert!(
+            divergence_warning(&reports, &skip(5))
+                .unwrap()
+                .contains("is unknown")
+        );
+        assert!(
+            skip_warning(&reports, &skip(5))
+                .unwrap()
+                .ends_with("retrying at offset 5")
+        );
         let reports = [progress(PushState::Waiting, 9), other(PushState::Standby)];
         assert_eq!(divergence_warning(&reports, &skip(5)), None);
     }
@@ -894,7 +1141,10 @@ mod tests {
             ..progress(PushState::Waiting, 9)
         };
         let warns = |cursor| {
-            let unknown = StreamProgress { accepted_offset: None, ..known(cursor) };
+            let unknown = StreamProgress {
+                accepted_offset: None,
+                ..known(cursor)
+            };
             divergence_warning(&[known("orders#0/2"), unknown], &skip(5)).is_some()
         };
         assert_eq!(["orders#0/2", "orders#1/2"].map(warns), [true, false]);
@@ -902,7 +1152,10 @@ mod tests {
 
     #[test]
     fn skips_of_different_keys_do_not_overlap() {
-        let keyed = |key: &'static str| Skip { key: key.into(), ..skip(5) };
+        let keyed = |key: &'static str| Skip {
+            key: key.into(),
+            ..skip(5)
+        };
         let all = [keyed("a"), keyed("b"), skip(5)];
         assert_eq!(overlaps(&all, &keyed("a")).unwrap(), "7:1:5 (offset 5)");
         assert_eq!(
@@ -915,7 +1168,11 @@ mod tests {
     fn unreadable_record_needs_a_rejection_or_a_skip_there() {
         let position = |state, accepted, skips: &[Skip]| {
             let (streams, skips) = (vec![progress(state, accepted)], skips.to_vec());
-            let subscription = Subscription { skips, streams, ..Subscription::default() };
+            let subscription = Subscription {
+                skips,
+                streams,
+                ..Subscription::default()
+            };
             position_without_record(&subscription, "orders", 5)
         };
         assert_eq!(position(PushState::HaltedRejected, 5, &[]), Some(at(5)));
@@ -927,10 +1184,16 @@ mod tests {
 
     #[test]
     fn overlapping_and_replaced_skips_are_named() {
-        let range = |first, end| Skip { to_offset: Some(end), ..skip(first) };
+        let range = |first, end| Skip {
+            to_offset: Some(end),
+            ..skip(first)
+        };
         let list = |offsets| list_skips(&[range(0, 20), range(10, 30)], &offsets, |_| true);
         assert_eq!(list(9..10).unwrap(), "7:1:0 (offsets 0 to 19)");
-        assert_eq!(list(19..20).unwrap(), "7:1:0 (offsets 0 to 19), 7:1:10 (offsets 10 to 29)");
+        assert_eq!(
+            list(19..20).unwrap(),
+            "7:1:0 (offsets 0 to 19), 7:1:10 (offsets 10 to 29)"
+        );
         assert_eq!(list(30..31), None);
         let notice =
             |count: u64| range_notice(&range(98, 200), &(0..count).map(skip).collect::<Vec<_>>());
@@ -940,16 +1203,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_for_a_move_outlasts_errors_but_has_a_limit() {
-        let moved = Skip { resume_at: Some(at(9)), ..skip(4) };
+        let moved = Skip {
+            resume_at: Some(at(9)),
+            ..skip(4)
+        };
         let finished = Subscription {
-            summary: Summary { pushers: Some(1), ..Summary::default() },
+            summary: Summary {
+                pushers: Some(1),
+                ..Summary::default()
+            },
             streams: vec![progress(PushState::Waiting, 9)],
             ..Subscription::default()
         };
         for (seconds, expected) in [(59, true), (61, false)] {
             let start = tokio::time::Instant::now();
             let status = async || -> anyhow::Result<Subscription> {
-                ensure!(start.elapsed().as_secs() >= seconds, "the Writer is unavailable");
+                ensure!(
+                    start.elapsed().as_secs() >= seconds,
+                    "the Writer is unavailable"
+                );
                 Ok(finished.clone())
             };
             assert_eq!(wait_for_move(&moved, status).await, expected);
@@ -958,20 +1230,44 @@ mod tests {
 
     #[test]
     fn move_target_must_be_in_the_stream() {
-        let range = StreamRange { first: at(5), next_offset: 9 };
+        let range = StreamRange {
+            first: at(5),
+            next_offset: 9,
+        };
         let is_valid = |to| check_move_target(range, to).is_ok();
-        assert_eq!([4, 5, 9, 10].map(at).map(is_valid), [false, true, true, false]);
+        assert_eq!(
+            [4, 5, 9, 10].map(at).map(is_valid),
+            [false, true, true, false]
+        );
         assert!(!is_valid(pb::Position { epoch: 2, ..at(5) }));
-        assert!(!is_valid(pb::Position { stream_id: 8, ..at(5) }));
+        assert!(!is_valid(pb::Position {
+            stream_id: 8,
+            ..at(5)
+        }));
     }
 
     #[test]
     fn move_explains_what_the_application_loses() {
         for (to, expected) in [
-            (at(8), "continues at offset 8. It never receives the 3 records before that."),
-            (pb::Position { epoch: 2, ..at(3) }, "offset 3. It keeps what it stored from records"),
-            (pb::Position { epoch: 2, ..at(6) }, "the 1 record before that, and keeps what"),
-            (pb::Position { stream_id: 8, ..at(0) }, "from the earlier stream of this name"),
+            (
+                at(8),
+                "continues at offset 8. It never receives the 3 records before that.",
+            ),
+            (
+                pb::Position { epoch: 2, ..at(3) },
+                "offset 3. It keeps what it stored from records",
+            ),
+            (
+                pb::Position { epoch: 2, ..at(6) },
+                "the 1 record before that, and keeps what",
+            ),
+            (
+                pb::Position {
+                    stream_id: 8,
+                    ..at(0)
+                },
+                "from the earlier stream of this name",
+            ),
         ] {
             let text = move_consequence(at(5), to);
             assert!(text.contains(expected), "{text}");
@@ -980,11 +1276,23 @@ mod tests {
 
     #[test]
     fn offset_in_two_epochs_needs_a_position() {
-        let later = Skip { at: pb::Position { epoch: 2, ..at(5) }, ..skip(5) };
-        let subscription = Subscription { skips: vec![skip(5), later], ..Subscription::default() };
+        let later = Skip {
+            at: pb::Position { epoch: 2, ..at(5) },
+            ..skip(5)
+        };
+        let subscription = Subscription {
+            skips: vec![skip(5), later],
+            ..Subscription::default()
+        };
         let error = find_skip(&subscription, "orders", b"", |it| it.offset == 5).unwrap_err();
-        assert!(error.to_string().ends_with("one of 7:1:5, 7:2:5"), "{error}");
-        assert_eq!(find_skip(&subscription, "orders", b"", |it| it == at(5)).unwrap(), &skip(5));
+        assert!(
+            error.to_string().ends_with("one of 7:1:5, 7:2:5"),
+            "{error}"
+        );
+        assert_eq!(
+            find_skip(&subscription, "orders", b"", |it| it == at(5)).unwrap(),
+            &skip(5)
+        );
         assert!(find_skip(&subscription, "other", b"", |it| it == at(5)).is_err());
         assert!(find_skip(&subscription, "orders", b"k", |it| it == at(5)).is_err());
     }

@@ -93,7 +93,10 @@ pub(super) async fn list(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let all = SubscriptionClient::open(backend).await?.summaries(args.all_namespaces).await?;
+    let all = SubscriptionClient::open(backend)
+        .await?
+        .summaries(args.all_namespaces)
+        .await?;
     output.print_all(summary_table(&all), all.iter().map(summary_json))
 }
 
@@ -102,7 +105,11 @@ pub(super) async fn status(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let StatusArgs { name, all_namespaces, max_rows } = args;
+    let StatusArgs {
+        name,
+        all_namespaces,
+        max_rows,
+    } = args;
     let mut client = SubscriptionClient::open(backend).await?;
     let all = match name {
         Some(name) => vec![client.get(&client.resolve(&name), max_rows).await?],
@@ -147,7 +154,10 @@ fn status_json(subscription: &Subscription) -> Value {
     let mut object = summary_json(&subscription.summary);
     let details = [
         ("park_to", json!(subscription.park_to)),
-        ("skips", subscription.skips.iter().map(Skip::to_json).collect()),
+        (
+            "skips",
+            subscription.skips.iter().map(Skip::to_json).collect(),
+        ),
         ("streams", json!(subscription.streams)),
         ("omitted_stream_count", json!(subscription.streams_omitted)),
     ];
@@ -173,7 +183,9 @@ fn format_age(seconds: Option<u64>) -> String {
 }
 
 fn summary_table(summaries: &[Summary]) -> Vec<String> {
-    let has_parked = summaries.iter().any(|summary| summary.parked_time_ms.is_some());
+    let has_parked = summaries
+        .iter()
+        .any(|summary| summary.parked_time_ms.is_some());
     let has_shards = summaries.iter().any(|summary| summary.shards > 1);
     let row = |summary: &Summary| {
         let mut row = vec![summary.name.to_string(), summary.state().to_owned()];
@@ -198,17 +210,29 @@ fn summary_table(summaries: &[Summary]) -> Vec<String> {
 
 /// Returns the totals of a subscription, followed by its indented details.
 fn status_lines(subscription: &Subscription) -> Vec<String> {
-    let Subscription { summary, park_to, skips, streams, streams_omitted } = subscription;
+    let Subscription {
+        summary,
+        park_to,
+        skips,
+        streams,
+        streams_omitted,
+    } = subscription;
     let mut details = Vec::new();
     if !summary.message.is_empty() {
         details.push(summary.message.clone());
     }
     if summary.paused {
-        details.push(format!("paused; continue with `pyramid sub resume {}`", summary.name));
+        details.push(format!(
+            "paused; continue with `pyramid sub resume {}`",
+            summary.name
+        ));
     }
     details.extend(stream_table(streams));
     if *streams_omitted > 0 {
-        details.push(format!("{} omitted", pluralize(*streams_omitted, "more row")));
+        details.push(format!(
+            "{} omitted",
+            pluralize(*streams_omitted, "more row")
+        ));
     }
     details.extend(park_to.iter().map(|to| format!("Parking target: {to}")));
     if !skips.is_empty() {
@@ -224,11 +248,21 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
         }
     }
     let counted = |count: Option<u64>, noun: &str| {
-        count.map_or_else(|| format!("{UNKNOWN} {noun}s"), |count| pluralize(count, noun))
+        count.map_or_else(
+            || format!("{UNKNOWN} {noun}s"),
+            |count| pluralize(count, noun),
+        )
     };
-    let parked = summary.parked_records.zip(summary.parked_time_ms).map(|(records, time_ms)| {
-        format!(", {} parked, the last at {}", pluralize(records, "record"), format_time(time_ms))
-    });
+    let parked = summary
+        .parked_records
+        .zip(summary.parked_time_ms)
+        .map(|(records, time_ms)| {
+            format!(
+                ", {} parked, the last at {}",
+                pluralize(records, "record"),
+                format_time(time_ms)
+            )
+        });
     let shards = (summary.shards > 1).then(|| format!("{} shards, ", summary.shards));
     let totals = format!(
         "{}: {}, {}{}, lag {}, lag time {}{}",
@@ -236,16 +270,26 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
         summary.state(),
         shards.unwrap_or_default(),
         counted(summary.pushers, "pusher"),
-        summary.lag_records.map_or(UNKNOWN.to_owned(), |lag| pluralize(lag, "record")),
+        summary
+            .lag_records
+            .map_or(UNKNOWN.to_owned(), |lag| pluralize(lag, "record")),
         format_age(summary.lag_seconds),
         parked.unwrap_or_default()
     );
-    let details = details.iter().map(|line| format!("  {}", escape_for_terminal(line)));
+    let details = details
+        .iter()
+        .map(|line| format!("  {}", escape_for_terminal(line)));
     std::iter::once(totals).chain(details).collect()
 }
 
 fn describe_skip(skip: &Skip) -> String {
-    let Skip { stream, at, resume_at, reason, .. } = skip;
+    let Skip {
+        stream,
+        at,
+        resume_at,
+        reason,
+        ..
+    } = skip;
     match resume_at {
         None => format!(
             "{stream} {} ({}){}: {reason}",
@@ -263,27 +307,46 @@ fn stream_table(streams: &[StreamProgress]) -> Vec<String> {
         return Vec::new();
     }
     let row = |it: &StreamProgress| {
-        let texts = [Some(&*it.cursor), it.pod.as_deref(), it.state.as_deref(), it.position_source];
+        let texts = [
+            Some(&*it.cursor),
+            it.pod.as_deref(),
+            it.state.as_deref(),
+            it.position_source,
+        ];
         // The cells are escaped before they are aligned.
-        let mut row = texts.map(|text| escape_for_terminal(text.unwrap_or("-")).into()).to_vec();
+        let mut row = texts
+            .map(|text| escape_for_terminal(text.unwrap_or("-")).into())
+            .to_vec();
         let offset = |offset: Option<u64>| offset.map_or("-".to_owned(), |it| it.to_string());
         row.extend([it.accepted_offset, it.next_offset].map(offset));
         row.extend([format_count(it.lag_records), format_age(it.lag_seconds)]);
         row
     };
-    let heading = ["STREAM", "PUSHER", "STATE", "SOURCE", "ACCEPTED", "NEXT", "LAG", "LAG-TIME"];
+    let heading = [
+        "STREAM", "PUSHER", "STATE", "SOURCE", "ACCEPTED", "NEXT", "LAG", "LAG-TIME",
+    ];
     let rows = format_table(4, &heading, &streams.iter().map(row).collect::<Vec<_>>());
     let above = std::iter::once(None).chain(streams.iter().map(Some));
-    let notes = streams.iter().zip(above).map(|(it, above)| stream_notes(it, above));
+    let notes = streams
+        .iter()
+        .zip(above)
+        .map(|(it, above)| stream_notes(it, above));
     let notes = std::iter::once(Vec::new()).chain(notes);
-    rows.into_iter().zip(notes).flat_map(|(row, notes)| [row].into_iter().chain(notes)).collect()
+    rows.into_iter()
+        .zip(notes)
+        .flat_map(|(row, notes)| [row].into_iter().chain(notes))
+        .collect()
 }
 
 fn stream_notes(progress: &StreamProgress, above: Option<&StreamProgress>) -> Vec<String> {
     // One cause often halts all shards of a stream.
     let is_repeated = progress.is_halted()
         && above.is_some_and(|it| it.stream == progress.stream && it.message == progress.message);
-    let message = if is_repeated { "as above" } else { progress.message.as_str() };
+    let message = if is_repeated {
+        "as above"
+    } else {
+        progress.message.as_str()
+    };
     let message = match (progress.retrying_seconds, progress.push_records) {
         (None, _) => message.to_owned(),
         (Some(seconds), None | Some(0)) => format!("retrying for {seconds} s: {message}"),
@@ -292,10 +355,19 @@ fn stream_notes(progress: &StreamProgress, above: Option<&StreamProgress>) -> Ve
             format!("retrying a push of {records} for {seconds} s: {message}")
         }
     };
-    let expiring = progress.expiring_records.filter(|&count| count > 0).map(|count| {
-        format!("retention has removed or will soon remove {}", pluralize(count, "unread record"))
-    });
-    let notes = [message].into_iter().filter(|message| !message.is_empty()).chain(expiring);
+    let expiring = progress
+        .expiring_records
+        .filter(|&count| count > 0)
+        .map(|count| {
+            format!(
+                "retention has removed or will soon remove {}",
+                pluralize(count, "unread record")
+            )
+        });
+    let notes = [message]
+        .into_iter()
+        .filter(|message| !message.is_empty())
+        .chain(expiring);
     notes.map(|note| format!("  {note}")).collect()
 }
 
@@ -308,10 +380,17 @@ mod tests {
 
     #[test]
     fn unknown_values_are_never_shown_as_zero() {
-        let unknown = Summary { name: name(), ..Summary::default() };
+        let unknown = Summary {
+            name: name(),
+            ..Summary::default()
+        };
         let zero = Some(0);
-        let known =
-            Summary { pushers: Some(2), lag_records: zero, lag_seconds: zero, ..unknown.clone() };
+        let known = Summary {
+            pushers: Some(2),
+            lag_records: zero,
+            lag_seconds: zero,
+            ..unknown.clone()
+        };
         let expected = [
             "SUBSCRIPTION  STATE      STREAMS  PUSHERS      LAG  LAG-TIME",
             "billing       UNKNOWN    unknown  unknown  unknown   unknown",
@@ -328,15 +407,34 @@ mod tests {
 
     #[test]
     fn parked_records_are_shown_with_their_time() {
-        let none = Summary { name: name(), parked_records: Some(0), ..Summary::default() };
-        let summary =
-            Summary { parked_records: Some(45), parked_time_ms: Some(61_000), ..none.clone() };
+        let none = Summary {
+            name: name(),
+            parked_records: Some(0),
+            ..Summary::default()
+        };
+        let summary = Summary {
+            parked_records: Some(45),
+            parked_time_ms: Some(61_000),
+            ..none.clone()
+        };
         let table = summary_table(&[none, summary.clone()]);
-        let ends = table.iter().map(|row| row.split_whitespace().skip(6).collect::<Vec<_>>());
+        let ends = table
+            .iter()
+            .map(|row| row.split_whitespace().skip(6).collect::<Vec<_>>());
         let time = "1970-01-01T00:01:01.000Z";
-        assert_eq!(ends.collect::<Vec<_>>(), [["PARKED", "LAST-PARKED"], ["0", "-"], ["45", time]]);
-        let totals = status_lines(&Subscription { summary, ..Subscription::default() }).remove(0);
-        assert!(totals.ends_with(&format!(", 45 records parked, the last at {time}")), "{totals}");
+        assert_eq!(
+            ends.collect::<Vec<_>>(),
+            [["PARKED", "LAST-PARKED"], ["0", "-"], ["45", time]]
+        );
+        let totals = status_lines(&Subscription {
+            summary,
+            ..Subscription::default()
+        })
+        .remove(0);
+        assert!(
+            totals.ends_with(&format!(", 45 records parked, the last at {time}")),
+            "{totals}"
+        );
     }
 
     #[test]
@@ -372,8 +470,14 @@ mod tests {
             summary,
             park_to: Some("parked".to_owned()),
             skips: vec![
-                Skip { reason: text.to_owned(), ..skip(2) },
-                Skip { resume_at: Some(at(6)), ..skip(4) },
+                Skip {
+                    reason: text.to_owned(),
+                    ..skip(2)
+                },
+                Skip {
+                    resume_at: Some(at(6)),
+                    ..skip(4)
+                },
             ],
             streams: vec![stream],
             streams_omitted: 5,
@@ -419,7 +523,9 @@ mod tests {
         ];
         assert_eq!(lines[9..], skips);
         let table = summary_table(&[sharded.summary, retrying("text").summary]);
-        let column = table.iter().map(|row| row.split_whitespace().nth(3).unwrap());
+        let column = table
+            .iter()
+            .map(|row| row.split_whitespace().nth(3).unwrap());
         assert_eq!(column.collect::<Vec<_>>(), ["SHARDS", "32", "1"]);
     }
 
@@ -430,7 +536,10 @@ mod tests {
             ..progress(PushState::HaltedShardMismatch, 7)
         };
         let lines = stream_table(&["a", "a", "a", "b"].map(halted));
-        let notes: Vec<_> = lines.iter().filter_map(|line| line.strip_prefix("  ")).collect();
+        let notes: Vec<_> = lines
+            .iter()
+            .filter_map(|line| line.strip_prefix("  "))
+            .collect();
         assert_eq!(notes, ["a", "as above", "as above", "b"]);
     }
 

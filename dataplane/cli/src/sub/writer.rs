@@ -11,12 +11,23 @@ use super::model::{
 use crate::admin::AdminConnection;
 
 pub(super) fn name_of(name: &str) -> SubscriptionName {
-    SubscriptionName { name: name.to_owned(), namespace: None }
+    SubscriptionName {
+        name: name.to_owned(),
+        namespace: None,
+    }
 }
 
 pub(super) async fn summaries(admin: &mut AdminConnection) -> anyhow::Result<Vec<Summary>> {
-    let request = pb::ListSubscriptionStatsRequest { streams_max: 1, ..Default::default() };
-    Ok(admin.subscription_stats(request).await?.iter().map(to_summary).collect())
+    let request = pb::ListSubscriptionStatsRequest {
+        streams_max: 1,
+        ..Default::default()
+    };
+    Ok(admin
+        .subscription_stats(request)
+        .await?
+        .iter()
+        .map(to_summary)
+        .collect())
 }
 
 /// Returns the subscription with this name, or all subscriptions if `name` is empty.
@@ -26,11 +37,18 @@ pub(super) async fn list(
     streams_max: u32,
 ) -> anyhow::Result<Vec<Subscription>> {
     let (name, after) = (name.to_owned(), String::new());
-    let request = pb::ListSubscriptionStatsRequest { after, name, streams_max, per_pusher: true };
+    let request = pb::ListSubscriptionStatsRequest {
+        after,
+        name,
+        streams_max,
+        per_pusher: true,
+    };
     let mut found = Vec::new();
     for stats in admin.subscription_stats(request).await? {
         // The subscription may have been deleted since it was listed.
-        let Some(declared) = admin.subscription(&stats.name).await? else { continue };
+        let Some(declared) = admin.subscription(&stats.name).await? else {
+            continue;
+        };
         found.push(Subscription {
             summary: to_summary(&stats),
             skips: to_settings(&declared).skips,
@@ -48,14 +66,19 @@ pub(super) async fn get(
     streams_max: u32,
 ) -> anyhow::Result<Subscription> {
     let mut found = list(admin, &name.name, streams_max).await?.into_iter();
-    found.find(|it| it.summary.name == *name).ok_or_else(|| name.not_found())
+    found
+        .find(|it| it.summary.name == *name)
+        .ok_or_else(|| name.not_found())
 }
 
 pub(super) async fn declaration(
     admin: &mut AdminConnection,
     name: &SubscriptionName,
 ) -> anyhow::Result<pb::PutSubscription> {
-    admin.subscription(&name.name).await?.ok_or_else(|| name.not_found())
+    admin
+        .subscription(&name.name)
+        .await?
+        .ok_or_else(|| name.not_found())
 }
 
 pub(super) async fn update(
@@ -65,7 +88,9 @@ pub(super) async fn update(
 ) -> anyhow::Result<bool> {
     let next = |old: Option<&pb::PutSubscription>| {
         let old = old.ok_or_else(|| name.not_found())?;
-        Ok(change.apply(name, &to_settings(old))?.map(|new| with_settings(old.clone(), new)))
+        Ok(change
+            .apply(name, &to_settings(old))?
+            .map(|new| with_settings(old.clone(), new)))
     };
     Ok(put(admin, name, next).await?.is_some())
 }
@@ -75,7 +100,9 @@ pub(crate) async fn set_paused(
     name: &str,
     paused: bool,
 ) -> anyhow::Result<()> {
-    update(admin, &name_of(name), &Change::SetPaused(paused)).await.map(drop)
+    update(admin, &name_of(name), &Change::SetPaused(paused))
+        .await
+        .map(drop)
 }
 
 /// Creates a subscription or replaces its declaration, but keeps its skips, its pause and, if
@@ -86,8 +113,13 @@ pub(crate) async fn declare(
 ) -> anyhow::Result<bool> {
     let name = name_of(&wanted.name);
     let next = |old: Option<&pb::PutSubscription>| {
-        let Some(old) = old else { return Ok(Some(wanted.clone())) };
-        let new = pb::PutSubscription { object: old.object.clone(), ..wanted.clone() };
+        let Some(old) = old else {
+            return Ok(Some(wanted.clone()));
+        };
+        let new = pb::PutSubscription {
+            object: old.object.clone(),
+            ..wanted.clone()
+        };
         let mut settings = to_settings(old);
         if wanted.shards != 0 && is_raise(&name, old.shards, wanted.shards)? {
             settings.shards = wanted.shards;
@@ -109,7 +141,9 @@ async fn put(
 ) -> anyhow::Result<Option<pb::ObjectRef>> {
     for _ in 0..UPDATE_ATTEMPTS_MAX {
         let old = admin.subscription(&name.name).await?;
-        let Some(mut new) = next(old.as_ref())? else { return Ok(None) };
+        let Some(mut new) = next(old.as_ref())? else {
+            return Ok(None);
+        };
         let expected = old.and_then(|old| old.object).unwrap_or_default();
         new.object.get_or_insert_default().generation = expected.generation.saturating_add(1);
         new.expected = Some(expected.clone());
@@ -127,15 +161,31 @@ pub(super) async fn remove(
     name: &SubscriptionName,
 ) -> anyhow::Result<usize> {
     let declared = declaration(admin, name).await?;
-    admin.delete_subscription(&name.name, declared.object.unwrap_or_default()).await?;
+    admin
+        .delete_subscription(&name.name, declared.object.unwrap_or_default())
+        .await?;
     Ok(declared.skips.len())
 }
 
 fn to_settings(declared: &pb::PutSubscription) -> Settings {
     let skips = declared.skips.iter().cloned().map(|skip| {
-        let pb::Skip { stream, at, to_offset, key, resume_at, reason } = skip;
+        let pb::Skip {
+            stream,
+            at,
+            to_offset,
+            key,
+            resume_at,
+            reason,
+        } = skip;
         let to_offset = (to_offset > 0).then_some(to_offset);
-        Skip { stream, at: at.unwrap_or_default(), to_offset, key, resume_at, reason }
+        Skip {
+            stream,
+            at: at.unwrap_or_default(),
+            to_offset,
+            key,
+            resume_at,
+            reason,
+        }
     });
     let retry_token = declared.retry_token.clone();
     Settings {
@@ -147,11 +197,38 @@ fn to_settings(declared: &pb::PutSubscription) -> Settings {
 }
 
 fn with_settings(declared: pb::PutSubscription, settings: Settings) -> pb::PutSubscription {
-    let Settings { paused, retry_token, shards, skips } = settings;
-    let skips = skips.into_iter().map(|Skip { stream, at, to_offset, key, resume_at, reason }| {
-        pb::Skip { stream, at: Some(at), to_offset: to_offset.unwrap_or(0), key, resume_at, reason }
-    });
-    pb::PutSubscription { paused, retry_token, shards, skips: skips.collect(), ..declared }
+    let Settings {
+        paused,
+        retry_token,
+        shards,
+        skips,
+    } = settings;
+    let skips = skips.into_iter().map(
+        |Skip {
+             stream,
+             at,
+             to_offset,
+             key,
+             resume_at,
+             reason,
+         }| {
+            pb::Skip {
+                stream,
+                at: Some(at),
+                to_offset: to_offset.unwrap_or(0),
+                key,
+                resume_at,
+                reason,
+            }
+        },
+    );
+    pb::PutSubscription {
+        paused,
+        retry_token,
+        shards,
+        skips: skips.collect(),
+        ..declared
+    }
 }
 
 /// Rounds up, so that a record that is waiting never has an age of 0.
@@ -160,8 +237,11 @@ fn to_seconds(ms: u64) -> u64 {
 }
 
 fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
-    let message =
-        if stats.pusher_count == 0 { "no pusher is attached" } else { stats.append_error.as_str() };
+    let message = if stats.pusher_count == 0 {
+        "no pusher is attached"
+    } else {
+        stats.append_error.as_str()
+    };
     Summary {
         name: name_of(&stats.name),
         paused: stats.paused,
@@ -225,7 +305,10 @@ mod tests {
 
     #[test]
     fn progress_has_the_offset_of_the_furthest_pod() {
-        let progress = pb::StreamProgress { furthest_offset: Some(7), ..Default::default() };
+        let progress = pb::StreamProgress {
+            furthest_offset: Some(7),
+            ..Default::default()
+        };
         assert_eq!(to_progress(progress).furthest_offset, Some(7));
     }
 }

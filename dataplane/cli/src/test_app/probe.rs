@@ -70,7 +70,11 @@ impl TestStream {
 
     /// Returns a shard of the same stream, at the same position.
     pub(super) fn with_shard(&self, shard: Shard) -> Self {
-        Self { name: self.name.clone(), shard, at: self.at }
+        Self {
+            name: self.name.clone(),
+            shard,
+            at: self.at,
+        }
     }
 }
 
@@ -90,7 +94,11 @@ pub(super) struct Probe {
 }
 
 pub(super) fn position(offset: u64) -> pb::Position {
-    pb::Position { stream_id: STREAM_ID, epoch: 1, offset }
+    pb::Position {
+        stream_id: STREAM_ID,
+        epoch: 1,
+        offset,
+    }
 }
 
 impl Probe {
@@ -133,7 +141,8 @@ impl Probe {
         let mut stream = self.new_stream();
         let first = self.empty(&stream, None, stream.at);
         let prepared = async {
-            self.expect("the first push", &first, Reply::Accepted(first.next)).await?;
+            self.expect("the first push", &first, Reply::Accepted(first.next))
+                .await?;
             self.advance(&mut stream, records).await
         };
         prepared.await.map_err(Failure::unprepared)?;
@@ -181,9 +190,21 @@ impl Probe {
         offsets: &[u64],
         end: u64,
     ) -> anyhow::Result<pb::PushRequest> {
-        let mut push = self.empty(stream, Some(base), pb::Position { offset: end, ..base });
-        for batch in offsets.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(2)) {
-            let Some(&first) = batch.first() else { continue };
+        let mut push = self.empty(
+            stream,
+            Some(base),
+            pb::Position {
+                offset: end,
+                ..base
+            },
+        );
+        for batch in offsets
+            .chunk_by(|a, b| a + 1 == *b)
+            .flat_map(|run| run.chunks(2))
+        {
+            let Some(&first) = batch.first() else {
+                continue;
+            };
             let records: Vec<_> = batch.iter().map(|_| self.sample(stream.shard)).collect();
             let records = Records::encode(&records)?;
             push.batches
@@ -203,7 +224,12 @@ impl Probe {
         let bad = Records::from_values([bad]).map_err(anyhow::Error::from)?;
         push.batches
             .push(Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), &bad).encode());
-        match self.client.push(push, self.timeout).await.map(|it| it.result) {
+        match self
+            .client
+            .push(push, self.timeout)
+            .await
+            .map(|it| it.result)
+        {
             Ok(Some(PushResult::Rejected(it))) if it.offset == bad_offset => Ok(true),
             Ok(Some(PushResult::Rejected(pb::Rejected { offset, .. }))) => Err(Failure::Broken(
                 format!("offset {offset} was rejected instead of {bad_offset}"),
@@ -264,7 +290,11 @@ impl Probe {
                 Reply::Accepted(Some(at))
                     if at.offset > stream.at.offset
                         && is_boundary(at.offset)
-                        && at == (pb::Position { offset: at.offset, ..stream.at }) =>
+                        && at
+                            == (pb::Position {
+                                offset: at.offset,
+                                ..stream.at
+                            }) =>
                 {
                     stream.at = at;
                 }
@@ -296,14 +326,16 @@ impl Probe {
         push: &pb::PushRequest,
         stream: &TestStream,
     ) -> Result<(), Failure> {
-        self.expect(what, push, Reply::WrongOffset(Some(stream.at))).await?;
+        self.expect(what, push, Reply::WrongOffset(Some(stream.at)))
+            .await?;
         self.expect_position(stream).await
     }
 
     pub(super) async fn expect_position(&self, stream: &TestStream) -> Result<(), Failure> {
         let check = self.empty(stream, Some(stream.at), stream.at);
         let what = format!("a check of the position {}", describe(check.base));
-        self.expect(&what, &check, Reply::Accepted(check.next)).await
+        self.expect(&what, &check, Reply::Accepted(check.next))
+            .await
     }
 
     pub(super) async fn expect(
@@ -313,7 +345,11 @@ impl Probe {
         expected: Reply,
     ) -> Result<(), Failure> {
         let reply = self.send(what, push).await?;
-        if reply == expected { Ok(()) } else { Err(self.mismatch(what, expected, reply)) }
+        if reply == expected {
+            Ok(())
+        } else {
+            Err(self.mismatch(what, expected, reply))
+        }
     }
 
     pub(super) fn mismatch(&self, what: &str, expected: Reply, reply: Reply) -> Failure {
@@ -323,7 +359,11 @@ impl Probe {
             (Reply::WrongOffset(at), true) => format!("409 with {}", describe(at)),
             (Reply::WrongOffset(at), false) => format!("WrongOffset with {}", describe(at)),
         };
-        Failure::Broken(format!("{what}: expected {}, but got {}", name(expected), name(reply)))
+        Failure::Broken(format!(
+            "{what}: expected {}, but got {}",
+            name(expected),
+            name(reply)
+        ))
     }
 
     /// Sends a push, again and again while the application is not ready.
@@ -341,7 +381,12 @@ impl Probe {
         let deadline = Instant::now() + self.timeout;
         loop {
             let may_retry = Instant::now() < deadline;
-            match self.client.push(push.clone(), self.timeout).await.map(|it| it.result) {
+            match self
+                .client
+                .push(push.clone(), self.timeout)
+                .await
+                .map(|it| it.result)
+            {
                 Ok(Some(PushResult::Accepted(it))) => return Ok(Reply::Accepted(it.next)),
                 Ok(Some(PushResult::WrongOffset(it))) => return Ok(Reply::WrongOffset(it.stored)),
                 Ok(Some(PushResult::NotReady(_))) if may_retry => {}
@@ -352,7 +397,7 @@ impl Probe {
                 Ok(Some(PushResult::Rejected(pb::Rejected { reason, .. }))) => {
                     let advice = "pass samples that it accepts, with {i} in unique ids";
                     return Err(
-                        anyhow!("the application rejected a sample: {reason}; {advice}").into()
+                        anyhow!("the application rejected a sample: {reason}; {advice}").into(),
                     );
                 }
                 Ok(None) => return Err(Failure::Broken(format!("{what}: the response is empty"))),
@@ -387,7 +432,12 @@ impl Probe {
 }
 
 fn describe(position: Option<pb::Position>) -> String {
-    position.map_or("no position".to_owned(), |pb::Position { stream_id, epoch, offset }| {
-        format!("{stream_id}:{epoch}:{offset}")
-    })
+    position.map_or(
+        "no position".to_owned(),
+        |pb::Position {
+             stream_id,
+             epoch,
+             offset,
+         }| { format!("{stream_id}:{epoch}:{offset}") },
+    )
 }

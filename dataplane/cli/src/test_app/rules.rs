@@ -164,12 +164,22 @@ pub(super) const RULES: [Rule; 19] = [
 async fn first_push(probe: &mut Probe) -> Checked {
     let mut stream = probe.new_stream();
     let early = probe.records(&stream, position(0), 1)?;
-    probe.expect("records before any position", &early, Reply::WrongOffset(None)).await?;
+    probe
+        .expect(
+            "records before any position",
+            &early,
+            Reply::WrongOffset(None),
+        )
+        .await?;
     stream.at = position(5);
     let first = probe.empty(&stream, None, stream.at);
-    probe.expect("the first push", &first, Reply::Accepted(first.next)).await?;
+    probe
+        .expect("the first push", &first, Reply::Accepted(first.next))
+        .await?;
     let again = probe.empty(&stream, None, position(0));
-    probe.expect_refusal("the first push of a new pusher", &again, &stream).await?;
+    probe
+        .expect_refusal("the first push of a new pusher", &again, &stream)
+        .await?;
     Ok(Verdict::Pass)
 }
 
@@ -196,9 +206,18 @@ async fn stale_and_gap(probe: &mut Probe) -> Checked {
 
 async fn epoch(probe: &mut Probe) -> Checked {
     let mut stream = probe.started_stream(1).await?;
-    let recovered = pb::Position { epoch: 2, ..stream.at };
-    let recreated = pb::Position { stream_id: stream.at.stream_id - 1, ..stream.at };
-    for (what, base) in [("another epoch", recovered), ("another stream id", recreated)] {
+    let recovered = pb::Position {
+        epoch: 2,
+        ..stream.at
+    };
+    let recreated = pb::Position {
+        stream_id: stream.at.stream_id - 1,
+        ..stream.at
+    };
+    for (what, base) in [
+        ("another epoch", recovered),
+        ("another stream id", recreated),
+    ] {
         let push = probe.records(&stream, base, 1)?;
         probe.expect_refusal(what, &push, &stream).await?;
     }
@@ -217,11 +236,18 @@ async fn move_to(
     stream: &mut TestStream,
     to: pb::Position,
 ) -> Checked {
-    let skipped =
-        pb::Omitted { cause: pb::OmissionCause::Skipped.into(), position: Some(stream.at) };
+    let skipped = pb::Omitted {
+        cause: pb::OmissionCause::Skipped.into(),
+        position: Some(stream.at),
+    };
     let omitted = (to.offset != stream.at.offset).then_some(skipped);
-    let push = pb::PushRequest { omitted, ..probe.empty(stream, Some(stream.at), to) };
-    probe.expect(what, &push, Reply::Accepted(push.next)).await?;
+    let push = pb::PushRequest {
+        omitted,
+        ..probe.empty(stream, Some(stream.at), to)
+    };
+    probe
+        .expect(what, &push, Reply::Accepted(push.next))
+        .await?;
     stream.at = to;
     probe.advance(stream, 1).await?;
     probe.expect_position(stream).await?;
@@ -229,7 +255,10 @@ async fn move_to(
 }
 
 async fn two_streams(probe: &mut Probe) -> Checked {
-    for stream in [probe.started_stream(0).await?, probe.started_stream(0).await?] {
+    for stream in [
+        probe.started_stream(0).await?,
+        probe.started_stream(0).await?,
+    ] {
         probe.expect_position(&stream).await?;
     }
     Ok(Verdict::Pass)
@@ -237,7 +266,13 @@ async fn two_streams(probe: &mut Probe) -> Checked {
 
 async fn large_offsets(probe: &mut Probe) -> Checked {
     let mut stream = probe.started_stream(0).await?;
-    move_to(probe, "a move to offset 2^40", &mut stream, position(1 << 40)).await
+    move_to(
+        probe,
+        "a move to offset 2^40",
+        &mut stream,
+        position(1 << 40),
+    )
+    .await
 }
 
 async fn unknown_shard(probe: &mut Probe) -> Checked {
@@ -259,11 +294,18 @@ async fn split(probe: &Probe, parent: &TestStream, count: u32) -> Result<Split, 
     let count = ShardCount::new(count).context("count the shards")?;
     let at = Position::try_from(parent.at).context("seal a position")?;
     let seal = pb::Position::from(count.seal(at));
-    let shards: Vec<_> = parent.shard.split(count).map(|it| parent.with_shard(it)).collect();
+    let shards: Vec<_> = parent
+        .shard
+        .split(count)
+        .map(|it| parent.with_shard(it))
+        .collect();
     let mut push = probe.empty(parent, Some(parent.at), parent.at);
     push.positions.insert(parent.cursor(), seal);
-    push.positions.extend(shards.iter().map(|shard| (shard.cursor(), shard.at)));
-    probe.expect("a split", &push, Reply::Accepted(push.next)).await?;
+    push.positions
+        .extend(shards.iter().map(|shard| (shard.cursor(), shard.at)));
+    probe
+        .expect("a split", &push, Reply::Accepted(push.next))
+        .await?;
     for shard in &shards {
         probe.expect_stored(shard, Some(shard.at)).await?;
     }
@@ -274,7 +316,9 @@ async fn split(probe: &Probe, parent: &TestStream, count: u32) -> Result<Split, 
 async fn move_apart(probe: &mut Probe, shards: &mut [TestStream]) -> Result<(), Failure> {
     for shard in shards {
         let end = 1000 * u64::from(shard.shard.index() + 1);
-        let moved = probe.deliver("a push past the records of other shards", shard, &[], end).await;
+        let moved = probe
+            .deliver("a push past the records of other shards", shard, &[], end)
+            .await;
         moved.map_err(Failure::unprepared)?;
     }
     Ok(())
@@ -285,7 +329,9 @@ async fn splits(probe: &mut Probe) -> Checked {
     // Such a position remains if a replay has deleted only that of the whole stream.
     let shard = stream.with_shard(Shard::new(0, 2).context("name a shard")?);
     let old = probe.empty(&shard, None, position(9));
-    let stored = probe.expect("a shard's first position", &old, Reply::Accepted(old.next)).await;
+    let stored = probe
+        .expect("a shard's first position", &old, Reply::Accepted(old.next))
+        .await;
     stored.map_err(Failure::unprepared)?;
     for half in split(probe, &stream, 2).await?.shards {
         split(probe, &half, SHARDS_MAX).await?;
@@ -295,19 +341,32 @@ async fn splits(probe: &mut Probe) -> Checked {
 
 async fn seal(probe: &mut Probe) -> Checked {
     let stream = probe.started_stream(1).await?;
-    let Split { push: repeated, seal, mut shards } =
-        split(probe, &stream, 2).await.map_err(Failure::unprepared)?;
+    let Split {
+        push: repeated,
+        seal,
+        mut shards,
+    } = split(probe, &stream, 2)
+        .await
+        .map_err(Failure::unprepared)?;
     probe.expect_stored(&stream, Some(seal)).await?;
     move_apart(probe, &mut shards).await?;
     for shard in &mut shards {
         probe.advance(shard, 1).await?;
     }
     for (what, push) in [
-        ("records after a split", probe.records(&stream, stream.at, 1)?),
-        ("a first push after a split", probe.empty(&stream, None, position(0))),
+        (
+            "records after a split",
+            probe.records(&stream, stream.at, 1)?,
+        ),
+        (
+            "a first push after a split",
+            probe.empty(&stream, None, position(0)),
+        ),
         ("the same split again", repeated),
     ] {
-        probe.expect(what, &push, Reply::WrongOffset(Some(seal))).await?;
+        probe
+            .expect(what, &push, Reply::WrongOffset(Some(seal)))
+            .await?;
     }
     for shard in &shards {
         probe.expect_position(shard).await?;
@@ -317,15 +376,29 @@ async fn seal(probe: &mut Probe) -> Checked {
 
 async fn gaps(probe: &mut Probe) -> Checked {
     let stream = probe.started_stream(1).await?;
-    let Split { seal, shards, .. } = split(probe, &stream, 2).await.map_err(Failure::unprepared)?;
+    let Split { seal, shards, .. } = split(probe, &stream, 2)
+        .await
+        .map_err(Failure::unprepared)?;
     // A handler with one position per stream seems to accept the split.
-    probe.expect_stored(&stream, Some(seal)).await.map_err(Failure::unprepared)?;
+    probe
+        .expect_stored(&stream, Some(seal))
+        .await
+        .map_err(Failure::unprepared)?;
     for mut shard in shards {
         // Each record belongs to one shard.
         let offsets = [10, 11, 15].map(|offset| offset + 2 * u64::from(shard.shard.index()));
-        probe.deliver("records with keys and gaps", &mut shard, &offsets, 20).await?;
+        probe
+            .deliver("records with keys and gaps", &mut shard, &offsets, 20)
+            .await?;
         probe.expect_position(&shard).await?;
-        probe.deliver("a push past the records of other shards", &mut shard, &[], 30).await?;
+        probe
+            .deliver(
+                "a push past the records of other shards",
+                &mut shard,
+                &[],
+                30,
+            )
+            .await?;
         probe.expect_position(&shard).await?;
     }
     Ok(Verdict::Pass)
@@ -336,13 +409,26 @@ async fn gaps(probe: &mut Probe) -> Checked {
 /// allows.
 async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
     // Browsers cannot speak gRPC.
-    let Some(path) = &target.http_path else { return Ok(Verdict::NotApplicable) };
+    let Some(path) = &target.http_path else {
+        return Ok(Verdict::NotApplicable);
+    };
     let address = target.address.as_str();
-    let own_host = format!("{FOREIGN_HOST}:{}", address.rsplit(':').next().unwrap_or_default());
+    let own_host = format!(
+        "{FOREIGN_HOST}:{}",
+        address.rsplit(':').next().unwrap_or_default()
+    );
     let any_headers = format!("Content-Type: application/json\r\n{VERSION_HEADER}: {VERSION}\r\n");
     for (what, host, headers) in [
-        ("to a foreign host name", own_host.as_str(), any_headers.as_str()),
-        ("as text/plain", address, "Content-Type: text/plain;charset=UTF-8\r\n"),
+        (
+            "to a foreign host name",
+            own_host.as_str(),
+            any_headers.as_str(),
+        ),
+        (
+            "as text/plain",
+            address,
+            "Content-Type: text/plain;charset=UTF-8\r\n",
+        ),
         ("without a content type", address, ""),
         ("as JSON", address, any_headers.as_str()),
     ] {
@@ -358,7 +444,9 @@ async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
         send_raw(address, &request, probe.timeout).await?;
         let check = probe.empty(&stream, Some(stream.at), stream.at);
         if probe.send("a check of the position", &check).await? != Reply::Accepted(check.next) {
-            return Err(Failure::Broken(format!("a push that a page posted {what} was applied")));
+            return Err(Failure::Broken(format!(
+                "a push that a page posted {what} was applied"
+            )));
         }
     }
     Ok(Verdict::Pass)
@@ -387,17 +475,32 @@ async fn rejection(probe: &mut Probe, bad: Option<&str>) -> Checked {
     let has_failed = probe.push_bad(&mut stream, bad).await?;
     probe.expect_position(&stream).await?;
     let unseen = "the application accepted records of the push with --bad-record";
-    Ok(if has_failed { Verdict::Pass } else { Verdict::NotSeen(unseen.to_owned()) })
+    Ok(if has_failed {
+        Verdict::Pass
+    } else {
+        Verdict::NotSeen(unseen.to_owned())
+    })
 }
 
 /// Sends the pushes at the same time, and fails if several are accepted. Errors are allowed,
 /// because a database may abort the losers.
 async fn race(probe: &Probe, what: &str, push: &pb::PushRequest) -> Result<(), Failure> {
-    let calls = probe.rivals.iter().map(|rival| rival.push(push.clone(), probe.timeout));
-    let results = join_all(calls).await.into_iter().filter_map(|it| it.ok()?.result);
-    match results.filter(|it| matches!(it, PushResult::Accepted(_))).count() {
+    let calls = probe
+        .rivals
+        .iter()
+        .map(|rival| rival.push(push.clone(), probe.timeout));
+    let results = join_all(calls)
+        .await
+        .into_iter()
+        .filter_map(|it| it.ok()?.result);
+    match results
+        .filter(|it| matches!(it, PushResult::Accepted(_)))
+        .count()
+    {
         0 | 1 => Ok(()),
-        accepted => Err(Failure::Broken(format!("{accepted} copies of {what} were accepted"))),
+        accepted => Err(Failure::Broken(format!(
+            "{accepted} copies of {what} were accepted"
+        ))),
     }
 }
 
@@ -429,14 +532,25 @@ async fn races(probe: &mut Probe) -> Checked {
     }
     for _ in 0..RACES / 2 {
         let stream = probe.new_stream();
-        race(probe, "a first push", &probe.empty(&stream, None, stream.at)).await?;
+        race(
+            probe,
+            "a first push",
+            &probe.empty(&stream, None, stream.at),
+        )
+        .await?;
     }
-    Ok(Verdict::NotSeen(format!("no push was accepted twice in {} races", RACES + RACES / 2)))
+    Ok(Verdict::NotSeen(format!(
+        "no push was accepted twice in {} races",
+        RACES + RACES / 2
+    )))
 }
 
 async fn parallel_shards(probe: &mut Probe) -> Checked {
     let stream = probe.started_stream(0).await?;
-    let mut shards = split(probe, &stream, 4).await.map_err(Failure::unprepared)?.shards;
+    let mut shards = split(probe, &stream, 4)
+        .await
+        .map_err(Failure::unprepared)?
+        .shards;
     move_apart(probe, &mut shards).await?;
     for _ in 0..PARALLEL_ROUNDS {
         let mut pushes = Vec::new();
@@ -446,27 +560,37 @@ async fn parallel_shards(probe: &mut Probe) -> Checked {
         let calls = probe.rivals.iter().zip(&pushes);
         let results = join_all(calls.map(|(it, push)| it.push(push.clone(), probe.timeout))).await;
         for ((shard, push), result) in shards.iter_mut().zip(&pushes).zip(results) {
-            if matches!(result.map(|it| it.result), Ok(Some(PushResult::Accepted(_)))) {
+            if matches!(
+                result.map(|it| it.result),
+                Ok(Some(PushResult::Accepted(_)))
+            ) {
                 probe.expect_stored(shard, push.next).await?;
             }
             settle(probe, shard, push).await?;
         }
     }
-    Ok(Verdict::NotSeen(format!("no position was lost in {PARALLEL_ROUNDS} rounds")))
+    Ok(Verdict::NotSeen(format!(
+        "no position was lost in {PARALLEL_ROUNDS} rounds"
+    )))
 }
 
 async fn cancellations(probe: &mut Probe) -> Checked {
     let (mut stream, mut cancelled) = (probe.started_stream(0).await?, 0);
-    for (milliseconds, rival) in
-        CANCEL_AFTER_MS.into_iter().zip(probe.rivals.clone().iter().cycle())
+    for (milliseconds, rival) in CANCEL_AFTER_MS
+        .into_iter()
+        .zip(probe.rivals.clone().iter().cycle())
     {
         let push = probe.records(&stream, stream.at, 1)?;
-        let result = rival.push(push.clone(), Duration::from_millis(milliseconds)).await;
+        let result = rival
+            .push(push.clone(), Duration::from_millis(milliseconds))
+            .await;
         cancelled += usize::from(matches!(result, Err(Error::Timeout { .. })));
         settle(probe, &mut stream, &push).await?;
     }
     probe.expect_position(&stream).await?;
-    Ok(Verdict::NotSeen(format!("no wrong position after {cancelled} cancelled pushes")))
+    Ok(Verdict::NotSeen(format!(
+        "no wrong position after {cancelled} cancelled pushes"
+    )))
 }
 
 async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
@@ -476,7 +600,10 @@ async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
     let mut stream = probe.started_stream(2).await?;
     let push = probe.records(&stream, stream.at, 1)?;
     // The new process must not inherit this command's output, or a pipe would never close.
-    let restarted = shell(command).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let restarted = shell(command)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
     let (interrupted, has_restarted) =
         (probe.rivals.first().context("no client")?, Cell::new(false));
     let restarted = async { (restarted.await, has_restarted.set(true)).0 };
@@ -498,5 +625,9 @@ async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
     settle(probe, &mut stream, &push).await?;
     probe.expect_position(&stream).await?;
     let unseen = "the application never stopped responding; check the command of --restart";
-    Ok(if has_seen_outage { Verdict::Pass } else { Verdict::NotSeen(unseen.to_owned()) })
+    Ok(if has_seen_outage {
+        Verdict::Pass
+    } else {
+        Verdict::NotSeen(unseen.to_owned())
+    })
 }

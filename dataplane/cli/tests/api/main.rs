@@ -1,5 +1,10 @@
 //! Tests of the CLI against a real API server.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests"
+)]
 
 mod cluster;
 #[path = "../command/harness.rs"]

@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 use crate::harness::{ChildGuard, DevProcess, command, run, wait_until};
 
 fn run_bench(dev: &DevProcess, arguments: &[&str]) -> Value {
-    let result = run(dev.command(["bench", "--output", "json"]).args(arguments)).json().remove(0);
+    let result = run(dev.command(["bench", "--output", "json"]).args(arguments))
+        .json()
+        .remove(0);
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
     assert_eq!(dev.run(["sub", "status", "--output", "json"]).ok(), "");
     result
@@ -21,16 +23,44 @@ fn assert_positive(value: &Value) {
 #[test]
 fn each_benchmark_uses_a_temporary_stream() {
     let dev = DevProcess::start();
-    let append = ["append", "--producers", "2", "--appends", "21", "--records", "10"];
-    let appended = run_bench(&dev, &[&append[..], &["--streams", "3", "--rate", "100"]].concat());
-    assert!(appended["seconds"].as_f64().unwrap() >= 0.2, "the rate is limited: {appended}");
-    assert_eq!((&appended["append_count"], &appended["refusals"]), (&json!(21), &json!({})));
+    let append = [
+        "append",
+        "--producers",
+        "2",
+        "--appends",
+        "21",
+        "--records",
+        "10",
+    ];
+    let appended = run_bench(
+        &dev,
+        &[&append[..], &["--streams", "3", "--rate", "100"]].concat(),
+    );
+    assert!(
+        appended["seconds"].as_f64().unwrap() >= 0.2,
+        "the rate is limited: {appended}"
+    );
+    assert_eq!(
+        (&appended["append_count"], &appended["refusals"]),
+        (&json!(21), &json!({}))
+    );
     assert_positive(&appended["rate"]["records_per_second"]);
     assert_positive(&appended["latency_ms"]["p50"]);
 
-    let read = ["read", "--megabytes", "1", "--record-bytes", "1000", "--readers", "2"];
+    let read = [
+        "read",
+        "--megabytes",
+        "1",
+        "--record-bytes",
+        "1000",
+        "--readers",
+        "2",
+    ];
     let read = run_bench(&dev, &read);
-    assert_eq!((&read["record_count"], &read["reader_count"]), (&json!(1000), &json!(2)));
+    assert_eq!(
+        (&read["record_count"], &read["reader_count"]),
+        (&json!(1000), &json!(2))
+    );
     for from in ["from_writer", "from_chunks"] {
         assert_positive(&read[from]["megabytes_per_second"]);
     }
@@ -46,7 +76,9 @@ fn each_benchmark_uses_a_temporary_stream() {
 fn machine_benchmark_needs_no_writer() {
     let dir = tempfile::tempdir().unwrap();
     let measure = |dir: &std::path::Path| {
-        run(command().args(["bench", "machine", "--output", "json", "--dir"]).arg(dir))
+        run(command()
+            .args(["bench", "machine", "--output", "json", "--dir"])
+            .arg(dir))
     };
     let result = measure(dir.path()).json().remove(0);
     assert_positive(&result["synced_write_ms"]["p50"]);
@@ -55,7 +87,10 @@ fn machine_benchmark_needs_no_writer() {
     assert_positive(&result["chunks_opened_megabytes_per_second"]);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     let error = measure(&dir.path().join("missing")).expect_failure(1);
-    assert!(error.contains("missing: No such file or directory"), "{error}");
+    assert!(
+        error.contains("missing: No such file or directory"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -63,8 +98,13 @@ fn interrupted_benchmark_removes_its_stream() {
     let dev = DevProcess::start();
     let mut bench = dev.command(["bench", "append", "--seconds", "3600"]);
     let bench = ChildGuard(bench.stderr(Stdio::piped()).spawn().unwrap());
-    wait_until("the stream", || dev.run(["stream", "ls", "--output", "json"]).json().pop());
-    assert_eq!(bench.interrupt(), (Some(130), "error: interrupted\n".to_owned()));
+    wait_until("the stream", || {
+        dev.run(["stream", "ls", "--output", "json"]).json().pop()
+    });
+    assert_eq!(
+        bench.interrupt(),
+        (Some(130), "error: interrupted\n".to_owned())
+    );
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
 }
 
@@ -78,6 +118,8 @@ fn benchmark_through_a_pusher_is_rejected() {
 #[test]
 fn oversized_append_is_rejected() {
     let dev = DevProcess::start();
-    let error = dev.run(["bench", "append", "--record-bytes", "100000"]).expect_failure(1);
+    let error = dev
+        .run(["bench", "append", "--record-bytes", "100000"])
+        .expect_failure(1);
     assert!(error.contains("invalid append size"), "{error}");
 }

@@ -30,7 +30,8 @@ fn acknowledged_records_survive_sigkill() {
     let mut expected = String::new();
     for round in 0..3 {
         let lines: String = (0..2500).map(|n| format!("{round}-{n}\n")).collect();
-        dev.run_with_input(["stream", "append", "orders"], lines.as_bytes()).ok();
+        dev.run_with_input(["stream", "append", "orders"], lines.as_bytes())
+            .ok();
         expected.push_str(&lines);
         assert_eq!(dev.signal(Signal::SIGKILL), None);
         dev.restart();
@@ -59,7 +60,15 @@ fn data_is_readable_if_dev_json_cannot_be_written() {
     dev.restart();
     let writer = dev.startup_info["writer"].as_str().unwrap();
     let tls = dev.data_dir().join("tls");
-    let read = ["stream", "read", "orders", "--writer", writer, "--tls", path_str(&tls)];
+    let read = [
+        "stream",
+        "read",
+        "orders",
+        "--writer",
+        writer,
+        "--tls",
+        path_str(&tls),
+    ];
     assert_eq!(dev.run(read).ok(), "tea\n");
     let error = dev.run(["stream", "read", "orders"]).expect_failure(1);
     assert!(error.contains("pass --writer"), "{error}");
@@ -69,14 +78,21 @@ fn data_is_readable_if_dev_json_cannot_be_written() {
 fn clean_shutdown_is_reported() {
     let other = tempfile::tempdir().unwrap();
     let mut command = dev_command(other.path());
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let lines = OutputLines::new(child.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let pid = nix::unistd::Pid::from_raw(child.id().try_into().unwrap());
     nix::sys::signal::kill(pid, Signal::SIGTERM).unwrap();
     let outcome = child.wait_with_output().unwrap();
     let output = String::from_utf8(outcome.stderr).unwrap();
-    assert!(output.ends_with("stopped; all acknowledged records are on disk\n"), "{output}");
+    assert!(
+        output.ends_with("stopped; all acknowledged records are on disk\n"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -86,7 +102,10 @@ fn failed_first_start_reports_the_cause() {
     // Make the last write of the first start fail.
     std::fs::create_dir(other.path().join("identity.tmp")).unwrap();
     let error = run(&mut dev_command(other.path())).expect_failure(74);
-    assert!(error.contains("open the data directory: write identity: "), "{error}");
+    assert!(
+        error.contains("open the data directory: write identity: "),
+        "{error}"
+    );
 }
 
 #[test]
@@ -94,7 +113,9 @@ fn soft_open_file_limit_is_raised() {
     let other = tempfile::tempdir().unwrap();
     let dev = dev_command(other.path());
     let mut limited = Command::new("sh");
-    limited.args(["-c", "ulimit -Sn 64 && exec \"$0\" \"$@\""]).stdout(Stdio::piped());
+    limited
+        .args(["-c", "ulimit -Sn 64 && exec \"$0\" \"$@\""])
+        .stdout(Stdio::piped());
     limited.arg(dev.get_program()).args(dev.get_args());
     for (name, value) in dev.get_envs() {
         match value {
@@ -106,7 +127,10 @@ fn soft_open_file_limit_is_raised() {
     let lines = OutputLines::new(running.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", running.0.id())).unwrap();
-    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    let files = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"))
+        .unwrap();
     let files: Vec<&str> = files.split_whitespace().collect();
     assert!(files[0] == files[1] && files[0] != "64", "{limits}");
 }
@@ -114,10 +138,16 @@ fn soft_open_file_limit_is_raised() {
 #[tokio::test]
 async fn closed_stdout_does_not_stop_dev() {
     let other = tempfile::tempdir().unwrap();
-    let mut running = ChildGuard(dev_command(other.path()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut running = ChildGuard(
+        dev_command(other.path())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
     drop(running.0.stdout.take());
     let mut list = command();
-    list.args(["stream", "ls", "--output", "json"]).env("PYRAMID_DATA_DIR", other.path());
+    list.args(["stream", "ls", "--output", "json"])
+        .env("PYRAMID_DATA_DIR", other.path());
     let ready = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(10));
         while !other.path().join("dev.json").exists() {
@@ -136,8 +166,14 @@ async fn closed_stdout_does_not_stop_dev() {
 fn second_instance_on_the_same_directory_fails() {
     let dev = DevProcess::start();
     let error = run(&mut dev.dev()).expect_failure(1);
-    let (pid, writer) = (&dev.startup_info["pid"], dev.startup_info["writer"].as_str().unwrap());
-    assert!(error.contains(&format!("is in use by process {pid} at {writer}")), "{error}");
+    let (pid, writer) = (
+        &dev.startup_info["pid"],
+        dev.startup_info["writer"].as_str().unwrap(),
+    );
+    assert!(
+        error.contains(&format!("is in use by process {pid} at {writer}")),
+        "{error}"
+    );
     // The first instance is unaffected.
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
 }
@@ -154,8 +190,14 @@ fn port_in_use_is_reported_with_its_flag() {
             command.args([port, if port == flag { taken } else { "127.0.0.1:0" }]);
         }
         let error = run(&mut command).expect_failure(1);
-        assert!(error.contains(flag) && error.contains("in use"), "{flag}: {error}");
-        assert!(error.ends_with("another port, or port 0 for a free one\n"), "{flag}: {error}");
+        assert!(
+            error.contains(flag) && error.contains("in use"),
+            "{flag}: {error}"
+        );
+        assert!(
+            error.ends_with("another port, or port 0 for a free one\n"),
+            "{flag}: {error}"
+        );
     }
 }
 
@@ -163,7 +205,10 @@ fn port_in_use_is_reported_with_its_flag() {
 /// build has much more of it than a release build.
 fn anonymous_bytes(pid: &Value) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .unwrap();
     let kib: u64 = line.split_whitespace().next().unwrap().parse().unwrap();
     kib * 1024
 }
@@ -176,10 +221,16 @@ async fn load_stays_within_the_smallest_memory_limit() {
     const LINE_BYTES: usize = 1_000;
     let dir = tempfile::tempdir().unwrap();
     let mut small = command();
-    small.arg("dev").arg("--data-dir").arg(dir.path().join("data"));
+    small
+        .arg("dev")
+        .arg("--data-dir")
+        .arg(dir.path().join("data"));
     let less = (MEMORY_BYTES - 1).to_string();
     let error = run(small.args(["--max-memory-bytes", &less])).expect_failure(1);
-    assert!(error.contains(&format!("{less}: must be at least {MEMORY_BYTES}")), "{error}");
+    assert!(
+        error.contains(&format!("{less}: must be at least {MEMORY_BYTES}")),
+        "{error}"
+    );
 
     let mut text_bytes = vec![0; LINES * LINE_BYTES];
     SeededEntropy::new(1).fill(&mut text_bytes);
@@ -198,7 +249,12 @@ async fn load_stays_within_the_smallest_memory_limit() {
         dev.run(["stream", "create", stream]).ok();
     }
     let start = |arguments: &[&str]| {
-        ChildGuard(dev.command(arguments).stdout(Stdio::null()).spawn().unwrap())
+        ChildGuard(
+            dev.command(arguments)
+                .stdout(Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
     };
     let readers = ["a", "b", "c", "d", "e", "a"];
     let _readers = readers.map(|stream| start(&["tail", "--follow", stream]));
@@ -231,10 +287,16 @@ fn invalid_flags_are_rejected() {
     }
     let twice = ["--subscribe", "orders=1", "--subscribe", "orders=1"];
     let error = run(dev.dev().args(twice)).expect_failure(1);
-    assert!(error.contains("both push stream orders to 127.0.0.1:1"), "{error}");
+    assert!(
+        error.contains("both push stream orders to 127.0.0.1:1"),
+        "{error}"
+    );
     for (flags, expected) in [
         (["--local-listen", "0.0.0.0:0"], "pass --expose"),
-        (["--expose", "--admin-listen=0.0.0.0:0"], "must stay on loopback"),
+        (
+            ["--expose", "--admin-listen=0.0.0.0:0"],
+            "must stay on loopback",
+        ),
     ] {
         let error = run(dev.dev().args(flags)).expect_failure(1);
         assert!(error.contains(expected), "{error}");
@@ -261,14 +323,25 @@ impl Consumer for RecordingApplication {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_handler_without_a_position_fails_test_app() {
-    let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap())
+        .await
+        .unwrap();
     let port = accept.local_address().unwrap().port().to_string();
     let service = ConsumerServer::new(RecordingApplication(Arc::default()));
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(net::server().add_service(service).serve_with_incoming(net::incoming(accept)));
+    tasks.spawn(
+        net::server()
+            .add_service(service)
+            .serve_with_incoming(net::incoming(accept)),
+    );
     let report = run(command().args(["test-app", &port, "--record", "tea"]));
     assert_eq!(report.code, Some(3), "{report:?}");
-    assert!(report.stdout.contains("FAIL      A repeated push has no effect\n"), "{report:?}");
+    assert!(
+        report
+            .stdout
+            .contains("FAIL      A repeated push has no effect\n"),
+        "{report:?}"
+    );
     assert!(!report.stdout.contains("web page"), "{report:?}");
 }
 
@@ -277,7 +350,9 @@ async fn subscribed_streams_are_created_and_pushed() {
     let mut tasks = tokio::task::JoinSet::new();
     let mut applications = Vec::new();
     for _ in 0..2 {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let port = accept.local_address().unwrap().port();
         let values = Arc::<Mutex<Vec<String>>>::default();
         let service = ConsumerServer::new(RecordingApplication(Arc::clone(&values)));
@@ -290,13 +365,16 @@ async fn subscribed_streams_are_created_and_pushed() {
     };
     let (orders, clicks) = (subscribe("orders", 0), subscribe("clicks", 1));
     let dev = DevProcess::start_with(&[&orders, &clicks]);
-    dev.run(["stream", "append", "orders", "tea", "coffee"]).ok();
+    dev.run(["stream", "append", "orders", "tea", "coffee"])
+        .ok();
     dev.run(["stream", "append", "clicks", "left"]).ok();
     let pushed = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(10));
         loop {
-            let values: Vec<_> =
-                applications.iter().map(|(_, values)| values.lock().unwrap().clone()).collect();
+            let values: Vec<_> = applications
+                .iter()
+                .map(|(_, values)| values.lock().unwrap().clone())
+                .collect();
             if values.iter().map(Vec::len).sum::<usize>() >= 3 {
                 return values;
             }
@@ -314,7 +392,12 @@ fn dev_with_endpoint(dir: &Path, endpoint: &str) -> Command {
     std::fs::write(credentials.join("accessKeyId"), "a").unwrap();
     std::fs::write(credentials.join("secretAccessKey"), "b").unwrap();
     let mut command = dev_command(&dir.join("data"));
-    command.args(["--object-store", "s3://orders", "--store-endpoint", endpoint]);
+    command.args([
+        "--object-store",
+        "s3://orders",
+        "--store-endpoint",
+        endpoint,
+    ]);
     command.args(["--store-credentials", path_str(&credentials)]);
     command
 }
@@ -335,7 +418,9 @@ fn refusing_store_fails_startup() {
                  {length}\r\nConnection: close\r\n\r\n"
             );
             drop(
-                stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(body.as_bytes())),
+                stream
+                    .write_all(head.as_bytes())
+                    .and_then(|()| stream.write_all(body.as_bytes())),
             );
             // Closing a connection with unread data would reset it.
             drop(stream.shutdown(Shutdown::Write));
@@ -344,7 +429,10 @@ fn refusing_store_fails_startup() {
     });
     let dir = tempfile::tempdir().unwrap();
     let error = run(&mut dev_with_endpoint(dir.path(), &endpoint)).expect_failure(1);
-    assert!(error.starts_with("error: --object-store s3://orders at http://127.0.0.1:"), "{error}");
+    assert!(
+        error.starts_with("error: --object-store s3://orders at http://127.0.0.1:"),
+        "{error}"
+    );
     assert!(error.contains("bucket"), "{error}");
     // The rejected store is not recorded.
     assert!(!dir.path().join("data/object-store").exists());
@@ -356,7 +444,10 @@ fn several_replicas_cannot_be_read_only() {
     let mut start = dev_command(&dir.path().join("data"));
     start.args(["--replicas", "3", "--read-only"]);
     let error = run(&mut start).expect_failure(1);
-    assert!(error.contains("only one replica; run `pyramid recover`"), "{error}");
+    assert!(
+        error.contains("only one replica; run `pyramid recover`"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -370,8 +461,14 @@ fn new_directory_needs_to_see_an_unused_prefix() {
         second.args(["--object-store", &objects, "--replicas", replicas]);
         let error = run(&mut second).expect_failure(1);
         assert!(error.contains("already holds cluster") && error.contains("`pyramid recover`"));
-        assert!(!dir.path().join("data/object-store").exists(), "another prefix can be chosen");
-        assert!(!dir.path().join("data/kek").exists(), "a recovery can install its key");
+        assert!(
+            !dir.path().join("data/object-store").exists(),
+            "another prefix can be chosen"
+        );
+        assert!(
+            !dir.path().join("data/kek").exists(),
+            "a recovery can install its key"
+        );
     }
     DevProcess::start_with(&["--object-store", &objects, "--store-prefix", "afresh"])
         .with_orders(&[]);
@@ -379,7 +476,10 @@ fn new_directory_needs_to_see_an_unused_prefix() {
     let dir = tempfile::tempdir().unwrap();
     let mut start = dev_with_endpoint(dir.path(), &format!("http://{CLOSED_ADDRESS}"));
     let error = run(&mut start).expect_failure(1);
-    assert!(error.contains("a new cluster is founded only once"), "{error}");
+    assert!(
+        error.contains("a new cluster is founded only once"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -389,21 +489,41 @@ fn unreachable_store_only_warns_a_founded_writer() {
     std::fs::remove_file(founded.data_dir().join("object-store")).unwrap();
     let dir = &founded.dir;
     let mut start = dev_with_endpoint(dir.path(), &format!("http://{CLOSED_ADDRESS}"));
-    let mut dev = ChildGuard(start.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut dev = ChildGuard(
+        start
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
     let lines = OutputLines::new(dev.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let mut output = String::new();
-    for arguments in [&["create", "orders"][..], &["append", "orders", "tea"], &["read", "orders"]]
-    {
+    for arguments in [
+        &["create", "orders"][..],
+        &["append", "orders", "tea"],
+        &["read", "orders"],
+    ] {
         let mut command = command();
-        command.arg("stream").args(arguments).env("PYRAMID_DATA_DIR", dir.path().join("data"));
+        command
+            .arg("stream")
+            .args(arguments)
+            .env("PYRAMID_DATA_DIR", dir.path().join("data"));
         output = run(&mut command).ok();
     }
     assert_eq!(output, "tea\n");
     drop(dev.0.kill());
     let mut error = String::new();
-    dev.0.stderr.take().unwrap().read_to_string(&mut error).unwrap();
-    assert!(error.contains("--object-store s3://orders at http://127.0.0.1:"), "{error}");
+    dev.0
+        .stderr
+        .take()
+        .unwrap()
+        .read_to_string(&mut error)
+        .unwrap();
+    assert!(
+        error.contains("--object-store s3://orders at http://127.0.0.1:"),
+        "{error}"
+    );
     assert!(error.contains("is unreachable"), "{error}");
 }
 
@@ -417,12 +537,22 @@ fn torn_tail_is_logged_as_a_warning() {
     segment[used.next_multiple_of(4096)] = 1;
     std::fs::write(&path, segment).unwrap();
 
-    let started = dev.dev().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let started = dev
+        .dev()
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
     let mut running = ChildGuard(started.unwrap());
     drop(OutputLines::new(running.0.stdout.take().unwrap()).next());
     drop(running.0.kill());
     let mut log = String::new();
-    running.0.stderr.take().unwrap().read_to_string(&mut log).unwrap();
+    running
+        .0
+        .stderr
+        .take()
+        .unwrap()
+        .read_to_string(&mut log)
+        .unwrap();
     let is_warning = |line: &str| line.contains("WARN") && line.contains("an incomplete write");
     assert!(log.lines().any(is_warning), "{log}");
 }
@@ -432,7 +562,10 @@ fn changing_the_object_store_fails_startup() {
     let mut dev = DevProcess::start();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     let error = run(dev.dev().args(["--object-store", "s3://orders"])).expect_failure(1);
-    assert!(error.contains("stores its chunks in file:objects"), "{error}");
+    assert!(
+        error.contains("stores its chunks in file:objects"),
+        "{error}"
+    );
     dev.restart();
 }
 
@@ -442,14 +575,27 @@ fn invalid_store_flags_are_rejected() {
     for (flags, expected) in [
         (&["--object-store", "s3://No"][..], "--object-store s3://No"),
         (
-            &["--object-store", "s3://orders", "--store-endpoint", "orders"],
+            &[
+                "--object-store",
+                "s3://orders",
+                "--store-endpoint",
+                "orders",
+            ],
             "--store-endpoint orders",
         ),
-        (&["--object-store", "ftp://orders"], "az://ACCOUNT/CONTAINER or file:DIR"),
-        (&["--store-region", "eu-west-1"], "--store-region applies only to s3://BUCKET"),
+        (
+            &["--object-store", "ftp://orders"],
+            "az://ACCOUNT/CONTAINER or file:DIR",
+        ),
+        (
+            &["--store-region", "eu-west-1"],
+            "--store-region applies only to s3://BUCKET",
+        ),
     ] {
         let mut dev = command();
-        dev.args(["dev", "--data-dir"]).arg(dir.path().join("data")).args(flags);
+        dev.args(["dev", "--data-dir"])
+            .arg(dir.path().join("data"))
+            .args(flags);
         let error = run(&mut dev).expect_failure(1);
         assert!(error.contains(expected), "{error}");
     }

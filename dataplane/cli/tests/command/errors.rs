@@ -15,14 +15,30 @@ fn unreachable_writer_suggests_pyramid_dev() {
         &["stream", "read", "orders"],
     ] {
         let mut command = command();
-        command.args(arguments).args(["--writer", CLOSED_ADDRESS]).current_dir(dir.path());
-        assert_eq!(run(&mut command).expect_failure(1), format!("{expected}\n"), "{arguments:?}");
+        command
+            .args(arguments)
+            .args(["--writer", CLOSED_ADDRESS])
+            .current_dir(dir.path());
+        assert_eq!(
+            run(&mut command).expect_failure(1),
+            format!("{expected}\n"),
+            "{arguments:?}"
+        );
     }
-    for arguments in [&["stream", "create", "orders"][..], &["stream", "permissions", "orders"]] {
+    for arguments in [
+        &["stream", "create", "orders"][..],
+        &["stream", "permissions", "orders"],
+    ] {
         let mut command = command();
-        command.args(arguments).args(["--admin", CLOSED_ADDRESS]).current_dir(dir.path());
+        command
+            .args(arguments)
+            .args(["--admin", CLOSED_ADDRESS])
+            .current_dir(dir.path());
         let error = run(&mut command).expect_failure(1);
-        assert!(error.starts_with(&format!("{expected}, or pass --admin")), "{error}");
+        assert!(
+            error.starts_with(&format!("{expected}, or pass --admin")),
+            "{error}"
+        );
     }
 }
 
@@ -36,7 +52,11 @@ fn stopped_dev_never_falls_back_to_another_writer() {
     let stale = killed.data_dir().join("dev.json");
     std::fs::copy(other.data_dir().join("dev.json"), stale).unwrap();
     let empty = tempfile::tempdir().unwrap();
-    for directory in [&killed.data_dir(), empty.path(), &empty.path().join("missing")] {
+    for directory in [
+        &killed.data_dir(),
+        empty.path(),
+        &empty.path().join("missing"),
+    ] {
         let name = directory.display();
         let expected = format!(
             "error: `pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir \
@@ -54,9 +74,14 @@ fn stopped_dev_never_falls_back_to_another_writer() {
     let default = killed.dir.path().join(".pyramid");
     std::fs::rename(killed.data_dir(), default).unwrap();
     let mut remove = command();
-    remove.args(["stream", "rm", "orders", "--yes"]).current_dir(killed.dir.path());
+    remove
+        .args(["stream", "rm", "orders", "--yes"])
+        .current_dir(killed.dir.path());
     let error = run(&mut remove).expect_failure(1);
-    assert!(error.starts_with("error: `pyramid dev` is not running in .pyramid;"), "{error}");
+    assert!(
+        error.starts_with("error: `pyramid dev` is not running in .pyramid;"),
+        "{error}"
+    );
     let file = empty.path().join("file");
     std::fs::write(&file, "").unwrap();
     let error = run(command().args(["stream", "ls", "--data-dir"]).arg(&file)).expect_failure(1);
@@ -79,7 +104,10 @@ fn writer_only_commands_fail_on_a_cluster() {
         (&["bench", "append"][..], "which a benchmark would overload"),
     ] {
         let mut command = command();
-        command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
+        command
+            .args(arguments)
+            .env("KUBECONFIG", &kubeconfig)
+            .current_dir(dir.path());
         let error = run(&mut command).expect_failure(1);
         assert!(
             error.starts_with("error: not supported on a Kubernetes cluster: ")
@@ -110,9 +138,15 @@ fn stale_kubeconfig_is_named_with_the_alternatives() {
         &["stream", "rm", "orders", "--yes"],
     ] {
         let mut command = command();
-        command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
+        command
+            .args(arguments)
+            .env("KUBECONFIG", &kubeconfig)
+            .current_dir(dir.path());
         let error = run(command.env("XDG_CACHE_HOME", dir.path())).expect_failure(1);
-        assert!(error.starts_with(&cause) && error.ends_with(advice), "{arguments:?}: {error}");
+        assert!(
+            error.starts_with(&cause) && error.ends_with(advice),
+            "{arguments:?}: {error}"
+        );
     }
 }
 
@@ -142,7 +176,11 @@ fn missing_stream_suggests_stream_create() {
                     orders`, or list streams with `pyramid stream ls`\n";
     for arguments in [&["rm", "orders", "--yes"][..], &["permissions", "orders"]] {
         let mut command = dev.command(["stream"]);
-        assert_eq!(run(command.args(arguments)).expect_failure(1), expected, "{arguments:?}");
+        assert_eq!(
+            run(command.args(arguments)).expect_failure(1),
+            expected,
+            "{arguments:?}"
+        );
     }
 }
 
@@ -157,7 +195,8 @@ fn invalid_stream_name_is_a_usage_error() {
     dev.run(["stream", "create", &long[1..]]).ok();
     let error = dev.run(["stream", "create", &long[1..]]).expect_failure(1);
     assert!(error.contains("already exists"), "{error}");
-    dev.run(["stream", "create", &long[1..], "--if-not-exists"]).ok();
+    dev.run(["stream", "create", &long[1..], "--if-not-exists"])
+        .ok();
 }
 
 #[test]
@@ -173,7 +212,9 @@ fn create_continues_after_a_failure() {
             .to_owned(),
     };
     assert_eq!(outcome, expected);
-    let output = dev.run(["stream", "create", "a", "d", "--if-not-exists"]).ok();
+    let output = dev
+        .run(["stream", "create", "a", "d", "--if-not-exists"])
+        .ok();
     assert_eq!(output, "stream a already exists\ncreated stream d\n");
 }
 
@@ -181,7 +222,9 @@ fn create_continues_after_a_failure() {
 fn stdin_lines_before_an_invalid_one_are_written() {
     let dev = DevProcess::start().with_orders(&[]);
     let large = [b"1\n2\n".as_slice(), &vec![b'9'; (1 << 20) + 1], b"\n3\n"].concat();
-    let error = dev.run_with_input(["stream", "append", "orders"], &large).expect_failure(1);
+    let error = dev
+        .run_with_input(["stream", "append", "orders"], &large)
+        .expect_failure(1);
     let expected = "error: stopped after appending 2 records to orders (next offset 2): standard \
                     input: line 3 is too long; a record holds at most 1048572 bytes\n";
     assert_eq!(error, expected);
@@ -211,9 +254,17 @@ fn file_with_an_invalid_line_writes_nothing() {
 #[test]
 fn invalid_offsets_are_explained() {
     let dev = DevProcess::start().with_orders(&[]);
-    let error = dev.run(["stream", "read", "orders", "--from-offset", "1"]).expect_failure(1);
-    assert!(error.contains("beyond the end of stream orders, whose next offset is 0"), "{error}");
-    for arguments in [&["read", "orders", "--from-offset", "-1"][..], &["trim", "orders", "-1"]] {
+    let error = dev
+        .run(["stream", "read", "orders", "--from-offset", "1"])
+        .expect_failure(1);
+    assert!(
+        error.contains("beyond the end of stream orders, whose next offset is 0"),
+        "{error}"
+    );
+    for arguments in [
+        &["read", "orders", "--from-offset", "-1"][..],
+        &["trim", "orders", "-1"],
+    ] {
         let error = run(command().arg("stream").args(arguments)).expect_failure(2);
         assert!(error.contains("expected a non-negative integer"), "{error}");
     }
@@ -224,10 +275,15 @@ fn largest_record_is_accepted() {
     let dev = DevProcess::start().with_orders(&[]);
     // The tag and the length prefix take four bytes.
     let mut line = vec![b'x'; (1 << 20) - 4];
-    dev.run_with_input(["stream", "append", "orders"], &line).ok();
+    dev.run_with_input(["stream", "append", "orders"], &line)
+        .ok();
     line.push(b'x');
-    dev.run_with_input(["stream", "append", "orders"], &line).expect_failure(1);
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok().len(), (1 << 20) - 4 + 1);
+    dev.run_with_input(["stream", "append", "orders"], &line)
+        .expect_failure(1);
+    assert_eq!(
+        dev.run(["stream", "read", "orders"]).ok().len(),
+        (1 << 20) - 4 + 1
+    );
 }
 
 #[test]
@@ -237,12 +293,36 @@ fn invalid_arguments_are_usage_errors() {
         &["stream", "append", "orders", "tea", "--file", "f"],
         &["stream", "append", "orders", "tea", "--header", "no-value"],
         &["stream", "append", "orders", "tea", "--header", "=no-name"],
-        &["stream", "read", "orders", "--from-offset", "1", "--last", "1"],
+        &[
+            "stream",
+            "read",
+            "orders",
+            "--from-offset",
+            "1",
+            "--last",
+            "1",
+        ],
         &["stream", "read", "orders", "--from-time", "yesterday"],
         &["stream", "read", "orders", "--from-time", "15"],
         &["stream", "read", "orders", "--max-records", "0"],
-        &["stream", "read", "orders", "--from-offset", "2", "--to-offset", "1"],
-        &["stream", "read", "orders", "--from-time", "5m", "--to-time", "15m"],
+        &[
+            "stream",
+            "read",
+            "orders",
+            "--from-offset",
+            "2",
+            "--to-offset",
+            "1",
+        ],
+        &[
+            "stream",
+            "read",
+            "orders",
+            "--from-time",
+            "5m",
+            "--to-time",
+            "15m",
+        ],
         &["stream", "read", "orders", "--header", "=no-name"],
         &["stream", "ls", "--output", "xml"],
     ] {
@@ -252,13 +332,24 @@ fn invalid_arguments_are_usage_errors() {
 
 #[test]
 fn short_namespace_flag_is_not_a_record_count() {
-    for line in ["tail orders -n 5", "stream tail -n5 orders", "stream read orders -n 5"] {
+    for line in [
+        "tail orders -n 5",
+        "stream tail -n5 orders",
+        "stream read orders -n 5",
+    ] {
         let error = run(command().args(line.split(' '))).expect_failure(2);
         let expected = "error: -n is the namespace, as in kubectl; use --last 5 for the last ";
         assert!(error.starts_with(expected), "{line}: {error}");
     }
-    for line in ["tail orders -n shop", "tail orders --namespace 5", "stream ls -n 5"] {
+    for line in [
+        "tail orders -n shop",
+        "tail orders --namespace 5",
+        "stream ls -n 5",
+    ] {
         let error = run(command().args(line.split(' '))).expect_failure(1);
-        assert!(error.starts_with("error: no kubeconfig found"), "{line}: {error}");
+        assert!(
+            error.starts_with("error: no kubeconfig found"),
+            "{line}: {error}"
+        );
     }
 }

@@ -21,11 +21,16 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) const CLOSED_ADDRESS: &str = "127.0.0.1:1";
 
 /// The starts of the notices that a command prints only because it has waited for a while.
-const DELAY_NOTICES: [&str; 2] =
-    ["still waiting for the Writer", "waiting for 1 record to be acknowledged;"];
+const DELAY_NOTICES: [&str; 2] = [
+    "still waiting for the Writer",
+    "waiting for 1 record to be acknowledged;",
+];
 
-const LISTEN_VARIABLES: [&str; 3] =
-    ["PYRAMID_LISTEN", "PYRAMID_ADMIN_LISTEN", "PYRAMID_LOCAL_LISTEN"];
+const LISTEN_VARIABLES: [&str; 3] = [
+    "PYRAMID_LISTEN",
+    "PYRAMID_ADMIN_LISTEN",
+    "PYRAMID_LOCAL_LISTEN",
+];
 
 /// Returns the `pyramid` command, isolated from the test's environment.
 pub(crate) fn command() -> Command {
@@ -38,7 +43,9 @@ pub(crate) fn command() -> Command {
         }
     }
     // Point to a missing file, so that ~/.kube/config is not used.
-    command.env("KUBECONFIG", "no-kubeconfig").stdin(Stdio::null());
+    command
+        .env("KUBECONFIG", "no-kubeconfig")
+        .stdin(Stdio::null());
     command
 }
 
@@ -55,11 +62,16 @@ pub(crate) fn shell(script: &str, directory: &Path) -> Command {
     let pyramid = command();
     let programs = Path::new(pyramid.get_program()).parent().unwrap();
     let mut shell = Command::new("sh");
-    shell.arg("-c").arg(format!("PATH={}:$PATH; {script}", path_str(programs)));
+    shell
+        .arg("-c")
+        .arg(format!("PATH={}:$PATH; {script}", path_str(programs)));
     for (name, _) in pyramid.get_envs() {
         shell.env_remove(name);
     }
-    shell.current_dir(directory).env("HOME", directory).stdin(Stdio::null());
+    shell
+        .current_dir(directory)
+        .env("HOME", directory)
+        .stdin(Stdio::null());
     shell
 }
 
@@ -83,13 +95,20 @@ impl CommandOutput {
     /// Asserts success and parses standard output as JSON lines.
     #[track_caller]
     pub(crate) fn json(self) -> Vec<Value> {
-        self.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        self.ok()
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 
     /// Asserts the exit code and that standard output is empty, and returns standard error.
     #[track_caller]
     pub(crate) fn expect_failure(self, code: i32) -> String {
-        assert_eq!((self.code, self.stdout.as_str()), (Some(code), ""), "{self:?}");
+        assert_eq!(
+            (self.code, self.stdout.as_str()),
+            (Some(code), ""),
+            "{self:?}"
+        );
         self.stderr
     }
 }
@@ -108,11 +127,17 @@ impl From<Output> for CommandOutput {
 /// Removes the lines of standard error that depend on the speed of the machine.
 pub(crate) fn without_delay_notices(stderr: &str) -> String {
     let is_notice = |line: &str| DELAY_NOTICES.iter().any(|start| line.starts_with(start));
-    stderr.split_inclusive('\n').filter(|line| !is_notice(line)).collect()
+    stderr
+        .split_inclusive('\n')
+        .filter(|line| !is_notice(line))
+        .collect()
 }
 
 /// Polls until `poll` returns a value. Fails after [`DEADLINE`].
-#[expect(clippy::disallowed_methods, reason = "these tests have no async runtime")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "these tests have no async runtime"
+)]
 #[track_caller]
 pub(crate) fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = std::time::Instant::now() + DEADLINE;
@@ -120,7 +145,10 @@ pub(crate) fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> 
         if let Some(value) = poll() {
             return value;
         }
-        assert!(std::time::Instant::now() < deadline, "timed out waiting for {what}");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "timed out waiting for {what}"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -148,7 +176,9 @@ impl OutputLines {
 
     #[track_caller]
     pub(crate) fn next(&self) -> String {
-        self.0.recv_timeout(DEADLINE).expect("no output before the deadline")
+        self.0
+            .recv_timeout(DEADLINE)
+            .expect("no output before the deadline")
     }
 }
 
@@ -243,7 +273,11 @@ impl DevProcess {
     }
 
     fn launch(&mut self, command: &mut Command) {
-        let mut running = command.stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
+        let mut running = command
+            .stdout(Stdio::piped())
+            .spawn()
+            .map(ChildGuard)
+            .unwrap();
         let ready = OutputLines::new(running.0.stdout.take().unwrap()).next();
         self.startup_info = serde_json::from_str(&ready).unwrap();
         self.process = Some(running);
@@ -254,7 +288,10 @@ impl DevProcess {
         let mut command = dev_command(&self.data_dir());
         command.args(["--output", "json"]);
         // Make glibc return free memory to the OS, like the allocator of the release build.
-        command.envs([("MALLOC_ARENA_MAX", "2"), ("MALLOC_MMAP_THRESHOLD_", "131072")]);
+        command.envs([
+            ("MALLOC_ARENA_MAX", "2"),
+            ("MALLOC_MMAP_THRESHOLD_", "131072"),
+        ]);
         command.args(&self.flags);
         command
     }
@@ -277,7 +314,9 @@ impl DevProcess {
         arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
     ) -> Command {
         let mut command = command();
-        command.args(arguments).env("PYRAMID_DATA_DIR", self.data_dir());
+        command
+            .args(arguments)
+            .env("PYRAMID_DATA_DIR", self.data_dir());
         command
     }
 
@@ -293,7 +332,10 @@ impl DevProcess {
         input: &[u8],
     ) -> CommandOutput {
         let mut command = self.command(arguments);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         // A command that fails early does not read all of its input.
         drop(child.stdin.take().unwrap().write_all(input));

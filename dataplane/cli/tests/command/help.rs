@@ -33,11 +33,17 @@ const EXPECTED_ERRORS: [(&str, &str); 17] = [
     ("--unchanged-since 4711", "recreated"),
     ("keys end-window --yes", "no key is retiring"),
     ("export orders --until 15m", "before the recovery window"),
-    ("dev --object-store s3://", "a new cluster is founded only once the object store has shown"),
+    (
+        "dev --object-store s3://",
+        "a new cluster is founded only once the object store has shown",
+    ),
     ("test-app", "cannot be reached"),
     ("sub status billing -n", "no kubeconfig found: "),
     ("--reason 'unknown item'", "pass --yes to confirm"),
-    ("sub move", "the stream does not contain position 4711:1:500"),
+    (
+        "sub move",
+        "the stream does not contain position 4711:1:500",
+    ),
     ("install-check", "no kubeconfig found: "),
     ("replica bootstrap", "error: "),
     ("replica add", "b.example.org"),
@@ -58,8 +64,10 @@ struct HelpPage {
 impl HelpPage {
     /// Returns the help of a command and of all its subcommands.
     fn all(words: Vec<String>) -> Vec<Self> {
-        let help =
-            Self { text: run(command().args(&words).arg("--help")).ok(), subcommands: words };
+        let help = Self {
+            text: run(command().args(&words).arg("--help")).ok(),
+            subcommands: words,
+        };
         let subcommands = help.section("Commands:").into_iter().filter_map(|line| {
             let name = line.strip_prefix("  ")?.split(' ').next()?;
             (!name.is_empty() && name != "help")
@@ -71,7 +79,11 @@ impl HelpPage {
 
     /// Returns the lines between a heading and the next empty line.
     fn section(&self, heading: &str) -> Vec<&str> {
-        let lines = self.text.lines().skip_while(|line| !line.starts_with(heading)).skip(1);
+        let lines = self
+            .text
+            .lines()
+            .skip_while(|line| !line.starts_with(heading))
+            .skip(1);
         lines.take_while(|line| !line.is_empty()).collect()
     }
 
@@ -80,10 +92,16 @@ impl HelpPage {
     fn examples(&self) -> Vec<String> {
         let mut examples: Vec<String> = Vec::new();
         let headings = ["Example", "Quick start:"];
-        for line in headings.into_iter().flat_map(|heading| self.section(heading)) {
+        for line in headings
+            .into_iter()
+            .flat_map(|heading| self.section(heading))
+        {
             let typed = line.trim_start().split("  ").next().unwrap();
             let is_first = !line.starts_with("   ");
-            match examples.last().and_then(|last| last.strip_suffix('\\').map(str::to_owned)) {
+            match examples
+                .last()
+                .and_then(|last| last.strip_suffix('\\').map(str::to_owned))
+            {
                 Some(head) => *examples.last_mut().unwrap() = head + typed,
                 None if is_first => examples.push(typed.to_owned()),
                 None => {}
@@ -113,10 +131,16 @@ impl ExampleSandbox {
         symlink("data", sandbox.path(".pyramid")).unwrap();
         std::fs::copy(sandbox.path("data/kek"), sandbox.path("kek")).unwrap();
         // The subscription has created the stream.
-        if help.examples().iter().any(|line| line == "pyramid stream create orders") {
+        if help
+            .examples()
+            .iter()
+            .any(|line| line == "pyramid stream create orders")
+        {
             sandbox.shell("pyramid stream rm orders --yes").ok();
         } else {
-            sandbox.shell("seq 1200 | pyramid stream append orders").ok();
+            sandbox
+                .shell("seq 1200 | pyramid stream append orders")
+                .ok();
         }
         sandbox.prepare(&name);
         sandbox
@@ -126,13 +150,16 @@ impl ExampleSandbox {
     fn prepare(&mut self, name: &str) {
         match name {
             "stream append" => {
-                self.shell("pyramid stream create kept && pyramid stream append kept tea").ok();
+                self.shell("pyramid stream create kept && pyramid stream append kept tea")
+                    .ok();
             }
             "sub skip" => {
-                self.shell("seq 50 | pyramid stream append orders --key a").ok();
+                self.shell("seq 50 | pyramid stream append orders --key a")
+                    .ok();
             }
             "stream remove-producer" => {
-                self.shell("pyramid stream append orders tea --producer day-7").ok();
+                self.shell("pyramid stream append orders tea --producer day-7")
+                    .ok();
             }
             "stream cursor list" | "stream cursor remove" => {
                 self.shell("pyramid stream cursor set orders import 1").ok();
@@ -141,7 +168,8 @@ impl ExampleSandbox {
                 self.shell("pyramid stream create copy").ok();
             }
             "sub remove" => {
-                self.shell("pyramid sub apply billing --stream orders --attach billing").ok();
+                self.shell("pyramid sub apply billing --stream orders --attach billing")
+                    .ok();
             }
             "sub unskip" => {
                 let skip = "pyramid sub skip dev-orders --stream orders --offset 9 --reason test";
@@ -157,7 +185,8 @@ impl ExampleSandbox {
                 self.store_orders();
                 // `cp` fails if a temporary file of a running Writer disappears.
                 assert_eq!(self.dev.signal(Signal::SIGTERM), Some(0));
-                self.shell("mkdir backup && cp -r .pyramid/objects backup").ok();
+                self.shell("mkdir backup && cp -r .pyramid/objects backup")
+                    .ok();
             }
             _ => {}
         }
@@ -165,7 +194,8 @@ impl ExampleSandbox {
 
     /// Waits until the object store has a chunk of `orders` and the whole archive.
     fn store_orders(&self) {
-        self.shell("pyramid stream seal orders --wait && pyramid drain").ok();
+        self.shell("pyramid stream seal orders --wait && pyramid drain")
+            .ok();
     }
 
     fn path(&self, name: &str) -> std::path::PathBuf {
@@ -183,12 +213,20 @@ impl ExampleSandbox {
         symlink(self.path("keys"), other_dir.path().join("keys")).unwrap();
         std::fs::write(other_dir.path().join("manifests.yaml"), MANIFEST).unwrap();
         let is_dev = line.starts_with("pyramid dev");
-        let root = if is_dev { other_dir.path() } else { self.dev.dir.path() };
+        let root = if is_dev {
+            other_dir.path()
+        } else {
+            self.dev.dir.path()
+        };
         let mut command = shell(&format!("exec {line}"), root);
         for port in ["LISTEN", "ADMIN_LISTEN", "LOCAL_LISTEN"] {
             command.env(format!("PYRAMID_{port}"), "127.0.0.1:0");
         }
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
         let mut child = ChildGuard(child);
         OutputLines::new(child.0.stdout.take().unwrap()).next();
         child.interrupt().0
@@ -222,8 +260,14 @@ impl ExampleSandbox {
         let expected = if line.contains(" s3://") { 74 } else { 0 };
         assert_eq!(outcome.code, Some(expected), "{line}: {outcome:?}");
         for path in filter.split('.').skip(1) {
-            let name = path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
-            assert!(outcome.stdout.contains(&format!("\"{name}\":")), "{line}: {outcome:?}");
+            let name = path
+                .split(|c: char| !c.is_alphanumeric() && c != '_')
+                .next()
+                .unwrap();
+            assert!(
+                outcome.stdout.contains(&format!("\"{name}\":")),
+                "{line}: {outcome:?}"
+            );
         }
     }
 }
@@ -235,23 +279,37 @@ fn shorten(line: &str) -> String {
     if line.starts_with("pyramid test-app") {
         return line.replace("50051", "1").replace("8081", "1") + " --timeout 1s";
     }
-    let line =
-        line.replace("--seconds 2", "--seconds 1").replace("--megabytes 10", "--megabytes 1");
-    if line == read { format!("{read} --megabytes 1") } else { line }
+    let line = line
+        .replace("--seconds 2", "--seconds 1")
+        .replace("--megabytes 10", "--megabytes 1");
+    if line == read {
+        format!("{read} --megabytes 1")
+    } else {
+        line
+    }
 }
 
 fn try_examples(help: &HelpPage) {
-    let name_words =
-        ["pyramid".to_owned()].into_iter().chain(help.subcommands.clone()).collect::<Vec<_>>();
+    let name_words = ["pyramid".to_owned()]
+        .into_iter()
+        .chain(help.subcommands.clone())
+        .collect::<Vec<_>>();
     let examples = help.examples();
     let has_commands = !help.section("Commands:").is_empty();
-    let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
-    assert!(has_example || has_commands, "the help of {name_words:?} has no example");
+    let has_example = examples
+        .iter()
+        .any(|example| example.contains(&name_words.join(" ")));
+    assert!(
+        has_example || has_commands,
+        "the help of {name_words:?} has no example"
+    );
     if examples.is_empty() {
         return;
     }
     let sandbox = ExampleSandbox::new(help);
-    examples.iter().for_each(|example| sandbox.try_example(example));
+    examples
+        .iter()
+        .for_each(|example| sandbox.try_example(example));
 }
 
 #[test]
@@ -264,7 +322,9 @@ fn every_help_example_runs() {
         for _ in 0..4 {
             scope.spawn(|| {
                 loop {
-                    let Some(help) = helps.lock().unwrap().pop() else { return };
+                    let Some(help) = helps.lock().unwrap().pop() else {
+                        return;
+                    };
                     try_examples(&help);
                 }
             });

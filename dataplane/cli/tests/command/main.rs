@@ -1,5 +1,10 @@
 //! Tests that run the `pyramid` binary as users and scripts do.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests"
+)]
 
 mod bench;
 mod cursors;

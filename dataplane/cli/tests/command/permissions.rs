@@ -9,16 +9,27 @@ use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run};
 
 /// Returns the permission lists of a stream, with each identity shortened to its last segment.
 fn permissions(dev: &DevProcess, stream: &str) -> Value {
-    let output = dev.run(["stream", "permissions", stream, "--output", "json"]).json().remove(0);
+    let output = dev
+        .run(["stream", "permissions", stream, "--output", "json"])
+        .json()
+        .remove(0);
     let short = |list: &Value| {
-        let names = list
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|identity| identity.as_str().unwrap().rsplit_once('/').unwrap().1.to_owned());
+        let names = list.as_array().unwrap().iter().map(|identity| {
+            identity
+                .as_str()
+                .unwrap()
+                .rsplit_once('/')
+                .unwrap()
+                .1
+                .to_owned()
+        });
         json!(names.collect::<Vec<_>>())
     };
-    json!([short(&output["appenders"]), short(&output["readers"]), short(&output["managers"])])
+    json!([
+        short(&output["appenders"]),
+        short(&output["readers"]),
+        short(&output["managers"])
+    ])
 }
 
 const NO_PERMISSIONS: [[&str; 0]; 3] = [[], [], []];
@@ -27,51 +38,115 @@ const NO_PERMISSIONS: [[&str; 0]; 3] = [[], [], []];
 fn creator_and_pusher_get_default_permissions() {
     let dev = DevProcess::start();
     dev.run(["stream", "create", "own"]).ok();
-    assert_eq!(permissions(&dev, "own"), json!([["user", "pusher"], ["user", "pusher"], ["user"]]));
-    let others = ["stream", "create", "others", "--no-default-permissions", "--append", "a"];
+    assert_eq!(
+        permissions(&dev, "own"),
+        json!([["user", "pusher"], ["user", "pusher"], ["user"]])
+    );
+    let others = [
+        "stream",
+        "create",
+        "others",
+        "--no-default-permissions",
+        "--append",
+        "a",
+    ];
     run(dev.command(others).args(["--read", "a", "--read", "b"])).ok();
     let empty: [&str; 0] = [];
-    assert_eq!(permissions(&dev, "others"), json!([["a"], ["a", "b"], empty]));
+    assert_eq!(
+        permissions(&dev, "others"),
+        json!([["a"], ["a", "b"], empty])
+    );
     // An existing stream is left unchanged.
-    dev.run(["stream", "create", "others", "--if-not-exists"]).ok();
-    assert_eq!(permissions(&dev, "others"), json!([["a"], ["a", "b"], empty]));
+    dev.run(["stream", "create", "others", "--if-not-exists"])
+        .ok();
+    assert_eq!(
+        permissions(&dev, "others"),
+        json!([["a"], ["a", "b"], empty])
+    );
 }
 
 #[test]
 fn permissions_are_granted_and_revoked() {
     let dev = DevProcess::start();
-    dev.run(["stream", "create", "orders", "--no-default-permissions", "--chunk-bytes", "4096"])
-        .ok();
+    dev.run([
+        "stream",
+        "create",
+        "orders",
+        "--no-default-permissions",
+        "--chunk-bytes",
+        "4096",
+    ])
+    .ok();
     let output = dev.run(["stream", "permissions", "orders"]).ok();
-    assert_eq!(output, "stream orders\n  append  <none>\n  read    <none>\n  manage  <none>\n");
+    assert_eq!(
+        output,
+        "stream orders\n  append  <none>\n  read    <none>\n  manage  <none>\n"
+    );
     let spiffe_id = "spiffe://td/ns/shop/sa/web";
-    let output =
-        dev.run(["stream", "grant", "orders", "--append", spiffe_id, "--manage", "a"]).ok();
-    assert!(output.contains(&format!("\n  append  {spiffe_id}\n  read    <none>\n")), "{output}");
-    dev.run(["stream", "grant", "orders", "--append", "b", "--append", spiffe_id]).ok();
-    assert_eq!(permissions(&dev, "orders"), json!([["web", "b"], [], ["a"]]));
-    dev.run(["stream", "revoke", "orders", "--append", spiffe_id, "--manage", "a"]).ok();
+    let output = dev
+        .run([
+            "stream", "grant", "orders", "--append", spiffe_id, "--manage", "a",
+        ])
+        .ok();
+    assert!(
+        output.contains(&format!("\n  append  {spiffe_id}\n  read    <none>\n")),
+        "{output}"
+    );
+    dev.run([
+        "stream", "grant", "orders", "--append", "b", "--append", spiffe_id,
+    ])
+    .ok();
+    assert_eq!(
+        permissions(&dev, "orders"),
+        json!([["web", "b"], [], ["a"]])
+    );
+    dev.run([
+        "stream", "revoke", "orders", "--append", spiffe_id, "--manage", "a",
+    ])
+    .ok();
     assert_eq!(permissions(&dev, "orders"), json!([["b"], [], []]));
     // The settings are unchanged.
-    let created =
-        dev.run(["stream", "create", "orders", "--if-not-exists", "--output", "json"]).json();
-    dev.run(["stream", "grant", "orders", "--read", "user"]).ok();
-    let info = dev.run(["stream", "info", "orders", "--output", "json"]).json();
-    assert_eq!(created, [json!({"name": "orders", "stream_id": info[0]["stream_id"]})]);
+    let created = dev
+        .run([
+            "stream",
+            "create",
+            "orders",
+            "--if-not-exists",
+            "--output",
+            "json",
+        ])
+        .json();
+    dev.run(["stream", "grant", "orders", "--read", "user"])
+        .ok();
+    let info = dev
+        .run(["stream", "info", "orders", "--output", "json"])
+        .json();
+    assert_eq!(
+        created,
+        [json!({"name": "orders", "stream_id": info[0]["stream_id"]})]
+    );
     assert_eq!(info[0]["settings"]["chunk_bytes"], json!(4096));
 
     let error = dev.run(["stream", "grant", "orders"]).expect_failure(1);
     assert!(error.contains("--append, --read or --manage"), "{error}");
-    let error = dev.run(["stream", "grant", "orders", "--read", "https://a"]).expect_failure(1);
-    assert!(error.contains("an identity must have the form spiffe://"), "{error}");
-    let error = dev.run(["stream", "grant", "missing", "--read", "a"]).expect_failure(1);
+    let error = dev
+        .run(["stream", "grant", "orders", "--read", "https://a"])
+        .expect_failure(1);
+    assert!(
+        error.contains("an identity must have the form spiffe://"),
+        "{error}"
+    );
+    let error = dev
+        .run(["stream", "grant", "missing", "--read", "a"])
+        .expect_failure(1);
     assert!(error.contains("stream missing not found"), "{error}");
 }
 
 #[test]
 fn concurrent_grants_are_all_applied() {
     let dev = DevProcess::start();
-    dev.run(["stream", "create", "orders", "--no-default-permissions"]).ok();
+    dev.run(["stream", "create", "orders", "--no-default-permissions"])
+        .ok();
     let names: Vec<String> = (0..6).map(|n| format!("reader-{n}")).collect();
     let mut children: Vec<_> = names
         .iter()
@@ -92,8 +167,17 @@ fn concurrent_grants_are_all_applied() {
 #[test]
 fn pending_grants_are_applied_once() {
     let mut dev = DevProcess::start();
-    dev.run(["stream", "create", "orders", "--no-default-permissions"]).ok();
-    dev.run(["stream", "create", "clicks", "--no-default-permissions", "--read", "a"]).ok();
+    dev.run(["stream", "create", "orders", "--no-default-permissions"])
+        .ok();
+    dev.run([
+        "stream",
+        "create",
+        "clicks",
+        "--no-default-permissions",
+        "--read",
+        "a",
+    ])
+    .ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     dev.restart();
     assert_eq!(permissions(&dev, "orders"), json!(NO_PERMISSIONS));
@@ -110,7 +194,9 @@ fn pending_grants_are_applied_once() {
     assert_eq!(permissions(&dev, "clicks"), with_others);
     let all = ["--append", "user", "--append", "pusher", "--manage", "user"];
     run(dev
-        .command(["stream", "revoke", "orders", "--read", "user", "--read", "pusher"])
+        .command([
+            "stream", "revoke", "orders", "--read", "user", "--read", "pusher",
+        ])
         .args(all))
     .ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
@@ -123,7 +209,14 @@ fn pending_grants_are_applied_once() {
 fn dev_with_reports() -> (DevProcess, String) {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let reports = path_str(&dev.dir.path().join("reports")).to_owned();
-    let issue = ["certificate", "issue", "--identity", "reports", "--out", &reports];
+    let issue = [
+        "certificate",
+        "issue",
+        "--identity",
+        "reports",
+        "--out",
+        &reports,
+    ];
     run(dev.command(issue).arg("--ca-dir").arg(dev.data_dir())).ok();
     (dev, reports)
 }
@@ -142,26 +235,39 @@ fn denied_stream_looks_like_a_missing_one() {
             denied.starts_with("error: stream \"orders\" does not exist, or spiffe://dev-"),
             "{denied}"
         );
-        assert_eq!(denied.replace("orders", "missing"), missing, "{arguments:?}");
+        assert_eq!(
+            denied.replace("orders", "missing"),
+            missing,
+            "{arguments:?}"
+        );
     }
-    let listed = dev.run(["stream", "ls", "--tls", &reports, "--output", "json"]).ok();
+    let listed = dev
+        .run(["stream", "ls", "--tls", &reports, "--output", "json"])
+        .ok();
     assert_eq!(listed, "");
 }
 
 #[test]
 fn grant_applies_immediately_to_one_permission() {
     let (dev, reports) = dev_with_reports();
-    dev.run(["stream", "grant", "orders", "--read", "reports"]).ok();
-    assert_eq!(dev.run(["stream", "read", "orders", "--tls", &reports]).ok(), "tea\n");
+    dev.run(["stream", "grant", "orders", "--read", "reports"])
+        .ok();
+    assert_eq!(
+        dev.run(["stream", "read", "orders", "--tls", &reports])
+            .ok(),
+        "tea\n"
+    );
     let append = ["stream", "append", "orders", "coffee", "--tls", &reports];
     let error = dev.run(append).expect_failure(1);
     assert!(
         error.contains("lacks the append permission") && error.contains("stream grant orders"),
         "{error}"
     );
-    dev.run(["stream", "grant", "orders", "--append", "reports"]).ok();
+    dev.run(["stream", "grant", "orders", "--append", "reports"])
+        .ok();
     dev.run(append).ok();
-    dev.run(["stream", "revoke", "orders", "--append", "reports"]).ok();
+    dev.run(["stream", "revoke", "orders", "--append", "reports"])
+        .ok();
     dev.run(append).expect_failure(1);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ncoffee\n");
 }
@@ -169,24 +275,36 @@ fn grant_applies_immediately_to_one_permission() {
 #[test]
 fn revoke_terminates_a_following_read() {
     let (dev, reports) = dev_with_reports();
-    dev.run(["stream", "grant", "orders", "--read", "reports"]).ok();
+    dev.run(["stream", "grant", "orders", "--read", "reports"])
+        .ok();
     let mut tail = dev.command(["stream", "tail", "orders", "-f", "--tls", &reports]);
-    let mut tail = ChildGuard(tail.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let mut tail = ChildGuard(
+        tail.stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap(),
+    );
     let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "tea");
-    dev.run(["stream", "revoke", "orders", "--read", "reports"]).ok();
+    dev.run(["stream", "revoke", "orders", "--read", "reports"])
+        .ok();
     assert_eq!(tail.0.wait().unwrap().code(), Some(1));
 }
 
 #[test]
 fn admin_service_requires_the_operator_identity() {
     let (dev, reports) = dev_with_reports();
-    for arguments in
-        [&["create", "clicks"][..], &["rm", "orders", "--yes"], &["permissions", "orders"]]
-    {
+    for arguments in [
+        &["create", "clicks"][..],
+        &["rm", "orders", "--yes"],
+        &["permissions", "orders"],
+    ] {
         let mut command = dev.command(["stream"]);
         let error = run(command.args(arguments).args(["--tls", &reports])).expect_failure(1);
-        assert!(error.contains("pass --tls with an operator certificate"), "{error}");
+        assert!(
+            error.contains("pass --tls with an operator certificate"),
+            "{error}"
+        );
     }
     dev.run(["stream", "permissions", "orders"]).ok();
 }

@@ -12,26 +12,45 @@ fn appends_and_reads_go_through_the_pusher() {
     let elsewhere = tempfile::tempdir().unwrap();
     let via_pusher = |arguments: &[&str]| -> CommandOutput {
         let mut command = command();
-        command.args(["--output", "json"]).args(arguments).current_dir(elsewhere.path());
+        command
+            .args(["--output", "json"])
+            .args(arguments)
+            .current_dir(elsewhere.path());
         run(command.env("PYRAMID_PUSHER", &endpoint))
     };
     let appended = via_pusher(&["stream", "append", "orders", "tea", "coffee"]).json();
     let written = |n: usize| {
         let part = &appended[n];
-        json!([part["record_count"], part["first_offset"], part["next_offset"]])
+        json!([
+            part["record_count"],
+            part["first_offset"],
+            part["next_offset"]
+        ])
     };
     assert_eq!(written(0), json!([2, 0, 2]));
     let once = ["stream", "append", "orders", "milk", "--producer", "p"];
     for skipped in [0, 1] {
-        assert_eq!(via_pusher(&once).json()[0]["duplicate_count"], json!(skipped));
+        assert_eq!(
+            via_pusher(&once).json()[0]["duplicate_count"],
+            json!(skipped)
+        );
     }
     let values = |read: CommandOutput| -> Vec<String> {
         let value = |record: &Value| record["value"].as_str().unwrap().to_owned();
         read.json().iter().map(value).collect()
     };
-    assert_eq!(values(via_pusher(&["stream", "read", "orders"])), ["tea", "coffee", "milk"]);
-    assert_eq!(values(via_pusher(&["stream", "tail", "orders", "--last", "1"])), ["milk"]);
-    assert_eq!(via_pusher(&["stream", "info", "orders"]).json()[0]["next_offset"], json!(3));
+    assert_eq!(
+        values(via_pusher(&["stream", "read", "orders"])),
+        ["tea", "coffee", "milk"]
+    );
+    assert_eq!(
+        values(via_pusher(&["stream", "tail", "orders", "--last", "1"])),
+        ["milk"]
+    );
+    assert_eq!(
+        via_pusher(&["stream", "info", "orders"]).json()[0]["next_offset"],
+        json!(3)
+    );
 
     // Commands that cannot run in a pod suggest an alternative in their error.
     let create = via_pusher(&["stream", "create", "other"]).expect_failure(1);

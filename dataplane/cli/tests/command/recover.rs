@@ -17,7 +17,8 @@ const CRON_JOB: &str = include_str!("../../../../docs/examples/restore-drill/cro
 /// Returns a stopped Writer whose stream has one shipped and one unshipped record.
 fn stopped_dev() -> DevProcess {
     let mut dev = DevProcess::start().with_orders(&[]);
-    dev.run(["stream", "append", "orders", "tea", "--producer", "p"]).ok();
+    dev.run(["stream", "append", "orders", "tea", "--producer", "p"])
+        .ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.run(["stream", "append", "orders", "late"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
@@ -36,12 +37,18 @@ fn delete_log(data_dir: &Path) {
 fn lost_log_is_rebuilt_from_the_objects() {
     let mut dev = stopped_dev();
     let error = dev.run(["recover"]).expect_failure(1);
-    assert!(error.contains("the data directory already belongs to node 1"), "{error}");
+    assert!(
+        error.contains("the data directory already belongs to node 1"),
+        "{error}"
+    );
     delete_log(&dev.data_dir());
     let error = run(&mut dev.dev()).expect_failure(1);
     assert!(error.contains("`pyramid recover --data-dir"), "{error}");
 
-    let planned = dev.run(["recover", "--dry-run", "--output", "json"]).json().remove(0);
+    let planned = dev
+        .run(["recover", "--dry-run", "--output", "json"])
+        .json()
+        .remove(0);
     assert_eq!(planned["recovered"], false);
     let recovered = dev.run(["recover", "--output", "json"]).json().remove(0);
     for (name, expected) in [("recovered", true), ("complete", true)] {
@@ -49,14 +56,23 @@ fn lost_log_is_rebuilt_from_the_objects() {
     }
     assert_eq!(recovered["streams"], planned["streams"]);
     let stream = &recovered["streams"][0];
-    assert_eq!((&stream["name"], &stream["next_offset"]), (&"orders".into(), &2.into()));
+    assert_eq!(
+        (&stream["name"], &stream["next_offset"]),
+        (&"orders".into(), &2.into())
+    );
     let error = dev.run(["recover"]).expect_failure(1);
-    assert!(error.contains("the data directory already belongs to node"), "{error}");
+    assert!(
+        error.contains("the data directory already belongs to node"),
+        "{error}"
+    );
 
     dev.restart();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\nlate\n");
     dev.run(["stream", "append", "orders", "coffee"]).ok();
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\nlate\ncoffee\n");
+    assert_eq!(
+        dev.run(["stream", "read", "orders"]).ok(),
+        "tea\nlate\ncoffee\n"
+    );
 }
 
 #[test]
@@ -64,10 +80,16 @@ fn recovered_log_has_the_requested_segment_size() {
     let mut dev = stopped_dev();
     delete_log(&dev.data_dir());
     let output = dev.run(["recover", "--segment-bytes", "16MiB"]).ok();
-    assert!(output.contains("\nA recovered Writer has one replica"), "{output}");
+    assert!(
+        output.contains("\nA recovered Writer has one replica"),
+        "{output}"
+    );
     assert!(output.ends_with(" --segment-bytes 16777216\n"), "{output}");
     let error = run(&mut dev.dev()).expect_failure(78);
-    assert!(error.ends_with("set --segment-bytes back to 16777216\n"), "{error}");
+    assert!(
+        error.ends_with("set --segment-bytes back to 16777216\n"),
+        "{error}"
+    );
     dev = dev.with_flags(&["--segment-bytes", "16MiB"]);
     dev.restart();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\nlate\n");
@@ -88,12 +110,23 @@ fn recovery_into_a_new_directory_copies_the_key() {
         run(recover.arg(key))
     };
     let error = recover(&wrong).expect_failure(1);
-    assert!(error.contains("decrypt the objects with this key file"), "{error}");
+    assert!(
+        error.contains("decrypt the objects with this key file"),
+        "{error}"
+    );
     assert!(!other.data_dir().join("kek").exists());
     let output = recover(&key);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.stdout.starts_with("copied the key file to "), "{output:?}");
-    assert!(output.stdout.contains("local Writer: pyramid dev --data-dir "), "{output:?}");
+    assert!(
+        output.stdout.starts_with("copied the key file to "),
+        "{output:?}"
+    );
+    assert!(
+        output
+            .stdout
+            .contains("local Writer: pyramid dev --data-dir "),
+        "{output:?}"
+    );
 
     // The object store is recorded, and the new dev user can read the streams.
     let error = run(&mut other.dev()).expect_failure(1);
@@ -101,13 +134,18 @@ fn recovery_into_a_new_directory_copies_the_key() {
     let mut other = other.with_flags(&["--object-store", &objects]);
     other.restart();
     // The producer is known, although the user has another trust domain now.
-    other.run(["stream", "append", "orders", "tea", "--producer", "p"]).ok();
+    other
+        .run(["stream", "append", "orders", "tea", "--producer", "p"])
+        .ok();
     assert_eq!(other.run(["stream", "read", "orders"]).ok(), "tea\nlate\n");
 }
 
 #[test]
 fn restore_drill_names_a_damaged_chunk() {
-    let args = CRON_JOB.lines().find_map(|line| line.trim().strip_prefix("args: ")).unwrap();
+    let args = CRON_JOB
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("args: "))
+        .unwrap();
     let args: [&str; 3] = serde_json::from_str(args).unwrap();
     assert_eq!(args, ["verify", "--max-staleness", "30m"]);
     let dev = stopped_dev();
@@ -123,16 +161,24 @@ fn restore_drill_names_a_damaged_chunk() {
     assert_eq!(outcome.code, Some(3), "{outcome:?}");
     let object = chunk.strip_prefix(dev.data_dir().join("objects")).unwrap();
     let is_finding = |line: &str| {
-        line.starts_with(&format!("finding: {} is missing or damaged", object.display()))
+        line.starts_with(&format!(
+            "finding: {} is missing or damaged",
+            object.display()
+        ))
     };
     assert!(outcome.stdout.lines().any(is_finding), "{outcome:?}");
 }
 
 /// Returns the shell blocks in a section of a page.
 fn shell_blocks(page: &str, heading: &str) -> Vec<String> {
-    let section = page.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with(heading))
+        .unwrap();
     let blocks = section.split("```sh\n").skip(1);
-    blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
+    blocks
+        .map(|block| block.split("```").next().unwrap().to_owned())
+        .collect()
 }
 
 /// Runs a script in `directory`, stopping at the first failure.
@@ -143,7 +189,9 @@ fn run_script(directory: &Path, script: &str) -> CommandOutput {
 #[test]
 fn documented_recovery_commands_work() {
     let blocks = shell_blocks(DRILL_DOC, "Practice a recovery");
-    let [before, recover, after] = &blocks[..] else { panic!("expected three blocks") };
+    let [before, recover, after] = &blocks[..] else {
+        panic!("expected three blocks")
+    };
     for replicas in ["1", "3"] {
         let mut dev = DevProcess::start_with(&["--replicas", replicas]).with_flags(&[]);
         let dir = dev.dir.path().to_owned();
@@ -152,17 +200,29 @@ fn documented_recovery_commands_work() {
         assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
         let output = run_script(&dir, recover).ok();
         assert!(output.contains("would recover 1 stream of"), "{output}");
-        assert!(output.ends_with("Or start a local Writer: pyramid dev\n"), "{output}");
+        assert!(
+            output.ends_with("Or start a local Writer: pyramid dev\n"),
+            "{output}"
+        );
         dev.restart();
-        assert_eq!(run_script(&dir, after).ok(), "tea\ncoffee\nmilk\n", "{replicas} replicas");
+        assert_eq!(
+            run_script(&dir, after).ok(),
+            "tea\ncoffee\nmilk\n",
+            "{replicas} replicas"
+        );
     }
 }
 
 #[test]
 fn documented_commands_undo_a_removal_and_a_trim() {
     let blocks = shell_blocks(RESTORE_DOC, "Restore one stream");
-    let [undo] = &blocks[..] else { panic!("expected one block") };
-    for mistake in [&["rm", "orders", "--yes"][..], &["trim", "orders", "2", "--yes"][..]] {
+    let [undo] = &blocks[..] else {
+        panic!("expected one block")
+    };
+    for mistake in [
+        &["rm", "orders", "--yes"][..],
+        &["trim", "orders", "2", "--yes"][..],
+    ] {
         let dev = DevProcess::start().with_orders(&["tea"]);
         let dir = dev.dir.path().to_owned();
         std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
@@ -171,7 +231,10 @@ fn documented_commands_undo_a_removal_and_a_trim() {
         // A drain waits for the archive.
         let archive = || {
             dev.run(["drain"]).ok();
-            let plan = dev.run(["recover", "--dry-run", "--output", "json"]).json().remove(0);
+            let plan = dev
+                .run(["recover", "--dry-run", "--output", "json"])
+                .json()
+                .remove(0);
             dev.run(["drain", "--undo"]).ok();
             plan["log_time_ms"].to_string()
         };
@@ -180,16 +243,35 @@ fn documented_commands_undo_a_removal_and_a_trim() {
         archive();
         let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
         let before = owner();
-        dev.run(["export", "orders", "--until=-5m"]).expect_failure(2);
-        let error = dev.run(["export", "orders", "--until", "1d"]).expect_failure(1);
-        assert!(error.contains("; the earliest time that --until reaches is 2"), "{error}");
+        dev.run(["export", "orders", "--until=-5m"])
+            .expect_failure(2);
+        let error = dev
+            .run(["export", "orders", "--until", "1d"])
+            .expect_failure(1);
+        assert!(
+            error.contains("; the earliest time that --until reaches is 2"),
+            "{error}"
+        );
         let outcome = run_script(&dir, &format!("TIME={time}\n{undo}"));
         assert_eq!(outcome.code, Some(0), "{outcome:?}");
-        assert!(outcome.stderr.contains("exported offsets 0 to 2 (exclusive)"), "{outcome:?}");
-        assert_eq!(dev.run(["stream", "read", "orders-restored"]).ok(), "tea\ncoffee\n");
+        assert!(
+            outcome
+                .stderr
+                .contains("exported offsets 0 to 2 (exclusive)"),
+            "{outcome:?}"
+        );
+        assert_eq!(
+            dev.run(["stream", "read", "orders-restored"]).ok(),
+            "tea\ncoffee\n"
+        );
         assert_eq!(cursors(&dev, "orders-restored"), ["outbox=7"]);
         let outcome = dev.run(["export", "orders", "--until", &time]);
-        assert!(outcome.stderr.contains("orders has 1 cursor, without which"), "{outcome:?}");
+        assert!(
+            outcome
+                .stderr
+                .contains("orders has 1 cursor, without which"),
+            "{outcome:?}"
+        );
         assert_eq!(owner(), before);
     }
 }
@@ -207,7 +289,10 @@ fn drained_writer_is_moved_without_loss() {
     dev.run(["recover", "--take-over"]).ok();
     dev.restart();
     dev.run(["stream", "append", "orders", "milk"]).ok();
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ncoffee\nmilk\n");
+    assert_eq!(
+        dev.run(["stream", "read", "orders"]).ok(),
+        "tea\ncoffee\nmilk\n"
+    );
 }
 
 #[test]
@@ -240,7 +325,9 @@ fn missing_cluster_file_fails_the_recovery() {
     delete_log(&dev.data_dir());
     std::fs::remove_file(dev.objects("json").remove(0)).unwrap();
     let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
-    let error = dev.run(["recover", "--cluster-id", cluster]).expect_failure(3);
+    let error = dev
+        .run(["recover", "--cluster-id", cluster])
+        .expect_failure(3);
     assert!(error.contains("recover with --take-over"), "{error}");
 }
 
@@ -256,20 +343,38 @@ fn damaged_archive_fails_the_dry_run_and_the_recovery() {
     let before = owner();
     for outcome in [dev.run(["recover", "--dry-run"]), dev.run(["recover"])] {
         assert_eq!(outcome.code, Some(3), "{outcome:?}");
-        assert!(outcome.stdout.contains("may hold later records, but cannot be used"));
+        assert!(
+            outcome
+                .stdout
+                .contains("may hold later records, but cannot be used")
+        );
         assert!(outcome.stderr.contains("--allow-loss"), "{outcome:?}");
     }
     assert_eq!(owner(), before);
-    let report = dev.run(["recover", "--allow-loss", "--output", "json"]).json().remove(0);
-    assert_eq!((&report["recovered"], &report["complete"]), (&true.into(), &false.into()));
+    let report = dev
+        .run(["recover", "--allow-loss", "--output", "json"])
+        .json()
+        .remove(0);
+    assert_eq!(
+        (&report["recovered"], &report["complete"]),
+        (&true.into(), &false.into())
+    );
 }
 
 /// Follows the advice for a stream that was rebuilt from its chunks.
 fn check_lost_cursors(dev: &DevProcess) {
     let create = "append orders --cursor new --next 1";
     assert_fails(dev, create, "pyramid stream cursor allow-new");
-    assert!(stream(dev, "info orders").ok().contains("\ncursors       0; the others were lost"));
-    assert!(stream(dev, "cursor ls orders").stderr.contains("orders has lost its cursors"));
+    assert!(
+        stream(dev, "info orders")
+            .ok()
+            .contains("\ncursors       0; the others were lost")
+    );
+    assert!(
+        stream(dev, "cursor ls orders")
+            .stderr
+            .contains("orders has lost its cursors")
+    );
     stream(dev, "cursor set orders outbox 7").ok();
     stream(dev, "append orders --cursor outbox --base 7 --next 8").ok();
     assert_fails(dev, "cursor allow-new orders", "pass --yes");
@@ -295,9 +400,14 @@ fn gap_of_a_recovery_fails_a_drain() {
     dev.restart();
     check_lost_cursors(&dev);
     let error = dev.run(["drain"]).expect_failure(1);
-    assert!(error.contains("offsets 0 to 1 (exclusive) of orders"), "{error}");
+    assert!(
+        error.contains("offsets 0 to 1 (exclusive) of orders"),
+        "{error}"
+    );
 
-    let error = dev.run(["stream", "accept-loss", "orders"]).expect_failure(1);
+    let error = dev
+        .run(["stream", "accept-loss", "orders"])
+        .expect_failure(1);
     assert!(error.contains("nothing was changed; pass --yes"), "{error}");
     let accept = ["stream", "accept-loss", "orders", "--yes"];
     assert_eq!(
@@ -305,8 +415,14 @@ fn gap_of_a_recovery_fails_a_drain() {
         "accepted that orders has lost 1 record in total, the first at offset 0\n"
     );
     let again = dev.run(accept).ok();
-    assert!(again.starts_with("orders has no known loss to accept. "), "{again}");
-    assert!(again.contains("`pyramid stream read orders --from-offset N`"), "{again}");
+    assert!(
+        again.starts_with("orders has no known loss to accept. "),
+        "{again}"
+    );
+    assert!(
+        again.contains("`pyramid stream read orders --from-offset N`"),
+        "{again}"
+    );
     assert!(dev.run(["drain"]).ok().starts_with("drained: "));
 
     let info = dev.run(["stream", "info", "orders"]).ok();
@@ -316,5 +432,8 @@ fn gap_of_a_recovery_fails_a_drain() {
     assert!(planned.contains(note), "{planned}");
     let verified = dev.run(["verify", "--all"]).ok();
     assert!(verified.contains(&format!("note: {note}")), "{verified}");
-    assert!(verified.ends_with(", except for an accepted loss of 1 record\n"), "{verified}");
+    assert!(
+        verified.ends_with(", except for an accepted loss of 1 record\n"),
+        "{verified}"
+    );
 }

@@ -27,7 +27,9 @@ pub(crate) fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value>
 
 fn admin_address(dev: &DevProcess, replica: &Value) -> String {
     let mut started = dev.startup_info["replicas"].as_array().unwrap().iter();
-    let found = started.find(|it| it["writer"] == replica["address"]).unwrap();
+    let found = started
+        .find(|it| it["writer"] == replica["address"])
+        .unwrap();
     found["admin"].as_str().unwrap().to_owned()
 }
 
@@ -46,7 +48,12 @@ fn commands_continue_after_the_leader_is_killed() {
     let dev = start().with_orders(&[]);
     let spawn = |arguments: &[&str]| {
         let mut command = dev.command(arguments);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap()
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map(ChildGuard)
+            .unwrap()
     };
     let mut tail = spawn(&["tail", "orders", "-f"]);
     let lines = OutputLines::new(tail.0.stdout.take().unwrap());
@@ -58,18 +65,29 @@ fn commands_continue_after_the_leader_is_killed() {
     let leader = wait_until_caught_up(&dev, 3).remove(0);
     kill(pid(&leader), Signal::SIGKILL).unwrap();
     writeln!(input, "coffee").unwrap();
-    assert_eq!(dev.run(["stream", "create", "refunds"]).ok(), "created stream refunds\n");
+    assert_eq!(
+        dev.run(["stream", "create", "refunds"]).ok(),
+        "created stream refunds\n"
+    );
     assert_eq!(lines.next(), "coffee");
     drop(input);
     assert!(append.0.wait().unwrap().success());
-    assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\ncoffee\n");
+    assert_eq!(
+        dev.run(["stream", "read", "orders"]).stdout,
+        "tea\ncoffee\n"
+    );
 
     // The killed replica is restarted, catches up, and can lead again.
     wait_until_caught_up(&dev, 3);
     let first = &dev.startup_info["replicas"][0];
     let admin = first["admin"].as_str().unwrap();
-    let listed = dev.run(["replica", "list", "--admin", admin, "--output", "json"]).json();
-    assert_eq!(listed[0]["address"], first["writer"], "a replica reports its own address");
+    let listed = dev
+        .run(["replica", "list", "--admin", admin, "--output", "json"])
+        .json();
+    assert_eq!(
+        listed[0]["address"], first["writer"],
+        "a replica reports its own address"
+    );
     // On a busy machine, a missed heartbeat can cause an election during or after the transfer.
     let restarted = wait_until("the restarted replica to lead", || {
         let transfer = dev.run(["replica", "transfer", "--to", &leader["id"].to_string()]);
@@ -79,7 +97,11 @@ fn commands_continue_after_the_leader_is_killed() {
     assert_eq!(restarted["address"], leader["address"]);
     assert_ne!(pid(&restarted), pid(&leader));
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    for command in [["sub", "status"], ["keys", "status"], ["verify", "--output=json"]] {
+    for command in [
+        ["sub", "status"],
+        ["keys", "status"],
+        ["verify", "--output=json"],
+    ] {
         dev.run(command).ok();
     }
 }
@@ -96,7 +118,12 @@ fn rotation_completes_only_after_all_streams() {
     let ended = dev.run(["keys", "end-window", "--yes", "--admin", &admin]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let keys = dev.run(["keys", "status", "--output", "json"]).json();
-    assert_eq!(keys.iter().map(|key| &key["stream_count"]).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(
+        keys.iter()
+            .map(|key| &key["stream_count"])
+            .collect::<Vec<_>>(),
+        [0, 1]
+    );
 }
 
 #[test]
@@ -104,10 +131,22 @@ fn one_admin_address_is_enough_to_remove_its_replica() {
     let dev = start();
     let leader = wait_until_caught_up(&dev, 3).remove(0);
     let admin = admin_address(&dev, &leader);
-    let listed = dev.run(["replica", "list", "--admin", &admin, "--output", "json"]).json();
-    assert_eq!(listed.iter().filter(|it| it["role"] != "unknown").count(), 3, "{listed:?}");
+    let listed = dev
+        .run(["replica", "list", "--admin", &admin, "--output", "json"])
+        .json();
+    assert_eq!(
+        listed.iter().filter(|it| it["role"] != "unknown").count(),
+        3,
+        "{listed:?}"
+    );
 
-    let removed = dev.run(["replica", "remove", &leader["id"].to_string(), "--admin", &admin]);
+    let removed = dev.run([
+        "replica",
+        "remove",
+        &leader["id"].to_string(),
+        "--admin",
+        &admin,
+    ]);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let created = dev.run(["stream", "create", "refunds", "--admin", &admin]);
     assert_eq!(created.ok(), "created stream refunds\n");
@@ -115,7 +154,9 @@ fn one_admin_address_is_enough_to_remove_its_replica() {
 
 #[test]
 fn replicas_stop_with_their_parent_and_restart() {
-    let mut dev = start().with_orders(&["tea"]).with_flags(&["--segment-bytes", "16777216"]);
+    let mut dev = start()
+        .with_orders(&["tea"])
+        .with_flags(&["--segment-bytes", "16777216"]);
     let writer = dev.startup_info["writer"].clone();
     for (signal, code) in [(Signal::SIGKILL, None), (Signal::SIGTERM, Some(0))] {
         let replicas = wait_until_caught_up(&dev, 3);
@@ -123,7 +164,9 @@ fn replicas_stop_with_their_parent_and_restart() {
         if code.is_some() {
             assert!(replicas.iter().all(has_exited), "{replicas:?}");
         }
-        wait_until("the replicas to exit", || replicas.iter().all(has_exited).then_some(()));
+        wait_until("the replicas to exit", || {
+            replicas.iter().all(has_exited).then_some(())
+        });
         let error = run(dev.dev().args(["--replicas", "1"])).expect_failure(1);
         assert!(error.contains("was created with --replicas 3"), "{error}");
         dev.restart();
@@ -145,7 +188,16 @@ fn damaged_replicas_are_not_restarted() {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     damage(2).unwrap();
     let error = run(&mut dev.dev()).expect_failure(1);
-    assert!(error.ends_with("2 of 3 replicas have failed, so there is no majority\n"), "{error}");
-    assert!(error.contains("replica 2 has damaged data and stays stopped"), "{error}");
-    assert!(!error.contains("restarting") && !error.contains("fix the cause"), "{error}");
+    assert!(
+        error.ends_with("2 of 3 replicas have failed, so there is no majority\n"),
+        "{error}"
+    );
+    assert!(
+        error.contains("replica 2 has damaged data and stays stopped"),
+        "{error}"
+    );
+    assert!(
+        !error.contains("restarting") && !error.contains("fix the cause"),
+        "{error}"
+    );
 }

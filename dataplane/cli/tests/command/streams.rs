@@ -27,15 +27,30 @@ fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
 #[test]
 fn records_round_trip() {
     let dev = DevProcess::start().with_orders(&["tea", "two words"]);
-    dev.run_with_input(["stream", "append", "orders", "--binary"], b"line 1\n\nlast, \xff").ok();
+    dev.run_with_input(
+        ["stream", "append", "orders", "--binary"],
+        b"line 1\n\nlast, \xff",
+    )
+    .ok();
     let file = dev.dir.path().join("orders.jsonl");
     std::fs::write(&file, "{\"n\":1}\n[2]\n").unwrap();
-    let file =
-        ["stream", "append", "orders", "--file", path_str(&file), "--jsonl", "--header", "a=b=c"];
+    let file = [
+        "stream",
+        "append",
+        "orders",
+        "--file",
+        path_str(&file),
+        "--jsonl",
+        "--header",
+        "a=b=c",
+    ];
     dev.run(file).ok();
 
     let read = dev.command(["stream", "read", "orders"]).output().unwrap();
-    assert_eq!(read.stdout, b"tea\ntwo words\nline 1\n\nlast, \xff\n{\"n\":1}\n[2]\n");
+    assert_eq!(
+        read.stdout,
+        b"tea\ntwo words\nline 1\n\nlast, \xff\n{\"n\":1}\n[2]\n"
+    );
     let headers = json!([{"name": "a", "value": "b=c"}]);
     let expected = [
         json!({"offset": 0, "value": "tea", "headers": []}),
@@ -46,15 +61,28 @@ fn records_round_trip() {
         json!({"offset": 5, "value": "{\"n\":1}", "headers": headers.clone()}),
         json!({"offset": 6, "value": "[2]", "headers": headers}),
     ];
-    let read = dev.run(["stream", "read", "orders", "--output", "json"]).json();
+    let read = dev
+        .run(["stream", "read", "orders", "--output", "json"])
+        .json();
     assert_eq!(strip_timestamps(read), expected);
 }
 
 #[test]
 fn export_is_imported_faithfully_and_only_once() {
     let dev = DevProcess::start().with_orders(&["two\r\nlines", ""]);
-    dev.run_with_input(["stream", "append", "orders", "--binary", "--header=a=b"], b"\0\xff").ok();
-    dev.run(["stream", "append", "orders", "--key=\x01", "with a binary key"]).ok();
+    dev.run_with_input(
+        ["stream", "append", "orders", "--binary", "--header=a=b"],
+        b"\0\xff",
+    )
+    .ok();
+    dev.run([
+        "stream",
+        "append",
+        "orders",
+        "--key=\x01",
+        "with a binary key",
+    ])
+    .ok();
     dev.run(["stream", "create", "copy"]).ok();
     let export = |stream| dev.run(["stream", "read", stream, "--output", "json"]);
     let exported = export("orders").ok();
@@ -64,30 +92,62 @@ fn export_is_imported_faithfully_and_only_once() {
     for input in [&exported[..cut], &exported, &exported] {
         dev.run_with_input(import, input.as_bytes()).ok();
     }
-    assert_eq!(strip_timestamps(export("copy").json()), strip_timestamps(export("orders").json()));
-    let as_text = dev.command(["stream", "read", "copy"]).output().unwrap().stderr;
+    assert_eq!(
+        strip_timestamps(export("copy").json()),
+        strip_timestamps(export("orders").json())
+    );
+    let as_text = dev
+        .command(["stream", "read", "copy"])
+        .output()
+        .unwrap()
+        .stderr;
     assert!(as_text.starts_with(b"the record at offset 0 contains a newline"));
-    let error = dev.run_with_input(import, b"{\"item\":\"tea\"}\n").expect_failure(1);
+    let error = dev
+        .run_with_input(import, b"{\"item\":\"tea\"}\n")
+        .expect_failure(1);
     assert!(error.contains("line 1 is not a record as "), "{error}");
 }
 
 #[test]
 fn keys_are_appended_and_select_records() {
     let dev = DevProcess::start().with_orders(&["none"]);
-    dev.run(["stream", "append", "orders", "--key=17", "tea", "jam"]).ok();
+    dev.run(["stream", "append", "orders", "--key=17", "tea", "jam"])
+        .ok();
     let by_field = ["stream", "append", "orders", "--key-field=c.id"];
-    dev.run_with_input(by_field, b"{\"c\":{\"id\":17}}\n\n{\"c\":{\"id\":\"170\"}}\n").ok();
+    dev.run_with_input(
+        by_field,
+        b"{\"c\":{\"id\":17}}\n\n{\"c\":{\"id\":\"170\"}}\n",
+    )
+    .ok();
     let error = dev.run_with_input(by_field, b"{}\n").expect_failure(1);
-    assert!(error.contains("line 1 has no valid key in the field \"c.id\""), "{error}");
-    dev.run(["stream", "append", "orders", "--key=", "tea"]).expect_failure(2);
+    assert!(
+        error.contains("line 1 has no valid key in the field \"c.id\""),
+        "{error}"
+    );
+    dev.run(["stream", "append", "orders", "--key=", "tea"])
+        .expect_failure(2);
 
-    let read = dev.run(["stream", "read", "orders", "--output=json"]).json();
+    let read = dev
+        .run(["stream", "read", "orders", "--output=json"])
+        .json();
     let keys: Vec<_> = read.iter().map(|record| record["key"].as_str()).collect();
-    assert_eq!(keys, [None, Some("17"), Some("17"), Some("17"), Some("170")]);
-    assert_eq!(dev.run(["stream", "read", "orders", "--key="]).ok(), "none\n");
-    let last = dev.run(["stream", "tail", "orders", "--key=17", "--last=2"]).ok();
+    assert_eq!(
+        keys,
+        [None, Some("17"), Some("17"), Some("17"), Some("170")]
+    );
+    assert_eq!(
+        dev.run(["stream", "read", "orders", "--key="]).ok(),
+        "none\n"
+    );
+    let last = dev
+        .run(["stream", "tail", "orders", "--key=17", "--last=2"])
+        .ok();
     assert_eq!(last, "jam\n{\"c\":{\"id\":17}}\n");
-    assert_eq!(dev.run(["stream", "read", "orders", "--key=17", "--header=a"]).ok(), "");
+    assert_eq!(
+        dev.run(["stream", "read", "orders", "--key=17", "--header=a"])
+            .ok(),
+        ""
+    );
 }
 
 #[test]
@@ -98,8 +158,13 @@ fn append_reports_its_offsets() {
         output.starts_with("appended 2 records (10 B) to orders, first offset 1, next offset 3"),
         "{output}"
     );
-    let output = dev.run(["stream", "append", "orders", "c", "--output", "json"]).json();
-    assert_eq!((&output[0]["first_offset"], &output[0]["next_offset"]), (&json!(3), &json!(4)));
+    let output = dev
+        .run(["stream", "append", "orders", "c", "--output", "json"])
+        .json();
+    assert_eq!(
+        (&output[0]["first_offset"], &output[0]["next_offset"]),
+        (&json!(3), &json!(4))
+    );
     // Empty input appends nothing.
     let output = dev.run_with_input(["stream", "append", "orders"], b"").ok();
     assert_eq!(output, "appended 0 records to orders\n");
@@ -109,16 +174,20 @@ fn append_reports_its_offsets() {
 fn stream_without_records_has_no_last_time() {
     let dev = DevProcess::start();
     dev.run(["stream", "create", "empty"]).ok();
-    let info = dev.run(["stream", "info", "empty", "--output", "json"]).json().remove(0);
+    let info = dev
+        .run(["stream", "info", "empty", "--output", "json"])
+        .json()
+        .remove(0);
     assert_eq!(info.get("last_time_ms"), Some(&Value::Null));
 }
 
 #[test]
 fn read_flags_select_the_range() {
     let dev = DevProcess::start().with_orders(&["0", "1", "2", "3", "4"]);
-    let time_ms =
-        dev.run(["stream", "info", "orders", "--output", "json"]).json()[0]["last_time_ms"]
-            .to_string();
+    let time_ms = dev
+        .run(["stream", "info", "orders", "--output", "json"])
+        .json()[0]["last_time_ms"]
+        .to_string();
     // `--max-records` can stop in the middle of an append.
     dev.run(["stream", "create", "pairs"]).ok();
     for [one, other] in [["a", "b"], ["c", "d"]] {
@@ -129,10 +198,16 @@ fn read_flags_select_the_range() {
         (&["read", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--from-offset", "3"], "3 4"),
         (&["read", "orders", "--from-offset", "5"], ""),
-        (&["read", "orders", "--from-offset", "1", "--max-records", "2"], "1 2"),
+        (
+            &["read", "orders", "--from-offset", "1", "--max-records", "2"],
+            "1 2",
+        ),
         (&["read", "orders", "--last", "2"], "3 4"),
         (&["read", "orders", "--from-time", &time_ms], "0 1 2 3 4"),
-        (&["read", "orders", "--from-time", "2100-01-01T00:00:00Z"], ""),
+        (
+            &["read", "orders", "--from-time", "2100-01-01T00:00:00Z"],
+            "",
+        ),
         (&["tail", "orders", "--last", "1"], "4"),
         (&["tail", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--from-time", "1d"], "0 1 2 3 4"),
@@ -140,17 +215,33 @@ fn read_flags_select_the_range() {
         (&["read", "orders", "--to-time", "1d"], ""),
         (&["read", "orders", "--to-time", &time_ms], ""),
         (&["read", "orders", "--to-time", "+1d"], "0 1 2 3 4"),
-        (&["read", "orders", "--from-offset", "1", "--to-offset", "3"], "1 2"),
-        (&["read", "orders", "--from-offset", "3", "--to-offset", "3"], ""),
+        (
+            &["read", "orders", "--from-offset", "1", "--to-offset", "3"],
+            "1 2",
+        ),
+        (
+            &["read", "orders", "--from-offset", "3", "--to-offset", "3"],
+            "",
+        ),
         (&["read", "orders", "--to-offset", "99"], "0 1 2 3 4"),
-        (&["read", "orders", "--to-offset", "5", "--follow"], "0 1 2 3 4"),
-        (&["tail", "orders", "--last", "2", "--to-offset", "3"], "1 2"),
+        (
+            &["read", "orders", "--to-offset", "5", "--follow"],
+            "0 1 2 3 4",
+        ),
+        (
+            &["tail", "orders", "--last", "2", "--to-offset", "3"],
+            "1 2",
+        ),
         (&["tail", "orders", "--to-time", &time_ms], ""),
     ];
     for (arguments, expected) in cases {
         let mut command = dev.command(["stream"]);
         let read = run(command.args(arguments)).ok();
-        assert_eq!(read.lines().collect::<Vec<_>>().join(" "), expected, "{arguments:?}");
+        assert_eq!(
+            read.lines().collect::<Vec<_>>().join(" "),
+            expected,
+            "{arguments:?}"
+        );
     }
 }
 
@@ -159,14 +250,28 @@ fn headers_are_filtered_before_records_are_counted() {
     let dev = DevProcess::start().with_orders(&[]);
     // The matches are at offsets 0, 1, 1502, 1503, 3004 and 3005, so that a search for the last
     // ones needs several ranges.
-    for (one, other, shop) in [("a", "b", "shop=1"), ("c", "d", "shop=2"), ("e", "f", "shop=1")] {
-        dev.run(["stream", "append", "orders", one, other, "--header", shop, "--header", "paid="])
-            .ok();
-        dev.run_with_input(["stream", "append", "orders"], "x\n".repeat(1500).as_bytes()).ok();
+    for (one, other, shop) in [
+        ("a", "b", "shop=1"),
+        ("c", "d", "shop=2"),
+        ("e", "f", "shop=1"),
+    ] {
+        dev.run([
+            "stream", "append", "orders", one, other, "--header", shop, "--header", "paid=",
+        ])
+        .ok();
+        dev.run_with_input(
+            ["stream", "append", "orders"],
+            "x\n".repeat(1500).as_bytes(),
+        )
+        .ok();
     }
     let assert_prints = |arguments: &str, expected: &str| {
         let read = run(dev.command(["stream"]).args(arguments.split(' '))).ok();
-        assert_eq!(read.lines().collect::<Vec<_>>().join(" "), expected, "{arguments}");
+        assert_eq!(
+            read.lines().collect::<Vec<_>>().join(" "),
+            expected,
+            "{arguments}"
+        );
     };
     assert_prints("read orders --header shop", "a b c d e f");
     assert_prints("read orders --header shop=2 --header paid", "c d");
@@ -186,19 +291,31 @@ fn headers_are_filtered_before_records_are_counted() {
 #[test]
 fn follow_stops_at_the_end() {
     let dev = DevProcess::start().with_orders(&["a"]);
-    dev.run(["stream", "append", "orders", "b", "--header", "shop=1"]).ok();
-    let mut tail = dev.command(["tail", "orders", "-f", "--header", "shop", "--to-offset", "4"]);
+    dev.run(["stream", "append", "orders", "b", "--header", "shop=1"])
+        .ok();
+    let mut tail = dev.command([
+        "tail",
+        "orders",
+        "-f",
+        "--header",
+        "shop",
+        "--to-offset",
+        "4",
+    ]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     let mut stdout = BufReader::new(tail.0.stdout.take().unwrap());
     let mut printed = String::new();
     stdout.read_line(&mut printed).unwrap();
     dev.run(["stream", "append", "orders", "c"]).ok();
-    dev.run(["stream", "append", "orders", "d", "e", "--header", "shop=1"]).ok();
+    dev.run(["stream", "append", "orders", "d", "e", "--header", "shop=1"])
+        .ok();
     assert!(wait_until("the end", || tail.0.try_wait().unwrap()).success());
     printed.extend(stdout.lines().map(Result::unwrap));
     assert_eq!(printed, "b\nd");
     // No later record arrives, so the clock ends this read.
-    let read = dev.run(["stream", "read", "orders", "-f", "--to-time", "+1ms"]).ok();
+    let read = dev
+        .run(["stream", "read", "orders", "-f", "--to-time", "+1ms"])
+        .ok();
     assert_eq!(read, "a\nb\nc\nd\ne\n");
 }
 
@@ -241,8 +358,13 @@ fn tail_exits_when_its_output_is_closed() {
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     // Read one line and close the pipe, like `grep -m1`.
     let mut line = String::new();
-    BufReader::new(tail.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    assert_eq!((line.as_str(), tail.0.wait().unwrap().code()), ("tea\n", Some(0)));
+    BufReader::new(tail.0.stdout.take().unwrap())
+        .read_line(&mut line)
+        .unwrap();
+    assert_eq!(
+        (line.as_str(), tail.0.wait().unwrap().code()),
+        ("tea\n", Some(0))
+    );
 }
 
 #[test]
@@ -252,14 +374,20 @@ fn interrupted_append_reports_its_progress() {
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     let mut append = dev.command(["stream", "append", "orders"]);
-    let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let append = append
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
     assert_eq!(lines.next(), "tea");
     let expected = "error: stopped after appending 1 record to orders (next offset 1): \
                     interrupted\n";
     let (code, stderr) = append.interrupt();
-    assert_eq!((code, without_delay_notices(&stderr)), (Some(130), expected.to_owned()));
+    assert_eq!(
+        (code, without_delay_notices(&stderr)),
+        (Some(130), expected.to_owned())
+    );
     // Ctrl-C is the normal way to stop following.
     assert_eq!(tail.interrupt().0, Some(0));
 }
@@ -284,7 +412,10 @@ fn read_without_follow_ends_on_a_busy_stream() {
 fn interrupted_append_reports_pending_records() {
     let dev = DevProcess::start().with_orders(&[]);
     let mut append = dev.command(["stream", "append", "orders"]);
-    let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let append = append
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
     let is_written = || dev.run(["stream", "read", "orders"]).stdout == "tea\n";
@@ -293,13 +424,21 @@ fn interrupted_append_reports_pending_records() {
     let io = format!("/proc/{}/io", append.0.id());
     let written_bytes = || {
         let io = std::fs::read_to_string(&io).unwrap();
-        let count = io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap();
+        let count = io
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: "))
+            .unwrap();
         count.parse::<usize>().unwrap()
     };
     // This line is just too short to be compressed, so all of its bytes are sent.
-    let (line, before) = ("m".repeat(COMPRESSED_APPEND_BYTES_MIN - 100), written_bytes());
+    let (line, before) = (
+        "m".repeat(COMPRESSED_APPEND_BYTES_MIN - 100),
+        written_bytes(),
+    );
     writeln!(append.0.stdin.as_mut().unwrap(), "{line}").unwrap();
-    wait_until("the append to be sent", || (written_bytes() >= before + line.len()).then_some(()));
+    wait_until("the append to be sent", || {
+        (written_bytes() >= before + line.len()).then_some(())
+    });
     let output = OutputLines::new(append.0.stderr.take().unwrap());
     append.send(Signal::SIGINT);
     let notice = output.next();
@@ -314,17 +453,31 @@ fn interrupted_append_reports_pending_records() {
 #[test]
 fn repeated_append_with_a_producer_is_idempotent() {
     let dev = DevProcess::start().with_orders(&[]);
-    let append = ["stream", "append", "orders", "--producer", "day-1", "--output", "json"];
+    let append = [
+        "stream",
+        "append",
+        "orders",
+        "--producer",
+        "day-1",
+        "--output",
+        "json",
+    ];
     let counts = |input: &[u8]| {
         let output = dev.run_with_input(append, input).json().remove(0);
-        (output["record_count"].as_u64().unwrap(), output["duplicate_count"].as_u64().unwrap())
+        (
+            output["record_count"].as_u64().unwrap(),
+            output["duplicate_count"].as_u64().unwrap(),
+        )
     };
     assert_eq!(counts(b"a\nb\n"), (2, 0));
     assert_eq!(counts(b"a\nb\n"), (0, 2));
     assert_eq!(counts(b"a\nb\nc\n"), (1, 2));
     // The last line is still being written by another program.
     let output = dev.run_with_input(append, b"a\nb\nc\nhal").json().remove(0);
-    assert_eq!((&output["record_count"], &output["unfinished_line"]), (&json!(0), &json!(4)));
+    assert_eq!(
+        (&output["record_count"], &output["unfinished_line"]),
+        (&json!(0), &json!(4))
+    );
     let error = dev.run_with_input(append, b"a\nb\n").expect_failure(1);
     assert!(error.contains("has already written 3 records"), "{error}");
     // A different input is rejected, even if it differs only in the middle.
@@ -342,39 +495,77 @@ fn repeated_append_with_a_producer_is_idempotent() {
 fn repeated_append_with_a_removed_producer_fails() {
     let dev = DevProcess::start().with_orders(&[]);
     let append = |name| dev.run(["stream", "append", "orders", "tea", "--producer", name]);
-    let remove = |which| dev.run(["stream", "remove-producer", "orders", which, "--yes"]).ok();
+    let remove = |which| {
+        dev.run(["stream", "remove-producer", "orders", which, "--yes"])
+            .ok()
+    };
     for name in ["day-1", "day-2", "day-3"] {
         append(name).ok();
     }
     assert_eq!(remove("day-1"), "removed 1 producer from orders\n");
-    let error =
-        dev.run(["stream", "remove-producer", "orders", "day-1", "--yes"]).expect_failure(1);
-    assert!(error.contains("orders has no producer \"day-1\"; nothing was removed"), "{error}");
-    let of_other = ["stream", "remove-producer", "orders", "--all", "--owner", "app", "--yes"];
+    let error = dev
+        .run(["stream", "remove-producer", "orders", "day-1", "--yes"])
+        .expect_failure(1);
+    assert!(
+        error.contains("orders has no producer \"day-1\"; nothing was removed"),
+        "{error}"
+    );
+    let of_other = [
+        "stream",
+        "remove-producer",
+        "orders",
+        "--all",
+        "--owner",
+        "app",
+        "--yes",
+    ];
     let error = dev.run(of_other).expect_failure(1);
-    assert!(error.contains("orders has no producer of app; nothing was removed"), "{error}");
+    assert!(
+        error.contains("orders has no producer of app; nothing was removed"),
+        "{error}"
+    );
     let info = dev.run(["stream", "info", "orders"]).ok();
     assert!(info.contains("\nproducers     2\n"), "{info}");
     let error = append("day-1").expect_failure(1);
-    assert!(error.contains("the Writer has removed this producer"), "{error}");
+    assert!(
+        error.contains("the Writer has removed this producer"),
+        "{error}"
+    );
     assert_eq!(remove("--all"), "removed 2 producers from orders\n");
     assert_eq!(remove("--all"), "removed 0 producers from orders\n");
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ntea\ntea\n");
+    assert_eq!(
+        dev.run(["stream", "read", "orders"]).ok(),
+        "tea\ntea\ntea\n"
+    );
 }
 
 #[test]
 fn ls_and_info_show_offsets_and_settings() {
     let dev = DevProcess::start().with_orders(&["tea"]);
-    let create = ["stream", "create", "clicks", "--chunk-bytes", "65536", "--chunk-age", "9s"];
+    let create = [
+        "stream",
+        "create",
+        "clicks",
+        "--chunk-bytes",
+        "65536",
+        "--chunk-age",
+        "9s",
+    ];
     dev.run(create).ok();
     let listed = dev.run(["stream", "ls"]).ok();
-    let rows: Vec<Vec<&str>> =
-        listed.lines().map(|line| line.split_whitespace().collect()).collect();
+    let rows: Vec<Vec<&str>> = listed
+        .lines()
+        .map(|line| line.split_whitespace().collect())
+        .collect();
     assert_eq!(rows[0][..4], ["NAME", "FIRST", "NEXT", "CHUNKS"]);
     assert_eq!(rows[1][..4], ["clicks", "0", "0", "0"]);
     assert_eq!(rows[2][..4], ["orders", "0", "1", "0"]);
-    let listed = dev.run(["stream", "ls", "--prefix", "c", "--output", "json"]).json();
-    let clicks = dev.run(["stream", "info", "clicks", "--output", "json"]).json();
+    let listed = dev
+        .run(["stream", "ls", "--prefix", "c", "--output", "json"])
+        .json();
+    let clicks = dev
+        .run(["stream", "info", "clicks", "--output", "json"])
+        .json();
     assert_eq!(listed, clicks);
     assert_eq!(
         clicks[0]["settings"],
@@ -390,18 +581,37 @@ fn ls_and_info_show_offsets_and_settings() {
 #[test]
 fn retention_is_set_and_cleared() {
     let dev = DevProcess::start().with_orders(&["a"]);
-    let error = dev.run(["stream", "set-retention", "orders"]).expect_failure(2);
-    assert!(error.contains("specify --max-age, --max-bytes or both, or --forever"), "{error}");
-    let printed = dev.run(["stream", "set-retention", "orders", "--max-age", "7d"]).ok();
+    let error = dev
+        .run(["stream", "set-retention", "orders"])
+        .expect_failure(2);
+    assert!(
+        error.contains("specify --max-age, --max-bytes or both, or --forever"),
+        "{error}"
+    );
+    let printed = dev
+        .run(["stream", "set-retention", "orders", "--max-age", "7d"])
+        .ok();
     assert_eq!(printed, "set retention of orders to 1w\n");
-    dev.run(["stream", "create", "clicks", "--max-age", "90s", "--max-bytes", "10GiB"]).ok();
+    dev.run([
+        "stream",
+        "create",
+        "clicks",
+        "--max-age",
+        "90s",
+        "--max-bytes",
+        "10GiB",
+    ])
+    .ok();
     let settings = |stream| {
-        dev.run(["stream", "info", stream, "--output", "json"]).json()[0]["settings"].clone()
+        dev.run(["stream", "info", stream, "--output", "json"])
+            .json()[0]["settings"]
+            .clone()
     };
     assert_eq!(settings("orders")["retention_ms"], 604_800_000);
     assert_eq!(settings("clicks")["retention_ms"], 90_000);
     assert_eq!(settings("clicks")["retention_bytes"], 10_u64 << 30);
-    dev.run(["stream", "set-retention", "orders", "--forever"]).ok();
+    dev.run(["stream", "set-retention", "orders", "--forever"])
+        .ok();
     assert_eq!(settings("orders")["retention_ms"], 0);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\n");
 }
@@ -410,35 +620,60 @@ fn retention_is_set_and_cleared() {
 fn stream_is_trimmed_and_removed() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
     let error = dev.run(["stream", "trim", "orders", "2"]).expect_failure(1);
-    assert!(error.contains("nothing was changed; pass --yes to confirm"), "{error}");
+    assert!(
+        error.contains("nothing was changed; pass --yes to confirm"),
+        "{error}"
+    );
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\n");
     let trimmed = dev.run(["stream", "trim", "orders", "2", "--yes"]).ok();
-    assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
+    assert!(
+        trimmed.starts_with("trimmed orders to offset 2; older "),
+        "{trimmed}"
+    );
     let undo = "will be deleted after the recovery window. Within the recovery window, `pyramid \
                 export --until TIME orders` gets the records back\n";
     assert!(trimmed.ends_with(undo), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
-    let error = dev.run(["stream", "read", "orders", "--from-offset", "1"]).expect_failure(1);
+    let error = dev
+        .run(["stream", "read", "orders", "--from-offset", "1"])
+        .expect_failure(1);
     assert!(error.contains("resume with --from-offset 2"), "{error}");
 
     let error = dev.run(["stream", "rm", "orders"]).expect_failure(1);
-    assert!(error.contains("nothing was changed; pass --yes to confirm"), "{error}");
+    assert!(
+        error.contains("nothing was changed; pass --yes to confirm"),
+        "{error}"
+    );
     let remove = |answer: &str| {
         let terminal = openpty(None, None).unwrap();
         let mut keyboard = File::from(terminal.master);
         writeln!(keyboard, "{answer}").unwrap();
-        run(dev.command(["stream", "rm", "orders"]).stdin(terminal.slave))
+        run(dev
+            .command(["stream", "rm", "orders"])
+            .stdin(terminal.slave))
     };
     let error = remove("n").expect_failure(1);
-    assert!(error.starts_with("Remove orders, which discards 1 record? [y/N] "), "{error}");
+    assert!(
+        error.starts_with("Remove orders, which discards 1 record? [y/N] "),
+        "{error}"
+    );
     let removed = remove("y").stdout;
-    assert!(removed.contains("from the object store after the recovery window"), "{removed}");
-    assert!(removed.ends_with("--until TIME orders` gets the records back\n"), "{removed}");
+    assert!(
+        removed.contains("from the object store after the recovery window"),
+        "{removed}"
+    );
+    assert!(
+        removed.ends_with("--until TIME orders` gets the records back\n"),
+        "{removed}"
+    );
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
     dev.run(["stream", "create", "orders"]).ok();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "");
     let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();
-    assert!(removed.contains("the stream has no objects in the object store"), "{removed}");
+    assert!(
+        removed.contains("the stream has no objects in the object store"),
+        "{removed}"
+    );
 }
 
 #[test]
@@ -446,29 +681,53 @@ fn closed_output_pipe_is_not_a_failure() {
     let dev = DevProcess::start().with_orders(&[]);
     // The output must exceed the pipe buffer.
     let lines = "0123456789abcdef\n".repeat(50_000);
-    dev.run_with_input(["stream", "append", "orders"], lines.as_bytes()).ok();
+    dev.run_with_input(["stream", "append", "orders"], lines.as_bytes())
+        .ok();
     let mut command = dev.command(["stream", "read", "orders"]);
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     drop(child.stdout.take());
     let outcome = child.wait_with_output().unwrap();
-    assert_eq!((outcome.status.code(), outcome.stderr), (Some(0), Vec::new()));
+    assert_eq!(
+        (outcome.status.code(), outcome.stderr),
+        (Some(0), Vec::new())
+    );
 }
 
 #[test]
 fn printed_position_is_accepted_as_an_offset() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c", "d"]);
-    let records = dev.run(["stream", "read", "orders", "--output", "json"]).json();
+    let records = dev
+        .run(["stream", "read", "orders", "--output", "json"])
+        .json();
     let [second, fourth] = [0, 2].map(|index| records[index]["next"].as_str().unwrap());
-    let range = ["stream", "read", "orders", "--from-offset", second, "--to-offset", fourth];
+    let range = [
+        "stream",
+        "read",
+        "orders",
+        "--from-offset",
+        second,
+        "--to-offset",
+        fourth,
+    ];
     assert_eq!(dev.run(range).ok(), "b\nc\n");
 
     let (id, rest) = second.split_once(':').unwrap();
     let other = format!("{}:{rest}", if id == "1" { 2 } else { 1 });
     for flag in ["--from-offset", "--to-offset"] {
-        dev.run(["stream", "read", "orders", flag, &other]).expect_failure(1);
+        dev.run(["stream", "read", "orders", flag, &other])
+            .expect_failure(1);
     }
-    let error = dev.run(["stream", "trim", "orders", &other, "--yes"]).expect_failure(1);
-    assert!(error.contains(&format!("check the record at {second},")), "{error}");
+    let error = dev
+        .run(["stream", "trim", "orders", &other, "--yes"])
+        .expect_failure(1);
+    assert!(
+        error.contains(&format!("check the record at {second},")),
+        "{error}"
+    );
     dev.run(["stream", "trim", "orders", fourth, "--yes"]).ok();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "d\n");
 }

@@ -31,7 +31,11 @@ struct RejectingConsumer(Arc<Mutex<Database>>);
 #[tonic::async_trait]
 impl Consumer for RejectingConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
-        let respond = |result| Ok(Response::new(PushResponse { result: Some(result) }));
+        let respond = |result| {
+            Ok(Response::new(PushResponse {
+                result: Some(result),
+            }))
+        };
         let push = request.into_inner();
         let mut database = self.0.lock().unwrap();
         let stored = database.positions.get(&push.cursor).copied();
@@ -67,16 +71,31 @@ struct Application {
 impl Application {
     fn start() -> Self {
         let runtime = Runtime::new().unwrap();
-        let accept = runtime.block_on(TcpAccept::bind("127.0.0.1:0".parse().unwrap())).unwrap();
-        let flag = format!("--subscribe=orders={}", accept.local_address().unwrap().port());
-        let database =
-            Database { positions: BTreeMap::new(), values: Vec::new(), rejected_prefix: "bad" };
+        let accept = runtime
+            .block_on(TcpAccept::bind("127.0.0.1:0".parse().unwrap()))
+            .unwrap();
+        let flag = format!(
+            "--subscribe=orders={}",
+            accept.local_address().unwrap().port()
+        );
+        let database = Database {
+            positions: BTreeMap::new(),
+            values: Vec::new(),
+            rejected_prefix: "bad",
+        };
         let database = Arc::new(Mutex::new(database));
         let service = ConsumerServer::new(RejectingConsumer(Arc::clone(&database)));
         runtime.spawn(async {
-            net::server().add_service(service).serve_with_incoming(net::incoming(accept)).await
+            net::server()
+                .add_service(service)
+                .serve_with_incoming(net::incoming(accept))
+                .await
         });
-        Self { database, flag, _runtime: runtime }
+        Self {
+            database,
+            flag,
+            _runtime: runtime,
+        }
     }
 
     /// Waits until the application has stored this offset, and returns its values.
@@ -107,7 +126,11 @@ fn wait_for(dev: &DevProcess, state: &str, offset: Option<u64>) -> Value {
 }
 
 fn names(dev: &DevProcess) -> Vec<Value> {
-    sub(dev, "ls --output json").json().iter().map(|row| row["name"].clone()).collect()
+    sub(dev, "ls --output json")
+        .json()
+        .iter()
+        .map(|row| row["name"].clone())
+        .collect()
 }
 
 fn restart(mut dev: DevProcess, flags: &[&str]) -> DevProcess {
@@ -122,63 +145,114 @@ fn sub_with_answer(dev: &DevProcess, arguments: &str, answer: &str) -> CommandOu
     let terminal = openpty(None, None).unwrap();
     let mut keyboard = File::from(terminal.master);
     writeln!(keyboard, "{answer}").unwrap();
-    run(dev.command(["sub"]).args(arguments.split(' ')).stdin(terminal.slave))
+    run(dev
+        .command(["sub"])
+        .args(arguments.split(' '))
+        .stdin(terminal.slave))
 }
 
 #[test]
 fn rejected_record_is_retried_after_a_fix() {
     let application = Application::start();
     let dev = DevProcess::start_with(&[&application.flag]);
-    dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"]).ok();
+    dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"])
+        .ok();
     let halted = wait_for(&dev, "HALTED_REJECTED", Some(1));
-    let totals =
-        ["state", "pusher_count", "lag_records", "omitted_stream_count"].map(|name| &halted[name]);
+    let totals = [
+        "state",
+        "pusher_count",
+        "lag_records",
+        "omitted_stream_count",
+    ]
+    .map(|name| &halted[name]);
     assert_eq!(json!(totals), json!(["HALTED", 1, 2, 0]));
     let text = sub(&dev, "status").ok();
-    assert!(text.starts_with("dev-orders: HALTED, 1 pusher, lag 2 records, lag time "), "{text}");
-    assert!(text.contains("cannot parse bad") && !text.contains('\x1b'), "{text:?}");
+    assert!(
+        text.starts_with("dev-orders: HALTED, 1 pusher, lag 2 records, lag time "),
+        "{text}"
+    );
+    assert!(
+        text.contains("cannot parse bad") && !text.contains('\x1b'),
+        "{text:?}"
+    );
     let listed = sub(&dev, "ls").ok();
-    assert!(listed.contains("\ndev-orders    HALTED        1        1    2  "), "{listed}");
+    assert!(
+        listed.contains("\ndev-orders    HALTED        1        1    2  "),
+        "{listed}"
+    );
 
     sub(&dev, "pause dev-orders").ok();
     let paused = wait_for(&dev, "PAUSED", Some(1));
-    assert_eq!(paused["streams"][0]["message"], halted["streams"][0]["message"]);
+    assert_eq!(
+        paused["streams"][0]["message"],
+        halted["streams"][0]["message"]
+    );
     sub(&dev, "resume dev-orders").ok();
     wait_for(&dev, "HALTED_REJECTED", Some(1));
 
     application.database.lock().unwrap().rejected_prefix = "none";
     let printed = sub(&dev, "retry dev-orders").ok();
-    assert!(printed.ends_with("with `pyramid sub status dev-orders`.\n"), "{printed}");
+    assert!(
+        printed.ends_with("with `pyramid sub status dev-orders`.\n"),
+        "{printed}"
+    );
     assert_eq!(application.values_at(3), ["tea", "bad\x1b[2J", "milk"]);
-    wait_until("no lag", || (status(&dev)["state"] == "CAUGHT_UP").then_some(()));
+    wait_until("no lag", || {
+        (status(&dev)["state"] == "CAUGHT_UP").then_some(())
+    });
 }
 
 #[test]
 fn skip_is_confirmed_and_survives_restarts() {
     let application = Application::start();
     let dev = DevProcess::start_with(&[&application.flag]);
-    dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"]).ok();
+    dev.run(["stream", "append", "orders", "tea", "bad\x1b[2J", "milk"])
+        .ok();
     wait_for(&dev, "HALTED_REJECTED", Some(1));
     let skip = |rest: &str| format!("skip dev-orders --reason test --stream {rest}");
     for (rest, expected) in [
-        ("orders --offset 1", "error: nothing was changed; pass --yes to confirm"),
-        ("orders --offset 2", "not halted or retrying at offset 2; the application is at offset 1"),
-        ("orders --offset 3 --yes", "has no record at offset 3, because its next offset is 3"),
-        ("orders --offset 4 --yes", "has no record at offset 4, because its next offset is 3"),
-        ("other --offset 1 --yes", "subscription dev-orders does not deliver stream other"),
+        (
+            "orders --offset 1",
+            "error: nothing was changed; pass --yes to confirm",
+        ),
+        (
+            "orders --offset 2",
+            "not halted or retrying at offset 2; the application is at offset 1",
+        ),
+        (
+            "orders --offset 3 --yes",
+            "has no record at offset 3, because its next offset is 3",
+        ),
+        (
+            "orders --offset 4 --yes",
+            "has no record at offset 4, because its next offset is 3",
+        ),
+        (
+            "other --offset 1 --yes",
+            "subscription dev-orders does not deliver stream other",
+        ),
     ] {
         let error = sub(&dev, &skip(rest)).expect_failure(1);
         assert!(error.contains(expected), "{error}");
     }
     let skip = skip("orders --offset 1");
     let shown = sub_with_answer(&dev, &skip, "").expect_failure(1);
-    assert!(shown.contains("\n  value     bad") && !shown.contains('\x1b'), "{shown:?}");
-    assert!(shown.ends_with("[y/N] error: not confirmed; nothing was changed\n"), "{shown}");
+    assert!(
+        shown.contains("\n  value     bad") && !shown.contains('\x1b'),
+        "{shown:?}"
+    );
+    assert!(
+        shown.ends_with("[y/N] error: not confirmed; nothing was changed\n"),
+        "{shown}"
+    );
     assert!(!shown.contains("warning"), "{shown}");
     assert_eq!(status(&dev)["skips"], json!([]));
 
     let skipped = sub_with_answer(&dev, &skip, "y").stdout;
-    assert!(skipped.starts_with("skipped offset 1 of stream orders in "), "{skipped}");
+    assert!(
+        skipped.starts_with("skipped offset 1 of stream orders in "),
+        "{skipped}"
+    );
     assert_eq!(application.values_at(3), ["tea", "milk"]);
     let again: Value =
         serde_json::from_str(&sub(&dev, &format!("{skip} --output json")).stdout).unwrap();
@@ -187,7 +261,10 @@ fn skip_is_confirmed_and_survives_restarts() {
         "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
         "to_offset": null, "key": null, "resume_at": null, "reason": "test",
     });
-    assert_eq!(again, json!({"name": "dev-orders", "changed": false, "skip": entry}));
+    assert_eq!(
+        again,
+        json!({"name": "dev-orders", "changed": false, "skip": entry})
+    );
 
     // A start without the subscription keeps its skip, which then applies to a new database.
     let dev = restart(dev, &[]);
@@ -198,40 +275,77 @@ fn skip_is_confirmed_and_survives_restarts() {
     sub(&dev, "unskip dev-orders --stream orders --offset 1").ok();
     assert_eq!(status(&dev)["skips"], json!([]));
     let error = sub(&dev, "unskip dev-orders --stream orders --offset 1").expect_failure(1);
-    assert!(error.contains("has no such skip in stream orders"), "{error}");
+    assert!(
+        error.contains("has no such skip in stream orders"),
+        "{error}"
+    );
 }
 
 #[test]
 fn one_skip_ends_a_run_of_bad_records() {
     let application = Application::start();
     let dev = DevProcess::start_with(&[&application.flag]);
-    run(dev.command(["stream", "append", "orders", "tea"]).args(["bad"; 1_200]).arg("milk")).ok();
+    run(dev
+        .command(["stream", "append", "orders", "tea"])
+        .args(["bad"; 1_200])
+        .arg("milk"))
+    .ok();
     let stream = wait_for(&dev, "HALTED_REJECTED", Some(1))["streams"][0].clone();
     let first = format!("{}:{}:1", stream["stream_id"], stream["epoch"]);
     let skip = |rest: &str| {
-        sub(&dev, &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"))
+        sub(
+            &dev,
+            &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"),
+        )
     };
     for (rest, code, expected) in [
         ("1 --reason test --yes", 1, "it must be above 1"),
         ("1203 --reason test --yes", 1, "whose next offset is 1202"),
-        ("1201 --reason TEXT --yes", 2, "replace TEXT with the reason"),
+        (
+            "1201 --reason TEXT --yes",
+            2,
+            "replace TEXT with the reason",
+        ),
         (
             "1202 --reason test",
             1,
             "  value     milk\nThe range extends to the end of the stream.\n",
         ),
-        ("1201 --reason test", 1, "  value     bad\nlast skipped record, at offset 1200:\n"),
-        ("1201 --reason test", 1, "  value     bad\nfirst record after the range, at offset 1201:"),
-        ("1201 --reason test", 1, "  value     milk\nThe skip covers 1200 records"),
-        ("1202 --reason test", 1, "covers 1201 records, at offsets 1 to 1201.\nerror: nothing was"),
+        (
+            "1201 --reason test",
+            1,
+            "  value     bad\nlast skipped record, at offset 1200:\n",
+        ),
+        (
+            "1201 --reason test",
+            1,
+            "  value     bad\nfirst record after the range, at offset 1201:",
+        ),
+        (
+            "1201 --reason test",
+            1,
+            "  value     milk\nThe skip covers 1200 records",
+        ),
+        (
+            "1202 --reason test",
+            1,
+            "covers 1201 records, at offsets 1 to 1201.\nerror: nothing was",
+        ),
     ] {
         let error = skip(rest).expect_failure(code);
         assert!(error.contains(expected), "{error}");
     }
     let skipped = skip("1201 --reason test --yes").stdout;
-    assert!(skipped.starts_with("skipped offsets 1 to 1200 of stream orders in "), "{skipped}");
+    assert!(
+        skipped.starts_with("skipped offsets 1 to 1200 of stream orders in "),
+        "{skipped}"
+    );
     assert_eq!(application.values_at(1_202), ["tea", "milk"]);
-    sub(&dev, &format!("unskip dev-orders --stream orders --offset {first}")).ok();
+    sub(
+        &dev,
+        &format!("unskip dev-orders --stream orders --offset {first}"),
+    )
+    .ok();
     assert_eq!(status(&dev)["skips"], json!([]));
 }
 
@@ -242,7 +356,10 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     dev.run(["stream", "append", "orders", "tea"]).ok();
     application.values_at(1);
     sub(&dev, "pause dev-orders").ok();
-    assert_eq!(sub(&dev, "pause dev-orders").ok(), "subscription dev-orders is already paused\n");
+    assert_eq!(
+        sub(&dev, "pause dev-orders").ok(),
+        "subscription dev-orders is already paused\n"
+    );
     let dev = restart(dev, &[&application.flag]);
     dev.run(["stream", "append", "orders", "lost", "lost"]).ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
@@ -250,18 +367,43 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     dev.run(["stream", "append", "orders", "milk"]).ok();
     assert_eq!(status(&dev)["state"], "PAUSED");
     let printed = sub(&dev, "retry dev-orders").ok();
-    assert!(printed.contains("until you run `pyramid sub resume dev-orders`"), "{printed}");
+    assert!(
+        printed.contains("until you run `pyramid sub resume dev-orders`"),
+        "{printed}"
+    );
 
-    assert_eq!(sub(&dev, "resume dev-orders").ok(), "resumed subscription dev-orders\n");
+    assert_eq!(
+        sub(&dev, "resume dev-orders").ok(),
+        "resumed subscription dev-orders\n"
+    );
     let halted = wait_for(&dev, "HALTED_TRIMMED", Some(1));
-    let error = sub(&dev, "skip dev-orders --stream orders --offset 1 --reason test --yes");
-    assert!(error.expect_failure(1).contains("was trimmed, and stream orders starts at offset 3"));
+    let error = sub(
+        &dev,
+        "skip dev-orders --stream orders --offset 1 --reason test --yes",
+    );
+    assert!(
+        error
+            .expect_failure(1)
+            .contains("was trimmed, and stream orders starts at offset 3")
+    );
     let stream = &halted["streams"][0];
     let at = |offset: u64| format!("{}:{}:{offset}", stream["stream_id"], stream["epoch"]);
-    let move_to = |to| format!("move dev-orders --stream orders --from {} --to {}", at(1), at(to));
-    assert!(stream["message"].as_str().unwrap().contains(&move_to(3)), "{stream}");
+    let move_to = |to| {
+        format!(
+            "move dev-orders --stream orders --from {} --to {}",
+            at(1),
+            at(to)
+        )
+    };
+    assert!(
+        stream["message"].as_str().unwrap().contains(&move_to(3)),
+        "{stream}"
+    );
     let error = sub(&dev, &format!("{} --reason test --yes", move_to(2))).expect_failure(1);
-    assert!(error.ends_with(&format!("from {} to {}\n", at(3), at(4))), "{error}");
+    assert!(
+        error.ends_with(&format!("from {} to {}\n", at(3), at(4))),
+        "{error}"
+    );
     let error = sub(&dev, &format!("{} --reason test", move_to(3))).expect_failure(1);
     let expected = "The application continues at offset 3. It never receives the 2 records before \
                     that.\nerror: nothing was changed; pass --yes";
@@ -269,14 +411,22 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     let moved = sub(&dev, &format!("{} --reason test --yes", move_to(3)));
     assert_eq!(moved.code, Some(0));
     assert_eq!(application.values_at(4), ["tea", "milk"]);
-    assert!(moved.stdout.contains("so the move was removed"), "{moved:?}");
+    assert!(
+        moved.stdout.contains("so the move was removed"),
+        "{moved:?}"
+    );
     assert_eq!(status(&dev)["skips"], json!([]));
 
     // Without a halt, the move stays.
     let moved = sub(&dev, &format!("{} --reason test --yes", move_to(3)));
     assert_eq!(moved.code, Some(0));
     let unskip = format!("unskip dev-orders --stream orders --offset {}", at(1));
-    assert!(moved.stdout.ends_with(&format!("with `pyramid sub {unskip}`.\n")), "{moved:?}");
+    assert!(
+        moved
+            .stdout
+            .ends_with(&format!("with `pyramid sub {unskip}`.\n")),
+        "{moved:?}"
+    );
     wait_until("the move is left over", || {
         sub(&dev, "status").ok().contains(&unskip).then_some(())
     });
@@ -287,11 +437,20 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
 #[test]
 fn dev_parks_rejected_records_up_to_the_limit() {
     let application = Application::start();
-    let dev =
-        DevProcess::start_with(&[&application.flag, "--park-to=parked", "--park-max-in-a-row=1"]);
-    dev.run(["stream", "append", "orders", "tea", "bad-1", "milk", "bad-3", "bad-4"]).ok();
+    let dev = DevProcess::start_with(&[
+        &application.flag,
+        "--park-to=parked",
+        "--park-max-in-a-row=1",
+    ]);
+    dev.run([
+        "stream", "append", "orders", "tea", "bad-1", "milk", "bad-3", "bad-4",
+    ])
+    .ok();
     let halted = wait_for(&dev, "HALTED_REJECTED", Some(4));
-    assert_eq!((&halted["park_to"], &halted["parked_records"]), (&json!("parked"), &json!(2)));
+    assert_eq!(
+        (&halted["park_to"], &halted["parked_records"]),
+        (&json!("parked"), &json!(2))
+    );
     assert!(sub(&dev, "ls").ok().contains("LAST-PARKED"));
     assert_eq!(application.values_at(4), ["tea", "milk"]);
     assert_eq!(dev.run(["stream", "read", "parked"]).ok(), "bad-1\nbad-3\n");
@@ -302,7 +461,8 @@ fn parked_count_survives_a_graceful_stop_of_dev() {
     for replicas in ["--replicas=1", "--replicas=3"] {
         let application = Application::start();
         let mut dev = DevProcess::start_with(&[&application.flag, "--park-to=parked", replicas]);
-        dev.run(["stream", "append", "orders", "bad", "bad", "tea"]).ok();
+        dev.run(["stream", "append", "orders", "bad", "bad", "tea"])
+            .ok();
         application.values_at(3);
         assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
         dev.restart();
@@ -342,14 +502,37 @@ fn concurrent_changes_and_apply_keep_every_skip() {
     });
     let park = format!("{apply} --park-to parked");
     assert_eq!(sub(&dev, &park).ok(), "updated subscription billing\n");
-    let status = sub(&dev, "status billing --max-rows 1 --output json").json().remove(0);
-    let fields = ["paused", "park_to", "pusher_count", "lag_records", "omitted_stream_count"];
-    assert_eq!(json!(fields.map(|name| &status[name])), json!([true, "parked", 0, null, 1]));
-    assert!(status["streams"][0]["message"].as_str().unwrap().contains("does not exist"));
+    let status = sub(&dev, "status billing --max-rows 1 --output json")
+        .json()
+        .remove(0);
+    let fields = [
+        "paused",
+        "park_to",
+        "pusher_count",
+        "lag_records",
+        "omitted_stream_count",
+    ];
+    assert_eq!(
+        json!(fields.map(|name| &status[name])),
+        json!([true, "parked", 0, null, 1])
+    );
+    assert!(
+        status["streams"][0]["message"]
+            .as_str()
+            .unwrap()
+            .contains("does not exist")
+    );
     let listed = sub(&dev, "ls").ok();
-    assert!(listed.ends_with("PAUSED        2        0  unknown   unknown\n"), "{listed}");
+    assert!(
+        listed.ends_with("PAUSED        2        0  unknown   unknown\n"),
+        "{listed}"
+    );
 
-    assert!(sub(&dev, "rm billing").expect_failure(1).starts_with("This deletes 4 skips, "));
+    assert!(
+        sub(&dev, "rm billing")
+            .expect_failure(1)
+            .starts_with("This deletes 4 skips, ")
+    );
     assert_eq!(
         sub(&dev, "rm billing --yes").ok(),
         "removed subscription billing and its 4 skips\n"
@@ -371,30 +554,68 @@ fn shards_are_raised_kept_and_never_lowered() {
     sub(&dev, &format!("{apply} --shards 2")).ok();
     assert_eq!(status()["streams"][1]["cursor"], "orders#1/2");
     let asked = sub(&dev, "scale billing --shards 4").expect_failure(1);
-    assert!(asked.contains("pass --yes") && asked.contains("`pyramid test-app`"), "{asked}");
+    assert!(
+        asked.contains("pass --yes") && asked.contains("`pyramid test-app`"),
+        "{asked}"
+    );
     let error = sub(&dev, "unskip billing --stream orders#1/2 --offset 0").expect_failure(2);
     assert!(error.contains("use orders"), "{error}");
     let raised = sub(&dev, "scale billing --shards 4 --yes").ok();
-    assert!(raised.starts_with("raised subscription billing to 4 shards\n"), "{raised}");
+    assert!(
+        raised.starts_with("raised subscription billing to 4 shards\n"),
+        "{raised}"
+    );
     sub(&dev, apply).ok();
-    for lower in [format!("{apply} --shards 1"), "scale billing --shards 2 --yes".to_owned()] {
+    for lower in [
+        format!("{apply} --shards 1"),
+        "scale billing --shards 2 --yes".to_owned(),
+    ] {
         let error = sub(&dev, &lower).expect_failure(1);
-        assert!(error.contains("has 4 shards, and the number of shards cannot be"), "{error}");
+        assert!(
+            error.contains("has 4 shards, and the number of shards cannot be"),
+            "{error}"
+        );
     }
-    assert_eq!((&status()["shard_count"], &status()["lag_records"]), (&json!(4), &json!(3)));
+    assert_eq!(
+        (&status()["shard_count"], &status()["lag_records"]),
+        (&json!(4), &json!(3))
+    );
 
     let record = "billing --stream orders --offset 0 --key k";
     let error = sub(&dev, &format!("skip {record} --reason x --yes")).expect_failure(1);
-    assert!(error.contains("the record at offset 0 has no key, so nothing would"), "{error}");
-    dev.run(["stream", "append", "orders", "--key=k", "d", "e", "f"]).ok();
+    assert!(
+        error.contains("the record at offset 0 has no key, so nothing would"),
+        "{error}"
+    );
+    dev.run(["stream", "append", "orders", "--key=k", "d", "e", "f"])
+        .ok();
     let typo = "skip billing --stream orders --offset 3 --to-offset 6 --key kk --reason x --yes";
     let error = sub(&dev, typo).expect_failure(1);
-    assert!(error.contains("the record at offset 3 has the key k, not kk"), "{error}");
-    assert!(error.contains("no record in the range has the key kk"), "{error}");
-    let skipped = sub(&dev, &format!("skip {record} --to-offset 5 --reason x --yes"));
-    assert!(skipped.stderr.contains("The range has 2 records with key k."), "{skipped:?}");
+    assert!(
+        error.contains("the record at offset 3 has the key k, not kk"),
+        "{error}"
+    );
+    assert!(
+        error.contains("no record in the range has the key kk"),
+        "{error}"
+    );
+    let skipped = sub(
+        &dev,
+        &format!("skip {record} --to-offset 5 --reason x --yes"),
+    );
+    assert!(
+        skipped
+            .stderr
+            .contains("The range has 2 records with key k."),
+        "{skipped:?}"
+    );
     assert!(!skipped.stderr.contains("not halted"), "{skipped:?}");
-    assert!(skipped.stderr.contains("may have applied part of the range"), "{skipped:?}");
+    assert!(
+        skipped
+            .stderr
+            .contains("may have applied part of the range"),
+        "{skipped:?}"
+    );
     assert_eq!(status()["skips"][0]["key"], "k");
     sub(&dev, &format!("unskip {record}")).ok();
     assert_eq!(status()["skips"], json!([]));
@@ -414,6 +635,12 @@ fn writer_that_drops_the_call_is_explained() {
     });
     let flags = ["sub", "status", "--writer", &address, "--admin", &address];
     let error = run(command().args(flags)).expect_failure(1);
-    assert!(error.starts_with("error: the Writer did not respond ("), "{error}");
-    assert!(error.contains("it may be overloaded or restarting"), "{error}");
+    assert!(
+        error.starts_with("error: the Writer did not respond ("),
+        "{error}"
+    );
+    assert!(
+        error.contains("it may be overloaded or restarting"),
+        "{error}"
+    );
 }

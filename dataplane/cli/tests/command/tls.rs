@@ -25,13 +25,25 @@ fn read(address: &str, tls: Option<&str>) -> crate::harness::CommandOutput {
 fn certificates_are_created_once() {
     let mut dev = DevProcess::start().with_orders(&["tea"]);
     let tls = dev.data_dir().join("tls");
-    let mode = |path: &str| std::fs::metadata(tls.join(path)).unwrap().permissions().mode() & 0o777;
+    let mode = |path: &str| {
+        std::fs::metadata(tls.join(path))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777
+    };
     assert_eq!(["", "ca", "user"].map(mode), [0o700; 3]);
-    assert_eq!(["ca/ca.key", "user/tls.key", "pusher/tls.key"].map(mode), [0o600; 3]);
+    assert_eq!(
+        ["ca/ca.key", "user/tls.key", "pusher/tls.key"].map(mode),
+        [0o600; 3]
+    );
     let content = |path: &str| std::fs::read(tls.join(path)).unwrap();
     let (root, user) = (content("ca/ca.crt"), content("user/tls.crt"));
     restart(&mut dev);
-    assert_eq!((content("ca/ca.crt"), content("user/tls.crt")), (root, user));
+    assert_eq!(
+        (content("ca/ca.crt"), content("user/tls.crt")),
+        (root, user)
+    );
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
 }
 
@@ -42,7 +54,10 @@ fn lost_certificates_are_reissued_with_same_access() {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_dir_all(dev.data_dir().join("tls")).unwrap();
     dev.restart();
-    assert_eq!(dev.run(["stream", "permissions", "orders"]).ok(), permissions);
+    assert_eq!(
+        dev.run(["stream", "permissions", "orders"]).ok(),
+        permissions
+    );
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
 }
 
@@ -56,7 +71,10 @@ fn damaged_ca_fails_startup_with_a_hint() {
         "remove {} to recreate",
         dev.data_dir().canonicalize().unwrap().join("tls").display()
     );
-    assert!(error.contains(&hint) && error.contains("damaged"), "{error}");
+    assert!(
+        error.contains(&hint) && error.contains("damaged"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -74,22 +92,39 @@ fn writer_accepts_only_certificates_from_its_ca() {
     let expected = format!("error: {writer} requires TLS; pass --tls");
     assert!(error.starts_with(&expected), "{error}");
     let error = read(writer, Some(&tls(&other, ""))).expect_failure(1);
-    assert!(error.contains(writer) && error.contains("is not signed by a CA in"), "{error}");
+    assert!(
+        error.contains(writer) && error.contains("is not signed by a CA in"),
+        "{error}"
+    );
     let missing = path_str(&dev.dir.path().join("missing")).to_owned();
     let error = read(writer, Some(&missing)).expect_failure(1);
-    assert!(error.contains("a TLS directory must contain tls.key, tls.crt and ca.crt"), "{error}");
+    assert!(
+        error.contains("a TLS directory must contain tls.key, tls.crt and ca.crt"),
+        "{error}"
+    );
 }
 
 #[test]
 fn writer_hostname_is_verified() {
     let dev = DevProcess::start_with(&["--listen", "0.0.0.0:0"]).with_orders(&["tea"]);
-    let port = dev.startup_info["writer"].as_str().unwrap().rsplit_once(':').unwrap().1;
+    let port = dev.startup_info["writer"]
+        .as_str()
+        .unwrap()
+        .rsplit_once(':')
+        .unwrap()
+        .1;
     let tls = dev.data_dir().join("tls");
     for name in ["127.0.0.1", "localhost"] {
-        assert_eq!(read(&format!("{name}:{port}"), Some(path_str(&tls))).ok(), "tea\n");
+        assert_eq!(
+            read(&format!("{name}:{port}"), Some(path_str(&tls))).ok(),
+            "tea\n"
+        );
     }
     let error = read(&format!("127.0.0.2:{port}"), Some(path_str(&tls))).expect_failure(1);
-    assert!(error.contains("is not valid for 127.0.0.2, only for"), "{error}");
+    assert!(
+        error.contains("is not valid for 127.0.0.2, only for"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -125,7 +160,14 @@ fn certificate_issue_validates_identity_and_directory() {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let issue_command = |ca_dir: &Path, identity: &str, out: &Path| {
         let mut issue = command();
-        issue.args(["certificate", "issue", "--identity", identity, "--out", path_str(out)]);
+        issue.args([
+            "certificate",
+            "issue",
+            "--identity",
+            identity,
+            "--out",
+            path_str(out),
+        ]);
         issue.arg("--ca-dir").arg(ca_dir);
         issue
     };
@@ -136,7 +178,10 @@ fn certificate_issue_validates_identity_and_directory() {
     let issued = issued.json().remove(0);
     let identity = issued["identity"].as_str().unwrap();
     assert!(identity.starts_with("spiffe://dev-"), "{identity}");
-    assert!(identity.ends_with(".pyramid/ns/dev/sa/reports"), "{identity}");
+    assert!(
+        identity.ends_with(".pyramid/ns/dev/sa/reports"),
+        "{identity}"
+    );
     // Issuing again renews the certificate.
     issue("reports", &out).ok();
 
@@ -147,12 +192,21 @@ fn certificate_issue_validates_identity_and_directory() {
     std::fs::remove_file(out.join("ca.crt")).unwrap();
     std::os::unix::fs::symlink("../shared.crt", out.join("ca.crt")).unwrap();
     let error = issue("reports", &out).expect_failure(1);
-    assert!(error.contains("is a link to ../shared.crt, which would not be updated"), "{error}");
+    assert!(
+        error.contains("is a link to ../shared.crt, which would not be updated"),
+        "{error}"
+    );
     let error = issue("spiffe://td/a", &dev.dir.path().join("new")).expect_failure(1);
-    assert!(error.contains("does not belong to trust domain dev-"), "{error}");
+    assert!(
+        error.contains("does not belong to trust domain dev-"),
+        "{error}"
+    );
     let full = dev.dir.path();
     let error = issue("reports", full).expect_failure(1);
     assert!(error.contains("is not empty and has no tls.crt"), "{error}");
     let error = run(&mut issue_command(&full.join("nowhere"), "reports", &out)).expect_failure(1);
-    assert!(error.contains("`pyramid certificate init --ca-dir"), "{error}");
+    assert!(
+        error.contains("`pyramid certificate init --ca-dir"),
+        "{error}"
+    );
 }

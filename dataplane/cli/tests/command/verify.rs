@@ -12,7 +12,14 @@ use crate::harness::{CommandOutput, DevProcess, command, path_str, run};
 fn dev_with_three_chunks() -> (DevProcess, Vec<PathBuf>) {
     let dev = DevProcess::start().with_orders(&[]);
     for day in ["mon", "tue", "wed"] {
-        dev.run(["stream", "append", "orders", &format!("{day}-1"), &format!("{day}-2")]).ok();
+        dev.run([
+            "stream",
+            "append",
+            "orders",
+            &format!("{day}-1"),
+            &format!("{day}-2"),
+        ])
+        .ok();
         dev.run(["stream", "seal", "orders", "--wait"]).ok();
     }
     // A drain waits for the archive.
@@ -25,7 +32,11 @@ fn dev_with_three_chunks() -> (DevProcess, Vec<PathBuf>) {
 /// Asserts the exit code and parses the report.
 #[track_caller]
 fn report(outcome: &CommandOutput, code: i32) -> Value {
-    assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(code), ""), "{outcome:?}");
+    assert_eq!(
+        (outcome.code, outcome.stderr.as_str()),
+        (Some(code), ""),
+        "{outcome:?}"
+    );
     serde_json::from_str(&outcome.stdout).unwrap()
 }
 
@@ -36,23 +47,42 @@ fn verify(dev: &DevProcess) -> CommandOutput {
 #[test]
 fn intact_store_is_clean_running_or_stopped() {
     let (mut dev, chunks) = dev_with_three_chunks();
-    let stored: u64 = chunks.iter().map(|chunk| fs::metadata(chunk).unwrap().len()).sum();
+    let stored: u64 = chunks
+        .iter()
+        .map(|chunk| fs::metadata(chunk).unwrap().len())
+        .sum();
     for stop in [false, true] {
         if stop {
             assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
         }
         let found = report(&verify(&dev), 0);
-        let fields =
-            ["clean", "read_chunk_count", "read_bytes", "skipped_chunk_count", "findings", "notes"];
+        let fields = [
+            "clean",
+            "read_chunk_count",
+            "read_bytes",
+            "skipped_chunk_count",
+            "findings",
+            "notes",
+        ];
         assert_eq!(
             fields.map(|field| found[field].clone()),
-            [json!(true), json!(3), json!(stored), json!(0), json!([]), json!([])]
+            [
+                json!(true),
+                json!(3),
+                json!(stored),
+                json!(0),
+                json!([]),
+                json!([])
+            ]
         );
         assert_eq!(found["cluster_id"], dev.startup_info["cluster_id"]);
     }
     let output = dev.run(["verify"]).ok();
     assert!(output.contains("\n--until reaches back to 2"), "{output}");
-    assert!(output.ends_with("\nclean: all chunks were read\n"), "{output}");
+    assert!(
+        output.ends_with("\nclean: all chunks were read\n"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -69,8 +99,16 @@ fn flipped_bit_is_reported_with_object_and_offsets() {
     let named =
         format!("finding: {object} is missing or damaged, so offsets 2 to 4 (exclusive) of");
     assert!(outcome.stdout.contains(&named), "{}", outcome.stdout);
-    assert!(outcome.stdout.contains(" --from-offset 2` so that"), "{}", outcome.stdout);
-    assert!(outcome.stdout.ends_with("\nnot clean: 1 finding\n"), "{}", outcome.stdout);
+    assert!(
+        outcome.stdout.contains(" --from-offset 2` so that"),
+        "{}",
+        outcome.stdout
+    );
+    assert!(
+        outcome.stdout.ends_with("\nnot clean: 1 finding\n"),
+        "{}",
+        outcome.stdout
+    );
 }
 
 #[test]
@@ -88,8 +126,15 @@ fn stale_copy_or_lost_chunk_or_lost_log_is_not_clean() {
     let (mut dev, chunks) = dev_with_three_chunks();
     dev.signal(Signal::SIGTERM);
     dev.run(["verify", "--max-staleness", "1d"]).ok();
-    let stale = report(&dev.run(["verify", "--max-staleness", "0s", "--output", "json"]), 3);
-    assert!(stale["findings"][0]["message"].to_string().contains("older than --max-staleness"));
+    let stale = report(
+        &dev.run(["verify", "--max-staleness", "0s", "--output", "json"]),
+        3,
+    );
+    assert!(
+        stale["findings"][0]["message"]
+            .to_string()
+            .contains("older than --max-staleness")
+    );
     fs::remove_file(&chunks[2]).unwrap();
     assert_eq!(report(&verify(&dev), 3)["clean"], false);
     for object in [dev.objects("pys"), dev.objects("pya")].concat() {
@@ -106,13 +151,21 @@ fn wrong_or_missing_key_file_is_reported() {
     let other = dev.dir.path().join("other-kek");
     let other = path_str(&other);
     let key = "0123456789abcdef".repeat(4);
-    for (id, advice) in [("dev-1", "restore the original key"), ("dev-2", "add that key")] {
+    for (id, advice) in [
+        ("dev-1", "restore the original key"),
+        ("dev-2", "add that key"),
+    ] {
         fs::write(other, format!("{id} = {key}\n")).unwrap();
         let error = dev.run(["verify", "--kek-file", other]).expect_failure(1);
         assert!(error.contains(advice), "{error}");
     }
-    let error = dev.run(["verify", "--kek-file", "missing"]).expect_failure(1);
-    assert!(error.starts_with("error: read the key file missing"), "{error}");
+    let error = dev
+        .run(["verify", "--kek-file", "missing"])
+        .expect_failure(1);
+    assert!(
+        error.starts_with("error: read the key file missing"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -126,28 +179,54 @@ fn backup_is_verified_without_the_data_directory() {
     let store_dir = copy.join(".pyramid-store");
     fs::remove_dir_all(&store_dir).unwrap();
     let error = verify(&dev).expect_failure(1);
-    assert!(error.contains("contains no `pyramid dev` objects; pass --data-dir"), "{error}");
+    assert!(
+        error.contains("contains no `pyramid dev` objects; pass --data-dir"),
+        "{error}"
+    );
 
     let (url, kek) = (format!("file:{}", path_str(&copy)), data_dir.join("kek"));
     let (url, kek) = (url.as_str(), path_str(&kek));
     let on_copy = |more: &[&str]| {
         let mut command = command();
-        command.args(["verify", "--output", "json", "--object-store", url, "--kek-file", kek]);
+        command.args([
+            "verify",
+            "--output",
+            "json",
+            "--object-store",
+            url,
+            "--kek-file",
+            kek,
+        ]);
         run(command.args(more))
     };
-    assert_eq!(report(&on_copy(&[]), 0)["streams"][0]["next_offset"], json!(6));
+    assert_eq!(
+        report(&on_copy(&[]), 0)["streams"][0]["next_offset"],
+        json!(6)
+    );
     assert!(!store_dir.exists());
     let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
-    assert_eq!(report(&on_copy(&["--cluster-id", cluster, "--all"]), 0)["read_chunk_count"], 3);
+    assert_eq!(
+        report(&on_copy(&["--cluster-id", cluster, "--all"]), 0)["read_chunk_count"],
+        3
+    );
     let error = on_copy(&["--cluster-id", &cluster.replace(|_: char| true, "0")]).expect_failure(1);
-    assert!(error.contains("there is nothing to recover below"), "{error}");
+    assert!(
+        error.contains("there is nothing to recover below"),
+        "{error}"
+    );
     let error = on_copy(&["--store-prefix", "eu"]).expect_failure(1);
-    assert!(error.contains("under eu/ contains no Pyramid objects"), "{error}");
+    assert!(
+        error.contains("under eu/ contains no Pyramid objects"),
+        "{error}"
+    );
     let dir = copy.join("0".repeat(32));
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("cluster.json"), "{}").unwrap();
     let error = on_copy(&[]).expect_failure(1);
-    assert!(error.contains("several clusters; pass --cluster-id with one of 0000"), "{error}");
+    assert!(
+        error.contains("several clusters; pass --cluster-id with one of 0000"),
+        "{error}"
+    );
     assert!(error.contains(cluster), "{error}");
     fs::write(copy.join(cluster).join("cluster.json"), "{").unwrap();
     let error = on_copy(&["--cluster-id", cluster]).expect_failure(3);
@@ -176,7 +255,12 @@ fn unreadable_store_is_not_reported_as_damage() {
     std::os::unix::fs::symlink(&chunks[1], &chunks[1]).unwrap();
     let outcome = verify(&dev);
     assert_eq!(outcome.code, Some(74), "{outcome:?}");
-    assert!(outcome.stderr.contains("the object store could not be read"), "{outcome:?}");
+    assert!(
+        outcome
+            .stderr
+            .contains("the object store could not be read"),
+        "{outcome:?}"
+    );
 }
 
 #[test]
@@ -184,19 +268,28 @@ fn missing_directory_is_an_unreadable_store() {
     let dir = tempfile::tempdir().unwrap();
     let (kek, missing) = (dir.path().join("kek"), dir.path().join("missing"));
     fs::write(&kek, format!("k = {}\n", "0f".repeat(32))).unwrap();
-    let (url, data_dir) = (format!("file:{}", path_str(&missing)), dir.path().join("data"));
+    let (url, data_dir) = (
+        format!("file:{}", path_str(&missing)),
+        dir.path().join("data"),
+    );
     for name in ["verify", "recover"] {
         let mut command = command();
         command.args([name, "--object-store", &url, "--kek-file", path_str(&kek)]);
         let error = run(command.args(["--data-dir", path_str(&data_dir)])).expect_failure(74);
-        assert!(error.contains("does not exist; check --object-store"), "{error}");
+        assert!(
+            error.contains("does not exist; check --object-store"),
+            "{error}"
+        );
         assert!(!missing.exists(), "{name} must not create the directory");
     }
 }
 
 #[test]
 fn invalid_arguments_are_rejected() {
-    for arguments in [&["--cluster-id", "abc"][..], &["--max-staleness", "soon"][..]] {
+    for arguments in [
+        &["--cluster-id", "abc"][..],
+        &["--max-staleness", "soon"][..],
+    ] {
         run(command().arg("verify").args(arguments)).expect_failure(2);
     }
     let dir = tempfile::tempdir().unwrap();
@@ -204,18 +297,26 @@ fn invalid_arguments_are_rejected() {
     fs::write(&kek, format!("k = {}\n", "0f".repeat(32))).unwrap();
     let missing = format!("file:{}/missing", dir.path().display());
     for (flags, expected) in [
-        (&["--object-store", "ftp://x"][..], "az://ACCOUNT/CONTAINER or file:DIR"),
+        (
+            &["--object-store", "ftp://x"][..],
+            "az://ACCOUNT/CONTAINER or file:DIR",
+        ),
         (
             &["--object-store", &missing, "--store-region", "eu"],
             "--store-region applies only to s3://BUCKET",
         ),
     ] {
         let mut command = command();
-        let error = run(command.args(["verify", "--kek-file", path_str(&kek)]).args(flags))
-            .expect_failure(1);
+        let error = run(command
+            .args(["verify", "--kek-file", path_str(&kek)])
+            .args(flags))
+        .expect_failure(1);
         assert!(error.contains(expected), "{error}");
     }
-    assert!(!dir.path().join("missing").exists(), "verify must not create files");
+    assert!(
+        !dir.path().join("missing").exists(),
+        "verify must not create files"
+    );
 }
 
 /// Returns a stream `orders` whose records are all in one chunk, and the path of that chunk.
@@ -232,7 +333,10 @@ fn dev_with_one_chunk() -> (DevProcess, PathBuf) {
 #[test]
 fn sealed_records_are_uploaded_and_readable() {
     let (dev, chunk) = dev_with_one_chunk();
-    let info = dev.run(["stream", "info", "orders", "--output", "json"]).json().remove(0);
+    let info = dev
+        .run(["stream", "info", "orders", "--output", "json"])
+        .json()
+        .remove(0);
     let length = fs::metadata(&chunk).unwrap().len();
     assert_eq!(
         [
@@ -243,11 +347,15 @@ fn sealed_records_are_uploaded_and_readable() {
         ],
         [&json!(1), &json!(length), &json!(0), &json!(2)]
     );
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "jasmine tea\ncoffee\n");
+    assert_eq!(
+        dev.run(["stream", "read", "orders"]).ok(),
+        "jasmine tea\ncoffee\n"
+    );
     let bytes = fs::read(&chunk).unwrap();
     assert!(!bytes.windows(11).any(|window| window == b"jasmine tea"));
     assert_eq!(
-        dev.run(["stream", "seal", "orders", "--output", "json"]).json(),
+        dev.run(["stream", "seal", "orders", "--output", "json"])
+            .json(),
         [json!({"stream": "orders", "sealed_offset": 2})]
     );
 }
@@ -258,34 +366,85 @@ fn inspect_verifies_a_chunk_only_with_keys() {
     let chunk = path_str(&chunk);
     let kek = dev.data_dir().join("kek");
     let kek = path_str(&kek);
-    let without = dev.run(["chunk", "inspect", chunk, "--output", "json"]).json().remove(0);
-    let with = ["chunk", "inspect", chunk, "--kek-file", kek, "--output", "json"];
+    let without = dev
+        .run(["chunk", "inspect", chunk, "--output", "json"])
+        .json()
+        .remove(0);
+    let with = [
+        "chunk",
+        "inspect",
+        chunk,
+        "--kek-file",
+        kek,
+        "--output",
+        "json",
+    ];
     let with = dev.run(with).json().remove(0);
     let summary = |inspected: &Value| {
-        let fields = ["cluster_id", "base_offset", "next_offset", "verified", "stream"];
+        let fields = [
+            "cluster_id",
+            "base_offset",
+            "next_offset",
+            "verified",
+            "stream",
+        ];
         fields.map(|name| inspected[name].clone())
     };
     let cluster_id = dev.startup_info["cluster_id"].clone();
-    let expected = [cluster_id.clone(), json!(0), json!(2), json!(false), json!(null)];
+    let expected = [
+        cluster_id.clone(),
+        json!(0),
+        json!(2),
+        json!(false),
+        json!(null),
+    ];
     assert_eq!(summary(&without), expected);
-    assert_eq!(summary(&with), [cluster_id, json!(0), json!(2), json!(true), json!("orders")]);
+    assert_eq!(
+        summary(&with),
+        [cluster_id, json!(0), json!(2), json!(true), json!("orders")]
+    );
     assert_eq!(with["record_count"], json!(2));
 
-    let records = dev.run(["chunk", "inspect", chunk, "--kek-file", kek, "--print-records"]).ok();
+    let records = dev
+        .run([
+            "chunk",
+            "inspect",
+            chunk,
+            "--kek-file",
+            kek,
+            "--print-records",
+        ])
+        .ok();
     assert_eq!(records, "jasmine tea\ncoffee\n");
     let key_object = dev.objects("pyk").remove(0);
-    let named =
-        ["chunk", "inspect", chunk, "--kek-file", kek, "--key-object", path_str(&key_object)];
+    let named = [
+        "chunk",
+        "inspect",
+        chunk,
+        "--kek-file",
+        kek,
+        "--key-object",
+        path_str(&key_object),
+    ];
     let output = dev.run(named).ok();
-    assert!(output.contains("Verified: 2 records in 1 batch of stream \"orders\""), "{output}");
+    assert!(
+        output.contains("Verified: 2 records in 1 batch of stream \"orders\""),
+        "{output}"
+    );
 }
 
 #[test]
 fn inspect_prints_nothing_from_a_damaged_chunk() {
     let (dev, chunk) = dev_with_one_chunk();
     let kek = dev.data_dir().join("kek");
-    let inspect =
-        ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--print-records"];
+    let inspect = [
+        "chunk",
+        "inspect",
+        path_str(&chunk),
+        "--kek-file",
+        path_str(&kek),
+        "--print-records",
+    ];
     let good = fs::read(&chunk).unwrap();
     for index in [0, 60, 230, 262, good.len() - 1] {
         let mut bad = good.clone();
@@ -296,8 +455,11 @@ fn inspect_prints_nothing_from_a_damaged_chunk() {
     }
     let cut = &good[..good.len() - 1];
     fs::write(&chunk, cut).unwrap();
-    let expected =
-        format!("specifies {} bytes, but the file has {}; the file is", good.len(), cut.len());
+    let expected = format!(
+        "specifies {} bytes, but the file has {}; the file is",
+        good.len(),
+        cut.len()
+    );
     for inspect in [&inspect[..], &inspect[..3]] {
         let error = run(&mut dev.command(inspect)).expect_failure(1);
         assert!(error.contains(&expected), "{error}");
@@ -313,7 +475,13 @@ fn inspect_reports_missing_keys() {
     let key = "0123456789abcdef".repeat(4);
     fs::write(&other, format!("dev-1 = {key}\n")).unwrap();
     let error = dev
-        .run(["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&other)])
+        .run([
+            "chunk",
+            "inspect",
+            path_str(&chunk),
+            "--kek-file",
+            path_str(&other),
+        ])
         .expect_failure(1);
     assert!(error.contains("cannot decrypt the stream key"), "{error}");
     assert!(error.contains("restore the original key file"), "{error}");
@@ -322,11 +490,20 @@ fn inspect_reports_missing_keys() {
     fs::copy(&chunk, &copy).unwrap();
     let kek = dev.data_dir().join("kek");
     let error = dev
-        .run(["chunk", "inspect", path_str(&copy), "--kek-file", path_str(&kek)])
+        .run([
+            "chunk",
+            "inspect",
+            path_str(&copy),
+            "--kek-file",
+            path_str(&kek),
+        ])
         .expect_failure(1);
     assert!(error.contains("pass it with --key-object"), "{error}");
-    dev.run(["chunk", "inspect", path_str(&copy), "--print-records"]).expect_failure(2);
-    let error = dev.run(["chunk", "inspect", path_str(&kek)]).expect_failure(1);
+    dev.run(["chunk", "inspect", path_str(&copy), "--print-records"])
+        .expect_failure(2);
+    let error = dev
+        .run(["chunk", "inspect", path_str(&kek)])
+        .expect_failure(1);
     assert!(error.contains("is not a chunk"), "{error}");
 }
 
@@ -343,8 +520,15 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     // On a slow machine, these commands also print progress notices.
     let installed = dev.run(["keys", "install", path_str(&new_file)]);
     assert_eq!(installed.code, Some(0), "{installed:?}");
-    assert!(installed.stdout.contains(" is needed until about "), "{installed:?}");
-    assert!(dev.run(["keys", "status"]).ok().contains(" is needed until about "));
+    assert!(
+        installed.stdout.contains(" is needed until about "),
+        "{installed:?}"
+    );
+    assert!(
+        dev.run(["keys", "status"])
+            .ok()
+            .contains(" is needed until about ")
+    );
     let ended = dev.run(["keys", "end-window", "--yes"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let status = dev.run(["keys", "status", "--output", "json"]).json();
@@ -352,8 +536,14 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     let expected = format!(" is unused; key {active} stays in use\n");
     assert!(ended.stdout.ends_with(&expected), "{ended:?}");
     assert_eq!(status.len(), 2);
-    assert_eq!((&status[0]["state"], &status[0]["stream_count"]), (&"unused".into(), &0.into()));
-    assert_eq!((&status[1]["state"], &status[1]["stream_count"]), (&"active".into(), &1.into()));
+    assert_eq!(
+        (&status[0]["state"], &status[0]["stream_count"]),
+        (&"unused".into(), &0.into())
+    );
+    assert_eq!(
+        (&status[1]["state"], &status[1]["stream_count"]),
+        (&"active".into(), &1.into())
+    );
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
 
     // Verify the object store with each key on its own.
@@ -363,8 +553,15 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     fs::write(&new, both.lines().last().unwrap()).unwrap();
     let store = format!("file:{}", dev.data_dir().join("objects").display());
     let verify = |keys| {
-        let flags =
-            ["verify", "--object-store", &store, "--kek-file", path_str(keys), "--output", "json"];
+        let flags = [
+            "verify",
+            "--object-store",
+            &store,
+            "--kek-file",
+            path_str(keys),
+            "--output",
+            "json",
+        ];
         run(command().args(flags))
     };
     assert_eq!(verify(&new).json()[0]["clean"], true);

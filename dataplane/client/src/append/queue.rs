@@ -45,15 +45,29 @@ impl UnackedAppend {
         permits: [OwnedSemaphorePermit; 2],
         observer: Option<Box<dyn AppendObserver>>,
     ) -> Self {
-        Self { request, result, deadline, may_be_written: false, observer, _permits: permits }
+        Self {
+            request,
+            result,
+            deadline,
+            may_be_written: false,
+            observer,
+            _permits: permits,
+        }
     }
 
     /// Completes the append. `NO_EFFECT` only describes the last attempt, so the effect becomes
     /// `UNKNOWN_OUTCOME` if an earlier attempt may have been written.
     fn complete(self, result: AppendResult) {
         let result = result.map_err(|refusal| {
-            let effect = if self.may_be_written { Effect::Unknown } else { refusal.effect() };
-            let refusal = Refusal { effect: effect.into(), ..refusal };
+            let effect = if self.may_be_written {
+                Effect::Unknown
+            } else {
+                refusal.effect()
+            };
+            let refusal = Refusal {
+                effect: effect.into(),
+                ..refusal
+            };
             refusal.for_append(self.request.producer.is_some())
         });
         if let Some(observer) = &self.observer {
@@ -112,7 +126,9 @@ impl AppendQueue {
     /// Returns the deadline of the first append. Refused appends are ignored: they wait for the
     /// in-flight appends, whose effect would become unknown if the connection were closed.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.entries.front().map(|entry| effective_deadline(entry.deadline, self.deadline_min))
+        self.entries
+            .front()
+            .map(|entry| effective_deadline(entry.deadline, self.deadline_min))
     }
 
     /// Extends the deadline of all appends that were not refused to at least `until`.
@@ -141,7 +157,9 @@ impl AppendQueue {
         if self.sent == 0 {
             return false;
         }
-        let Some(mut entry) = self.entries.pop_front() else { return false };
+        let Some(mut entry) = self.entries.pop_front() else {
+            return false;
+        };
         self.sent -= 1;
         self.sent_with_producer -= usize::from(entry.request.producer.is_some());
         match result {
@@ -149,7 +167,8 @@ impl AppendQueue {
                 if self.is_empty() {
                     self.stream_deadlines.clear();
                 } else if let Some(until) = self.deadline_min {
-                    self.stream_deadlines.insert(std::mem::take(&mut entry.request.stream), until);
+                    self.stream_deadlines
+                        .insert(std::mem::take(&mut entry.request.stream), until);
                 }
                 entry.complete(Ok(appended));
             }
@@ -262,17 +281,22 @@ mod tests {
     /// Creates a queue of appends. Those with an upper-case stream name have a producer.
     fn queue_of(streams: &[&str]) -> (AppendQueue, Vec<ResultReceiver>) {
         let mut queue = AppendQueue::default();
-        let callers = streams.iter().map(|stream| push(&mut queue, stream)).collect();
+        let callers = streams
+            .iter()
+            .map(|stream| push(&mut queue, stream))
+            .collect();
         (queue, callers)
     }
 
     fn push(queue: &mut AppendQueue, stream: &str) -> ResultReceiver {
         let (result, callers) = oneshot::channel();
-        let producer = stream.starts_with(char::is_uppercase).then_some(pb::Producer {
-            id: 1,
-            epoch: 1,
-            sequence: 0,
-        });
+        let producer = stream
+            .starts_with(char::is_uppercase)
+            .then_some(pb::Producer {
+                id: 1,
+                epoch: 1,
+                sequence: 0,
+            });
         let request = pb::AppendRequest {
             stream: stream.to_lowercase(),
             producer,
@@ -281,7 +305,13 @@ mod tests {
         let slots = Arc::new(Semaphore::new(2));
         let permit = || Arc::clone(&slots).try_acquire_owned().unwrap();
         let deadline = Instant::now() + Duration::from_secs(9);
-        queue.push(UnackedAppend::new(request, result, deadline, [permit(), permit()], None));
+        queue.push(UnackedAppend::new(
+            request,
+            result,
+            deadline,
+            [permit(), permit()],
+            None,
+        ));
         callers
     }
 
@@ -332,19 +362,27 @@ mod tests {
         let (mut queue, mut callers) = queue_of(&["a", "B", "c", "d"]);
         send_all(&mut queue);
         queue.handle_disconnect(3, Instant::now(), &wal_full());
-        assert_eq!(failures(&mut callers), [UNKNOWN_OUTCOME, None, UNKNOWN_OUTCOME, None]);
+        assert_eq!(
+            failures(&mut callers),
+            [UNKNOWN_OUTCOME, None, UNKNOWN_OUTCOME, None]
+        );
         assert_eq!(queue.next_to_send().unwrap().stream, "b");
         assert_eq!(send_all(&mut queue), 2);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unknown_reason_is_retried_if_the_refusal_allows_it() {
-        for (retry, failure) in
-            [(true, None), (false, Some((Reason::Unspecified, Effect::NoEffect)))]
-        {
+        for (retry, failure) in [
+            (true, None),
+            (false, Some((Reason::Unspecified, Effect::NoEffect))),
+        ] {
             let (mut queue, mut callers) = queue_of(&["a"]);
             send_all(&mut queue);
-            assert!(queue.handle_response(Err(Refusal { reason: 999, retry, ..wal_full() })));
+            assert!(queue.handle_response(Err(Refusal {
+                reason: 999,
+                retry,
+                ..wal_full()
+            })));
             assert_eq!(failures(&mut callers), [failure]);
         }
     }
@@ -354,7 +392,10 @@ mod tests {
         let (mut queue, mut callers) = queue_of(&["a", "a", "A", "b"]);
         queue.mark_sent();
         queue.handle_disconnect(1, Instant::now(), &wal_full());
-        assert_eq!(failures(&mut callers), [UNKNOWN_OUTCOME, SESSION_BROKEN, SESSION_BROKEN, None]);
+        assert_eq!(
+            failures(&mut callers),
+            [UNKNOWN_OUTCOME, SESSION_BROKEN, SESSION_BROKEN, None]
+        );
         let mut later = [push(&mut queue, "a"), push(&mut queue, "b")];
         assert_eq!(failures(&mut later), [SESSION_BROKEN, None]);
     }
@@ -400,7 +441,10 @@ mod tests {
         refuse(&mut queue, Reason::WrongOffset);
         refuse(&mut queue, Reason::SessionBroken);
         let wrong = Some((Reason::WrongOffset, Effect::NoEffect));
-        assert_eq!(failures(&mut callers), [wrong, SESSION_BROKEN, SESSION_BROKEN, None]);
+        assert_eq!(
+            failures(&mut callers),
+            [wrong, SESSION_BROKEN, SESSION_BROKEN, None]
+        );
         assert!(!queue.needs_new_connection());
         assert_eq!(queue.next_to_send().unwrap().stream, "b");
     }
@@ -417,7 +461,11 @@ mod tests {
         let full = |effect| Some((Reason::WalFull, effect));
         assert_eq!(
             failures(&mut callers),
-            [full(Effect::Unknown), full(Effect::NoEffect), SESSION_BROKEN]
+            [
+                full(Effect::Unknown),
+                full(Effect::NoEffect),
+                SESSION_BROKEN
+            ]
         );
         assert!(queue.is_empty());
     }
@@ -439,20 +487,33 @@ mod tests {
         queue.extend_deadlines(extended);
         assert_eq!(queue.deadline(), Some(extended));
         refuse(&mut queue, Reason::WalFull);
-        assert_eq!(queue.deadline(), Some(extended), "another append is in flight");
+        assert_eq!(
+            queue.deadline(),
+            Some(extended),
+            "another append is in flight"
+        );
         queue.handle_disconnect(0, first + Duration::from_secs(1), &wal_full());
-        assert_eq!(failures(&mut callers), [Some((Reason::WalFull, Effect::NoEffect)), None]);
+        assert_eq!(
+            failures(&mut callers),
+            [Some((Reason::WalFull, Effect::NoEffect)), None]
+        );
         assert_eq!(queue.deadline(), Some(extended));
     }
 
     #[tokio::test(start_paused = true)]
     async fn append_is_not_resent_without_time_for_its_response() {
         let (mut queue, mut callers) = queue_of(&["a"]);
-        let slowed = |resend_wait_ms| Refusal { resend_wait_ms, ..wal_full() };
+        let slowed = |resend_wait_ms| Refusal {
+            resend_wait_ms,
+            ..wal_full()
+        };
         queue.handle_disconnect(0, Instant::now(), &slowed(8_999));
         assert_eq!(failures(&mut callers), [None]);
         queue.handle_disconnect(0, Instant::now(), &slowed(9_000));
-        assert_eq!(failures(&mut callers), [Some((Reason::WalFull, Effect::NoEffect))]);
+        assert_eq!(
+            failures(&mut callers),
+            [Some((Reason::WalFull, Effect::NoEffect))]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -465,6 +526,9 @@ mod tests {
         refuse(&mut queue, Reason::WalFull);
         refuse(&mut queue, Reason::WalFull);
         queue.handle_disconnect(0, first, &wal_full());
-        assert_eq!(failures(&mut callers), [None, None, Some((Reason::WalFull, Effect::NoEffect))]);
+        assert_eq!(
+            failures(&mut callers),
+            [None, None, Some((Reason::WalFull, Effect::NoEffect))]
+        );
     }
 }

@@ -82,7 +82,12 @@ impl Writer for FakeWriterService {
                 session.wait_before_read().await;
                 let request = requests.message().await.ok()??;
                 let result = session.append(request)?;
-                Some((Ok(pb::AppendResponse { result: Some(result) }), (requests, session)))
+                Some((
+                    Ok(pb::AppendResponse {
+                        result: Some(result),
+                    }),
+                    (requests, session),
+                ))
             },
         );
         Ok(Response::new(Box::pin(responses)))
@@ -144,16 +149,21 @@ impl Writer for FakeWriterService {
     ) -> Result<Response<Self::AttachStream>, Status> {
         ensure_leader(&self.0.lock())?;
         let mut requests = request.into_inner();
-        let Some(pb::AttachRequest { message: Some(pb::attach_request::Message::Hello(hello)) }) =
-            requests.message().await?
+        let Some(pb::AttachRequest {
+            message: Some(pb::attach_request::Message::Hello(hello)),
+        }) = requests.message().await?
         else {
-            return Err(Status::invalid_argument("the first message must be a hello"));
+            return Err(Status::invalid_argument(
+                "the first message must be a hello",
+            ));
         };
         let mut changed = self.0.changed.subscribe();
         changed.mark_changed();
         self.0.change(|state| {
             state.attached += 1;
-            state.hellos.insert(hello.subscription.clone(), hello.clone());
+            state
+                .hellos
+                .insert(hello.subscription.clone(), hello.clone());
         });
         let attached = AttachCall {
             shared: Arc::clone(&self.0),
@@ -164,7 +174,12 @@ impl Writer for FakeWriterService {
         };
         let messages = stream::unfold(attached, |mut attached| async move {
             let message = attached.next().await?;
-            Some((Ok(pb::AttachResponse { message: Some(message) }), attached))
+            Some((
+                Ok(pb::AttachResponse {
+                    message: Some(message),
+                }),
+                attached,
+            ))
         });
         Ok(Response::new(Box::pin(messages)))
     }
@@ -191,12 +206,22 @@ impl Writer for FakeWriterService {
         &self,
         request: Request<pb::InitProducerRequest>,
     ) -> Result<Response<pb::InitProducerResponse>, Status> {
-        let pb::InitProducerRequest { stream, name, resume_id, allow_restart: _ } =
-            request.into_inner();
+        let pb::InitProducerRequest {
+            stream,
+            name,
+            resume_id,
+            allow_restart: _,
+        } = request.into_inner();
         self.0.change(|state| {
             ensure_leader(state)?;
-            let stream = state.streams.get_mut(&stream).ok_or(refusal(Reason::NotFound))?;
-            let producer = stream.producers.iter().find(|(_, producer)| producer.name == name);
+            let stream = state
+                .streams
+                .get_mut(&stream)
+                .ok_or(refusal(Reason::NotFound))?;
+            let producer = stream
+                .producers
+                .iter()
+                .find(|(_, producer)| producer.name == name);
             let known = producer.map(|(id, _)| *id);
             if resume_id.is_some() && resume_id != known {
                 return Err(refusal(Reason::UnknownProducer).into());
@@ -313,7 +338,12 @@ impl FakeAppendSession {
     /// Handles one append. Returns `None` if the connection breaks before the response is sent.
     fn append(&mut self, request: pb::AppendRequest) -> Option<AppendResult> {
         let stream = request.stream.clone();
-        let id = self.shared.lock().streams.get(&stream).map(|stream| stream.id);
+        let id = self
+            .shared
+            .lock()
+            .streams
+            .get(&stream)
+            .map(|stream| stream.id);
         let result = if self.broken.contains(&stream) {
             Err(refusal(Reason::SessionBroken))
         } else if id.is_some_and(|id| *self.stream_ids.entry(stream.clone()).or_insert(id) != id) {
@@ -324,14 +354,16 @@ impl FakeAppendSession {
         if result.is_err() {
             self.broken.insert(stream);
         }
-        let lost = self.shared.change(|state| match &mut state.lose_response_after {
-            Some(0 | 1) => state.lose_response_after.take(),
-            Some(more) => {
-                *more -= 1;
-                None
-            }
-            None => None,
-        });
+        let lost = self
+            .shared
+            .change(|state| match &mut state.lose_response_after {
+                Some(0 | 1) => state.lose_response_after.take(),
+                Some(more) => {
+                    *more -= 1;
+                    None
+                }
+                None => None,
+            });
         if lost.is_some() {
             self.shared.network.break_connections();
             return None;
@@ -349,7 +381,11 @@ fn write_with_cursor(
     records: Option<&Records>,
 ) -> Result<pb::Appended, Refusal> {
     update.validate(records.is_some())?;
-    let stored = stream.cursors.get(&update.name).cloned().unwrap_or_default();
+    let stored = stream
+        .cursors
+        .get(&update.name)
+        .cloned()
+        .unwrap_or_default();
     if stored != update.base {
         return Err(refusal(Reason::WrongCursor).with_detail(Detail::CursorValue(stored)));
     }
@@ -379,14 +415,22 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         return Err(refusal);
     }
     let has_records = request.has_records();
-    let records = request.check_records().map_err(|_| refusal(Reason::Invalid));
+    let records = request
+        .check_records()
+        .map_err(|_| refusal(Reason::Invalid));
     if let Some(update) = request.cursor {
         let records = has_records.then_some(records).transpose()?;
-        let stream = state.streams.get_mut(&request.stream).ok_or(refusal(Reason::NotFound))?;
+        let stream = state
+            .streams
+            .get_mut(&request.stream)
+            .ok_or(refusal(Reason::NotFound))?;
         return write_with_cursor(stream, update, records.as_ref());
     }
     let records = records?;
-    let stream = state.streams.get_mut(&request.stream).ok_or(refusal(Reason::NotFound))?;
+    let stream = state
+        .streams
+        .get_mut(&request.stream)
+        .ok_or(refusal(Reason::NotFound))?;
     let stream_id = stream.id;
     let appended = |first: u64, duplicate| pb::Appended {
         stream_id,
@@ -396,8 +440,16 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         append_time_ms: TIME_MS,
         duplicate,
     };
-    if let Some(pb::Producer { id, epoch, sequence }) = request.producer {
-        let producer = stream.producers.get(&id).ok_or(refusal(Reason::UnknownProducer))?;
+    if let Some(pb::Producer {
+        id,
+        epoch,
+        sequence,
+    }) = request.producer
+    {
+        let producer = stream
+            .producers
+            .get(&id)
+            .ok_or(refusal(Reason::UnknownProducer))?;
         let same = producer
             .batches
             .iter()
@@ -413,7 +465,10 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
             return Err(refusal(Reason::OutOfOrder).with_detail(expected));
         }
     }
-    if request.expected_next.is_some_and(|expected| expected.offset != stream.next()) {
+    if request
+        .expected_next
+        .is_some_and(|expected| expected.offset != stream.next())
+    {
         return Err(refusal(Reason::WrongOffset).with_detail(Detail::NextOffset(stream.next())));
     }
     let first = stream.append(&records);
@@ -421,7 +476,9 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         let producer: &mut FakeProducer = stream.producers.entry(id).or_default();
         producer.next_sequence = sequence + u64::from(records.count());
         producer.written_crc32c = crc32c_append(producer.written_crc32c, records.bytes());
-        producer.batches.push_back((sequence, records.count(), first));
+        producer
+            .batches
+            .push_back((sequence, records.count(), first));
         if producer.batches.len() > PRODUCER_BATCHES_MAX {
             producer.batches.pop_front();
         }
@@ -451,7 +508,10 @@ enum ReadStep {
 }
 
 fn continue_at(offset: u64, next_batch_bytes: u64) -> ReadStep {
-    ReadStep::End(Item::ContinueAt(pb::ContinueAt { offset, next_batch_bytes }))
+    ReadStep::End(Item::ContinueAt(pb::ContinueAt {
+        offset,
+        next_batch_bytes,
+    }))
 }
 
 impl ReadCall {
@@ -461,7 +521,10 @@ impl ReadCall {
         }
         loop {
             self.changed.mark_unchanged();
-            match self.inspect().unwrap_or_else(|refusal| ReadStep::End(Item::Refused(refusal))) {
+            match self
+                .inspect()
+                .unwrap_or_else(|refusal| ReadStep::End(Item::Refused(refusal)))
+            {
                 ReadStep::Item(item) => return Some(item),
                 ReadStep::End(item) => {
                     self.ended = true;
@@ -480,18 +543,28 @@ impl ReadCall {
         cursor: u64,
     ) -> Option<&'a pb::ChunkLocation> {
         let versions = &self.request.chunk_versions;
-        stream.chunks.iter().find(|it| cursor < it.next_offset && versions.contains(&it.version))
+        stream
+            .chunks
+            .iter()
+            .find(|it| cursor < it.next_offset && versions.contains(&it.version))
     }
 
     /// Returns the batches before the next location, as far as their plain size fits in the window.
     fn send_batches(&mut self, stream: &FakeStream, cursor: u64, may_compress: bool) -> ReadStep {
-        let unsent = stream.batches.iter().filter(|batch| cursor < batch.next_offset().get());
-        let end = self.next_located(stream, cursor).map_or(u64::MAX, |chunk| chunk.base_offset);
+        let unsent = stream
+            .batches
+            .iter()
+            .filter(|batch| cursor < batch.next_offset().get());
+        let end = self
+            .next_located(stream, cursor)
+            .map_or(u64::MAX, |chunk| chunk.base_offset);
         let unsent = unsent.take_while(|batch| batch.base_offset.get() < end);
         let mut batches = Vec::new();
         for batch in unsent.take(BATCHES_PER_MESSAGE) {
             let is_whole = cursor <= batch.base_offset.get();
-            let batch = batch.skip_to(batch.base_offset.max(Offset::new(cursor))).unwrap();
+            let batch = batch
+                .skip_to(batch.base_offset.max(Offset::new(cursor)))
+                .unwrap();
             let (bytes, window_bytes) = (batch.encoded_len() as u64, self.request.window_bytes);
             if window_bytes > 0 && self.sent_bytes + bytes > window_bytes {
                 if batches.is_empty() {
@@ -522,19 +595,27 @@ impl ReadCall {
         if let Some(refusal) = state.refuse_reads.pop_front() {
             return Err(refusal);
         }
-        let stream = state.streams.get(&self.request.stream).ok_or(refusal(Reason::NotFound))?;
+        let stream = state
+            .streams
+            .get(&self.request.stream)
+            .ok_or(refusal(Reason::NotFound))?;
         let Some((id, cursor)) = self.cursor else {
             let cursor = start_offset(&self.request, stream)?;
             self.cursor = Some((stream.id, cursor));
-            let position =
-                pb::Position { stream_id: stream.id, epoch: stream.epoch, offset: cursor };
+            let position = pb::Position {
+                stream_id: stream.id,
+                epoch: stream.epoch,
+                offset: cursor,
+            };
             let start = pb::ReadStart {
                 position: Some(position),
                 first_offset: stream.first,
                 next_offset: stream.next(),
                 stale: false,
             };
-            state.failed_chunks.extend(self.request.chunk_failed.then_some(cursor));
+            state
+                .failed_chunks
+                .extend(self.request.chunk_failed.then_some(cursor));
             return Ok(ReadStep::Item(Item::Start(start)));
         };
         if stream.id != id {
@@ -551,7 +632,9 @@ impl ReadCall {
         if self.request.max_records > 0 && self.records >= self.request.max_records {
             return Ok(ReadStep::Ended);
         }
-        if let Some(chunk) = self.next_located(stream, cursor).filter(|it| it.base_offset <= cursor)
+        if let Some(chunk) = self
+            .next_located(stream, cursor)
+            .filter(|it| it.base_offset <= cursor)
         {
             if self.live || self.locations == LOCATIONS_PER_READ_MAX {
                 return Ok(continue_at(cursor, 0));
@@ -576,7 +659,9 @@ impl ReadCall {
         }
         if self.last_sent != Some(cursor) {
             self.last_sent = Some(cursor);
-            let item = Item::CaughtUp(pb::CaughtUp { next_offset: cursor });
+            let item = Item::CaughtUp(pb::CaughtUp {
+                next_offset: cursor,
+            });
             return Ok(if self.request.follow {
                 ReadStep::Item(item)
             } else {
@@ -604,8 +689,15 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
         if epoch > stream.epoch {
             return Err(refusal(Reason::EpochAhead));
         }
-        let newer = stream.safe_offsets.iter().filter(|(recorded, _)| *recorded > epoch);
-        if let Some(safe) = newer.map(|(_, safe)| *safe).min().filter(|safe| *safe < cursor) {
+        let newer = stream
+            .safe_offsets
+            .iter()
+            .filter(|(recorded, _)| *recorded > epoch);
+        if let Some(safe) = newer
+            .map(|(_, safe)| *safe)
+            .min()
+            .filter(|safe| *safe < cursor)
+        {
             return Err(refusal(Reason::EpochChanged).with_detail(Detail::SafeOffset(safe)));
         }
     }
@@ -620,7 +712,9 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
 
 /// Copies a report's count of parked records into the assignment, for the next pusher.
 fn remember_parked(state: &mut FakeWriterState, subscription: &str, report: &pb::StreamReport) {
-    let Some(assignment) = state.assignments.get_mut(subscription) else { return };
+    let Some(assignment) = state.assignments.get_mut(subscription) else {
+        return;
+    };
     let mut all = assignment.streams.iter_mut();
     let assigned = all.find(|one| one.stream == report.stream && one.shard == report.shard);
     if let (Some(assigned), Some(accepted)) = (assigned, report.accepted) {

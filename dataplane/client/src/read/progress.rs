@@ -30,11 +30,16 @@ pub(crate) enum ReadProtocolViolation {
 pub(crate) fn decode_batches(
     batches: Vec<Bytes>,
 ) -> Result<(Vec<StoredBatch>, usize), ReadProtocolViolation> {
-    let mut batches =
-        batches.into_iter().map(StoredBatch::decode).collect::<Result<Vec<_>, _>>()?;
+    let mut batches = batches
+        .into_iter()
+        .map(StoredBatch::decode)
+        .collect::<Result<Vec<_>, _>>()?;
     if batches.iter().any(StoredBatch::is_compressed) {
         // They would keep the frames in memory too, which no budget counts.
-        batches.iter_mut().filter(|it| !it.is_compressed()).for_each(|it| it.records.detach());
+        batches
+            .iter_mut()
+            .filter(|it| !it.is_compressed())
+            .for_each(|it| it.records.detach());
     }
     match batches.iter().map(StoredBatch::plain_len).sum() {
         0 => Err(ReadProtocolViolation::Empty),
@@ -108,7 +113,10 @@ impl ReadProgress {
             (None, Start::TimeMs(time_ms)) => read_request::Start::TimeMs(time_ms),
             (None, Start::LastRecords(records)) => read_request::Start::LastRecords(records),
         };
-        let stream_id = self.position.map(|reached| reached.stream_id).or(options.stream_id);
+        let stream_id = self
+            .position
+            .map(|reached| reached.stream_id)
+            .or(options.stream_id);
         ReadRequest {
             stream: options.stream.to_string(),
             stream_id: stream_id.map(pyramid_protocol::StreamId::get),
@@ -131,7 +139,10 @@ impl ReadProgress {
     ) -> Result<Position, ReadProtocolViolation> {
         let position =
             Position::try_from(start.position.ok_or(ReadProtocolViolation::NotStarted)?)?;
-        let stream_id = self.position.map(|reached| reached.stream_id).or(self.options.stream_id);
+        let stream_id = self
+            .position
+            .map(|reached| reached.stream_id)
+            .or(self.options.stream_id);
         if let Some(expected) = stream_id
             && expected != position.stream_id
         {
@@ -146,7 +157,10 @@ impl ReadProgress {
         if let Some(expected) = offset
             && expected != position.offset
         {
-            return Err(ReadProtocolViolation::NotContiguous { expected, got: position.offset });
+            return Err(ReadProtocolViolation::NotContiguous {
+                expected,
+                got: position.offset,
+            });
         }
         self.position = Some(position);
         Ok(position)
@@ -158,7 +172,10 @@ impl ReadProgress {
         if reached.offset == offset {
             Ok(())
         } else {
-            Err(ReadProtocolViolation::NotContiguous { expected: reached.offset, got: offset })
+            Err(ReadProtocolViolation::NotContiguous {
+                expected: reached.offset,
+                got: offset,
+            })
         }
     }
 
@@ -194,7 +211,11 @@ mod tests {
     use super::*;
 
     fn options() -> Options {
-        let position = Position { stream_id: id(7), epoch: 2, offset: Offset::new(10) };
+        let position = Position {
+            stream_id: id(7),
+            epoch: 2,
+            offset: Offset::new(10),
+        };
         Options::from_position("a".parse().unwrap(), position)
     }
 
@@ -203,8 +224,17 @@ mod tests {
     }
 
     fn start(stream_id: u64, epoch: u32, offset: u64) -> pb::ReadStart {
-        let position = Some(pb::Position { stream_id, epoch, offset });
-        pb::ReadStart { position, first_offset: 0, next_offset: 99, stale: false }
+        let position = Some(pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        });
+        pb::ReadStart {
+            position,
+            first_offset: 0,
+            next_offset: 99,
+            stale: false,
+        }
     }
 
     fn batch(base: u64, count: usize) -> Batch {
@@ -223,7 +253,10 @@ mod tests {
         // The records need not be valid, because they are verified later.
         let compressed = |plain_len: usize| {
             let frame = Frame::compress(&vec![0; plain_len - FIXED_LEN]).unwrap();
-            StoredBatch { records: StoredRecords::Compressed(frame), ..batch(10, 1).into() }
+            StoredBatch {
+                records: StoredRecords::Compressed(frame),
+                ..batch(10, 1).into()
+            }
         };
         let decode = |batches: &[StoredBatch]| {
             decode_batches(batches.iter().map(StoredBatch::encode).collect())
@@ -240,7 +273,10 @@ mod tests {
     #[test]
     fn batches_must_be_contiguous() {
         let mut progress = started_read(options());
-        assert_eq!(progress.admit(batch(10, 3)), Ok(BatchVerdict::Batch(batch(10, 3))));
+        assert_eq!(
+            progress.admit(batch(10, 3)),
+            Ok(BatchVerdict::Batch(batch(10, 3)))
+        );
         for wrong in [10, 12, 14] {
             let expected = Offset::new(13);
             let got = Offset::new(wrong);
@@ -249,7 +285,10 @@ mod tests {
                 Err(ReadProtocolViolation::NotContiguous { expected, got })
             );
         }
-        assert_eq!(progress.admit(batch(13, 1)), Ok(BatchVerdict::Batch(batch(13, 1))));
+        assert_eq!(
+            progress.admit(batch(13, 1)),
+            Ok(BatchVerdict::Batch(batch(13, 1)))
+        );
     }
 
     #[test]
@@ -273,19 +312,31 @@ mod tests {
     #[test]
     fn different_stream_id_is_a_violation() {
         let mut progress = ReadProgress::new(options());
-        let other = Err(ReadProtocolViolation::OtherStream { expected: 7, got: 8 });
+        let other = Err(ReadProtocolViolation::OtherStream {
+            expected: 7,
+            got: 8,
+        });
         assert_eq!(progress.handle_start(start(8, 2, 10)), other);
-        let unpinned = Options { stream_id: None, ..options() };
+        let unpinned = Options {
+            stream_id: None,
+            ..options()
+        };
         let mut progress = ReadProgress::new(unpinned);
         assert!(progress.handle_start(start(8, 2, 10)).is_ok());
-        let other = Err(ReadProtocolViolation::OtherStream { expected: 8, got: 7 });
+        let other = Err(ReadProtocolViolation::OtherStream {
+            expected: 8,
+            got: 7,
+        });
         assert_eq!(progress.handle_start(start(7, 2, 10)), other);
     }
 
     #[test]
     fn start_position_must_come_first() {
         let mut progress = ReadProgress::new(options());
-        assert_eq!(progress.admit(batch(10, 1)), Err(ReadProtocolViolation::NotStarted));
+        assert_eq!(
+            progress.admit(batch(10, 1)),
+            Err(ReadProtocolViolation::NotStarted)
+        );
         assert_eq!(
             progress.handle_start(pb::ReadStart::default()),
             Err(ReadProtocolViolation::NotStarted)
@@ -295,28 +346,58 @@ mod tests {
     #[test]
     fn corrupt_batch_is_not_admitted() {
         let mut progress = started_read(options());
-        let damaged = Batch { records_crc32c: batch(10, 1).records_crc32c ^ 1, ..batch(10, 1) };
-        assert!(matches!(progress.admit(damaged), Err(ReadProtocolViolation::Batch(_))));
-        assert_eq!(progress.admit(batch(10, 1)), Ok(BatchVerdict::Batch(batch(10, 1))));
+        let damaged = Batch {
+            records_crc32c: batch(10, 1).records_crc32c ^ 1,
+            ..batch(10, 1)
+        };
+        assert!(matches!(
+            progress.admit(damaged),
+            Err(ReadProtocolViolation::Batch(_))
+        ));
+        assert_eq!(
+            progress.admit(batch(10, 1)),
+            Ok(BatchVerdict::Batch(batch(10, 1)))
+        );
     }
 
     #[test]
     fn limits_admit_one_batch_then_whole_batches() {
-        let mut progress = started_read(Options { max_records: 4, ..options() });
-        assert!(matches!(progress.admit(batch(10, 3)), Ok(BatchVerdict::Batch(_))));
+        let mut progress = started_read(Options {
+            max_records: 4,
+            ..options()
+        });
+        assert!(matches!(
+            progress.admit(batch(10, 3)),
+            Ok(BatchVerdict::Batch(_))
+        ));
         assert_eq!(progress.request().max_records, 1);
         assert_eq!(progress.admit(batch(13, 2)), Ok(BatchVerdict::OverLimit));
         assert!(progress.is_done());
 
-        let mut progress = started_read(Options { max_records: 4, ..options() });
-        assert!(matches!(progress.admit(batch(10, 9)), Ok(BatchVerdict::Batch(_))));
+        let mut progress = started_read(Options {
+            max_records: 4,
+            ..options()
+        });
+        assert!(matches!(
+            progress.admit(batch(10, 9)),
+            Ok(BatchVerdict::Batch(_))
+        ));
         assert!(progress.is_done());
 
         let max_bytes = u64::try_from(batch(10, 1).encoded_len()).unwrap();
-        let mut progress = started_read(Options { max_bytes: 2 * max_bytes, ..options() });
-        assert!(matches!(progress.admit(batch(10, 1)), Ok(BatchVerdict::Batch(_))));
+        let mut progress = started_read(Options {
+            max_bytes: 2 * max_bytes,
+            ..options()
+        });
+        assert!(matches!(
+            progress.admit(batch(10, 1)),
+            Ok(BatchVerdict::Batch(_))
+        ));
         assert!(!progress.is_done());
-        assert!(matches!(progress.admit(batch(11, 1)), Ok(BatchVerdict::Batch(_))));
+        assert!(matches!(
+            progress.admit(batch(11, 1)),
+            Ok(BatchVerdict::Batch(_))
+        ));
         assert!(progress.is_done());
     }
 }

@@ -34,7 +34,10 @@ pub(super) struct WindowRequest {
 impl WindowRequest {
     fn bytes(self, free_bytes: usize) -> usize {
         let fair_bytes = (free_bytes / 4).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
-        self.wanted_bytes.min(fair_bytes).max(self.needed_bytes).max(UNRESERVED_BYTES)
+        self.wanted_bytes
+            .min(fair_bytes)
+            .max(self.needed_bytes)
+            .max(UNRESERVED_BYTES)
     }
 }
 
@@ -55,9 +58,16 @@ impl Window {
     /// Waits until the budget has room for the window.
     pub(super) async fn reserve(share: &BudgetShare, request: WindowRequest) -> Self {
         let budget = share.budget();
-        let bytes = if budget.is_limited() { request.bytes(budget.free()) } else { 0 };
-        let reserved =
-            if bytes > UNRESERVED_BYTES { Some(share.acquire(bytes).await) } else { None };
+        let bytes = if budget.is_limited() {
+            request.bytes(budget.free())
+        } else {
+            0
+        };
+        let reserved = if bytes > UNRESERVED_BYTES {
+            Some(share.acquire(bytes).await)
+        } else {
+            None
+        };
         Self {
             bytes,
             used_bytes: 0,
@@ -86,8 +96,9 @@ impl Window {
     /// Returns the request for the next call after the Writer has held back a batch of
     /// `batch_bytes`, or `None` if that batch would have fit.
     pub(super) fn after_refusal(&self, batch_bytes: u64) -> Option<WindowRequest> {
-        let needed_bytes =
-            usize::try_from(batch_bytes).ok().filter(|it| *it <= MESSAGE_BYTES_MAX)?;
+        let needed_bytes = usize::try_from(batch_bytes)
+            .ok()
+            .filter(|it| *it <= MESSAGE_BYTES_MAX)?;
         (needed_bytes > self.left_bytes).then(|| self.next_request(needed_bytes))
     }
 
@@ -101,7 +112,10 @@ impl Window {
         } else {
             0
         };
-        WindowRequest { needed_bytes, wanted_bytes }
+        WindowRequest {
+            needed_bytes,
+            wanted_bytes,
+        }
     }
 
     /// Waits until a reader that has caught up must give its reservation back, and returns the
@@ -132,8 +146,15 @@ mod tests {
             (100, usize::MAX, 0, WINDOW_BYTES_MIN),
             (2 << 20, 0, 0, 2 << 20),
         ] {
-            let request = WindowRequest { needed_bytes, wanted_bytes };
-            assert_eq!(request.bytes(free_bytes), expected, "{request:?}, {free_bytes} free");
+            let request = WindowRequest {
+                needed_bytes,
+                wanted_bytes,
+            };
+            assert_eq!(
+                request.bytes(free_bytes),
+                expected,
+                "{request:?}, {free_bytes} free"
+            );
         }
     }
 }

@@ -18,14 +18,20 @@ const WINDOW_FILLING_APPENDS: usize = 8;
 fn incompressible_text() -> String {
     let mut bytes = vec![0; 1_000_000];
     SeededEntropy::new(1).fill(&mut bytes);
-    bytes.into_iter().map(|byte| char::from(byte & 0x7F)).collect()
+    bytes
+        .into_iter()
+        .map(|byte| char::from(byte & 0x7F))
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_call_does_not_write_unsent_appends() {
     let writer = FakeWriter::with_streams(&["large", "late", "patient"]).await;
     writer.change(|state| state.stalled_sessions = 1);
-    let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
+    let options = Options {
+        in_flight_bytes_max: 64 << 20,
+        ..Options::default()
+    };
     let session = AppendSession::new(client(&writer), options);
     let large = incompressible_text();
     let (mut filling, mut patient) = (Vec::new(), Vec::new());
@@ -44,12 +50,20 @@ async fn abandoned_call_does_not_write_unsent_appends() {
     }
 
     let refusal = late.await.unwrap_err();
-    assert_eq!((refusal.reason(), refusal.effect()), (Reason::Unavailable, Effect::NoEffect));
+    assert_eq!(
+        (refusal.reason(), refusal.effect()),
+        (Reason::Unavailable, Effect::NoEffect)
+    );
     let patient = join_all(patient).await;
-    let offsets: Vec<_> = patient.into_iter().map(|answer| answer.unwrap().first_offset).collect();
+    let offsets: Vec<_> = patient
+        .into_iter()
+        .map(|answer| answer.unwrap().first_offset)
+        .collect();
     assert_eq!(offsets, [Some(0), Some(1), Some(2)]);
     let filling = join_all(filling).await;
-    let effects = filling.into_iter().map(|answer| answer.unwrap_err().effect());
+    let effects = filling
+        .into_iter()
+        .map(|answer| answer.unwrap_err().effect());
     let maybe_written = effects.filter(|effect| *effect == Effect::Unknown).count();
     assert!(
         (1..WINDOW_FILLING_APPENDS).contains(&maybe_written),
@@ -57,7 +71,9 @@ async fn abandoned_call_does_not_write_unsent_appends() {
     );
 
     writer.change(|state| state.stalled_sessions = 0);
-    writer.wait_for("the first call ends", |state| state.ended_sessions == 1).await;
+    writer
+        .wait_for("the first call ends", |state| state.ended_sessions == 1)
+        .await;
     assert_eq!(writer.values("patient"), ["1", "2", "3"]);
     assert_eq!(writer.values("late"), Vec::<String>::new());
     assert!(writer.values("large").len() <= maybe_written);

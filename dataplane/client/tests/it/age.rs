@@ -33,7 +33,10 @@ async fn append_until(
     call_age: Duration,
     is_enough: impl Fn(usize) -> bool,
 ) -> Result<Vec<String>, pb::Refusal> {
-    let options = append::Options { call_age, ..append_options() };
+    let options = append::Options {
+        call_age,
+        ..append_options()
+    };
     let session = AppendSession::new(client(writer), options);
     let mut pending: VecDeque<PendingAppend> = VecDeque::new();
     let mut values = Vec::new();
@@ -66,14 +69,19 @@ async fn call_older_than_the_grace_period_is_aborted() {
     let writer = writer(Duration::from_millis(50), Duration::from_millis(50)).await;
     let appended = append_until(&writer, Duration::from_secs(3600), |_| false);
     let refusal = timeout(DEADLINE, appended).await.unwrap().unwrap_err();
-    assert_eq!((refusal.reason(), refusal.effect()), (Reason::Unavailable, Effect::Unknown));
+    assert_eq!(
+        (refusal.reason(), refusal.effect()),
+        (Reason::Unavailable, Effect::Unknown)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn read_resumes_after_its_connection_expires() {
     let writer = writer(Duration::from_millis(250), Duration::from_millis(250)).await;
-    let options =
-        Options { follow: true, ..Options::new(stream("a"), Start::Offset(Offset::START)) };
+    let options = Options {
+        follow: true,
+        ..Options::new(stream("a"), Start::Offset(Offset::START))
+    };
     let mut reader = Reader::new(client(&writer), options);
     let mut taken = Vec::new();
     let reading = async {

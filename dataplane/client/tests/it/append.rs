@@ -23,7 +23,10 @@ async fn append_all(session: &AppendSession, appends: &[(&str, &str)]) -> Vec<Ap
 }
 
 fn offsets(results: &[AppendResult]) -> Vec<u64> {
-    results.iter().map(|result| result.as_ref().unwrap().first_offset.unwrap()).collect()
+    results
+        .iter()
+        .map(|result| result.as_ref().unwrap().first_offset.unwrap())
+        .collect()
 }
 
 fn reason_and_effect(result: &AppendResult) -> (Reason, Effect) {
@@ -40,7 +43,10 @@ async fn pipelined_appends_are_written_in_order() {
     let (sent, results) = (appends.len(), append_all(&session, &appends[..200]).await);
     assert_eq!(offsets(&results), (0..200).collect::<Vec<_>>());
     append_all(&session, &appends[200..]).await;
-    assert_eq!((writer.values("a").len(), writer.values("a")), (sent, values));
+    assert_eq!(
+        (writer.values("a").len(), writer.values("a")),
+        (sent, values)
+    );
     assert_eq!(writer.inspect(|state| state.sessions), 1);
 }
 
@@ -50,11 +56,17 @@ async fn interrupted_append_without_producer_is_not_resent() {
     writer.change(|state| state.lose_response_after = Some(1));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "lost response")]).await;
-    assert_eq!(reason_and_effect(&results[0]), (Reason::Unavailable, Effect::Unknown));
+    assert_eq!(
+        reason_and_effect(&results[0]),
+        (Reason::Unavailable, Effect::Unknown)
+    );
     assert!(!results[0].as_ref().unwrap_err().retry);
     // Sessions have no gaps, so later appends to this stream are refused.
     let results = append_all(&session, &[("a", "after"), ("b", "other stream")]).await;
-    assert_eq!(reason_and_effect(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(
+        reason_and_effect(&results[0]),
+        (Reason::SessionBroken, Effect::NoEffect)
+    );
     assert_eq!(offsets(&results[1..]), [0]);
     assert_eq!(writer.values("a"), ["lost response"]);
     assert_eq!(writer.values("b"), ["other stream"]);
@@ -74,7 +86,11 @@ async fn unsent_appends_survive_a_writer_restart() {
 #[tokio::test(start_paused = true)]
 async fn smallest_and_largest_limits_work() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    let smallest = Options { in_flight_max: 1, in_flight_bytes_max: 1, ..append_options() };
+    let smallest = Options {
+        in_flight_max: 1,
+        in_flight_bytes_max: 1,
+        ..append_options()
+    };
     let largest = Options {
         in_flight_max: usize::MAX,
         in_flight_bytes_max: u32::MAX,
@@ -83,32 +99,53 @@ async fn smallest_and_largest_limits_work() {
     };
     for (options, expected) in [(smallest, [0, 1]), (largest, [2, 3])] {
         let session = AppendSession::new(client(&writer), options);
-        assert_eq!(offsets(&append_all(&session, &[("a", "1"), ("a", "2")]).await), expected);
+        assert_eq!(
+            offsets(&append_all(&session, &[("a", "1"), ("a", "2")]).await),
+            expected
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "in_flight_bytes_max must be at least 1")]
 async fn zero_bytes_in_flight_are_refused() {
-    let options = Options { in_flight_bytes_max: 0, ..Options::default() };
-    drop(AppendSession::new(client(&FakeWriter::start().await), options));
+    let options = Options {
+        in_flight_bytes_max: 0,
+        ..Options::default()
+    };
+    drop(AppendSession::new(
+        client(&FakeWriter::start().await),
+        options,
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "call_age must be at least 1 ms")]
 async fn zero_call_age_is_refused() {
-    let options = Options { call_age: Duration::ZERO, ..Options::default() };
-    drop(AppendSession::new(client(&FakeWriter::start().await), options));
+    let options = Options {
+        call_age: Duration::ZERO,
+        ..Options::default()
+    };
+    drop(AppendSession::new(
+        client(&FakeWriter::start().await),
+        options,
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn unsent_append_times_out_without_effect() {
     let writer = FakeWriter::start().await;
-    let options = Options { timeout: Duration::from_millis(200), ..Options::default() };
+    let options = Options {
+        timeout: Duration::from_millis(200),
+        ..Options::default()
+    };
     let session = AppendSession::new(client(&writer), options);
     writer.stop().await;
     let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
-    assert_eq!(reason_and_effect(&results[0]), (Reason::Unavailable, Effect::NoEffect));
+    assert_eq!(
+        reason_and_effect(&results[0]),
+        (Reason::Unavailable, Effect::NoEffect)
+    );
     assert_eq!(reason_and_effect(&results[1]).1, Effect::NoEffect);
 }
 
@@ -119,8 +156,11 @@ async fn transient_refusals_are_retried_in_order() {
         writer.change(|state| state.refuse_appends.push_back(refusal(reason)));
     }
     let session = session(&writer);
-    let results =
-        append_all(&session, &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("a", "5")]).await;
+    let results = append_all(
+        &session,
+        &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("a", "5")],
+    )
+    .await;
     assert_eq!(offsets(&results), [0, 1, 2, 3, 4]);
     assert_eq!(writer.values("a"), ["1", "2", "3", "4", "5"]);
 }
@@ -128,11 +168,21 @@ async fn transient_refusals_are_retried_in_order() {
 #[tokio::test(start_paused = true)]
 async fn appends_of_a_refused_session_are_sent_again() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    writer.change(|state| state.refuse_sessions.push_back(refusal(Reason::ResourceExhausted)));
+    writer.change(|state| {
+        state
+            .refuse_sessions
+            .push_back(refusal(Reason::ResourceExhausted))
+    });
     let session = session(&writer);
     let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
     assert_eq!(offsets(&results), [0, 1]);
-    assert_eq!((writer.values("a").len(), writer.inspect(|state| state.sessions)), (2, 2));
+    assert_eq!(
+        (
+            writer.values("a").len(),
+            writer.inspect(|state| state.sessions)
+        ),
+        (2, 2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,13 +191,22 @@ async fn refusal_blocks_later_appends_to_the_stream() {
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::Closed)));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "1"), ("a", "2"), ("b", "3")]).await;
-    assert_eq!(reason_and_effect(&results[0]), (Reason::Closed, Effect::NoEffect));
-    assert_eq!(reason_and_effect(&results[1]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(
+        reason_and_effect(&results[0]),
+        (Reason::Closed, Effect::NoEffect)
+    );
+    assert_eq!(
+        reason_and_effect(&results[1]),
+        (Reason::SessionBroken, Effect::NoEffect)
+    );
     assert_eq!(offsets(&results[2..]), [0]);
     // The stream stays broken after a reconnect.
     writer.network.break_connections();
     let results = append_all(&session, &[("a", "4")]).await;
-    assert_eq!(reason_and_effect(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(
+        reason_and_effect(&results[0]),
+        (Reason::SessionBroken, Effect::NoEffect)
+    );
     assert_eq!(writer.values("a"), Vec::<String>::new());
 }
 
@@ -186,8 +245,15 @@ async fn late_refusal_does_not_abort_later_appends() {
     assert_eq!(offsets(&join_all(first).await), [0, 1]);
     // The next response arrives after 42 s, but the append timeout is 30 s, and its stream has made
     // no progress.
-    writer.change(|state| state.refuse_appends.push_back(refusal(Reason::ResourceExhausted)));
+    writer.change(|state| {
+        state
+            .refuse_appends
+            .push_back(refusal(Reason::ResourceExhausted))
+    });
     let results = join_all(last).await;
-    assert_eq!(reason_and_effect(&results[0]), (Reason::ResourceExhausted, Effect::NoEffect));
+    assert_eq!(
+        reason_and_effect(&results[0]),
+        (Reason::ResourceExhausted, Effect::NoEffect)
+    );
     assert_eq!(offsets(&results[1..]), [0]);
 }

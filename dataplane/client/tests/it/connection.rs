@@ -14,7 +14,9 @@ use crate::{client, client_of, client_options, stream};
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 
 fn get(name: &str) -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: name.to_owned() }
+    pb::GetStreamRequest {
+        stream: name.to_owned(),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +50,9 @@ async fn leader_from_a_redirect_is_remembered() {
     let client = client(&follower);
     client.get_stream(get("a")).await.unwrap();
     follower.stop().await;
-    client.writer().report_failure(&refusal(Reason::Unavailable));
+    client
+        .writer()
+        .report_failure(&refusal(Reason::Unavailable));
     assert_ne!(client.writer().address(), leader.address.to_string());
     client.get_stream(get("a")).await.unwrap();
 }
@@ -60,8 +64,17 @@ async fn stale_redirects_cause_no_busy_loop() {
     other.change(|state| state.leader = Some(one.address.to_string()));
     let give_up_after = Some(Duration::from_millis(300));
     let options = read::Options::new(stream("a"), read::Start::LastRecords(1));
-    let reader = Reader::new(client(&one), read::Options { give_up_after, ..options });
-    assert_eq!(reader.filter(|event| ready(event.is_err())).count().await, 1);
+    let reader = Reader::new(
+        client(&one),
+        read::Options {
+            give_up_after,
+            ..options
+        },
+    );
+    assert_eq!(
+        reader.filter(|event| ready(event.is_err())).count().await,
+        1
+    );
     // A round has 3 attempts, and the first 5 rounds last at least 10 + 20 + 40 + 80 + 160 ms.
     let reads = one.inspect(|state| state.reads) + other.inspect(|state| state.reads);
     assert!((2..=18).contains(&reads), "{reads}");
@@ -72,7 +85,11 @@ async fn single_replica_is_never_checked() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     let mut watch = Box::pin(watch(client(&writer), &[stream("a")]));
     watch.next().await.unwrap().unwrap();
-    assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err());
+    assert!(
+        timeout(Duration::from_secs(60), watch.next())
+            .await
+            .is_err()
+    );
     assert_eq!(writer.inspect(|state| state.leader_checks), 0);
 }
 
@@ -101,9 +118,15 @@ async fn call_times_out_without_a_reachable_replica() {
     let writer = FakeWriter::start().await;
     let addresses = writer.addresses();
     writer.stop().await;
-    let options = Options { call_timeout: Duration::from_millis(100), ..client_options(addresses) };
+    let options = Options {
+        call_timeout: Duration::from_millis(100),
+        ..client_options(addresses)
+    };
     let client = Client::new(options).unwrap();
-    assert!(matches!(client.get_stream(get("a")).await, Err(Error::NoAnswer { .. })));
+    assert!(matches!(
+        client.get_stream(get("a")).await,
+        Err(Error::NoAnswer { .. })
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,9 +136,14 @@ async fn error_names_the_replica_that_has_no_leader() {
     // Each round of attempts ends at the replica that is down.
     let client = client_of(vec![writer.address.to_string(), "down:1".to_owned()]);
     let error = client.get_stream(get("a")).await.unwrap_err();
-    let Error::NoAnswer { address, last } = error else { panic!("{error}") };
+    let Error::NoAnswer { address, last } = error else {
+        panic!("{error}")
+    };
     assert_eq!(address, writer.address.to_string());
-    assert_eq!(last.message, format!("injected: NOT_LEADER; tried {address}, down:1"));
+    assert_eq!(
+        last.message,
+        format!("injected: NOT_LEADER; tried {address}, down:1")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,12 +157,17 @@ async fn addresses_can_be_changed_at_runtime() {
         async |client: &Client| client.get_stream(get("a")).await.unwrap().next_offset;
     assert_eq!(next_offset(&client).await, 0);
     let clone = client.clone();
-    client.set_addresses(&[old.addresses(), new.addresses()].concat()).unwrap();
+    client
+        .set_addresses(&[old.addresses(), new.addresses()].concat())
+        .unwrap();
     assert_eq!(next_offset(&clone).await, 0, "the current replica is kept");
     client.set_addresses(&new.addresses()).unwrap();
     assert_eq!(next_offset(&clone).await, 1);
     assert_eq!(client.set_addresses(&[]), Err(Error::NoAddress));
-    assert!(matches!(client.set_addresses(&["a b".to_owned()]), Err(Error::Address { .. })));
+    assert!(matches!(
+        client.set_addresses(&["a b".to_owned()]),
+        Err(Error::Address { .. })
+    ));
     assert_eq!(next_offset(&clone).await, 1);
 }
 
@@ -142,7 +175,12 @@ async fn addresses_can_be_changed_at_runtime() {
 async fn invalid_addresses_are_refused() {
     let error = |addresses| Client::new(Options::tcp(addresses)).unwrap_err();
     assert_eq!(error(vec![]), Error::NoAddress);
-    assert_eq!(error(vec!["a b".to_owned()]), Error::Address { address: "a b".to_owned() });
+    assert_eq!(
+        error(vec!["a b".to_owned()]),
+        Error::Address {
+            address: "a b".to_owned()
+        }
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,9 +192,16 @@ async fn watch_reports_the_latest_offset_across_reconnects() {
         let expected = vec![
             pb::WatchedStream {
                 stream: "a".to_owned(),
-                next: Some(pb::Position { stream_id, epoch: 1, offset: next }),
+                next: Some(pb::Position {
+                    stream_id,
+                    epoch: 1,
+                    offset: next,
+                }),
             },
-            pb::WatchedStream { stream: "b".to_owned(), next: None },
+            pb::WatchedStream {
+                stream: "b".to_owned(),
+                next: None,
+            },
         ];
         while watch.next().await.unwrap().unwrap() != expected {}
         if next % 2 == 0 {

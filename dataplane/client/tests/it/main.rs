@@ -1,6 +1,11 @@
 //! Tests the client against a fake Writer in memory, on the paused clock.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests"
+)]
 
 mod abandoned_call;
 mod age;
@@ -38,7 +43,10 @@ fn client_options(addresses: Vec<String>) -> Options {
 
 /// Returns options that retry appends until the test deadline.
 fn append_options() -> client_append::Options {
-    client_append::Options { timeout: DEADLINE, ..client_append::Options::default() }
+    client_append::Options {
+        timeout: DEADLINE,
+        ..client_append::Options::default()
+    }
 }
 
 fn stream(name: &str) -> StreamName {

@@ -36,7 +36,11 @@ impl Connect for HangingConnect {
 }
 
 fn hanging_client(addresses: Vec<String>) -> Client {
-    Client::new(Options { connect: Arc::new(HangingConnect), ..client_options(addresses) }).unwrap()
+    Client::new(Options {
+        connect: Arc::new(HangingConnect),
+        ..client_options(addresses)
+    })
+    .unwrap()
 }
 
 async fn start() -> FakeWriter {
@@ -55,11 +59,15 @@ fn form_cluster(members: &[&FakeWriter]) {
 }
 
 fn get() -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: "a".to_owned() }
+    pb::GetStreamRequest {
+        stream: "a".to_owned(),
+    }
 }
 
 fn gone(count: usize, group: usize) -> Vec<String> {
-    (0..count).map(|number| format!("gone-{group}-{number}:1")).collect()
+    (0..count)
+        .map(|number| format!("gone-{group}-{number}:1"))
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,7 +83,11 @@ async fn idle_client_follows_many_replacements() {
         form_cluster(&[&new]);
         sleep(REFRESH).await;
         assert_eq!(client.writer().address(), new.address.to_string());
-        assert_eq!(client.replica_count(), 2, "the configured address and the only member");
+        assert_eq!(
+            client.replica_count(),
+            2,
+            "the configured address and the only member"
+        );
         old = new;
     }
     client.get_stream(get()).await.unwrap();
@@ -126,7 +138,9 @@ async fn unreachable_members_do_not_displace_a_proxy() {
     client.get_stream(get()).await.unwrap();
     sleep(REFRESH).await;
     assert_eq!(client.replica_count(), 4);
-    client.writer().report_failure(&refusal(Reason::Unavailable));
+    client
+        .writer()
+        .report_failure(&refusal(Reason::Unavailable));
     assert_eq!(client.writer().address(), proxy.address.to_string());
 }
 
@@ -146,9 +160,11 @@ async fn new_addresses_keep_the_members_of_the_same_writer() {
     let client = client(&leader);
     client.get_stream(get()).await.unwrap();
     sleep(REFRESH).await;
-    for (configured, count, target) in
-        [(&leader, 2, &leader), (&follower, 2, &leader), (&other, 1, &other)]
-    {
+    for (configured, count, target) in [
+        (&leader, 2, &leader),
+        (&follower, 2, &leader),
+        (&other, 1, &other),
+    ] {
         client.set_addresses(&configured.addresses()).unwrap();
         assert_eq!(client.replica_count(), count);
         assert_eq!(client.writer().address(), target.address.to_string());
@@ -160,10 +176,17 @@ async fn connection_errors_name_all_addresses() {
     let client = client_of(vec!["b:1".to_owned(), "a:1".to_owned()]);
     let call = client.get_stream(get()).await.unwrap_err().to_string();
     let session = AppendSession::new(client.clone(), append::Options::default());
-    let append = session.append(request("a", "x")).await.await.unwrap_err().message;
+    let append = session
+        .append(request("a", "x"))
+        .await
+        .await
+        .unwrap_err()
+        .message;
     let options = read::Options::new(stream("a"), read::Start::LastRecords(1));
     let event = Reader::new(client, options).next().await;
-    let Some(Ok(read::ReadEvent::Interrupted(read))) = event else { panic!("{event:?}") };
+    let Some(Ok(read::ReadEvent::Interrupted(read))) = event else {
+        panic!("{event:?}")
+    };
     for message in [call, append, read] {
         assert!(message.contains("; tried a:1, b:1"), "{message}");
     }

@@ -34,7 +34,10 @@ async fn each_append_is_written_once_while_connections_break() {
         next = appended.next_offset.unwrap();
     }
     assert_eq!(writer.values("a"), expected);
-    assert!(writer.inspect(|state| state.sessions) > 10, "connections must have broken");
+    assert!(
+        writer.inspect(|state| state.sessions) > 10,
+        "connections must have broken"
+    );
     assert_eq!(producer.next_sequence(), next);
 }
 
@@ -47,7 +50,10 @@ async fn producer_that_was_taken_over_is_fenced() {
     assert_eq!(new.next_sequence(), 1);
     new.append(&records(&["2"])).await.await.unwrap();
     let refused = old.append(&records(&["3", "4"])).await.await.unwrap_err();
-    assert_eq!((refused.reason(), refused.effect()), (Reason::ProducerFenced, Effect::NoEffect));
+    assert_eq!(
+        (refused.reason(), refused.effect()),
+        (Reason::ProducerFenced, Effect::NoEffect)
+    );
     assert_eq!(writer.values("a"), ["1", "2"]);
 }
 

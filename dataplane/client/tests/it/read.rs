@@ -31,7 +31,11 @@ async fn next(reader: &mut Reader) -> Option<Result<ReadEvent, Error>> {
 }
 
 fn numbered_records(batches: &Batches) -> impl Iterator<Item = (u64, String)> {
-    let records = batches.batches.iter().flat_map(Batch::iter).map(Result::unwrap);
+    let records = batches
+        .batches
+        .iter()
+        .flat_map(Batch::iter)
+        .map(Result::unwrap);
     records.map(|(offset, record)| (offset.get(), value(&record)))
 }
 
@@ -50,7 +54,10 @@ async fn read_records(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
 async fn read_to_end(reader: &mut Reader) -> Option<Error> {
     while let Some(item) = next(reader).await {
         if let Err(error) = item {
-            assert!(next(reader).await.is_none(), "an error must be the last item");
+            assert!(
+                next(reader).await.is_none(),
+                "an error must be the last item"
+            );
             return Some(error);
         }
     }
@@ -65,7 +72,11 @@ fn expected_records(writer: &FakeWriter, from: u64) -> Vec<(u64, String)> {
 /// Asserts that the reader returns all records from offset `from` on.
 async fn assert_reads_from(reader: &mut Reader, writer: &FakeWriter, from: u64) {
     let expected = expected_records(writer, from);
-    assert_eq!(read_records(reader, expected.len()).await, expected, "from {from}");
+    assert_eq!(
+        read_records(reader, expected.len()).await,
+        expected,
+        "from {from}"
+    );
 }
 
 /// Starts a Writer with `chunks` chunks of four three-record batches, plus two live batches.
@@ -87,17 +98,35 @@ async fn writer_with_chunks(chunks: u64) -> FakeWriter {
 async fn read_switches_from_chunks_to_live_records() {
     // This is more chunks than one call returns.
     let writer = writer_with_chunks(20).await;
-    let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            follow: true,
+            ..options(&writer)
+        },
+    );
     assert_reads_from(&mut reader, &writer, 0).await;
     writer.append("a", &["appended later"]);
-    assert_eq!(read_records(&mut reader, 1).await, [(243, "appended later".to_owned())]);
-    assert_eq!(writer.inspect(|state| (state.locations, state.reads)), (20, 2));
+    assert_eq!(
+        read_records(&mut reader, 1).await,
+        [(243, "appended later".to_owned())]
+    );
+    assert_eq!(
+        writer.inspect(|state| (state.locations, state.reads)),
+        (20, 2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn lagging_live_read_switches_to_chunks() {
     let writer = writer_with_chunks(1).await;
-    let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            follow: true,
+            ..options(&writer)
+        },
+    );
     read_records(&mut reader, 15).await;
     // While the reader is not polled, its unread records are shipped.
     for n in 0..100 {
@@ -105,7 +134,10 @@ async fn lagging_live_read_switches_to_chunks() {
     }
     writer.ship("a").await;
     writer.append("a", &["end"]);
-    assert_eq!(read_records(&mut reader, 101).await, expected_records(&writer, 15));
+    assert_eq!(
+        read_records(&mut reader, 101).await,
+        expected_records(&writer, 15)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,7 +146,10 @@ async fn read_can_start_inside_a_batch() {
     for start in [0, 1, 2, 3, 4, 11, 12, 13, 23, 24, 25, 26] {
         let mut reader = reader(
             &writer,
-            Options { start: Start::Offset(Offset::new(start)), ..options(&writer) },
+            Options {
+                start: Start::Offset(Offset::new(start)),
+                ..options(&writer)
+            },
         );
         assert_reads_from(&mut reader, &writer, start).await;
         assert_eq!(read_to_end(&mut reader).await, None);
@@ -124,7 +159,13 @@ async fn read_can_start_inside_a_batch() {
 #[tokio::test(start_paused = true)]
 async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
     let writer = writer_with_chunks(2).await;
-    let mut reader = reader(&writer, Options { fetcher: None, ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            fetcher: None,
+            ..options(&writer)
+        },
+    );
     assert_reads_from(&mut reader, &writer, 0).await;
     assert_eq!(read_to_end(&mut reader).await, None);
     assert_eq!(writer.inspect(|state| state.locations), 0);
@@ -139,7 +180,13 @@ async fn chunks_of_a_newer_version_arrive_through_the_writer() {
                 state.streams.get_mut("a").unwrap().chunks[number].version = u32::MAX;
             }
         });
-        let mut reader = reader(&writer, Options { budget, ..options(&writer) });
+        let mut reader = reader(
+            &writer,
+            Options {
+                budget,
+                ..options(&writer)
+            },
+        );
         assert_reads_from(&mut reader, &writer, 0).await;
         assert_eq!(read_to_end(&mut reader).await, None);
         assert_eq!(writer.inspect(|state| state.locations), 3);
@@ -148,13 +195,21 @@ async fn chunks_of_a_newer_version_arrive_through_the_writer() {
 
 #[tokio::test(start_paused = true)]
 async fn reader_falls_back_to_the_writer_for_chunks() {
-    for (fault, attempts) in [(Fault::Refuse, 1), (Fault::FailBefore, 3), (Fault::Expire, 3)] {
+    for (fault, attempts) in [
+        (Fault::Refuse, 1),
+        (Fault::FailBefore, 3),
+        (Fault::Expire, 3),
+    ] {
         let writer = writer_with_chunks(1).await;
         for _ in 0..10 {
             writer.store.fail_next(StoreOperation::Get, fault.clone());
         }
         assert_reads_from(&mut reader(&writer, options(&writer)), &writer, 0).await;
-        assert_eq!(writer.inspect(|state| state.locations), attempts, "{fault:?}");
+        assert_eq!(
+            writer.inspect(|state| state.locations),
+            attempts,
+            "{fault:?}"
+        );
     }
 }
 
@@ -168,7 +223,9 @@ async fn one_slow_failure_diverts_all_readers_for_five_minutes() {
     };
     let (key, bytes) = writer.store.objects().pop().unwrap();
     writer.store.lose(&key);
-    writer.store.fail_next(StoreOperation::Get, Fault::Delay(Duration::from_secs(5)));
+    writer
+        .store
+        .fail_next(StoreOperation::Get, Fault::Delay(Duration::from_secs(5)));
     assert_eq!(locations_after_a_read().await, 1);
     writer.store.tamper(&key, bytes);
     sleep(Duration::from_secs(299)).await;
@@ -182,10 +239,15 @@ async fn queued_readers_share_one_timeout() {
     const DELAY: Duration = Duration::from_secs(5);
     let writer = writer_with_chunks(1).await;
     writer.store.lose(&writer.store.objects().pop().unwrap().0);
-    let shared = Options { budget: ByteBudget::new(64 << 20).partition(1, 1), ..options(&writer) };
+    let shared = Options {
+        budget: ByteBudget::new(64 << 20).partition(1, 1),
+        ..options(&writer)
+    };
     let start = tokio::time::Instant::now();
     let reads = (0..40).map(|_| async {
-        writer.store.fail_next(StoreOperation::Get, Fault::Delay(DELAY));
+        writer
+            .store
+            .fail_next(StoreOperation::Get, Fault::Delay(DELAY));
         assert_reads_from(&mut reader(&writer, shared.clone()), &writer, 0).await;
     });
     futures::future::join_all(reads).await;
@@ -199,7 +261,10 @@ async fn missing_chunk_is_reported_to_the_writer() {
     let shared = options(&writer);
     read_to_end(&mut reader(&writer, shared.clone())).await;
     assert!(!shared.fetcher.unwrap().is_suspended());
-    assert_eq!(writer.inspect(|state| state.failed_chunks.first().copied()), Some(12));
+    assert_eq!(
+        writer.inspect(|state| state.failed_chunks.first().copied()),
+        Some(12)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,7 +278,13 @@ async fn reader_that_can_open_chunks_does_not_fall_back() {
 #[tokio::test(start_paused = true)]
 async fn broken_connection_leaves_no_gap_and_repeats_nothing() {
     let writer = writer_with_chunks(3).await;
-    let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            follow: true,
+            ..options(&writer)
+        },
+    );
     let mut taken = Vec::new();
     for n in 0..30 {
         taken.extend(read_records(&mut reader, 1).await);
@@ -223,7 +294,10 @@ async fn broken_connection_leaves_no_gap_and_repeats_nothing() {
     let left = writer.values("a").len() - taken.len();
     taken.extend(read_records(&mut reader, left).await);
     assert_eq!(taken, expected_records(&writer, 0));
-    assert!(writer.inspect(|state| state.reads) > 3, "connections must have broken");
+    assert!(
+        writer.inspect(|state| state.reads) > 3,
+        "connections must have broken"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -235,7 +309,13 @@ async fn read_can_start_at_a_time_or_near_the_end() {
         (Start::TimeMs(TIME_MS), 0),
         (Start::TimeMs(TIME_MS + 1), 15),
     ] {
-        let mut reader = reader(&writer, Options { start, ..options(&writer) });
+        let mut reader = reader(
+            &writer,
+            Options {
+                start,
+                ..options(&writer)
+            },
+        );
         let Some(Ok(ReadEvent::Started { position, .. })) = next(&mut reader).await else {
             panic!("{start:?} did not start");
         };
@@ -249,9 +329,22 @@ async fn read_with_limits_ends_between_two_batches() {
     let writer = writer_with_chunks(2).await;
     // A limited read returns at least one batch, then only whole batches.
     for (max_records, taken) in [(1, 3), (3, 3), (5, 3), (6, 6), (23, 21), (24, 24), (27, 27)] {
-        let mut reader = reader(&writer, Options { max_records, ..options(&writer) });
-        assert_eq!(read_records(&mut reader, taken).await, expected_records(&writer, 0)[..taken]);
-        assert_eq!(read_to_end(&mut reader).await, None, "at most {max_records}");
+        let mut reader = reader(
+            &writer,
+            Options {
+                max_records,
+                ..options(&writer)
+            },
+        );
+        assert_eq!(
+            read_records(&mut reader, taken).await,
+            expected_records(&writer, 0)[..taken]
+        );
+        assert_eq!(
+            read_to_end(&mut reader).await,
+            None,
+            "at most {max_records}"
+        );
     }
 }
 
@@ -266,21 +359,33 @@ async fn refused_read_ends_with_the_reason() {
         follow: true,
         ..Options::from_position(
             stream("a"),
-            Position { stream_id, epoch, offset: Offset::new(offset) },
+            Position {
+                stream_id,
+                epoch,
+                offset: Offset::new(offset),
+            },
         )
     };
     for (options, reason) in [
         (at(id, 1, 4), Reason::Trimmed),
         (at(id, 1, 16), Reason::AheadOfStream),
         (at(other, 1, 5), Reason::StreamRecreated),
-        (Options::new(stream("b"), Start::Offset(Offset::START)), Reason::NotFound),
+        (
+            Options::new(stream("b"), Start::Offset(Offset::START)),
+            Reason::NotFound,
+        ),
     ] {
         let error = read_to_end(&mut reader(&writer, options)).await;
-        let Some(Error::Refused(refusal)) = error else { panic!("{reason:?}: {error:?}") };
+        let Some(Error::Refused(refusal)) = error else {
+            panic!("{reason:?}: {error:?}")
+        };
         assert_eq!(refusal.reason(), reason);
     }
     let mut inside = reader(&writer, at(id, 1, 5));
-    assert_eq!(read_records(&mut inside, 10).await, expected_records(&writer, 5));
+    assert_eq!(
+        read_records(&mut inside, 10).await,
+        expected_records(&writer, 5)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -289,7 +394,13 @@ async fn reader_above_the_safe_offset_of_its_epoch_stops() {
     for n in 0..4 {
         writer.append("a", &[n.to_string()]);
     }
-    let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            follow: true,
+            ..options(&writer)
+        },
+    );
     read_records(&mut reader, 4).await;
     writer.simulate_data_loss("a", 2);
     writer.append("a", &["another 2"]);
@@ -308,7 +419,11 @@ async fn reader_below_the_safe_offset_enters_the_new_epoch() {
     }
     let mut reader = reader(
         &writer,
-        Options { epoch: Some(1), start: Start::Offset(Offset::new(2)), ..options(&writer) },
+        Options {
+            epoch: Some(1),
+            start: Start::Offset(Offset::new(2)),
+            ..options(&writer)
+        },
     );
     writer.simulate_data_loss("a", 2);
     writer.append("a", &["another 2"]);
@@ -316,7 +431,10 @@ async fn reader_below_the_safe_offset_enters_the_new_epoch() {
         panic!("the read did not start");
     };
     assert_eq!((position.epoch, position.offset.get()), (2, 2));
-    assert_eq!(read_records(&mut reader, 1).await, [(2, "another 2".to_owned())]);
+    assert_eq!(
+        read_records(&mut reader, 1).await,
+        [(2, "another 2".to_owned())]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -327,11 +445,17 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
     *bad.last_mut().unwrap() ^= 1;
     writer.store.tamper(&key, bad.into());
     let mut reader = reader(&writer, options(&writer));
-    assert!(matches!(next(&mut reader).await, Some(Ok(ReadEvent::Started { .. }))));
+    assert!(matches!(
+        next(&mut reader).await,
+        Some(Ok(ReadEvent::Started { .. }))
+    ));
     let Some(Ok(ReadEvent::Interrupted(message))) = next(&mut reader).await else {
         panic!("the corruption was not detected");
     };
-    assert!(message.contains("damage") || message.contains("chunk"), "{message}");
+    assert!(
+        message.contains("damage") || message.contains("chunk"),
+        "{message}"
+    );
     // The read continues once the chunk is repaired.
     writer.store.tamper(&key, good);
     assert_reads_from(&mut reader, &writer, 0).await;
@@ -344,7 +468,11 @@ async fn small_chunks_are_fetched_in_parallel() {
     read_records(&mut reader, 1).await;
     // The reader is not polled any further, so only requests that were made ahead can follow.
     sleep(Duration::from_secs(1)).await;
-    assert!(writer.store.calls() >= before + 12, "{} calls", writer.store.calls() - before);
+    assert!(
+        writer.store.calls() >= before + 12,
+        "{} calls",
+        writer.store.calls() - before
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -353,7 +481,13 @@ async fn expired_location_is_refreshed() {
     let all = expected_records(&writer, 0);
     // Expire a location that was issued at the start of the read, but is too far ahead to prefetch.
     let budget = ByteBudget::new(1 << 20).partition(1, 1);
-    let mut reader = reader(&writer, Options { budget, ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            budget,
+            ..options(&writer)
+        },
+    );
     let mut taken = read_records(&mut reader, 1).await;
     writer.store.fail_next(StoreOperation::Get, Fault::Expire);
     while taken.len() < all.len() {
@@ -364,7 +498,11 @@ async fn expired_location_is_refreshed() {
         }
     }
     assert_eq!(taken, all);
-    assert_eq!(writer.inspect(|state| state.reads), 3, "one retry, and one call for live records");
+    assert_eq!(
+        writer.inspect(|state| state.reads),
+        3,
+        "one retry, and one call for live records"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -391,7 +529,9 @@ async fn transient_refusals_are_retried() {
     let writer = writer_with_chunks(1).await;
     writer.change(|state| {
         state.refuse_reads.push_back(refusal(Reason::Unavailable));
-        state.refuse_reads.push_back(Refusal::new(Reason::ResourceExhausted, "test"));
+        state
+            .refuse_reads
+            .push_back(Refusal::new(Reason::ResourceExhausted, "test"));
     });
     let mut reader = reader(&writer, options(&writer));
     assert_reads_from(&mut reader, &writer, 0).await;
@@ -401,7 +541,13 @@ async fn transient_refusals_are_retried() {
 async fn readers_hold_no_more_than_their_budget() {
     let writer = writer_with_chunks(4).await;
     let budget = ByteBudget::new(4_000);
-    let mut reader = reader(&writer, Options { budget: budget.clone(), ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            budget: budget.clone(),
+            ..options(&writer)
+        },
+    );
     let mut held = Vec::new();
     let all = budget.free();
     while budget.free() > 0 {
@@ -433,18 +579,30 @@ async fn compressed_batches_are_delivered_as_plain_records() {
     writer.append("a", &["x".repeat(100_000), "last".to_owned()]);
     assert_reads_from(&mut reader(&writer, options(&writer)), &writer, 0).await;
     let (plain, wire) = writer.inspect(|state| (state.sent_bytes, state.sent_wire_bytes));
-    assert!(plain > 200_000 && wire < plain / 10, "{plain} bytes were sent as {wire}");
+    assert!(
+        plain > 200_000 && wire < plain / 10,
+        "{plain} bytes were sent as {wire}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn writer_sends_only_what_is_reserved_and_nothing_twice() {
     let writer = writer_with_backlog(50).await;
     let budget = ByteBudget::new(4 << 20);
-    let mut reader = reader(&writer, Options { budget: budget.clone(), ..options(&writer) });
+    let mut reader = reader(
+        &writer,
+        Options {
+            budget: budget.clone(),
+            ..options(&writer)
+        },
+    );
     let mut taken = read_records(&mut reader, 1).await;
     sleep(Duration::from_secs(60)).await;
     let unread_bytes = writer.inspect(|state| state.sent_bytes) - taken.len() * 100_000;
-    assert!((1..=(4 << 20) - budget.free() + 1_000).contains(&unread_bytes), "{unread_bytes}");
+    assert!(
+        (1..=(4 << 20) - budget.free() + 1_000).contains(&unread_bytes),
+        "{unread_bytes}"
+    );
     taken.extend(read_records(&mut reader, 50 - taken.len()).await);
     assert!(taken == expected_records(&writer, 0));
     assert_eq!(writer.inspect(|state| state.sent_bytes) / 100_000, 50);
@@ -454,15 +612,27 @@ async fn writer_sends_only_what_is_reserved_and_nothing_twice() {
 async fn idle_follower_gives_its_window_back() {
     let writer = writer_with_backlog(1).await;
     let budget = ByteBudget::new(4 << 20);
-    let options = Options { follow: true, budget: budget.clone(), ..options(&writer) };
+    let options = Options {
+        follow: true,
+        budget: budget.clone(),
+        ..options(&writer)
+    };
     let mut reader = reader(&writer, options);
     assert_reads_from(&mut reader, &writer, 0).await;
     assert!(budget.free() < 4 << 20);
-    timeout(Duration::from_secs(60), read_records(&mut reader, 1)).await.unwrap_err();
-    assert_eq!((budget.free(), writer.inspect(|state| state.reads)), (4 << 20, 4));
+    timeout(Duration::from_secs(60), read_records(&mut reader, 1))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (budget.free(), writer.inspect(|state| state.reads)),
+        (4 << 20, 4)
+    );
     writer.append("a", &["small"]);
     assert_reads_from(&mut reader, &writer, 1).await;
-    assert_eq!((budget.free(), writer.inspect(|state| state.reads)), (4 << 20, 4));
+    assert_eq!(
+        (budget.free(), writer.inspect(|state| state.reads)),
+        (4 << 20, 4)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -494,9 +664,15 @@ async fn replaced_and_recovered() -> (FakeWriter, FakeWriter) {
 async fn newer_epoch_fails_and_the_next_read_goes_elsewhere() {
     let (replaced, recovered) = replaced_and_recovered().await;
     let client = client_of([replaced.addresses(), recovered.addresses()].concat());
-    let options = Options { epoch: Some(2), ..options(&recovered) };
+    let options = Options {
+        epoch: Some(2),
+        ..options(&recovered)
+    };
     let error = read_to_end(&mut Reader::new(client.clone(), options.clone())).await;
-    assert_eq!(error, Some(Error::Refused(Box::new(refusal(Reason::EpochAhead)))));
+    assert_eq!(
+        error,
+        Some(Error::Refused(Box::new(refusal(Reason::EpochAhead))))
+    );
     assert_reads_from(&mut Reader::new(client, options), &recovered, 0).await;
 }
 
@@ -504,7 +680,13 @@ async fn newer_epoch_fails_and_the_next_read_goes_elsewhere() {
 async fn running_read_survives_contact_with_a_replaced_writer() {
     let (replaced, recovered) = replaced_and_recovered().await;
     let client = client_of([recovered.addresses(), replaced.addresses()].concat());
-    let mut reader = Reader::new(client, Options { follow: true, ..options(&recovered) });
+    let mut reader = Reader::new(
+        client,
+        Options {
+            follow: true,
+            ..options(&recovered)
+        },
+    );
     assert_reads_from(&mut reader, &recovered, 0).await;
     recovered.network.break_connections();
     recovered.append("a", &["y"]);

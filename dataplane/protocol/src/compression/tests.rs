@@ -13,19 +13,32 @@ const BLOCK_BYTES_MAX: u32 = 128 << 10;
 
 /// Returns JSON records that compress to about a quarter.
 fn orders(count: u32) -> Records {
-    let order = |n: u32| format!(r#"{{"order":{n},"cents":{}}}"#, n.wrapping_mul(2_654_435_761));
+    let order = |n: u32| {
+        format!(
+            r#"{{"order":{n},"cents":{}}}"#,
+            n.wrapping_mul(2_654_435_761)
+        )
+    };
     Records::from_values((0..count).map(order)).unwrap()
 }
 
 /// Returns bytes that do not compress.
 fn noise(len: usize) -> Vec<u8> {
     use sha2::{Digest, Sha256};
-    (0_u32..).flat_map(|n| Sha256::digest(n.to_le_bytes())).take(len).collect()
+    (0_u32..)
+        .flat_map(|n| Sha256::digest(n.to_le_bytes()))
+        .take(len)
+        .collect()
 }
 
 /// Builds a frame by hand, from blocks with a type, a size and a body.
 fn forge(content_len: u32, blocks: &[(u32, u32, &[u8])]) -> Vec<u8> {
-    let mut frame = [&MAGIC.to_le_bytes()[..], &[0b1010_0000], &content_len.to_le_bytes()].concat();
+    let mut frame = [
+        &MAGIC.to_le_bytes()[..],
+        &[0b1010_0000],
+        &content_len.to_le_bytes(),
+    ]
+    .concat();
     for (number, (kind, size, body)) in (1..).zip(blocks) {
         let header = size << 3 | kind << 1 | u32::from(number == blocks.len());
         frame.extend_from_slice(&header.to_le_bytes()[..3]);
@@ -48,17 +61,29 @@ fn compressed_request_has_the_same_records_and_size() {
     let plain = orders(1_000);
     let mut request = plain.request("a");
     request.compress();
-    assert_eq!((request.records.len(), request.records_crc32c), (0, Some(plain.crc32c())));
+    assert_eq!(
+        (request.records.len(), request.records_crc32c),
+        (0, Some(plain.crc32c()))
+    );
     assert!(request.compressed_records.len() < plain.bytes().len() / 2);
     assert_eq!(request.payload_len(), plain.bytes().len());
     let checked = request.check_records().unwrap();
     assert_eq!((checked.bytes(), checked.count()), (plain.bytes(), 1_000));
     assert_eq!(checked.to_stored().bytes(), &request.compressed_records);
-    let both = pb::AppendRequest { records: plain.bytes().clone(), ..request };
+    let both = pb::AppendRequest {
+        records: plain.bytes().clone(),
+        ..request
+    };
     assert_eq!(both.check_records(), Err(records::Error::BothForms));
-    let mut invalid = pb::AppendRequest { records: vec![0; 9_000].into(), ..Default::default() };
+    let mut invalid = pb::AppendRequest {
+        records: vec![0; 9_000].into(),
+        ..Default::default()
+    };
     invalid.compress();
-    assert_eq!((invalid.records.len(), invalid.compressed_records.len()), (9_000, 0));
+    assert_eq!(
+        (invalid.records.len(), invalid.compressed_records.len()),
+        (9_000, 0)
+    );
 }
 
 #[test]
@@ -87,12 +112,27 @@ fn frame_is_kept_if_it_saves_an_eighth() {
 fn frame_has_at_most_2_mib_and_one_block_per_kib() {
     assert_eq!(content_len(runs(16, BLOCK_BYTES_MAX)), Ok(2 << 20));
     let len_bytes = (2 << 20) + 1;
-    assert_eq!(content_len(runs(387, 5_419)), Err(Error::TooLong { len_bytes }));
+    assert_eq!(
+        content_len(runs(387, 5_419)),
+        Err(Error::TooLong { len_bytes })
+    );
     let blocks = [(RLE, 1_000, &b"x"[..]), (RLE, 24, b"x"), (RLE, 1, b"x")];
-    assert_eq!(content_len(forge(1_025, &[blocks[0], (RLE, 25, b"x")])), Ok(1_025));
-    assert_eq!(content_len(forge(1_024, &blocks[..2])), Err(Error::TooManyBlocks));
-    assert_eq!(content_len(forge(1_025, &blocks)), Err(Error::TooManyBlocks));
-    assert_eq!([13, 14].map(|len| content_len(runs(1, len))), [Err(Error::NotSmaller), Ok(14)]);
+    assert_eq!(
+        content_len(forge(1_025, &[blocks[0], (RLE, 25, b"x")])),
+        Ok(1_025)
+    );
+    assert_eq!(
+        content_len(forge(1_024, &blocks[..2])),
+        Err(Error::TooManyBlocks)
+    );
+    assert_eq!(
+        content_len(forge(1_025, &blocks)),
+        Err(Error::TooManyBlocks)
+    );
+    assert_eq!(
+        [13, 14].map(|len| content_len(runs(1, len))),
+        [Err(Error::NotSmaller), Ok(14)]
+    );
 }
 
 #[test]
@@ -107,20 +147,56 @@ fn hostile_frames_are_refused() {
     let full = (RLE, BLOCK_BYTES_MAX, &b"x"[..]);
     for (what, frame, error) in [
         ("nothing", Vec::new(), Error::Header),
-        ("a window of its own", with_descriptor(SINGLE_SEGMENT), Error::Header),
+        (
+            "a window of its own",
+            with_descriptor(SINGLE_SEGMENT),
+            Error::Header,
+        ),
         ("a dictionary", with_descriptor(1), Error::Header),
         ("the reserved bit", with_descriptor(8), Error::Header),
         ("the unused bit", with_descriptor(16), Error::Header),
-        ("a missing checksum", with_descriptor(HAS_CHECKSUM), Error::Damaged),
-        ("a wrong checksum", [with_descriptor(HAS_CHECKSUM), vec![0; 4]].concat(), Error::Damaged),
-        ("a leading skippable frame", [&skippable[..], &good].concat(), Error::Header),
-        ("a trailing skippable frame", [&good[..], &skippable].concat(), Error::TrailingBytes),
+        (
+            "a missing checksum",
+            with_descriptor(HAS_CHECKSUM),
+            Error::Damaged,
+        ),
+        (
+            "a wrong checksum",
+            [with_descriptor(HAS_CHECKSUM), vec![0; 4]].concat(),
+            Error::Damaged,
+        ),
+        (
+            "a leading skippable frame",
+            [&skippable[..], &good].concat(),
+            Error::Header,
+        ),
+        (
+            "a trailing skippable frame",
+            [&good[..], &skippable].concat(),
+            Error::TrailingBytes,
+        ),
         ("two frames", good.repeat(2), Error::TrailingBytes),
-        ("a trailing byte", [&good[..], &[0]].concat(), Error::TrailingBytes),
-        ("truncation", good[..good.len() - 1].to_vec(), Error::Damaged),
+        (
+            "a trailing byte",
+            [&good[..], &[0]].concat(),
+            Error::TrailingBytes,
+        ),
+        (
+            "truncation",
+            good[..good.len() - 1].to_vec(),
+            Error::Damaged,
+        ),
         ("a bomb", forge(2 << 20, &[full; 2_000]), Error::Damaged),
-        ("less content than declared", forge(9_000, &[(RLE, 8_999, b"x")]), Error::Damaged),
-        ("a reserved block type", forge(9_000, &[(3, 0, b""), (RLE, 9_000, b"x")]), Error::Damaged),
+        (
+            "less content than declared",
+            forge(9_000, &[(RLE, 8_999, b"x")]),
+            Error::Damaged,
+        ),
+        (
+            "a reserved block type",
+            forge(9_000, &[(3, 0, b""), (RLE, 9_000, b"x")]),
+            Error::Damaged,
+        ),
     ] {
         assert_eq!(content_len(frame), Err(error), "{what}");
     }
@@ -144,7 +220,10 @@ fn frames_that_only_some_decoders_read_are_refused() {
         assert_eq!(content_len(frame), Err(Error::Damaged));
     }
     let code_of_12_bits = b"\x82\x40\x02\x8b\xcb\xa9\x87\x65\x43\x21\xff\x01\x00";
-    let long_code = forge(9_000, &[(COMPRESSED, 13, code_of_12_bits), (RLE, 8_992, b"x")]);
+    let long_code = forge(
+        9_000,
+        &[(COMPRESSED, 13, code_of_12_bits), (RLE, 8_992, b"x")],
+    );
     assert!(at_once(&long_code));
     assert_eq!(content_len(long_code), Err(Error::Damaged));
 }
@@ -152,8 +231,10 @@ fn frames_that_only_some_decoders_read_are_refused() {
 /// This test fails if libzstd is built without the flags in `.cargo/config.toml`.
 #[test]
 fn changed_frame_is_refused_or_read_alike_by_all_decoders() {
-    let letters: Vec<u8> =
-        noise(3_000).iter().map(|it| b'a' + it.leading_zeros().to_le_bytes()[0] + it % 8).collect();
+    let letters: Vec<u8> = noise(3_000)
+        .iter()
+        .map(|it| b'a' + it.leading_zeros().to_le_bytes()[0] + it % 8)
+        .collect();
     let good = zstd::bulk::compress(&letters, LEVEL).unwrap();
     for position in (0..good.len()).step_by(3) {
         let mut changed = good.clone();
@@ -167,15 +248,24 @@ fn content_is_validated_like_plain_records() {
     let check = |content: &[u8]| {
         Records::check_compressed(Frame::compress(content).unwrap().bytes().clone())
     };
-    assert_eq!(check(&[0; 9_000]), Err(records::Error::Malformed { record: 0 }));
-    assert_eq!(check(&b"\x2a\x00".repeat(4_097)), Err(records::Error::TooMany));
+    assert_eq!(
+        check(&[0; 9_000]),
+        Err(records::Error::Malformed { record: 0 })
+    );
+    assert_eq!(
+        check(&b"\x2a\x00".repeat(4_097)),
+        Err(records::Error::TooMany)
+    );
 }
 
 #[test]
 fn stored_batch_round_trips_in_both_forms() {
     let plain = Batch::new(Offset::new(7), 1_234, &orders(1_000));
     let records = StoredRecords::Compressed(Frame::compress(&plain.records).unwrap());
-    let compressed = StoredBatch { records, ..StoredBatch::from(&plain) };
+    let compressed = StoredBatch {
+        records,
+        ..StoredBatch::from(&plain)
+    };
     assert_eq!(StoredBatch::from(&plain).encode(), plain.encode());
     for stored in [StoredBatch::from(&plain), compressed.clone()] {
         assert_eq!(StoredBatch::decode(stored.encode()).as_ref(), Ok(&stored));
@@ -185,5 +275,8 @@ fn stored_batch_round_trips_in_both_forms() {
         );
     }
     let both = [&compressed.encode()[..], &plain.records].concat();
-    assert_eq!(StoredBatch::decode(both.into()), Err(crate::batch::Error::Malformed));
+    assert_eq!(
+        StoredBatch::decode(both.into()),
+        Err(crate::batch::Error::Malformed)
+    );
 }

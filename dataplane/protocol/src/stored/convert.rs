@@ -10,59 +10,125 @@ use crate::{Position, Shard, shard};
 
 impl From<api::ObjectRef> for stored::ObjectRef {
     fn from(message: api::ObjectRef) -> Self {
-        let api::ObjectRef { uid, generation, namespace_uid } = message;
-        Self { uid, generation, namespace_uid }
+        let api::ObjectRef {
+            uid,
+            generation,
+            namespace_uid,
+        } = message;
+        Self {
+            uid,
+            generation,
+            namespace_uid,
+        }
     }
 }
 
 impl From<stored::ObjectRef> for api::ObjectRef {
     fn from(message: stored::ObjectRef) -> Self {
-        let stored::ObjectRef { uid, generation, namespace_uid } = message;
-        Self { uid, generation, namespace_uid }
+        let stored::ObjectRef {
+            uid,
+            generation,
+            namespace_uid,
+        } = message;
+        Self {
+            uid,
+            generation,
+            namespace_uid,
+        }
     }
 }
 
 impl From<api::StreamSettings> for stored::StreamSettings {
     fn from(message: api::StreamSettings) -> Self {
-        let api::StreamSettings { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes } =
-            message;
-        Self { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes }
+        let api::StreamSettings {
+            chunk_bytes,
+            chunk_age_ms,
+            retention_ms,
+            retention_bytes,
+        } = message;
+        Self {
+            chunk_bytes,
+            chunk_age_ms,
+            retention_ms,
+            retention_bytes,
+        }
     }
 }
 
 impl From<stored::StreamSettings> for api::StreamSettings {
     fn from(message: stored::StreamSettings) -> Self {
-        let stored::StreamSettings { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes } =
-            message;
-        Self { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes }
+        let stored::StreamSettings {
+            chunk_bytes,
+            chunk_age_ms,
+            retention_ms,
+            retention_bytes,
+        } = message;
+        Self {
+            chunk_bytes,
+            chunk_age_ms,
+            retention_ms,
+            retention_bytes,
+        }
     }
 }
 
 impl From<api::StreamPermissions> for stored::StreamPermissions {
     fn from(message: api::StreamPermissions) -> Self {
-        let api::StreamPermissions { appenders, readers, managers } = message;
-        Self { appenders, readers, managers }
+        let api::StreamPermissions {
+            appenders,
+            readers,
+            managers,
+        } = message;
+        Self {
+            appenders,
+            readers,
+            managers,
+        }
     }
 }
 
 impl From<stored::StreamPermissions> for api::StreamPermissions {
     fn from(message: stored::StreamPermissions) -> Self {
-        let stored::StreamPermissions { appenders, readers, managers } = message;
-        Self { appenders, readers, managers }
+        let stored::StreamPermissions {
+            appenders,
+            readers,
+            managers,
+        } = message;
+        Self {
+            appenders,
+            readers,
+            managers,
+        }
     }
 }
 
 impl From<api::Position> for stored::Position {
     fn from(message: api::Position) -> Self {
-        let api::Position { stream_id, epoch, offset } = message;
-        Self { stream_id, epoch, offset }
+        let api::Position {
+            stream_id,
+            epoch,
+            offset,
+        } = message;
+        Self {
+            stream_id,
+            epoch,
+            offset,
+        }
     }
 }
 
 impl From<stored::Position> for api::Position {
     fn from(message: stored::Position) -> Self {
-        let stored::Position { stream_id, epoch, offset } = message;
-        Self { stream_id, epoch, offset }
+        let stored::Position {
+            stream_id,
+            epoch,
+            offset,
+        } = message;
+        Self {
+            stream_id,
+            epoch,
+            offset,
+        }
     }
 }
 
@@ -107,31 +173,71 @@ impl Shard {
 
 impl From<api::Skip> for stored::Skip {
     fn from(message: api::Skip) -> Self {
-        let api::Skip { stream, at, resume_at, reason, to_offset, key } = message;
+        let api::Skip {
+            stream,
+            at,
+            resume_at,
+            reason,
+            to_offset,
+            key,
+        } = message;
         let (at, resume_at) = (at.map(Into::into), resume_at.map(Into::into));
-        Self { stream, at, resume_at, reason, to_offset, key }
+        Self {
+            stream,
+            at,
+            resume_at,
+            reason,
+            to_offset,
+            key,
+        }
     }
 }
 
 impl From<stored::Skip> for api::Skip {
     fn from(message: stored::Skip) -> Self {
-        let stored::Skip { stream, at, resume_at, reason, to_offset, key } = message;
+        let stored::Skip {
+            stream,
+            at,
+            resume_at,
+            reason,
+            to_offset,
+            key,
+        } = message;
         let (at, resume_at) = (at.map(Into::into), resume_at.map(Into::into));
-        Self { stream, at, resume_at, reason, to_offset, key }
+        Self {
+            stream,
+            at,
+            resume_at,
+            reason,
+            to_offset,
+            key,
+        }
     }
 }
 
 impl From<api::Parking> for stored::Parking {
     fn from(message: api::Parking) -> Self {
-        let api::Parking { stream, max_in_a_row } = message;
-        Self { stream, in_a_row_max: max_in_a_row }
+        let api::Parking {
+            stream,
+            max_in_a_row,
+        } = message;
+        Self {
+            stream,
+            in_a_row_max: max_in_a_row,
+        }
     }
 }
 
 impl From<stored::Parking> for api::Parking {
     fn from(message: stored::Parking) -> Self {
-        let stored::Parking { stream, in_a_row_max } = message;
-        Self { stream, max_in_a_row: in_a_row_max }
+        let stored::Parking {
+            stream,
+            in_a_row_max,
+        } = message;
+        Self {
+            stream,
+            max_in_a_row: in_a_row_max,
+        }
     }
 }
 

@@ -67,11 +67,17 @@ impl Dialer {
     /// Creates a dialer that knows no names yet.
     #[must_use]
     pub fn new(network: Arc<dyn Network>) -> Self {
-        Self { network, names: Arc::default() }
+        Self {
+            network,
+            names: Arc::default(),
+        }
     }
 
     /// Returns the current addresses of `name`, or its last ones if DNS does not respond in time.
-    #[expect(clippy::disallowed_methods, reason = "a late response serves the next connection")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a late response serves the next connection"
+    )]
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = name.parse::<SocketAddr>() {
             return Ok(vec![address]);
@@ -88,9 +94,11 @@ impl Dialer {
         match timeout(LOOKUP_WAIT, task).await {
             Ok(Ok(Some(result))) if !result.as_ref().is_err_and(is_dns_down) => result,
             // An earlier lookup may have completed during the wait.
-            Ok(_) | Err(_) => {
-                Ok(self.names.lock().get(name).map_or(addresses, |it| it.addresses.clone()))
-            }
+            Ok(_) | Err(_) => Ok(self
+                .names
+                .lock()
+                .get(name)
+                .map_or(addresses, |it| it.addresses.clone())),
         }
     }
 
@@ -103,7 +111,11 @@ impl Dialer {
                 if names.len() >= NAMES_MAX && !names.contains_key(name) {
                     names.pop_first();
                 }
-                names.entry(name.to_owned()).or_default().addresses.clone_from(addresses);
+                names
+                    .entry(name.to_owned())
+                    .or_default()
+                    .addresses
+                    .clone_from(addresses);
             }
             Err(error) if is_dns_down(error) => {}
             Err(_) => drop(names.remove(name)),
@@ -176,7 +188,9 @@ where
             finished = attempts.join_next() => finished,
             () = sleep(delay), if waiting.len() > 0 => continue,
         };
-        let Some(finished) = finished else { return Err(last_error) };
+        let Some(finished) = finished else {
+            return Err(last_error);
+        };
         last_error = match finished? {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => error,
@@ -192,10 +206,13 @@ where
 /// section 4).
 fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
-    let (preferred, other): (Vec<_>, Vec<_>) =
-        addresses.into_iter().partition(|address| address.is_ipv6() == prefers_ipv6);
+    let (preferred, other): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|address| address.is_ipv6() == prefers_ipv6);
     let mut other = other.into_iter();
-    let pairs = preferred.into_iter().flat_map(|address| [Some(address), other.next()]);
+    let pairs = preferred
+        .into_iter()
+        .flat_map(|address| [Some(address), other.next()]);
     let mut ordered: Vec<_> = pairs.flatten().collect();
     ordered.extend(other);
     ordered
@@ -220,7 +237,9 @@ mod tests {
 
     /// Returns the index of the connected host, and the elapsed milliseconds.
     async fn dial(hosts: &[Host]) -> (Result<u16, io::ErrorKind>, u128) {
-        let addresses = (0..).zip(hosts).map(|(port, _)| (Ipv4Addr::LOCALHOST, port).into());
+        let addresses = (0..)
+            .zip(hosts)
+            .map(|(port, _)| (Ipv4Addr::LOCALHOST, port).into());
         let connect = |address: SocketAddr| {
             let host = hosts[usize::from(address.port())];
             async move {
@@ -234,16 +253,28 @@ mod tests {
         };
         let started = Instant::now();
         let result = connect_any(addresses.collect(), connect).await;
-        (result.map_err(|error| error.kind()), started.elapsed().as_millis())
+        (
+            result.map_err(|error| error.kind()),
+            started.elapsed().as_millis(),
+        )
     }
 
     #[tokio::test(start_paused = true)]
     async fn first_address_that_responds_is_used() {
-        assert_eq!(dial(&[AcceptsAfterMs(200), AcceptsAfterMs(0)]).await, (Ok(0), 200));
+        assert_eq!(
+            dial(&[AcceptsAfterMs(200), AcceptsAfterMs(0)]).await,
+            (Ok(0), 200)
+        );
         assert_eq!(dial(&[DropsPackets, AcceptsAfterMs(0)]).await, (Ok(1), 250));
         assert_eq!(dial(&[Refuses, AcceptsAfterMs(0)]).await, (Ok(1), 0));
-        assert_eq!(dial(&[AcceptsAfterMs(2_000), Refuses, DropsPackets]).await, (Ok(0), 2_000));
-        assert_eq!(dial(&[DropsPackets, AcceptsAfterMs(2_900)]).await, (Ok(1), 3_150));
+        assert_eq!(
+            dial(&[AcceptsAfterMs(2_000), Refuses, DropsPackets]).await,
+            (Ok(0), 2_000)
+        );
+        assert_eq!(
+            dial(&[DropsPackets, AcceptsAfterMs(2_900)]).await,
+            (Ok(1), 3_150)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -258,8 +289,14 @@ mod tests {
         use io::ErrorKind::{ConnectionRefused, HostUnreachable, InvalidInput};
         assert_eq!(dial(&[]).await, (Err(InvalidInput), 0));
         assert_eq!(dial(&[Refuses, Refuses]).await, (Err(ConnectionRefused), 0));
-        assert_eq!(dial(&[DropsPackets, Refuses]).await, (Err(HostUnreachable), 3_000));
-        assert_eq!(dial(&[DropsPackets, DropsPackets]).await, (Err(HostUnreachable), 3_250));
+        assert_eq!(
+            dial(&[DropsPackets, Refuses]).await,
+            (Err(HostUnreachable), 3_000)
+        );
+        assert_eq!(
+            dial(&[DropsPackets, DropsPackets]).await,
+            (Err(HostUnreachable), 3_250)
+        );
     }
 
     /// The response of DNS to every lookup.
@@ -290,9 +327,9 @@ mod tests {
                     sleep(Duration::from_millis(delay_ms)).await;
                     Ok(vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))])
                 }
-                Fails(text) => {
-                    Err(io::Error::other(format!("failed to lookup address information: {text}")))
-                }
+                Fails(text) => Err(io::Error::other(format!(
+                    "failed to lookup address information: {text}"
+                ))),
             }
         }
 
@@ -308,7 +345,10 @@ mod tests {
     fn new_dialer() -> (Dialer, Arc<FakeNetwork>) {
         let (dns, lookups) = (Mutex::new(Resolves(LIVE, 0)), Mutex::new(0));
         let network = Arc::new(FakeNetwork { dns, lookups });
-        (Dialer::new(Arc::clone(&network) as Arc<dyn Network>), network)
+        (
+            Dialer::new(Arc::clone(&network) as Arc<dyn Network>),
+            network,
+        )
     }
 
     /// Returns whether a connection succeeds with this response, and the elapsed milliseconds.
@@ -352,7 +392,10 @@ mod tests {
         let (dialer, network) = new_dialer();
         connect_with(&dialer, &network, Resolves(LIVE, 0)).await;
         for _ in 0..10 {
-            assert_eq!(connect_with(&dialer, &network, Resolves(LIVE, 5_000)).await, (true, 100));
+            assert_eq!(
+                connect_with(&dialer, &network, Resolves(LIVE, 5_000)).await,
+                (true, 100)
+            );
         }
         assert_eq!(*network.lookups.lock(), 2);
     }
@@ -360,7 +403,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn hanging_connection_follows_its_name() {
         let (dialer, network) = new_dialer();
-        assert_eq!(connect_with(&dialer, &network, Resolves(GONE, 0)).await, (false, 3_000));
+        assert_eq!(
+            connect_with(&dialer, &network, Resolves(GONE, 0)).await,
+            (false, 3_000)
+        );
         // The new address refuses connections until its process listens.
         let moves = async {
             for port in [3, LIVE] {
@@ -383,7 +429,11 @@ mod tests {
 
     #[test]
     fn address_families_alternate() {
-        let parse = |text: &str| text.split(' ').map(|it| it.parse().unwrap()).collect::<Vec<_>>();
+        let parse = |text: &str| {
+            text.split(' ')
+                .map(|it| it.parse().unwrap())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             interleave_families(parse("[::1]:1 [::1]:2 1.1.1.1:3 1.1.1.1:4 1.1.1.1:5")),
             parse("[::1]:1 1.1.1.1:3 [::1]:2 1.1.1.1:4 1.1.1.1:5")

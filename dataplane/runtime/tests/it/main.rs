@@ -23,7 +23,10 @@ async fn file_descriptors_are_reserved_for_process_and_probes() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, LIMIT, hard).unwrap();
     let listen = || TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into());
-    let (clients, probes) = (listen().await.unwrap(), listen().await.unwrap().for_probes());
+    let (clients, probes) = (
+        listen().await.unwrap(),
+        listen().await.unwrap().for_probes(),
+    );
     let mut connections = Vec::new();
     let refusal = loop {
         match connect(&clients).await {
@@ -37,7 +40,13 @@ async fn file_descriptors_are_reserved_for_process_and_probes() {
     own.expect("the process can still open files");
 
     open_files::raise_limit();
-    let raised = if cfg!(target_os = "macos") { hard.min(10_240) } else { hard };
+    let raised = if cfg!(target_os = "macos") {
+        hard.min(10_240)
+    } else {
+        hard
+    };
     assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (raised, hard));
-    connect(&clients).await.expect("the raised limit admits more clients");
+    connect(&clients)
+        .await
+        .expect("the raised limit admits more clients");
 }

@@ -7,8 +7,12 @@ use stored::command::Command;
 
 use super::*;
 
-const STAMP: Stamp =
-    Stamp { term: 7, number: 3, time_ms: 1_700_000_000_123, running_ms: 3_600_456 };
+const STAMP: Stamp = Stamp {
+    term: 7,
+    number: 3,
+    time_ms: 1_700_000_000_123,
+    running_ms: 3_600_456,
+};
 
 fn id(id: u64) -> StreamId {
     StreamId::new(id).unwrap()
@@ -31,19 +35,45 @@ fn append(records: Records) -> Append {
 
 fn cursors() -> [stored::CursorMove; 2] {
     let (identity, name, next) = ("local".into(), "c".into(), "1".into());
-    let first = stored::CursorMove { identity, name, next, ..Default::default() };
-    let others = vec![stored::CursorValue { name: "d".into(), value: "1".into() }];
-    [first.clone(), stored::CursorMove { base: "1".into(), next: "2".into(), others, ..first }]
+    let first = stored::CursorMove {
+        identity,
+        name,
+        next,
+        ..Default::default()
+    };
+    let others = vec![stored::CursorValue {
+        name: "d".into(),
+        value: "1".into(),
+    }];
+    [
+        first.clone(),
+        stored::CursorMove {
+            base: "1".into(),
+            next: "2".into(),
+            others,
+            ..first
+        },
+    ]
 }
 
 /// Returns a batch with a cursor and records, only records, and only a cursor.
 fn batch_with_cursors() -> Bytes {
     let [first, second] = cursors().map(|cursor| Some(Arc::new(cursor)));
-    let plain = Append { stream_id: id(11), ..append(records(&[b"one"])) };
+    let plain = Append {
+        stream_id: id(11),
+        ..append(records(&[b"one"]))
+    };
     let appends = vec![
-        Append { cursor: first, ..plain.clone() },
+        Append {
+            cursor: first,
+            ..plain.clone()
+        },
         plain.clone(),
-        Append { cursor: second, records: None, ..plain },
+        Append {
+            cursor: second,
+            records: None,
+            ..plain
+        },
     ];
     let len = batch_len(3, appends.iter().map(Append::plain_len).sum());
     let payload = encode_appends(STAMP, appends);
@@ -55,10 +85,21 @@ fn batch_with_cursors() -> Bytes {
 fn batch() -> Bytes {
     let (one, two) = (records(&[b"one"]), records(&[b"two", b"three"]));
     let len = batch_len(2, one.bytes().len() + two.bytes().len());
-    let (expectation, producer) =
-        (Expectation::new(2, Offset::new(99)), Producer::new(77, 5, 1000));
-    let one = Append { stream_id: id(0x11_2233_4455), stream_revision: 4, ..append(one) };
-    let two = Append { stream_id: id(ID_MAX), expectation, producer, ..append(two) };
+    let (expectation, producer) = (
+        Expectation::new(2, Offset::new(99)),
+        Producer::new(77, 5, 1000),
+    );
+    let one = Append {
+        stream_id: id(0x11_2233_4455),
+        stream_revision: 4,
+        ..append(one)
+    };
+    let two = Append {
+        stream_id: id(ID_MAX),
+        expectation,
+        producer,
+        ..append(two)
+    };
     let payload = encode_appends(STAMP, vec![one, two]);
     assert_eq!(payload.len(), len);
     payload
@@ -71,14 +112,21 @@ const FRAME: &[u8] =
 /// Returns a batch with a compressed append and a plain one.
 fn batch_with_frame() -> Bytes {
     let compressed = Records::check_compressed(Bytes::from_static(FRAME)).unwrap();
-    let appends =
-        [compressed, records(&[b"one"])].map(|it| Append { stream_id: id(11), ..append(it) });
+    let appends = [compressed, records(&[b"one"])].map(|it| Append {
+        stream_id: id(11),
+        ..append(it)
+    });
     encode_appends(STAMP, appends.into())
 }
 
 fn control() -> Entry {
     Entry::Control {
-        stamp: Stamp { number: 4, time_ms: 1_700_000_000_124, running_ms: 3_600_457, ..STAMP },
+        stamp: Stamp {
+            number: 4,
+            time_ms: 1_700_000_000_124,
+            running_ms: 3_600_457,
+            ..STAMP
+        },
         command: Command::SetClosed(stored::SetClosed {
             stream_id: 5,
             closed: true,
@@ -103,7 +151,14 @@ fn membership() -> Entry {
 fn samples() -> [Bytes; 6] {
     let [control, blank, membership] =
         [control(), Entry::Blank, membership()].map(|it| it.encode());
-    [batch(), control, blank, membership, batch_with_cursors(), batch_with_frame()]
+    [
+        batch(),
+        control,
+        blank,
+        membership,
+        batch_with_cursors(),
+        batch_with_frame(),
+    ]
 }
 
 /// An independent program generated the files from the layout in the module documentation.
@@ -135,7 +190,10 @@ fn entries_round_trip() {
 #[test]
 fn records_are_slices_of_the_payload() {
     let payload = batch();
-    let Entry::Batch { stamp, ops, data, .. } = Entry::decode(&payload).unwrap() else {
+    let Entry::Batch {
+        stamp, ops, data, ..
+    } = Entry::decode(&payload).unwrap()
+    else {
         panic!("not a batch");
     };
     assert_eq!(stamp, STAMP);
@@ -143,9 +201,20 @@ fn records_are_slices_of_the_payload() {
     for ((place, op), expected) in (0..).zip(&ops).zip(&expected) {
         assert_eq!(op.records(&data).unwrap(), expected.to_stored());
         let stored = stored_append(&payload, place).unwrap();
-        assert_eq!(stored, StoredAppend { op: *op, records: expected.to_stored() });
+        assert_eq!(
+            stored,
+            StoredAppend {
+                op: *op,
+                records: expected.to_stored()
+            }
+        );
         assert_eq!(op.records_crc32c, crc32c(stored.records.bytes()));
-        assert!(payload.as_ptr_range().contains(&stored.records.bytes().as_ptr()), "copied");
+        assert!(
+            payload
+                .as_ptr_range()
+                .contains(&stored.records.bytes().as_ptr()),
+            "copied"
+        );
     }
     assert_eq!(stored_append(&payload, 2), Err(malformed("no such append")));
     assert_eq!(
@@ -157,18 +226,30 @@ fn records_are_slices_of_the_payload() {
 #[test]
 fn cursors_follow_the_records_of_all_appends() {
     let (payload, [first, second]) = (batch_with_cursors(), cursors());
-    let Entry::Batch { ops, cursors: decoded, .. } = Entry::decode(&payload).unwrap() else {
+    let Entry::Batch {
+        ops,
+        cursors: decoded,
+        ..
+    } = Entry::decode(&payload).unwrap()
+    else {
         panic!("not a batch");
     };
-    let found: Vec<_> =
-        with_cursors(&ops, &decoded).map(|(op, it)| (op.record_count, it)).collect();
+    let found: Vec<_> = with_cursors(&ops, &decoded)
+        .map(|(op, it)| (op.record_count, it))
+        .collect();
     assert_eq!(found, [(1, Some(&first)), (1, None), (0, Some(&second))]);
-    assert_eq!(stored_append(&payload, 1).unwrap().records, records(&[b"one"]).to_stored());
+    assert_eq!(
+        stored_append(&payload, 1).unwrap().records,
+        records(&[b"one"]).to_stored()
+    );
     // An append that has no records has neither their checksum nor their length.
     for field in [52, 60] {
         let mut bytes = payload.to_vec();
         bytes[BATCH_HEADER_LEN + 2 * OP_LEN + field] = 1;
-        assert_eq!(Entry::decode(&bytes.into()), Err(malformed("an append has no records")));
+        assert_eq!(
+            Entry::decode(&bytes.into()),
+            Err(malformed("an append has no records"))
+        );
     }
 }
 
@@ -177,7 +258,9 @@ fn appends_are_read_in_parts() {
     let payload = batch();
     let read = |ops| {
         let header = payload.slice(..BATCH_HEADER_LEN);
-        read_appends(&header, payload.len(), ops, |range| Some(payload.slice(range)))
+        read_appends(&header, payload.len(), ops, |range| {
+            Some(payload.slice(range))
+        })
     };
     for ops in [0..1, 1..2, 0..2] {
         let expected = ops.clone().map(|op| stored_append(&payload, op).unwrap());
@@ -190,10 +273,15 @@ fn appends_are_read_in_parts() {
 fn partial_read_detects_damage_to_a_frame_or_its_checksums() {
     let read = |payload: Bytes| {
         let header = payload.slice(..BATCH_HEADER_LEN);
-        read_appends(&header, payload.len(), 0..2, |range| Some(payload.slice(range)))
+        read_appends(&header, payload.len(), 0..2, |range| {
+            Some(payload.slice(range))
+        })
     };
     let appends = read(batch_with_frame()).unwrap();
-    assert_eq!((&**appends[0].records.bytes(), appends[0].op.records_len), (FRAME, 9_006));
+    assert_eq!(
+        (&**appends[0].records.bytes(), appends[0].op.records_len),
+        (FRAME, 9_006)
+    );
     assert_eq!(appends[1].records, records(&[b"one"]).to_stored());
     let frame_start = 2 * OP_LEN;
     for position in (52..OP_LEN).chain(frame_start..frame_start + FRAME.len()) {
@@ -251,19 +339,32 @@ fn unknown_kind_version_or_field_is_rejected() {
             let found = kind.into();
             assert_eq!(
                 change(&payload, 0, kind),
-                Err(Error::Unknown { what: "kind", found, known: 4 })
+                Err(Error::Unknown {
+                    what: "kind",
+                    found,
+                    known: 4
+                })
             );
         }
         for version in [0, 2] {
             let found = version.into();
             assert_eq!(
                 change(&payload, 2, version),
-                Err(Error::Unknown { what: "version", found, known: 1 })
+                Err(Error::Unknown {
+                    what: "version",
+                    found,
+                    known: 1
+                })
             );
         }
-        assert_eq!(change(&payload, 4, 1), Err(Error::UnknownPart { what: "header" }));
+        assert_eq!(
+            change(&payload, 4, 1),
+            Err(Error::UnknownPart { what: "header" })
+        );
     }
-    let unknown = Err(Error::UnknownPart { what: "stored.v1.Command" });
+    let unknown = Err(Error::UnknownPart {
+        what: "stored.v1.Command",
+    });
     let encoded = control().encode();
     // Change oneof field 4 to the unassigned field 1000, then remove the field entirely.
     let mut later = encoded.to_vec();
@@ -285,7 +386,11 @@ fn unknown_feature_level_is_rejected() {
     let next = FEATURE_LEVEL_MAX + 1;
     assert_eq!(
         Entry::decode(&entry(next).encode()),
-        Err(Error::Unknown { what: "feature level", found: next, known: FEATURE_LEVEL_MAX })
+        Err(Error::Unknown {
+            what: "feature level",
+            found: next,
+            known: FEATURE_LEVEL_MAX
+        })
     );
 }
 
@@ -297,19 +402,35 @@ fn inconsistent_ops_are_rejected() {
         (40, 0, "number of appends"),
         (40, 1, "length"),
         (first + 8 - 1, 0xff, "stream id out of range"),
-        (first + 12, 1, "an append has an expected epoch but no expected offset"),
+        (
+            first + 12,
+            1,
+            "an append has an expected epoch but no expected offset",
+        ),
         (first + 32, 1, "an append has a sequence but no producer id"),
         (first + 36, 1, "a cursor extends beyond the end of the data"),
         (first + 48, 0, "an append has no records"),
         (first + 64, 7, "the length of a frame"),
         (first + 68, 1, "the length of a frame"),
-        (first + OP_LEN + 56, 1, "the records of two appends are not contiguous"),
-        (first + OP_LEN + 60, 1, "the appends do not cover all of the entry's record data"),
+        (
+            first + OP_LEN + 56,
+            1,
+            "the records of two appends are not contiguous",
+        ),
+        (
+            first + OP_LEN + 60,
+            1,
+            "the appends do not cover all of the entry's record data",
+        ),
     ];
     for (pos, to, what) in cases {
         let mut bytes = payload.to_vec();
         bytes[pos] = to;
-        assert_eq!(Entry::decode(&bytes.into()), Err(malformed(what)), "byte {pos}");
+        assert_eq!(
+            Entry::decode(&bytes.into()),
+            Err(malformed(what)),
+            "byte {pos}"
+        );
     }
 }
 
@@ -317,7 +438,10 @@ fn inconsistent_ops_are_rejected() {
 fn entry_holds_exactly_1_mib() {
     let capacity = ENTRY_BYTES_MAX - BATCH_HEADER_LEN - 2 * OP_LEN;
     assert_eq!(batch_len(2, capacity), 1 << 20);
-    assert_eq!([capacity, capacity + 1].map(|len| fits_one_entry(2, len)), [true, false]);
+    assert_eq!(
+        [capacity, capacity + 1].map(|len| fits_one_entry(2, len)),
+        [true, false]
+    );
 }
 
 #[test]
@@ -326,9 +450,15 @@ fn oversized_append_gets_its_own_entry() {
     let large = records(&[&half, &half]);
     let len = large.bytes().len();
     assert!(len > ENTRY_BYTES_MAX && len <= APPEND_BYTES_MAX);
-    assert_eq!([1, 2].map(|op_count| fits_one_entry(op_count, len)), [true, false]);
+    assert_eq!(
+        [1, 2].map(|op_count| fits_one_entry(op_count, len)),
+        [true, false]
+    );
     let payload = encode_appends(STAMP, vec![append(large.clone())]);
-    assert_eq!(stored_append(&payload, 0).unwrap().records, large.to_stored());
+    assert_eq!(
+        stored_append(&payload, 0).unwrap().records,
+        large.to_stored()
+    );
 }
 
 #[test]
@@ -337,7 +467,10 @@ fn entry_holds_4096_appends() {
     let fits = |op_count| fits_one_entry(op_count, op_count * small.bytes().len());
     assert_eq!([4096, 4097].map(fits), [true, false]);
     let payload = encode_appends(STAMP, vec![append(small.clone()); 4096]);
-    assert_eq!(stored_append(&payload, 4095).unwrap().records, small.to_stored());
+    assert_eq!(
+        stored_append(&payload, 4095).unwrap().records,
+        small.to_stored()
+    );
     assert_eq!(Entry::decode(&payload).unwrap().encode(), payload);
 }
 
@@ -409,7 +542,12 @@ proptest! {
 
 #[test]
 fn only_appender_entries_have_a_stamp() {
-    let stamp = Stamp { term: 3, number: 7, time_ms: 9, running_ms: 5 };
+    let stamp = Stamp {
+        term: 3,
+        number: 7,
+        time_ms: 9,
+        running_ms: 5,
+    };
     let command = Command::SetTime(stored::SetTime::default());
     let control = Entry::Control { stamp, command }.encode();
     assert_eq!(
@@ -417,6 +555,9 @@ fn only_appender_entries_have_a_stamp() {
         (Ok(EntryKind::Control), Some(stamp))
     );
     let blank = Entry::Blank.encode();
-    assert_eq!((EntryKind::of(&blank), stamp_of(&blank)), (Ok(EntryKind::Blank), None));
+    assert_eq!(
+        (EntryKind::of(&blank), stamp_of(&blank)),
+        (Ok(EntryKind::Blank), None)
+    );
     assert!(EntryKind::of(&Bytes::from_static(b"short")).is_err());
 }

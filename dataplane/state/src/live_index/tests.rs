@@ -33,24 +33,42 @@ fn written_batch(
     len_bytes: u32,
 ) -> WrittenBatch {
     let (stream_id, base) = (id(stream), Offset::new(base));
-    WrittenBatch { stream_id, op, base, record_count, len_bytes, time_ms: 1000 + base.get() }
+    WrittenBatch {
+        stream_id,
+        op,
+        base,
+        record_count,
+        len_bytes,
+        time_ms: 1000 + base.get(),
+    }
 }
 
 /// Returns an index with one batch of two records and 20 bytes per entry, starting at entry 1.
 fn index_of(batches: u64) -> LiveIndex {
     let mut live = LiveIndex::default();
     for number in 0..batches {
-        live.apply(&apply_result(number + 1, vec![written_batch(1, 0, number * 2, 2, 20)], None));
+        live.apply(&apply_result(
+            number + 1,
+            vec![written_batch(1, 0, number * 2, 2, 20)],
+            None,
+        ));
     }
     live
 }
 
 fn sealed_change(next: u64) -> Option<StateChange> {
-    Some(StateChange::Sealed { stream_id: id(1), intent: 0, next: Offset::new(next) })
+    Some(StateChange::Sealed {
+        stream_id: id(1),
+        intent: 0,
+        next: Offset::new(next),
+    })
 }
 
 fn shipped_change(next: u64) -> Option<StateChange> {
-    Some(StateChange::Shipped { stream_id: id(1), next: Offset::new(next) })
+    Some(StateChange::Shipped {
+        stream_id: id(1),
+        next: Offset::new(next),
+    })
 }
 
 #[test]
@@ -70,7 +88,10 @@ fn record_is_found_in_its_batch() {
                 len_bytes: 20,
             };
             assert_eq!(batch, expected, "{offset} of {batches} batches");
-            assert_eq!(live.is_boundary(id(1), Offset::new(offset)), Some(offset % 2 == 0));
+            assert_eq!(
+                live.is_boundary(id(1), Offset::new(offset)),
+                Some(offset % 2 == 0)
+            );
         }
         let end = Offset::new(batches * 2);
         assert_eq!(live.batch_at(id(1), end), None);
@@ -85,9 +106,15 @@ fn seal_range_is_limited_to_about_a_million_batches() {
     let most = u64::try_from(SEAL_BLOCKS_MAX).unwrap() * 128;
     let live = index_of(most + 200);
     let first = live.seal_range(id(1), u64::MAX).unwrap();
-    assert_eq!((first.base.get(), first.len_bytes * 2), (0, first.next.get() * 20));
+    assert_eq!(
+        (first.base.get(), first.len_bytes * 2),
+        (0, first.next.get() * 20)
+    );
     // The limit applies with the granularity of a block.
-    assert!((most - 128..=most).contains(&(first.next.get() / 2)), "{first:?}");
+    assert!(
+        (most - 128..=most).contains(&(first.next.get() / 2)),
+        "{first:?}"
+    );
     let fits = index_of(most - 128);
     let all = SealRange {
         base: Offset::START,
@@ -101,12 +128,25 @@ fn seal_range_is_limited_to_about_a_million_batches() {
 fn seal_range_has_whole_batches_and_at_least_one() {
     let mut live = index_of(300);
     let range = |base, next, len_bytes| {
-        Some(SealRange { base: Offset::new(base), next: Offset::new(next), len_bytes })
+        Some(SealRange {
+            base: Offset::new(base),
+            next: Offset::new(next),
+            len_bytes,
+        })
     };
-    for (bytes_max, batches) in
-        [(0, 1), (19, 1), (20, 1), (39, 1), (40, 2), (59, 2), (u64::MAX, 300)]
-    {
-        assert_eq!(live.seal_range(id(1), bytes_max), range(0, batches * 2, batches * 20));
+    for (bytes_max, batches) in [
+        (0, 1),
+        (19, 1),
+        (20, 1),
+        (39, 1),
+        (40, 2),
+        (59, 2),
+        (u64::MAX, 300),
+    ] {
+        assert_eq!(
+            live.seal_range(id(1), bytes_max),
+            range(0, batches * 2, batches * 20)
+        );
     }
     live.apply(&apply_result(301, vec![], sealed_change(598)));
     assert_eq!(live.seal_range(id(1), 1000), range(598, 600, 20));
@@ -118,10 +158,17 @@ fn seal_range_has_whole_batches_and_at_least_one() {
     };
     assert_eq!(live.unsealed(id(1)), Some(unsealed));
     live.apply(&apply_result(302, vec![], sealed_change(600)));
-    assert_eq!((live.seal_range(id(1), 1000), live.unsealed(id(1))), (None, None));
+    assert_eq!(
+        (live.seal_range(id(1), 1000), live.unsealed(id(1))),
+        (None, None)
+    );
     // Sealed batches are still live.
     assert_eq!((live.live_bytes(id(1)), live.len_bytes()), (6000, 6000));
-    live.apply(&apply_result(303, vec![written_batch(1, 0, 600, 1, 5)], None));
+    live.apply(&apply_result(
+        303,
+        vec![written_batch(1, 0, 600, 1, 5)],
+        None,
+    ));
     assert_eq!(live.seal_range(id(1), 0), range(600, 601, 5));
 }
 
@@ -133,9 +180,14 @@ fn shipped_and_deleted_batches_are_dropped() {
     live.apply(&apply_result(302, vec![], sealed_change(600)));
     let mut memory = live.memory_bytes();
     // A block of 128 batches, or 256 records, is dropped once none of them is live.
-    for (next, left, blocks) in
-        [(2, 299, 3), (254, 173, 3), (256, 172, 2), (258, 171, 2), (512, 44, 1), (598, 1, 1)]
-    {
+    for (next, left, blocks) in [
+        (2, 299, 3),
+        (254, 173, 3),
+        (256, 172, 2),
+        (258, 171, 2),
+        (512, 44, 1),
+        (598, 1, 1),
+    ] {
         live.apply(&apply_result(303, vec![], shipped_change(next)));
         assert_eq!(live.live_from(id(1)), Some(Offset::new(next)));
         assert_eq!(live.live_since_ms(id(1)), Some(1000 + next));
@@ -149,12 +201,25 @@ fn shipped_and_deleted_batches_are_dropped() {
     }
     assert_eq!(live.oldest_index(), Some(300));
     live.apply(&apply_result(304, vec![], shipped_change(600)));
-    assert_eq!((live.live_from(id(1)), live.live_bytes(id(1)), live.len_bytes()), (None, 0, 7));
+    assert_eq!(
+        (
+            live.live_from(id(1)),
+            live.live_bytes(id(1)),
+            live.len_bytes()
+        ),
+        (None, 0, 7)
+    );
     assert_eq!(live.live_since_ms(id(1)), None);
     let name = "two".parse().unwrap();
-    let deleted = Some(StateChange::StreamDeleted { stream_id: id(2), name });
+    let deleted = Some(StateChange::StreamDeleted {
+        stream_id: id(2),
+        name,
+    });
     live.apply(&apply_result(305, vec![], deleted));
-    assert_eq!((live.len_bytes(), live.memory_bytes(), live.oldest_index()), (0, 0, None));
+    assert_eq!(
+        (live.len_bytes(), live.memory_bytes(), live.oldest_index()),
+        (0, 0, None)
+    );
     assert_eq!(live, LiveIndex::default());
 }
 
@@ -175,17 +240,25 @@ fn append_uses_about_six_bytes_of_index() {
         live.apply(&apply_result(1_000_000 + index, batches, None));
     }
     let per_append = live.memory_bytes() / (400 * 50);
-    assert!(per_append <= 7, "{per_append} bytes for each append of a busy stream");
+    assert!(
+        per_append <= 7,
+        "{per_append} bytes for each append of a busy stream"
+    );
 
     let mut live = LiveIndex::default();
     for number in 0..20_000 {
         let (stream, base) = (number % 10 + 1, number / 10);
-        let written =
-            WrittenBatch { time_ms: number * 3, ..written_batch(stream, 0, base, 1, 1030) };
+        let written = WrittenBatch {
+            time_ms: number * 3,
+            ..written_batch(stream, 0, base, 1, 1030)
+        };
         live.apply(&apply_result(1_000_000 + number, vec![written], None));
     }
     let per_append = live.memory_bytes() / 20_000;
-    assert!(per_append <= 9, "{per_append} bytes for each append of slow streams");
+    assert!(
+        per_append <= 9,
+        "{per_append} bytes for each append of slow streams"
+    );
 }
 
 /// A reference index that stores the live batches uncompressed.
@@ -209,29 +282,56 @@ impl ReferenceIndex {
     fn seal(&mut self, stream: u64, random: u64) -> Option<StateChange> {
         let mut open = self.of(stream);
         open.retain(|batch| batch.base.get() >= self.sealed(stream));
-        let next = open.get(usize::try_from(random).unwrap() % open.len().max(1))?.next();
+        let next = open
+            .get(usize::try_from(random).unwrap() % open.len().max(1))?
+            .next();
         self.sealed.insert(stream, next.get());
-        Some(StateChange::Sealed { stream_id: id(stream), intent: 0, next })
+        Some(StateChange::Sealed {
+            stream_id: id(stream),
+            intent: 0,
+            next,
+        })
     }
 
     /// Commits everything that is sealed.
     fn ship(&mut self, stream: u64) -> StateChange {
         let next = Offset::new(self.sealed(stream));
-        self.batches.retain(|(id, batch)| *id != stream || batch.base >= next);
-        StateChange::Shipped { stream_id: id(stream), next }
+        self.batches
+            .retain(|(id, batch)| *id != stream || batch.base >= next);
+        StateChange::Shipped {
+            stream_id: id(stream),
+            next,
+        }
     }
 
     fn delete(&mut self, stream: u64) -> StateChange {
         self.batches.retain(|(id, _)| *id != stream);
         self.sealed.insert(stream, self.end(stream));
-        StateChange::StreamDeleted { stream_id: id(stream), name: "gone".parse().unwrap() }
+        StateChange::StreamDeleted {
+            stream_id: id(stream),
+            name: "gone".parse().unwrap(),
+        }
     }
 
     fn write(&mut self, stream: u64, batch: LiveBatch) -> WrittenBatch {
         self.ends.insert(stream, batch.next().get());
         self.batches.push((stream, batch));
-        let LiveBatch { base, record_count, op, time_ms, len_bytes, .. } = batch;
-        WrittenBatch { stream_id: id(stream), op, base, record_count, len_bytes, time_ms }
+        let LiveBatch {
+            base,
+            record_count,
+            op,
+            time_ms,
+            len_bytes,
+            ..
+        } = batch;
+        WrittenBatch {
+            stream_id: id(stream),
+            op,
+            base,
+            record_count,
+            len_bytes,
+            time_ms,
+        }
     }
 
     fn of(&self, stream: u64) -> Vec<LiveBatch> {
@@ -240,18 +340,31 @@ impl ReferenceIndex {
     }
 
     fn compare(&self, live: &LiveIndex, entropy: &SeededEntropy) {
-        let total: u64 = self.batches.iter().map(|(_, batch)| u64::from(batch.len_bytes)).sum();
+        let total: u64 = self
+            .batches
+            .iter()
+            .map(|(_, batch)| u64::from(batch.len_bytes))
+            .sum();
         assert_eq!(live.len_bytes(), total);
-        assert_eq!(live.oldest_index(), self.batches.iter().map(|(_, batch)| batch.index).min());
+        assert_eq!(
+            live.oldest_index(),
+            self.batches.iter().map(|(_, batch)| batch.index).min()
+        );
         for stream in 1..=STREAMS {
             let batches = self.of(stream);
             let bytes: u64 = batches.iter().map(|batch| u64::from(batch.len_bytes)).sum();
             assert_eq!(live.live_bytes(id(stream)), bytes);
-            assert_eq!(live.live_from(id(stream)), batches.first().map(|batch| batch.base));
+            assert_eq!(
+                live.live_from(id(stream)),
+                batches.first().map(|batch| batch.base)
+            );
             let offset = Offset::new(entropy.u64() % (self.end(stream) + 2));
             let found: Vec<_> = live.batches(id(stream), offset).collect();
-            let expected: Vec<_> =
-                batches.iter().copied().filter(|batch| batch.next() > offset).collect();
+            let expected: Vec<_> = batches
+                .iter()
+                .copied()
+                .filter(|batch| batch.next() > offset)
+                .collect();
             assert_eq!(found, expected, "from {offset}");
             let time_ms = entropy.u64() % 5000;
             let since = batches.iter().find(|batch| batch.time_ms >= time_ms);
@@ -263,12 +376,18 @@ impl ReferenceIndex {
     fn compare_unsealed(&self, live: &LiveIndex, stream: u64, bytes_max: u64) {
         let mut unsealed = self.of(stream);
         unsealed.retain(|batch| batch.base.get() >= self.sealed(stream));
-        let expected = unsealed.first().zip(unsealed.last()).map(|(first, last)| UnsealedTail {
-            base: first.base,
-            next: last.next(),
-            len_bytes: unsealed.iter().map(|batch| u64::from(batch.len_bytes)).sum(),
-            oldest_ms: first.time_ms,
-        });
+        let expected = unsealed
+            .first()
+            .zip(unsealed.last())
+            .map(|(first, last)| UnsealedTail {
+                base: first.base,
+                next: last.next(),
+                len_bytes: unsealed
+                    .iter()
+                    .map(|batch| u64::from(batch.len_bytes))
+                    .sum(),
+                oldest_ms: first.time_ms,
+            });
         assert_eq!(live.unsealed(id(stream)), expected);
         let mut range = None;
         let mut len_bytes = 0;
@@ -276,18 +395,30 @@ impl ReferenceIndex {
             len_bytes += u64::from(batch.len_bytes);
             if range.is_none() || len_bytes <= bytes_max {
                 let base = unsealed[0].base;
-                range = Some(SealRange { base, next: batch.next(), len_bytes });
+                range = Some(SealRange {
+                    base,
+                    next: batch.next(),
+                    len_bytes,
+                });
             } else {
                 break;
             }
         }
         assert_eq!(live.seal_range(id(stream), bytes_max), range);
-        if let Some(SealRange { base, next, len_bytes }) = range {
+        if let Some(SealRange {
+            base,
+            next,
+            len_bytes,
+        }) = range
+        {
             assert_eq!(live.range_bytes(id(stream), base..next), len_bytes);
             let batches = unsealed.iter().filter(|batch| batch.base < next).count() as u64;
             let batches_max = live.range_batches_max(id(stream), base..next);
             // The first and the last block may also hold batches outside the range.
-            assert!((batches..batches + 256).contains(&batches_max), "{batches_max}: {batches}");
+            assert!(
+                (batches..batches + 256).contains(&batches_max),
+                "{batches_max}: {batches}"
+            );
         }
     }
 }
@@ -324,7 +455,14 @@ fn index_matches_the_reference_index() {
                         let base = Offset::new(reference.end(stream));
                         let record_count = 1 + small(300);
                         let len_bytes = small(700);
-                        let batch = LiveBatch { base, record_count, index, op, time_ms, len_bytes };
+                        let batch = LiveBatch {
+                            base,
+                            record_count,
+                            index,
+                            op,
+                            time_ms,
+                            len_bytes,
+                        };
                         batches.push(reference.write(stream, batch));
                     }
                 }
@@ -336,5 +474,8 @@ fn index_matches_the_reference_index() {
         let memory_bytes: usize = live.streams.values().map(|item| item.memory_bytes()).sum();
         assert_eq!(live.memory_bytes(), memory_bytes);
     }
-    assert!(ships > 500 && deletes > 20 && longest > 500, "{ships} {deletes} {longest}");
+    assert!(
+        ships > 500 && deletes > 20 && longest > 500,
+        "{ships} {deletes} {longest}"
+    );
 }

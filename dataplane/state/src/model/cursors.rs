@@ -15,7 +15,10 @@ pub(crate) struct ModelCursors {
 
 impl ModelCursors {
     pub(super) fn value(&self, name: &str) -> String {
-        self.by_name.get(name).map(|cursor| cursor.value.clone()).unwrap_or_default()
+        self.by_name
+            .get(name)
+            .map(|cursor| cursor.value.clone())
+            .unwrap_or_default()
     }
 
     pub(super) fn apply_move(
@@ -28,8 +31,16 @@ impl ModelCursors {
             return Err(CursorRefusal::Invalid);
         }
         let mut values = vec![(&update.name, &update.next)];
-        values.extend(update.others.iter().map(|other| (&other.name, &other.value)));
-        for cursor in values.iter().filter_map(|(name, _)| self.by_name.get(*name)) {
+        values.extend(
+            update
+                .others
+                .iter()
+                .map(|other| (&other.name, &other.value)),
+        );
+        for cursor in values
+            .iter()
+            .filter_map(|(name, _)| self.by_name.get(*name))
+        {
             // After a recovery, the scheme and the trust domain do not count.
             let skipped = if cursor.epoch == epoch { 0 } else { 3 };
             let [owner, caller] =
@@ -46,7 +57,15 @@ impl ModelCursors {
         }
         for (name, value) in values {
             let (value, owner) = (value.clone(), update.identity.clone());
-            self.by_name.insert(name.clone(), Cursor { value, owner, time_ms, epoch });
+            self.by_name.insert(
+                name.clone(),
+                Cursor {
+                    value,
+                    owner,
+                    time_ms,
+                    epoch,
+                },
+            );
         }
         Ok(())
     }
@@ -62,7 +81,12 @@ impl ModelCursors {
                 return Err(ControlRefusal::NoCursor);
             }
             Change::Put(put) => {
-                let new = Cursor { value: String::new(), owner: String::new(), time_ms, epoch };
+                let new = Cursor {
+                    value: String::new(),
+                    owner: String::new(),
+                    time_ms,
+                    epoch,
+                };
                 let cursor = self.by_name.entry(put.name.clone()).or_insert(new);
                 cursor.time_ms = time_ms;
                 if let Some(value) = &put.value {
@@ -75,7 +99,8 @@ impl ModelCursors {
             }
             Change::Remove(parent) => {
                 let (before, shards) = (self.by_name.len(), format!("{parent}#"));
-                self.by_name.retain(|name, _| name != parent && !name.starts_with(&shards));
+                self.by_name
+                    .retain(|name, _| name != parent && !name.starts_with(&shards));
                 (before - self.by_name.len()) as u64
             }
             Change::AllowNew(_) => {

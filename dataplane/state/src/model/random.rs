@@ -112,7 +112,9 @@ struct TestCase {
 }
 
 fn histories() -> u64 {
-    let Some(text) = std::env::var_os("PYRAMID_HISTORIES") else { return HISTORIES };
+    let Some(text) = std::env::var_os("PYRAMID_HISTORIES") else {
+        return HISTORIES;
+    };
     let number = text.to_str().and_then(|text| text.parse().ok());
     number.expect("PYRAMID_HISTORIES is a number")
 }
@@ -130,14 +132,26 @@ fn state_matches_the_model() {
         }
     }
     // Print the counts even if the test passes. Standard error may be closed.
-    drop(writeln!(std::io::stderr(), "State and its model, {histories} histories: {counts:?}"));
+    drop(writeln!(
+        std::io::stderr(),
+        "State and its model, {histories} histories: {counts:?}"
+    ));
     for kind in OUTCOME_KINDS {
-        assert!(counts.contains_key(kind), "too little coverage: {kind} never occurred");
+        assert!(
+            counts.contains_key(kind),
+            "too little coverage: {kind} never occurred"
+        );
     }
     // `Overflow` needs counters at their maximum, which the unit tests cover.
-    let unknown: Vec<_> =
-        counts.keys().filter(|kind| !OUTCOME_KINDS.contains(&kind.as_str())).collect();
-    assert_eq!(unknown, Vec::<&String>::new(), "outcomes that KINDS does not name");
+    let unknown: Vec<_> = counts
+        .keys()
+        .filter(|kind| !OUTCOME_KINDS.contains(&kind.as_str()))
+        .collect();
+    assert_eq!(
+        unknown,
+        Vec::<&String>::new(),
+        "outcomes that KINDS does not name"
+    );
 }
 
 impl TestCase {
@@ -217,8 +231,17 @@ impl TestCase {
 
     fn next_stamp(&self) -> Stamp {
         let number = self.state.last_number(self.at.term) + 1;
-        let EntryGenerator { time_ms, running_ms, .. } = self.generator;
-        Stamp { term: self.at.term, number, time_ms, running_ms }
+        let EntryGenerator {
+            time_ms,
+            running_ms,
+            ..
+        } = self.generator;
+        Stamp {
+            term: self.at.term,
+            number,
+            time_ms,
+            running_ms,
+        }
     }
 
     fn apply(&mut self, entry: &Entry) {
@@ -230,7 +253,12 @@ impl TestCase {
             (None, Entry::Batch { .. }) => EntryResult::Appends(applied.outcomes.clone()),
             (None, _) => EntryResult::Nothing,
         };
-        assert_eq!(result, self.model.apply(self.at, entry), "{:?}: {entry:?}", self.at);
+        assert_eq!(
+            result,
+            self.model.apply(self.at, entry),
+            "{:?}: {entry:?}",
+            self.at
+        );
         assert_eq!(self.unrestored_state.apply(self.at, entry), applied);
         self.live.apply(&applied);
         self.count_outcomes(&applied);
@@ -240,7 +268,10 @@ impl TestCase {
     /// open seals are dropped, and the new log starts far after the old one.
     fn recover(&mut self) {
         self.count("step recovery");
-        self.at = LogId { term: self.at.term + 2, index: self.at.index + (1 << 32) };
+        self.at = LogId {
+            term: self.at.term + 2,
+            index: self.at.index + (1 << 32),
+        };
         let mut image = self.state.to_image();
         image.epoch += 1;
         image.applied_term = self.at.term - 1;
@@ -251,7 +282,10 @@ impl TestCase {
             stream.first_offset = stream.first_offset.min(stream.next_offset);
             stream.open_seals.clear();
             stream.producers.clear();
-            let safe = stored::SafeOffset { epoch: image.epoch, offset: stream.next_offset };
+            let safe = stored::SafeOffset {
+                epoch: image.epoch,
+                offset: stream.next_offset,
+            };
             stream.safe_offsets.push(safe);
         }
         self.state = State::from_image(image).unwrap();
@@ -259,7 +293,12 @@ impl TestCase {
         self.live = LiveIndex::default();
 
         self.model.epoch += 1;
-        for stream in self.model.streams.iter_mut().filter(|stream| stream.is_alive) {
+        for stream in self
+            .model
+            .streams
+            .iter_mut()
+            .filter(|stream| stream.is_alive)
+        {
             let next = stream.shipped();
             stream.batches.retain(|batch| batch.base < next);
             stream.seals.retain(|seal| seal.committed.is_some());
@@ -300,33 +339,56 @@ impl TestCase {
         let held = state.incarnation().map(Incarnation::to_bytes);
         let last = model.incarnations.last().cloned();
         assert_eq!(held, last.map(|last| (last.incarnation, last.before)));
-        let mut names: Vec<_> =
-            model.streams.iter().filter(|item| item.is_alive).map(|item| &item.name).collect();
+        let mut names: Vec<_> = model
+            .streams
+            .iter()
+            .filter(|item| item.is_alive)
+            .map(|item| &item.name)
+            .collect();
         names.sort();
-        let listed = state.streams_by_name("", None).map(|stream| stream.name.to_string());
+        let listed = state
+            .streams_by_name("", None)
+            .map(|stream| stream.name.to_string());
         assert!(listed.eq(names.into_iter().cloned()));
         let mut subscriptions = model.subscriptions.clone();
         subscriptions.sort_by(|a, b| a.name.cmp(&b.name));
-        assert!(state.subscriptions("").map(|item| &**item).eq(&subscriptions));
+        assert!(
+            state
+                .subscriptions("")
+                .map(|item| &**item)
+                .eq(&subscriptions)
+        );
         for stream in &model.streams {
             self.compare_stream(stream);
         }
         let idle: Vec<_> = model.idle_producers().into_iter().take(3).collect();
         assert_eq!(state.idle_producers(None, 3).producers, idle);
-        let mut deleting: Vec<_> =
-            state.all_deleting().map(|(id, item)| (id.get(), *item)).collect();
+        let mut deleting: Vec<_> = state
+            .all_deleting()
+            .map(|(id, item)| (id.get(), *item))
+            .collect();
         deleting.sort_by_key(|(id, _)| *id);
-        let mut expected: Vec<_> = model.streams.iter().filter_map(ModelStream::deleting).collect();
+        let mut expected: Vec<_> = model
+            .streams
+            .iter()
+            .filter_map(ModelStream::deleting)
+            .collect();
         expected.sort_by_key(|(id, _)| *id);
         assert_eq!(deleting, expected);
         let live = model.streams.iter().filter(|stream| stream.is_alive);
-        let live =
-            live.flat_map(|item| item.batches.iter().filter(|batch| batch.base >= item.shipped()));
+        let live = live.flat_map(|item| {
+            item.batches
+                .iter()
+                .filter(|batch| batch.base >= item.shipped())
+        });
         assert_eq!(
             self.live.len_bytes(),
             live.clone().map(|batch| u64::from(batch.len)).sum::<u64>()
         );
-        assert_eq!(self.live.oldest_index(), live.map(|batch| batch.index).min());
+        assert_eq!(
+            self.live.oldest_index(),
+            live.map(|batch| batch.index).min()
+        );
     }
 
     fn compare_stream(&self, model: &ModelStream) {
@@ -334,15 +396,24 @@ impl TestCase {
         assert!(self.state.is_id_used(id));
         let Some(stream) = self.state.stream(id) else {
             assert!(!model.is_alive);
-            assert_eq!((self.live.live_from(id), self.live.live_bytes(id)), (None, 0));
+            assert_eq!(
+                (self.live.live_from(id), self.live.live_bytes(id)),
+                (None, 0)
+            );
             return;
         };
         assert!(model.is_alive);
         let offset = Offset::new;
         assert_eq!(stream.name.as_str(), model.name);
         assert_eq!(stream.object, model.object);
-        assert_eq!((stream.closed, stream.revision), (model.is_closed(), 1 + model.close_toggles));
-        assert_eq!((stream.first, stream.next), (offset(model.first), offset(model.next())));
+        assert_eq!(
+            (stream.closed, stream.revision),
+            (model.is_closed(), 1 + model.close_toggles)
+        );
+        assert_eq!(
+            (stream.first, stream.next),
+            (offset(model.first), offset(model.next()))
+        );
         assert_eq!(stream.shipped, offset(model.shipped()));
         assert_eq!(stream.sealed(), offset(model.sealed()));
         assert_eq!(stream.last_time_ms, model.last_time_ms);
@@ -356,25 +427,35 @@ impl TestCase {
         let (marked, left): (Vec<_>, Vec<_>) =
             model.seals.iter().partition(|seal| seal.marked.is_some());
         // The first trim has its own range, and a second range has all later ones.
-        let (oldest, later): (Vec<_>, Vec<_>) =
-            marked.iter().copied().partition(|seal| seal.marked == marked[0].marked);
+        let (oldest, later): (Vec<_>, Vec<_>) = marked
+            .iter()
+            .copied()
+            .partition(|seal| seal.marked == marked[0].marked);
         let expected = [oldest, later].into_iter().filter_map(|seals| {
             let (first, last) = seals.first().zip(seals.last())?;
             Some((first.base..last.next, last.marked))
         });
         let actual = stream.garbage.iter();
-        let actual =
-            actual.map(|it| (it.base_offset..it.next_offset, Some((it.index, it.marked_ms))));
+        let actual = actual.map(|it| {
+            (
+                it.base_offset..it.next_offset,
+                Some((it.index, it.marked_ms)),
+            )
+        });
         assert!(actual.eq(expected));
         let (done, open): (Vec<_>, Vec<_>) =
             left.into_iter().partition(|seal| seal.committed.is_some());
-        let chunks =
-            stream.chunks.iter().map(|item| (item.base_offset, item.next_offset, item.intent));
+        let chunks = stream
+            .chunks
+            .iter()
+            .map(|item| (item.base_offset, item.next_offset, item.intent));
         assert!(chunks.eq(done.iter().map(|seal| (seal.base, seal.next, seal.intent))));
         let sealed = stream.chunks.iter().map(|item| item.sealed_running_ms);
         assert!(sealed.eq(done.iter().map(|seal| seal.sealed_ms)));
-        let seals =
-            stream.open_seals.iter().map(|item| (item.base_offset, item.next_offset, item.intent));
+        let seals = stream
+            .open_seals
+            .iter()
+            .map(|item| (item.base_offset, item.next_offset, item.intent));
         assert!(seals.eq(open.iter().map(|seal| (seal.base, seal.next, seal.intent))));
         compare_producers(&stream.producers, model);
         cursors::compare(&stream.cursors, model);
@@ -382,26 +463,41 @@ impl TestCase {
     }
 
     fn compare_live(&self, id: StreamId, model: &ModelStream) {
-        let live: Vec<_> =
-            model.batches.iter().filter(|batch| batch.base >= model.shipped()).collect();
+        let live: Vec<_> = model
+            .batches
+            .iter()
+            .filter(|batch| batch.base >= model.shipped())
+            .collect();
         let actual: Vec<_> = self.live.batches(id, Offset::START).collect();
         assert_eq!(actual.len(), live.len());
         for (actual, batch) in actual.iter().zip(&live) {
             let actual_position = (actual.index, actual.op, actual.time_ms, actual.len_bytes);
-            assert_eq!(actual_position, (batch.index, batch.op, batch.time_ms, batch.len));
+            assert_eq!(
+                actual_position,
+                (batch.index, batch.op, batch.time_ms, batch.len)
+            );
             assert_eq!(
                 (actual.base.get(), u64::from(actual.record_count)),
                 (batch.base, batch.count)
             );
         }
-        let unsealed: Vec<_> = live.iter().filter(|batch| batch.base >= model.sealed()).collect();
+        let unsealed: Vec<_> = live
+            .iter()
+            .filter(|batch| batch.base >= model.sealed())
+            .collect();
         let actual = self.live.unsealed(id);
         assert_eq!(actual.is_some(), !unsealed.is_empty());
         if let Some(actual) = actual {
-            assert_eq!((actual.base.get(), actual.next.get()), (model.sealed(), model.next()));
+            assert_eq!(
+                (actual.base.get(), actual.next.get()),
+                (model.sealed(), model.next())
+            );
             assert_eq!(
                 actual.len_bytes,
-                unsealed.iter().map(|batch| u64::from(batch.len)).sum::<u64>()
+                unsealed
+                    .iter()
+                    .map(|batch| u64::from(batch.len))
+                    .sum::<u64>()
             );
             assert_eq!(actual.oldest_ms, unsealed[0].time_ms);
         }
@@ -412,13 +508,24 @@ fn compare_producers(producers: &Producers, model: &ModelStream) {
     assert_eq!(producers.len(), model.producers.len());
     for producer in &model.producers {
         let held = producers.by_id(producer.id).unwrap();
-        assert_eq!((&held.identity, &held.name), (&producer.owner.0, &producer.owner.1));
-        assert_eq!((held.epoch, held.last_used_ms), (producer.epoch, producer.used_ms));
+        assert_eq!(
+            (&held.identity, &held.name),
+            (&producer.owner.0, &producer.owner.1)
+        );
+        assert_eq!(
+            (held.epoch, held.last_used_ms),
+            (producer.epoch, producer.used_ms)
+        );
         assert_eq!(held.next_sequence, model.next_sequence(producer));
         assert_eq!(held.batches.len(), model.written_by(producer).len().min(16));
     }
     assert_eq!(producers.tombstones.len(), model.removed.len());
-    assert!(model.removed.iter().all(|(identity, name)| producers.was_removed(identity, name)));
+    assert!(
+        model
+            .removed
+            .iter()
+            .all(|(identity, name)| producers.was_removed(identity, name))
+    );
 }
 
 /// Returns the variant name of an outcome, including its nested refusal or option.
@@ -426,7 +533,11 @@ fn kind(shown: &str) -> String {
     let nested = shown.starts_with("Refused(") || shown.starts_with("Duplicate(");
     let mut parts = shown.split(['(', ' ', ')']);
     let first = parts.next().unwrap();
-    if nested { format!("{first}({}", parts.next().unwrap()) } else { first.into() }
+    if nested {
+        format!("{first}({}", parts.next().unwrap())
+    } else {
+        first.into()
+    }
 }
 
 // The entry generator mostly produces what a correct appender and shipper would, plus all kinds of
@@ -445,18 +556,31 @@ pub(super) struct EntryGenerator {
 
 impl EntryGenerator {
     pub(super) fn new(entropy: SeededEntropy, is_fault_free: bool) -> Self {
-        Self { entropy, time_ms: 1_700_000_000_000, running_ms: 0, is_fault_free }
+        Self {
+            entropy,
+            time_ms: 1_700_000_000_000,
+            running_ms: 0,
+            is_fault_free,
+        }
     }
 
     /// Returns commands that bootstrap the cluster and create a shippable stream with a producer.
     pub(super) fn start() -> impl Iterator<Item = Command> {
-        let found = Command::Bootstrap(stored::Bootstrap { cluster_id: vec![7; 16].into() });
+        let found = Command::Bootstrap(stored::Bootstrap {
+            cluster_id: vec![7; 16].into(),
+        });
         let key = Command::StreamKeyStored(stored::StreamKeyStored {
             stream_id: 1,
             r: 1,
             key_generation: 1,
         });
-        [found, create("a", 1, 1), key, init(1, "p0".into(), 1, None, false)].into_iter()
+        [
+            found,
+            create("a", 1, 1),
+            key,
+            init(1, "p0".into(), 1, None, false),
+        ]
+        .into_iter()
     }
 
     /// Returns the same commands, plus 1,023 more producers to reach the limit.
@@ -480,7 +604,10 @@ impl EntryGenerator {
             create("b", 2, 1),
             Command::DeleteStream(stored::DeleteStream { stream_id: 2 }),
             // Create a stream whose key is wrapped by an older KEK.
-            Command::UseKek(stored::UseKek { kek_id: "k0".into(), ..Default::default() }),
+            Command::UseKek(stored::UseKek {
+                kek_id: "k0".into(),
+                ..Default::default()
+            }),
             create("c", 3, 1),
         ]
         .into_iter()
@@ -521,16 +648,39 @@ impl EntryGenerator {
         };
         self.running_ms += passed_ms;
         // The wall clock may jump.
-        self.time_ms += if self.one_in(40) { 1_000 * DAY_MS } else { passed_ms };
+        self.time_ms += if self.one_in(40) {
+            1_000 * DAY_MS
+        } else {
+            passed_ms
+        };
         let behind_ms = if self.one_in(10) { 700 } else { 0 };
-        let (time_ms, running_ms) =
-            (self.time_ms - behind_ms, self.running_ms.saturating_sub(behind_ms));
-        let stamp = Stamp { time_ms, running_ms, ..right };
+        let (time_ms, running_ms) = (
+            self.time_ms - behind_ms,
+            self.running_ms.saturating_sub(behind_ms),
+        );
+        let stamp = Stamp {
+            time_ms,
+            running_ms,
+            ..right
+        };
         match self.random_below(30) {
-            0 => Stamp { number: right.number + 1 + self.random_below(3), ..stamp },
-            1 => Stamp { number: right.number - 1, ..stamp },
-            2 => Stamp { term: right.term - 1, ..stamp },
-            3 => Stamp { term: right.term + 1, number: 1, ..stamp },
+            0 => Stamp {
+                number: right.number + 1 + self.random_below(3),
+                ..stamp
+            },
+            1 => Stamp {
+                number: right.number - 1,
+                ..stamp
+            },
+            2 => Stamp {
+                term: right.term - 1,
+                ..stamp
+            },
+            3 => Stamp {
+                term: right.term + 1,
+                number: 1,
+                ..stamp
+            },
             _ => stamp,
         }
     }
@@ -540,21 +690,40 @@ impl EntryGenerator {
             let mut data_pos = 0;
             let ops: Vec<Op> = (0..1 + self.random_below(5))
                 .map(|_| {
-                    let op = Op { data_pos, ..self.op(model) };
+                    let op = Op {
+                        data_pos,
+                        ..self.op(model)
+                    };
                     data_pos += op.records_len;
                     op
                 })
                 .collect();
             let data = Bytes::from(vec![0; usize::try_from(data_pos).unwrap()]);
-            Entry::Batch { stamp, ops, cursors: Vec::new(), data }
+            Entry::Batch {
+                stamp,
+                ops,
+                cursors: Vec::new(),
+                data,
+            }
         } else {
-            Entry::Control { stamp, command: self.command(model) }
+            Entry::Control {
+                stamp,
+                command: self.command(model),
+            }
         }
     }
 
     fn stream<'a>(&self, model: &'a StateModel) -> Option<&'a ModelStream> {
-        let is_alive: Vec<_> = model.streams.iter().filter(|stream| stream.is_alive).collect();
-        if self.one_in(15) { self.pick(&model.streams) } else { self.pick(&is_alive).copied() }
+        let is_alive: Vec<_> = model
+            .streams
+            .iter()
+            .filter(|stream| stream.is_alive)
+            .collect();
+        if self.one_in(15) {
+            self.pick(&model.streams)
+        } else {
+            self.pick(&is_alive).copied()
+        }
     }
 
     fn op(&self, model: &StateModel) -> Op {
@@ -571,7 +740,9 @@ impl EntryGenerator {
             records_len: record_count * u32::try_from(1 + self.random_below(50)).unwrap(),
             frame: None,
         };
-        let Some(stream) = self.stream(model) else { return op };
+        let Some(stream) = self.stream(model) else {
+            return op;
+        };
         op.stream_id = StreamId::new(stream.id).unwrap();
         let stale = u32::from(self.one_in(15));
         op.stream_revision = (1 + stream.close_toggles).saturating_sub(stale);
@@ -622,8 +793,14 @@ impl EntryGenerator {
     }
 
     fn command(&self, model: &StateModel) -> Command {
-        let Some(stream) = self.stream(model) else { return self.cluster_command(model) };
-        let stream_id = if self.one_in(30) { 1 + self.random_below(1000) } else { stream.id };
+        let Some(stream) = self.stream(model) else {
+            return self.cluster_command(model);
+        };
+        let stream_id = if self.one_in(30) {
+            1 + self.random_below(1000)
+        } else {
+            stream.id
+        };
         match self.random_below(100) {
             0..=19 => self.cluster_command(model),
             20..=23 => {
@@ -654,24 +831,37 @@ impl EntryGenerator {
             26..=33 => {
                 let closed = self.one_in(3) && !self.is_fault_free;
                 let for_good = self.one_in(3);
-                Command::SetClosed(stored::SetClosed { stream_id, closed, for_good })
+                Command::SetClosed(stored::SetClosed {
+                    stream_id,
+                    closed,
+                    for_good,
+                })
             }
             34..=38 => {
                 let first_offset = self.random_below(stream.next() + 2);
-                Command::Trim(stored::Trim { stream_id, first_offset })
+                Command::Trim(stored::Trim {
+                    stream_id,
+                    first_offset,
+                })
             }
             39..=42 => Command::Retain(stored::Retain { stream_id }),
             43..=56 => Command::Seal(self.seal(stream, stream_id)),
             57..=78 => Command::ChunkCommitted(self.commit(stream, stream_id)),
             79 | 80 => {
-                let stream_id = self.pick(&model.streams).map_or(stream_id, |stream| stream.id);
+                let stream_id = self
+                    .pick(&model.streams)
+                    .map_or(stream_id, |stream| stream.id);
                 Command::StreamObjectsDeleted(stored::StreamObjectsDeleted { stream_id })
             }
             81..=83 => self.key_command(stream, stream_id),
             84..=86 => {
                 let r = self.random_below(100);
                 let key_generation = self.key_generation(stream);
-                Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, key_generation })
+                Command::StreamKeyStored(stored::StreamKeyStored {
+                    stream_id,
+                    r,
+                    key_generation,
+                })
             }
             87..=89 if !self.is_fault_free => self.remove_producers(model),
             _ => self.init_producer(model, stream, stream_id),
@@ -680,7 +870,9 @@ impl EntryGenerator {
 
     fn init_producer(&self, model: &StateModel, stream: &ModelStream, stream_id: u64) -> Command {
         // Resume with the id of any producer, as it was in any epoch.
-        let any_id = self.pick(&stream.producers).map_or(1, |producer| producer.id);
+        let any_id = self
+            .pick(&stream.producers)
+            .map_or(1, |producer| producer.id);
         let epoch = u32::try_from(self.random_below(u64::from(model.epoch) + 1)).unwrap();
         let resume = self.one_in(4).then(|| id_in_epoch(epoch, any_id));
         let names = if self.is_fault_free { 1 } else { 4 };
@@ -691,12 +883,24 @@ impl EntryGenerator {
 
     /// Returns a removal of up to one producer of each stream, which may be deleted.
     fn remove_producers(&self, model: &StateModel) -> Command {
-        let producers = model.streams.iter().filter(|_| !self.one_in(3)).map(|stream| {
-            let id = self.pick(&stream.producers).map_or(1, |producer| producer.id);
-            stored::ProducerRef { stream_id: stream.id, id }
-        });
+        let producers = model
+            .streams
+            .iter()
+            .filter(|_| !self.one_in(3))
+            .map(|stream| {
+                let id = self
+                    .pick(&stream.producers)
+                    .map_or(1, |producer| producer.id);
+                stored::ProducerRef {
+                    stream_id: stream.id,
+                    id,
+                }
+            });
         let (producers, only_idle) = (producers.collect(), self.one_in(2));
-        Command::RemoveProducers(stored::RemoveProducers { producers, only_idle })
+        Command::RemoveProducers(stored::RemoveProducers {
+            producers,
+            only_idle,
+        })
     }
 
     fn kek(&self) -> String {
@@ -711,7 +915,10 @@ impl EntryGenerator {
     /// Returns a KEK rotation command for one stream or for the cluster.
     fn key_command(&self, stream: &ModelStream, stream_id: u64) -> Command {
         match self.random_below(4) {
-            0 => Command::UseKek(stored::UseKek { kek_id: self.kek(), ..Default::default() }),
+            0 => Command::UseKek(stored::UseKek {
+                kek_id: self.kek(),
+                ..Default::default()
+            }),
             1 => Command::KeyObjectDeleted(stored::KeyObjectDeleted {
                 stream_id,
                 key_generation: self.key_generation(stream),
@@ -720,7 +927,10 @@ impl EntryGenerator {
                 let wrapped = vec![4; 40 + 32 * self.key_generation(stream) as usize].into();
                 Command::RotateStreamKey(stored::RotateStreamKey {
                     stream_id,
-                    wrapped_key: Some(stored::WrappedKey { kek_id: self.kek(), wrapped }),
+                    wrapped_key: Some(stored::WrappedKey {
+                        kek_id: self.kek(),
+                        wrapped,
+                    }),
                 })
             }
         }
@@ -763,9 +973,9 @@ impl EntryGenerator {
                     streams: (1..=40).filter(|_| self.one_in(2)).map(uncertain).collect(),
                 })
             }
-            _ if model.is_drained || self.one_in(60) => {
-                Command::SetDrained(stored::SetDrained { drained: !model.is_drained })
-            }
+            _ if model.is_drained || self.one_in(60) => Command::SetDrained(stored::SetDrained {
+                drained: !model.is_drained,
+            }),
             18 => Command::SetTime(stored::SetTime {}),
             19 => {
                 let index = self.random_below(400);
@@ -777,8 +987,14 @@ impl EntryGenerator {
                 incarnation(drawn(), before, self.one_in(8))
             }
             _ => {
-                let byte = if self.one_in(3) && model.is_bootstrapped { 8 } else { 7 };
-                Command::Bootstrap(stored::Bootstrap { cluster_id: vec![byte; 16].into() })
+                let byte = if self.one_in(3) && model.is_bootstrapped {
+                    8
+                } else {
+                    7
+                };
+                Command::Bootstrap(stored::Bootstrap {
+                    cluster_id: vec![byte; 16].into(),
+                })
             }
         }
     }
@@ -793,18 +1009,28 @@ impl EntryGenerator {
             retry_token: self.random_below(2).to_string(),
             ..stored::Subscription::default()
         };
-        let present = model.subscriptions.iter().find(|it| it.name == subscription.name);
+        let present = model
+            .subscriptions
+            .iter()
+            .find(|it| it.name == subscription.name);
         let expected = self.one_in(3).then(|| match self.one_in(3) {
             true => self.object(),
             false => present.and_then(|it| it.object.clone()).unwrap_or_default(),
         });
         let subscription = Some(subscription);
-        Command::PutSubscription(stored::PutSubscription { subscription, expected })
+        Command::PutSubscription(stored::PutSubscription {
+            subscription,
+            expected,
+        })
     }
 
     fn object(&self) -> stored::ObjectRef {
         let uid = format!("uid{}", self.random_below(3) / 2);
-        stored::ObjectRef { uid, generation: self.random_below(5), ..Default::default() }
+        stored::ObjectRef {
+            uid,
+            generation: self.random_below(5),
+            ..Default::default()
+        }
     }
 
     /// Returns a seal that ends at a batch boundary or beyond the stream, as the proposer
@@ -821,24 +1047,41 @@ impl EntryGenerator {
         if self.one_in(10) {
             next_offset = stream.next() + 1;
         }
-        let base_offset = if self.one_in(8) { self.random_near(sealed) } else { sealed };
-        stored::Seal { stream_id, base_offset, next_offset }
+        let base_offset = if self.one_in(8) {
+            self.random_near(sealed)
+        } else {
+            sealed
+        };
+        stored::Seal {
+            stream_id,
+            base_offset,
+            next_offset,
+        }
     }
 
     fn commit(&self, stream: &ModelStream, stream_id: u64) -> stored::ChunkCommitted {
-        let open: Vec<_> = stream.seals.iter().filter(|seal| seal.committed.is_none()).collect();
+        let open: Vec<_> = stream
+            .seals
+            .iter()
+            .filter(|seal| seal.committed.is_none())
+            .collect();
         let seal = match self.random_below(6) {
             0 => self.pick(&stream.seals),
             1 => open.last().copied(),
             _ => open.first().copied(),
         };
-        let (mut base, mut next, intent) =
-            seal.map_or((0, 1, self.random_below(20)), |seal| (seal.base, seal.next, seal.intent));
+        let (mut base, mut next, intent) = seal.map_or((0, 1, self.random_below(20)), |seal| {
+            (seal.base, seal.next, seal.intent)
+        });
         if self.one_in(12) {
             (base, next) = (self.random_near(base), self.random_near(next));
         }
         let other = vec![u8::try_from(self.random_below(200)).unwrap(); 32];
-        let digest_before = if self.one_in(10) { other.clone() } else { stream.digest() };
+        let digest_before = if self.one_in(10) {
+            other.clone()
+        } else {
+            stream.digest()
+        };
         stored::ChunkCommitted {
             stream_id,
             intent,
@@ -863,12 +1106,19 @@ impl EntryGenerator {
 
 fn create(name: &str, stream_id: u64, generation: u64) -> Command {
     Command::CreateStream(stored::CreateStream {
-        object: Some(stored::ObjectRef { uid: "uid0".into(), generation, ..Default::default() }),
+        object: Some(stored::ObjectRef {
+            uid: "uid0".into(),
+            generation,
+            ..Default::default()
+        }),
         name: name.into(),
         stream_id,
         settings: None,
         permissions: None,
-        wrapped_key: Some(stored::WrappedKey { kek_id: "k".into(), wrapped: vec![3; 40].into() }),
+        wrapped_key: Some(stored::WrappedKey {
+            kek_id: "k".into(),
+            wrapped: vec![3; 40].into(),
+        }),
     })
 }
 
@@ -892,7 +1142,11 @@ fn incarnation(current: u8, before: Option<u8>, force: bool) -> Command {
     let bytes = |byte: u8| Bytes::from(vec![byte; 16]);
     let before = before.map_or_else(Bytes::new, bytes);
     let incarnation = bytes(current);
-    Command::SetIncarnation(stored::SetIncarnation { incarnation, before, force })
+    Command::SetIncarnation(stored::SetIncarnation {
+        incarnation,
+        before,
+        force,
+    })
 }
 
 fn init(

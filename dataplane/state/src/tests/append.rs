@@ -12,13 +12,21 @@ use crate::{
 };
 
 fn append_position(first: u64, next: u64, epoch: u32, time_ms: u64) -> AppendPosition {
-    AppendPosition { first: Offset::new(first), next: Offset::new(next), epoch, time_ms }
+    AppendPosition {
+        first: Offset::new(first),
+        next: Offset::new(next),
+        epoch,
+        time_ms,
+    }
 }
 
 #[test]
 fn offsets_are_contiguous_and_batches_are_reported() {
     let mut log = TestLog::with_orders(0);
-    assert!(matches!(log.command(create("second", 12)), ControlOutcome::Created));
+    assert!(matches!(
+        log.command(create("second", 12)),
+        ControlOutcome::Created
+    ));
     log.time_ms += 5;
     let at = log.next_id();
     let applied = log.batch(&[op(ORDERS, 3), op(12, 1), op(99, 1), op(ORDERS, 2)]);
@@ -42,11 +50,21 @@ fn offsets_are_contiguous_and_batches_are_reported() {
     };
     assert_eq!(
         applied.written,
-        [written(ORDERS, 0, 0, 3), written(12, 1, 0, 1), written(ORDERS, 3, 3, 2)]
+        [
+            written(ORDERS, 0, 0, 3),
+            written(12, 1, 0, 1),
+            written(ORDERS, 3, 3, 2)
+        ]
     );
-    let grown = |stream, next| StreamEndUpdate { stream_id: id(stream), next: Offset::new(next) };
+    let grown = |stream, next| StreamEndUpdate {
+        stream_id: id(stream),
+        next: Offset::new(next),
+    };
     assert_eq!(applied.grown, [grown(ORDERS, 5), grown(12, 1)]);
-    assert_eq!((applied.at, applied.voided, applied.control), (at, false, None));
+    assert_eq!(
+        (applied.at, applied.voided, applied.control),
+        (at, false, None)
+    );
     assert_eq!(log.offsets(ORDERS), (0, 0, 5));
     assert_eq!(log.orders().last_time_ms, time_ms);
 }
@@ -54,7 +72,10 @@ fn offsets_are_contiguous_and_batches_are_reported() {
 #[test]
 fn append_to_deleted_or_unknown_stream_is_refused() {
     let mut log = TestLog::with_orders(1);
-    assert_eq!(log.assert_not_written(op(12, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
+    assert_eq!(
+        log.assert_not_written(op(12, 1)),
+        AppendOutcome::Refused(AppendRefusal::NoStream)
+    );
     log.command(delete(ORDERS));
     log.command(create("orders", 12));
     assert_eq!(
@@ -71,7 +92,9 @@ fn append_is_written_only_at_the_expected_offset() {
         let outcome = log.assert_not_written(with_expectation(op(ORDERS, 1), 0, wrong));
         assert_eq!(
             outcome,
-            AppendOutcome::Refused(AppendRefusal::WrongOffset { next: Offset::new(3) })
+            AppendOutcome::Refused(AppendRefusal::WrongOffset {
+                next: Offset::new(3)
+            })
         );
     }
     assert_eq!(log.appended(with_expectation(op(ORDERS, 2), 0, 3)), 3);
@@ -84,8 +107,14 @@ fn log_with_two_recoveries(next: u64) -> TestLog {
     log = log.recovered(|image| {
         image.epoch = 4;
         image.streams[0].safe_offsets = vec![
-            stored::SafeOffset { epoch: 2, offset: 3 },
-            stored::SafeOffset { epoch: 4, offset: 2 },
+            stored::SafeOffset {
+                epoch: 2,
+                offset: 3,
+            },
+            stored::SafeOffset {
+                epoch: 4,
+                offset: 2,
+            },
         ];
     });
     while log.offsets(ORDERS).2 < next {
@@ -96,30 +125,68 @@ fn log_with_two_recoveries(next: u64) -> TestLog {
 
 #[test]
 fn old_epoch_expectation_is_valid_up_to_safe_offset() {
-    let changed =
-        |safe| AppendOutcome::Refused(AppendRefusal::EpochChanged { safe: Offset::new(safe) });
-    let wrong =
-        |next| AppendOutcome::Refused(AppendRefusal::WrongOffset { next: Offset::new(next) });
+    let changed = |safe| {
+        AppendOutcome::Refused(AppendRefusal::EpochChanged {
+            safe: Offset::new(safe),
+        })
+    };
+    let wrong = |next| {
+        AppendOutcome::Refused(AppendRefusal::WrongOffset {
+            next: Offset::new(next),
+        })
+    };
     for epoch in [0, 1, 2, 3] {
         let mut log = log_with_two_recoveries(2);
-        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 3)), changed(2));
-        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 1)), wrong(2));
-        assert_eq!(log.appended(with_expectation(op(ORDERS, 1), epoch, 2)), 2, "epoch {epoch}");
-        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 3)), changed(2));
-        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 2)), wrong(3));
+        assert_eq!(
+            log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 3)),
+            changed(2)
+        );
+        assert_eq!(
+            log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 1)),
+            wrong(2)
+        );
+        assert_eq!(
+            log.appended(with_expectation(op(ORDERS, 1), epoch, 2)),
+            2,
+            "epoch {epoch}"
+        );
+        assert_eq!(
+            log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 3)),
+            changed(2)
+        );
+        assert_eq!(
+            log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 2)),
+            wrong(3)
+        );
     }
     let mut log = log_with_two_recoveries(3);
-    assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), 4, 2)), wrong(3));
+    assert_eq!(
+        log.assert_not_written(with_expectation(op(ORDERS, 1), 4, 2)),
+        wrong(3)
+    );
     let epoch = log.append(with_expectation(op(ORDERS, 1), 4, 3));
-    assert_eq!(epoch, AppendOutcome::Appended(append_position(3, 4, 4, START_MS)));
+    assert_eq!(
+        epoch,
+        AppendOutcome::Appended(append_position(3, 4, 4, START_MS))
+    );
 }
 
 #[test]
 fn only_safe_offsets_of_later_epochs_apply() {
     let log = log_with_two_recoveries(2);
     let stream = log.orders();
-    for (epoch, safe) in [(0, Some(2)), (1, Some(2)), (3, Some(2)), (4, None), (5, None)] {
-        assert_eq!(stream.safe_since(epoch), safe.map(Offset::new), "epoch {epoch}");
+    for (epoch, safe) in [
+        (0, Some(2)),
+        (1, Some(2)),
+        (3, Some(2)),
+        (4, None),
+        (5, None),
+    ] {
+        assert_eq!(
+            stream.safe_since(epoch),
+            safe.map(Offset::new),
+            "epoch {epoch}"
+        );
     }
 }
 
@@ -129,7 +196,10 @@ fn expectation_from_later_epoch_is_refused() {
     let outcome = log.assert_not_written(with_expectation(op(ORDERS, 1), 5, 2));
     assert_eq!(
         outcome,
-        AppendOutcome::Refused(AppendRefusal::EpochAhead { epoch: 4, expected: 5 })
+        AppendOutcome::Refused(AppendRefusal::EpochAhead {
+            epoch: 4,
+            expected: 5
+        })
     );
 }
 
@@ -137,7 +207,10 @@ fn expectation_from_later_epoch_is_refused() {
 fn closed_stream_refuses_appends_until_reopened() {
     let mut log = TestLog::with_orders(1);
     log.command(set_closed(ORDERS, true));
-    let of_revision = |stream_revision| Op { stream_revision, ..op(ORDERS, 1) };
+    let of_revision = |stream_revision| Op {
+        stream_revision,
+        ..op(ORDERS, 1)
+    };
     let stale = |revision| AppendOutcome::Refused(AppendRefusal::StaleRevision { revision });
     assert_eq!(log.assert_not_written(of_revision(1)), stale(2));
     assert_eq!(
@@ -168,21 +241,39 @@ fn checks_run_in_the_documented_order() {
     let stale = AppendOutcome::Refused(AppendRefusal::StaleRevision { revision: 2 });
     assert_eq!(log.assert_not_written(wrong), stale);
     // The closed flag is checked before the producer and the expectation.
-    let wrong = Op { stream_revision: 2, ..wrong };
-    assert_eq!(log.assert_not_written(wrong), AppendOutcome::Refused(AppendRefusal::Closed));
+    let wrong = Op {
+        stream_revision: 2,
+        ..wrong
+    };
+    assert_eq!(
+        log.assert_not_written(wrong),
+        AppendOutcome::Refused(AppendRefusal::Closed)
+    );
     // The producer is checked before the expectation.
     log.command(set_closed(ORDERS, false));
-    let wrong = Op { stream_revision: 3, ..wrong };
+    let wrong = Op {
+        stream_revision: 3,
+        ..wrong
+    };
     assert_eq!(
         log.assert_not_written(wrong),
         AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 1 })
     );
-    let wrong = Op { stream_revision: 3, ..with_expectation(from(wrong, 1, 2), 9, 0) };
+    let wrong = Op {
+        stream_revision: 3,
+        ..with_expectation(from(wrong, 1, 2), 9, 0)
+    };
     assert_eq!(
         log.assert_not_written(wrong),
-        AppendOutcome::Refused(AppendRefusal::EpochAhead { epoch: 0, expected: 9 })
+        AppendOutcome::Refused(AppendRefusal::EpochAhead {
+            epoch: 0,
+            expected: 9
+        })
     );
-    let right = Op { expectation: None, ..wrong };
+    let right = Op {
+        expectation: None,
+        ..wrong
+    };
     assert_eq!(log.appended(right), 7);
 }
 
@@ -215,8 +306,14 @@ fn assert_voided(log: &TestLog, stamp: Stamp) {
     let mut voided = log.clone();
     let applied = voided.apply(&batch(stamp));
     assert!(applied.voided, "{stamp:?} was accepted");
-    assert_eq!(applied.outcomes, [AppendOutcome::Refused(AppendRefusal::Voided); 2]);
-    assert_eq!((applied.written, applied.grown, applied.change), (vec![], vec![], None));
+    assert_eq!(
+        applied.outcomes,
+        [AppendOutcome::Refused(AppendRefusal::Voided); 2]
+    );
+    assert_eq!(
+        (applied.written, applied.grown, applied.change),
+        (vec![], vec![], None)
+    );
     let mut blank = log.clone();
     blank.apply(&Entry::Blank);
     assert_eq!(voided, blank, "{stamp:?} had an effect");
@@ -225,7 +322,10 @@ fn assert_voided(log: &TestLog, stamp: Stamp) {
     let command = create("other", 12);
     let applied = voided.apply(&Entry::Control { stamp, command });
     assert!(applied.voided);
-    assert_eq!(applied.control, Some(ControlOutcome::Refused(ControlRefusal::Voided)));
+    assert_eq!(
+        applied.control,
+        Some(ControlOutcome::Refused(ControlRefusal::Voided))
+    );
     assert_eq!(applied.change, None);
     assert_eq!(voided, blank, "{stamp:?} had an effect");
 }
@@ -235,10 +335,21 @@ fn entry_after_a_dropped_one_is_voided() {
     let mut log = TestLog::with_orders(1);
     let next = log.next_stamp();
     for number in [0, 1, next.number - 1, next.number + 1, u64::MAX] {
-        assert_voided(&log, Stamp { number, time_ms: u64::MAX, running_ms: u64::MAX, ..next });
+        assert_voided(
+            &log,
+            Stamp {
+                number,
+                time_ms: u64::MAX,
+                running_ms: u64::MAX,
+                ..next
+            },
+        );
     }
     // The appender resumes from the number in State, which closes the gap.
-    log.apply(&batch(Stamp { number: next.number + 1, ..next }));
+    log.apply(&batch(Stamp {
+        number: next.number + 1,
+        ..next
+    }));
     assert!(!log.apply(&batch(next)).voided);
     assert_eq!(log.offsets(ORDERS).2, 2);
 }
@@ -248,10 +359,24 @@ fn entry_stamped_with_another_term_is_voided() {
     let mut log = TestLog::with_orders(1);
     log.term = 3;
     for (term, number) in [(1, 4), (2, 1), (2, 4), (4, 1)] {
-        assert_voided(&log, Stamp { term, number, time_ms: START_MS, running_ms: 0 });
+        assert_voided(
+            &log,
+            Stamp {
+                term,
+                number,
+                time_ms: START_MS,
+                running_ms: 0,
+            },
+        );
     }
     assert!(
-        !log.apply(&batch(Stamp { term: 3, number: 1, time_ms: START_MS, running_ms: 0 })).voided
+        !log.apply(&batch(Stamp {
+            term: 3,
+            number: 1,
+            time_ms: START_MS,
+            running_ms: 0
+        }))
+        .voided
     );
 }
 
@@ -262,14 +387,34 @@ fn entry_numbers_restart_in_a_new_term() {
     log.term = 2;
     assert_eq!(log.state.last_number(2), 0);
     for number in [0, 2, 4] {
-        assert_voided(&log, Stamp { term: 2, number, time_ms: START_MS, running_ms: 0 });
+        assert_voided(
+            &log,
+            Stamp {
+                term: 2,
+                number,
+                time_ms: START_MS,
+                running_ms: 0,
+            },
+        );
     }
     log.apply(&Entry::Blank);
     assert!(
-        !log.apply(&batch(Stamp { term: 2, number: 1, time_ms: START_MS, running_ms: 0 })).voided
+        !log.apply(&batch(Stamp {
+            term: 2,
+            number: 1,
+            time_ms: START_MS,
+            running_ms: 0
+        }))
+        .voided
     );
     assert!(
-        !log.apply(&batch(Stamp { term: 2, number: 2, time_ms: START_MS, running_ms: 0 })).voided
+        !log.apply(&batch(Stamp {
+            term: 2,
+            number: 2,
+            time_ms: START_MS,
+            running_ms: 0
+        }))
+        .voided
     );
     assert_eq!((log.state.last_number(2), log.state.last_number(1)), (2, 0));
 }
@@ -283,7 +428,12 @@ fn log_time_never_decreases() {
     assert_eq!(log.orders().last_time_ms, START_MS);
     log.time_ms = START_MS + 1;
     let set = log.command(Command::SetTime(stored::SetTime::default()));
-    assert_eq!(set, ControlOutcome::TimeSet { time_ms: START_MS + 1 });
+    assert_eq!(
+        set,
+        ControlOutcome::TimeSet {
+            time_ms: START_MS + 1
+        }
+    );
     assert_eq!(log.state.time_ms(), START_MS + 1);
     // `SetTime` advances the log time, but the stream keeps the time of its newest append.
     assert_eq!(log.orders().last_time_ms, START_MS);
@@ -304,15 +454,26 @@ fn running_time_is_monotonic_and_independent_of_log_time() {
 #[test]
 fn membership_and_removed_nodes_are_recorded() {
     let membership = |ids: &[u64]| stored::Membership {
-        configurations: vec![stored::Voters { node_ids: ids.to_vec() }],
-        nodes: ids.iter().map(|id| stored::Node { id: *id, ..stored::Node::default() }).collect(),
+        configurations: vec![stored::Voters {
+            node_ids: ids.to_vec(),
+        }],
+        nodes: ids
+            .iter()
+            .map(|id| stored::Node {
+                id: *id,
+                ..stored::Node::default()
+            })
+            .collect(),
     };
     let mut state = State::default();
     assert_eq!(state.membership(), None);
     let mut at = LogId { term: 0, index: 0 };
-    for (ids, removed) in
-        [(&[1, 2, 3][..], &[][..]), (&[2, 3], &[1]), (&[2, 4], &[1, 3]), (&[2, 4], &[1, 3])]
-    {
+    for (ids, removed) in [
+        (&[1, 2, 3][..], &[][..]),
+        (&[2, 3], &[1]),
+        (&[2, 4], &[1, 3]),
+        (&[2, 4], &[1, 3]),
+    ] {
         state.apply(at, &Entry::Membership(membership(ids)));
         let (entry, present) = state.membership().unwrap();
         assert_eq!((entry, &**present), (at, &membership(ids)));
@@ -330,7 +491,10 @@ fn out_of_order_entry_panics() {
         let mut state = log.state.clone();
         let applied =
             std::panic::catch_unwind(move || state.apply(LogId { term, index }, &Entry::Blank));
-        assert!(applied.is_err(), "accepted ({term}, {index}) after {last:?}");
+        assert!(
+            applied.is_err(),
+            "accepted ({term}, {index}) after {last:?}"
+        );
     }
 }
 
@@ -342,7 +506,12 @@ fn from(count: u32, epoch: u32, sequence: u64) -> Op {
 
 fn duplicate_at(first: u64, next: u64) -> AppendOutcome {
     let (first, next) = (Offset::new(first), Offset::new(next));
-    AppendOutcome::Duplicate(Some(AppendPosition { first, next, epoch: 0, time_ms: START_MS }))
+    AppendOutcome::Duplicate(Some(AppendPosition {
+        first,
+        next,
+        epoch: 0,
+        time_ms: START_MS,
+    }))
 }
 
 fn out_of_order(expected: u64) -> AppendOutcome {
@@ -351,7 +520,13 @@ fn out_of_order(expected: u64) -> AppendOutcome {
 
 /// Returns the state of a new producer. All records in these tests have the checksum 0.
 fn producer_session(id: u64, epoch: u32, next_sequence: u64) -> ProducerSession {
-    ProducerSession { id, epoch, next_sequence, known: false, written_crc32c: 0 }
+    ProducerSession {
+        id,
+        epoch,
+        next_sequence,
+        known: false,
+        written_crc32c: 0,
+    }
 }
 
 #[test]
@@ -361,7 +536,10 @@ fn sequences_count_records() {
     assert_eq!(log.producer("p", PRODUCER_ID), new);
     assert_eq!(log.appended(from(3, 1, 0)), 4);
     for gap_or_old in [1, 2, 4, 100, u64::MAX] {
-        assert_eq!(log.assert_not_written(from(1, 1, gap_or_old)), out_of_order(3));
+        assert_eq!(
+            log.assert_not_written(from(1, 1, gap_or_old)),
+            out_of_order(3)
+        );
     }
     assert_eq!(log.appended(from(1, 1, 3)), 7);
 }
@@ -391,12 +569,18 @@ fn sixteen_batches_are_remembered() {
     }
     assert_eq!(log.assert_not_written(from(1, 1, 0)), duplicate_at(0, 1));
     log.appended(from(1, 1, max));
-    assert_eq!(log.assert_not_written(from(1, 1, 0)), AppendOutcome::Duplicate(None));
+    assert_eq!(
+        log.assert_not_written(from(1, 1, 0)),
+        AppendOutcome::Duplicate(None)
+    );
     assert_eq!(log.assert_not_written(from(1, 1, 1)), duplicate_at(1, 2));
     // An append that overlaps the remembered batches cannot be one of the forgotten ones.
     assert_eq!(log.assert_not_written(from(2, 1, 0)), out_of_order(max + 1));
     log.appended(from(2, 1, max + 1));
-    assert_eq!(log.assert_not_written(from(2, 1, 0)), AppendOutcome::Duplicate(None));
+    assert_eq!(
+        log.assert_not_written(from(2, 1, 0)),
+        AppendOutcome::Duplicate(None)
+    );
 }
 
 #[test]
@@ -406,7 +590,10 @@ fn new_epoch_fences_old_one_and_continues_the_sequence() {
     log.appended(from(2, 1, 0));
     assert_eq!(
         log.producer("p", 71),
-        ProducerSession { known: true, ..producer_session(PRODUCER_ID, 2, 2) }
+        ProducerSession {
+            known: true,
+            ..producer_session(PRODUCER_ID, 2, 2)
+        }
     );
     let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
     // The old epoch's own appends are still duplicates. All its other appends are fenced.
@@ -427,23 +614,38 @@ fn new_epoch_fences_old_one_and_continues_the_sequence() {
         log.appended(from(1, 2, sequence));
     }
     assert_eq!(log.assert_not_written(from(2, 1, 0)), fenced);
-    assert_eq!(log.assert_not_written(from(2, 2, 0)), AppendOutcome::Duplicate(None));
+    assert_eq!(
+        log.assert_not_written(from(2, 2, 0)),
+        AppendOutcome::Duplicate(None)
+    );
 }
 
 #[test]
 fn different_records_with_used_sequence_are_refused() {
     let mut log = TestLog::with_orders(0);
     log.producer("p", PRODUCER_ID);
-    let with = |op: Op, records_crc32c| Op { records_crc32c, ..op };
+    let with = |op: Op, records_crc32c| Op {
+        records_crc32c,
+        ..op
+    };
     log.appended(with(from(2, 1, 0), 7));
     let other = AppendOutcome::Refused(AppendRefusal::RecordsMismatch { expected: 2 });
-    assert_eq!(log.assert_not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(
+        log.assert_not_written(with(from(2, 1, 0), 7)),
+        duplicate_at(0, 2)
+    );
     assert_eq!(log.assert_not_written(with(from(2, 1, 0), 8)), other);
     log.producer("p", 71);
-    assert_eq!(log.assert_not_written(with(from(2, 2, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(
+        log.assert_not_written(with(from(2, 2, 0), 7)),
+        duplicate_at(0, 2)
+    );
     assert_eq!(log.assert_not_written(with(from(2, 2, 0), 8)), other);
     // An older epoch is matched only against its own appends.
-    assert_eq!(log.assert_not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(
+        log.assert_not_written(with(from(2, 1, 0), 7)),
+        duplicate_at(0, 2)
+    );
     let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
     assert_eq!(log.assert_not_written(with(from(2, 1, 0), 8)), fenced);
 }
@@ -474,7 +676,10 @@ fn duplicate_is_detected_on_a_closed_stream() {
     log.appended(from(1, 1, 0));
     log.command(set_closed(ORDERS, true));
     for stream_revision in [1, 2] {
-        let again = Op { stream_revision, ..from(1, 1, 0) };
+        let again = Op {
+            stream_revision,
+            ..from(1, 1, 0)
+        };
         assert_eq!(log.assert_not_written(again), duplicate_at(0, 1));
     }
 }
@@ -502,7 +707,10 @@ fn resuming_an_unknown_producer_name_is_refused() {
     assert_eq!(of_another, ControlRefusal::UnknownProducer);
     for epoch in [2, 3] {
         let outcome = log.command(init_producer(ORDERS, "p", 71, Some(PRODUCER_ID)));
-        let known = ProducerSession { known: true, ..producer_session(PRODUCER_ID, epoch, 0) };
+        let known = ProducerSession {
+            known: true,
+            ..producer_session(PRODUCER_ID, epoch, 0)
+        };
         assert_eq!(outcome, ControlOutcome::ProducerReady(known));
     }
 }
@@ -515,7 +723,10 @@ fn producer_names_are_scoped_by_identity() {
     if let Command::InitProducer(init) = &mut other {
         init.identity = "spiffe://other/identity".into();
     }
-    assert_eq!(log.command(other), ControlOutcome::ProducerReady(producer_session(71, 1, 0)));
+    assert_eq!(
+        log.command(other),
+        ControlOutcome::ProducerReady(producer_session(71, 1, 0))
+    );
 }
 
 #[test]
@@ -532,21 +743,35 @@ fn producer_id_collision_is_refused() {
 #[test]
 fn producer_names_and_ids_are_validated() {
     let mut log = TestLog::with_orders(0);
-    for (name, new_id) in
-        [(String::new(), 1), ("n".repeat(257), 1), ("n".into(), 0), ("n".into(), 1 << 53)]
-    {
+    for (name, new_id) in [
+        (String::new(), 1),
+        ("n".repeat(257), 1),
+        ("n".into(), 0),
+        ("n".into(), 1 << 53),
+    ] {
         let refused = log.apply_refused(init_producer(ORDERS, &name, new_id, None));
-        assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{name} {new_id}: {refused:?}");
+        assert!(
+            matches!(refused, ControlRefusal::Invalid { .. }),
+            "{name} {new_id}: {refused:?}"
+        );
     }
     log.producer(&"n".repeat(256), (1 << 53) - 1);
     log.producer("n", 1);
-    for (len, good) in [(0, false), (IDENTITY_BYTES_MAX, true), (IDENTITY_BYTES_MAX + 1, false)] {
+    for (len, good) in [
+        (0, false),
+        (IDENTITY_BYTES_MAX, true),
+        (IDENTITY_BYTES_MAX + 1, false),
+    ] {
         let mut command = init_producer(ORDERS, "who", 2, None);
         if let Command::InitProducer(init) = &mut command {
             init.identity = "i".repeat(len);
         }
         let outcome = log.command(command);
-        assert_eq!(matches!(outcome, ControlOutcome::ProducerReady(_)), good, "identity of {len}");
+        assert_eq!(
+            matches!(outcome, ControlOutcome::ProducerReady(_)),
+            good,
+            "identity of {len}"
+        );
     }
     let refused = log.apply_refused(init_producer(99, "n", 3, None));
     assert_eq!(refused, ControlRefusal::NotFound);
@@ -573,15 +798,24 @@ fn producer_limit_evicts_only_after_a_day_idle() {
     assert_eq!(one_more(&mut log), full);
     // A command that is refused for another reason evicts no producer.
     log.running_ms += 1;
-    assert_eq!(log.apply_refused(init_producer(ORDERS, "more", 7, None)), ControlRefusal::IdUsed);
+    assert_eq!(
+        log.apply_refused(init_producer(ORDERS, "more", 7, None)),
+        ControlRefusal::IdUsed
+    );
     let resumed = log.apply_refused(init_producer(ORDERS, "more", 5000, Some(0)));
     assert_eq!(resumed, ControlRefusal::UnknownProducer);
-    assert!(matches!(one_more(&mut log), ControlOutcome::ProducerReady(_)));
+    assert!(matches!(
+        one_more(&mut log),
+        ControlOutcome::ProducerReady(_)
+    ));
     let producers = &log.orders().producers;
     assert_eq!(producers.len(), PRODUCERS_PER_STREAM_MAX);
     assert!(producers.by_id(1).is_some() && producers.by_id(2).is_none());
     let dropped = log.assert_not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
-    assert_eq!(dropped, AppendOutcome::Refused(AppendRefusal::UnknownProducer));
+    assert_eq!(
+        dropped,
+        AppendOutcome::Refused(AppendRefusal::UnknownProducer)
+    );
     let by_name = log.apply_refused(init_producer(ORDERS, "p2", 5001, None));
     assert_eq!(by_name, ControlRefusal::UnknownProducer);
 }
@@ -598,7 +832,10 @@ fn sequence_and_epoch_overflow_are_refused() {
         producer.batches[0].first_sequence = u64::MAX - 3;
     });
     let (epoch, sequence) = (u32::MAX, u64::MAX - 2);
-    assert_eq!(log.apply_refused(init_producer(ORDERS, "p", 71, None)), ControlRefusal::Overflow);
+    assert_eq!(
+        log.apply_refused(init_producer(ORDERS, "p", 71, None)),
+        ControlRefusal::Overflow
+    );
     assert_eq!(
         log.assert_not_written(from(3, epoch, sequence)),
         AppendOutcome::Refused(AppendRefusal::Overflow)

@@ -21,23 +21,41 @@ const GUEST: &str = "spiffe://td/ns/guest/sa/app";
 
 fn update(name: &str, base: &str, next: &str) -> CursorMove {
     let (name, base, next) = (name.into(), base.into(), next.into());
-    CursorMove { identity: APP.into(), name, base, next, others: Vec::new() }
+    CursorMove {
+        identity: APP.into(),
+        name,
+        base,
+        next,
+        others: Vec::new(),
+    }
 }
 
 fn by(identity: &str, update: CursorMove) -> CursorMove {
-    CursorMove { identity: identity.into(), ..update }
+    CursorMove {
+        identity: identity.into(),
+        ..update
+    }
 }
 
 /// Adds other cursors with these numbers as their names.
 fn with_others(update: CursorMove, numbers: Range<usize>) -> CursorMove {
-    let other = |number: usize| CursorValue { name: format!("{number:04}"), value: "1".into() };
-    CursorMove { others: numbers.map(other).collect(), ..update }
+    let other = |number: usize| CursorValue {
+        name: format!("{number:04}"),
+        value: "1".into(),
+    };
+    CursorMove {
+        others: numbers.map(other).collect(),
+        ..update
+    }
 }
 
 /// Appends to `orders` with a cursor, and asserts that a refusal changes nothing.
 fn append(log: &mut TestLog, records: u32, update: CursorMove) -> Result<(), CursorRefusal> {
     let before = log.orders().clone();
-    match log.batch_with_cursors(vec![(op(ORDERS, records), update)]).outcomes[0] {
+    match log
+        .batch_with_cursors(vec![(op(ORDERS, records), update)])
+        .outcomes[0]
+    {
         AppendOutcome::Appended(_) => Ok(()),
         AppendOutcome::Refused(AppendRefusal::Cursor(refused)) => {
             assert_eq!(*log.orders(), before);
@@ -48,12 +66,19 @@ fn append(log: &mut TestLog, records: u32, update: CursorMove) -> Result<(), Cur
 }
 
 fn change(change: Change) -> Command {
-    Command::ChangeCursors(stored::ChangeCursors { stream_id: ORDERS, change: Some(change) })
+    Command::ChangeCursors(stored::ChangeCursors {
+        stream_id: ORDERS,
+        change: Some(change),
+    })
 }
 
 fn put(name: &str, value: Option<&str>, owner: Option<&str>) -> Command {
     let (value, owner) = (value.map(str::to_owned), owner.map(str::to_owned));
-    change(Change::Put(stored::PutCursor { name: name.into(), value, owner }))
+    change(Change::Put(stored::PutCursor {
+        name: name.into(),
+        value,
+        owner,
+    }))
 }
 
 fn changed(count: u64) -> ControlOutcome {
@@ -61,7 +86,11 @@ fn changed(count: u64) -> ControlOutcome {
 }
 
 fn names(log: &TestLog) -> Vec<&str> {
-    log.orders().cursors.after("").map(|(name, _)| name).collect()
+    log.orders()
+        .cursors
+        .after("")
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// Returns a log whose stream has `count` cursors, with the names of [`with_others`].
@@ -86,10 +115,22 @@ fn records_are_written_only_with_the_expected_value() {
         ("1", "2", Ok(())),
         ("1", "3", wrong),
     ] {
-        assert_eq!(append(&mut log, 1, update("c", base, next)), expected, "{base} to {next}");
+        assert_eq!(
+            append(&mut log, 1, update("c", base, next)),
+            expected,
+            "{base} to {next}"
+        );
     }
-    let cursor = Cursor { value: "2".into(), owner: APP.into(), time_ms: START_MS, epoch: 0 };
-    assert_eq!((log.orders().cursors.get("c"), log.offsets(ORDERS)), (Some(&cursor), (0, 0, 2)));
+    let cursor = Cursor {
+        value: "2".into(),
+        owner: APP.into(),
+        time_ms: START_MS,
+        epoch: 0,
+    };
+    assert_eq!(
+        (log.orders().cursors.get("c"), log.offsets(ORDERS)),
+        (Some(&cursor), (0, 0, 2))
+    );
 }
 
 #[test]
@@ -99,11 +140,19 @@ fn append_without_records_moves_only_the_cursor() {
     log.time_ms += 5;
     let applied = log.batch_with_cursors(vec![(op(ORDERS, 0), update("c", "", "1"))]);
     let end = Offset::new(3);
-    let position = AppendPosition { first: end, next: end, epoch: 0, time_ms: START_MS + 5 };
+    let position = AppendPosition {
+        first: end,
+        next: end,
+        epoch: 0,
+        time_ms: START_MS + 5,
+    };
     assert_eq!(applied.outcomes, [AppendOutcome::Appended(position)]);
     assert_eq!((applied.written, applied.grown), (vec![], vec![]));
     assert_eq!(log.live, live);
-    assert_eq!((log.orders().cursors.value("c"), log.orders().last_time_ms), ("1", START_MS));
+    assert_eq!(
+        (log.orders().cursors.value("c"), log.orders().last_time_ms),
+        ("1", START_MS)
+    );
 }
 
 #[test]
@@ -111,10 +160,19 @@ fn cursor_outlasts_a_trim_and_closing_for_good() {
     let mut log = TestLog::with_orders(0);
     append(&mut log, 2, update("c", "", "1")).unwrap();
     log.command(trim(ORDERS, 2));
-    let close = stored::SetClosed { stream_id: ORDERS, closed: true, for_good: true };
+    let close = stored::SetClosed {
+        stream_id: ORDERS,
+        closed: true,
+        for_good: true,
+    };
     log.command(Command::SetClosed(close));
-    let op = crate::entry::Op { stream_revision: 2, ..op(ORDERS, 0) };
-    let outcomes = log.batch_with_cursors(vec![(op, update("c", "1", "2"))]).outcomes;
+    let op = crate::entry::Op {
+        stream_revision: 2,
+        ..op(ORDERS, 0)
+    };
+    let outcomes = log
+        .batch_with_cursors(vec![(op, update("c", "1", "2"))])
+        .outcomes;
     assert_eq!(outcomes, [AppendOutcome::Refused(AppendRefusal::Closed)]);
     assert_eq!(log.orders().cursors.value("c"), "1");
 }
@@ -126,23 +184,46 @@ fn only_the_owner_checks_or_moves_a_cursor() {
     let denied = Err(CursorRefusal::OtherOwner);
     let split = by(GUEST, with_others(update("c", "", "1"), 0..2));
     let foreign = log.orders().cursors.foreign(&split, 0);
-    assert_eq!(foreign.map(|(name, it)| (name, it.owner.as_str())), Some(("0000", APP)));
+    assert_eq!(
+        foreign.map(|(name, it)| (name, it.owner.as_str())),
+        Some(("0000", APP))
+    );
     assert_eq!(append(&mut log, 0, split), denied);
-    assert_eq!(log.orders().cursors.check(&by(GUEST, update("0000", "", "")), 0), denied);
+    assert_eq!(
+        log.orders()
+            .cursors
+            .check(&by(GUEST, update("0000", "", "")), 0),
+        denied
+    );
     assert_eq!(log.command(put("0000", None, Some(GUEST))), changed(1));
     assert_eq!(append(&mut log, 1, update("0000", "2", "3")), denied);
-    assert_eq!(append(&mut log, 1, by(GUEST, update("0000", "2", "3"))), Ok(()));
+    assert_eq!(
+        append(&mut log, 1, by(GUEST, update("0000", "2", "3"))),
+        Ok(())
+    );
 }
 
 #[test]
 fn only_a_recovery_lets_an_owner_change_its_trust_domain() {
     let mut log = TestLog::with_orders(0);
     append(&mut log, 0, update("c", "", "1")).unwrap();
-    let (moved, denied) = ("spiffe://new/ns/shop/sa/app", Err(CursorRefusal::OtherOwner));
-    assert_eq!(append(&mut log, 0, by(moved, update("c", "1", "2"))), denied);
+    let (moved, denied) = (
+        "spiffe://new/ns/shop/sa/app",
+        Err(CursorRefusal::OtherOwner),
+    );
+    assert_eq!(
+        append(&mut log, 0, by(moved, update("c", "1", "2"))),
+        denied
+    );
     let mut log = log.recovered(|image| image.epoch = 1);
-    assert_eq!(append(&mut log, 0, by(GUEST, update("c", "1", "2"))), denied);
-    assert_eq!(append(&mut log, 0, by(moved, update("c", "1", "2"))), Ok(()));
+    assert_eq!(
+        append(&mut log, 0, by(GUEST, update("c", "1", "2"))),
+        denied
+    );
+    assert_eq!(
+        append(&mut log, 0, by(moved, update("c", "1", "2"))),
+        Ok(())
+    );
     assert_eq!(append(&mut log, 0, update("c", "2", "3")), denied);
 }
 
@@ -165,7 +246,13 @@ fn each_limit_of_a_move_holds_at_its_edge() {
             put("c", Some(&value), None),
             put("c", Some("1"), Some(&owner)),
         ] {
-            assert_eq!(TestLog::with_orders(0).control(put).command_result().is_ok(), excess == 0);
+            assert_eq!(
+                TestLog::with_orders(0)
+                    .control(put)
+                    .command_result()
+                    .is_ok(),
+                excess == 0
+            );
         }
     }
 }
@@ -187,7 +274,10 @@ fn malformed_move_is_refused() {
         assert_eq!(append(&mut log, 1, update), Err(CursorRefusal::Invalid));
     }
     log.producer("p", 70);
-    let ops = [from_producer(op(ORDERS, 0), 70, 1, 0), with_expectation(op(ORDERS, 0), 0, 0)];
+    let ops = [
+        from_producer(op(ORDERS, 0), 70, 1, 0),
+        with_expectation(op(ORDERS, 0), 0, 0),
+    ];
     let applied = log.batch_with_cursors(ops.map(|op| (op, update("c", "", "1"))).into());
     let invalid = AppendOutcome::Refused(AppendRefusal::Cursor(CursorRefusal::Invalid));
     assert_eq!(applied.outcomes, [invalid; 2]);
@@ -198,12 +288,21 @@ fn split_at_the_limit_is_complete_or_has_no_effect() {
     let count = CURSORS_PER_STREAM_MAX - 2;
     let mut log = with_cursors(count);
     let split = |numbers| with_others(update("0000", "1", "sealed"), numbers);
-    assert_eq!(append(&mut log, 0, split(count..count + 3)), Err(CursorRefusal::TooMany));
+    assert_eq!(
+        append(&mut log, 0, split(count..count + 3)),
+        Err(CursorRefusal::TooMany)
+    );
     // A cursor that exists is replaced, and needs no room.
     assert_eq!(append(&mut log, 0, split(count - 1..count + 2)), Ok(()));
     assert_eq!(log.orders().cursors.len(), CURSORS_PER_STREAM_MAX);
-    assert_eq!(append(&mut log, 1, update("c", "", "1")), Err(CursorRefusal::TooMany));
-    assert_eq!(log.apply_refused(put("c", Some("1"), None)), ControlRefusal::TooManyCursors);
+    assert_eq!(
+        append(&mut log, 1, update("c", "", "1")),
+        Err(CursorRefusal::TooMany)
+    );
+    assert_eq!(
+        log.apply_refused(put("c", Some("1"), None)),
+        ControlRefusal::TooManyCursors
+    );
     assert_eq!(log.orders().cursors.check(&update("c", "", ""), 0), Ok(()));
     assert_eq!(append(&mut log, 1, update("0001", "1", "2")), Ok(()));
     assert_eq!(log.command(put("0001", Some("3"), None)), changed(1));
@@ -215,13 +314,25 @@ fn split_at_the_limit_is_complete_or_has_no_effect() {
 fn lost_cursors_are_created_only_by_an_administrator() {
     let mut log = with_cursors(0).recovered(|image| image.streams[0].has_lost_cursors = true);
     assert_eq!(log.orders().cursors.check(&update("c", "", ""), 0), Ok(()));
-    assert_eq!(append(&mut log, 1, update("c", "", "1")), Err(CursorRefusal::Lost));
+    assert_eq!(
+        append(&mut log, 1, update("c", "", "1")),
+        Err(CursorRefusal::Lost)
+    );
     log.command(put("c", Some("1"), None));
     assert_eq!(append(&mut log, 1, update("c", "1", "2")), Ok(()));
-    assert_eq!(append(&mut log, 0, with_others(update("c", "2", "sealed"), 0..2)), Ok(()));
+    assert_eq!(
+        append(&mut log, 0, with_others(update("c", "2", "sealed"), 0..2)),
+        Ok(())
+    );
     log.state = State::decode(&log.state.encode()).unwrap();
-    assert_eq!(append(&mut log, 1, update("d", "", "1")), Err(CursorRefusal::Lost));
-    assert_eq!(log.command(change(Change::AllowNew(stored::AllowNewCursors {}))), changed(0));
+    assert_eq!(
+        append(&mut log, 1, update("d", "", "1")),
+        Err(CursorRefusal::Lost)
+    );
+    assert_eq!(
+        log.command(change(Change::AllowNew(stored::AllowNewCursors {}))),
+        changed(0)
+    );
     assert_eq!(append(&mut log, 1, update("d", "", "1")), Ok(()));
 }
 
@@ -232,10 +343,17 @@ fn removal_includes_the_shards_and_nothing_else() {
         log.command(put(name, Some("1"), None));
     }
     for (name, count) in [("c#1/2", 1), ("c", 3), ("c", 0)] {
-        assert_eq!(log.command(change(Change::Remove(name.into()))), changed(count), "{name}");
+        assert_eq!(
+            log.command(change(Change::Remove(name.into()))),
+            changed(count),
+            "{name}"
+        );
     }
     assert_eq!(names(&log), ["c#x/2", "c2", "c2#0/2"]);
-    assert_eq!(log.apply_refused(put("c", None, Some(APP))), ControlRefusal::NoCursor);
+    assert_eq!(
+        log.apply_refused(put("c", None, Some(APP))),
+        ControlRefusal::NoCursor
+    );
 }
 
 #[test]
@@ -245,15 +363,28 @@ fn cursor_is_charged_to_its_owner_or_else_to_the_stream() {
     let charged = |log: &TestLog| {
         assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
         assert_eq!(log.state.memory_bytes(), log.state.tenants().total());
-        [Tenant::local(), Tenant::named("shop"), Tenant::named("guest")]
-            .map(|tenant| log.state.tenant_bytes(&tenant) - before.get(&tenant))
+        [
+            Tenant::local(),
+            Tenant::named("shop"),
+            Tenant::named("guest"),
+        ]
+        .map(|tenant| log.state.tenant_bytes(&tenant) - before.get(&tenant))
     };
     let create = put("root", Some("1"), None);
-    let growth = (log.state.growth_tenant(&create), log.state.growth_bytes(&create));
+    let growth = (
+        log.state.growth_tenant(&create),
+        log.state.growth_bytes(&create),
+    );
     assert_eq!(growth, (Some(Tenant::local()), one));
     log.command(create.clone());
-    assert_eq!((charged(&log), log.state.growth_bytes(&create)), ([one, 0, 0], 0));
-    let (split, step) = (with_others(update("root", "1", "2"), 0..2), update("root", "2", "33"));
+    assert_eq!(
+        (charged(&log), log.state.growth_bytes(&create)),
+        ([one, 0, 0], 0)
+    );
+    let (split, step) = (
+        with_others(update("root", "1", "2"), 0..2),
+        update("root", "2", "33"),
+    );
     let check = update("new", "", "");
     let growth = [&split, &step, &check].map(|it| log.orders().cursors.growth_bytes(it));
     assert_eq!(growth, [2 * one, 0, 0]);
@@ -276,13 +407,19 @@ fn image_with_invalid_cursors_is_refused() {
         |cursors| cursors[0].name.clear(),
         |cursors| cursors[0].value.clear(),
         |cursors| {
-            let one_more = stored::CursorState { name: "z".into(), ..cursors[0].clone() };
+            let one_more = stored::CursorState {
+                name: "z".into(),
+                ..cursors[0].clone()
+            };
             cursors.push(one_more);
         },
     ];
     for (number, breaks) in breaks.iter().enumerate() {
         let mut image = full.clone();
         breaks(&mut image.streams[0].cursors);
-        assert!(State::from_image(image).is_err(), "violation {number} was not detected");
+        assert!(
+            State::from_image(image).is_err(),
+            "violation {number} was not detected"
+        );
     }
 }

@@ -34,7 +34,11 @@ fn populated_log() -> TestLog {
     log.command(delete(101));
     let skip = |offset| stored::Skip {
         stream: "a".into(),
-        at: Some(stored::Position { stream_id: ORDERS, epoch: 0, offset }),
+        at: Some(stored::Position {
+            stream_id: ORDERS,
+            epoch: 0,
+            offset,
+        }),
         ..stored::Skip::default()
     };
     for name in ["t", "s"] {
@@ -46,16 +50,28 @@ fn populated_log() -> TestLog {
             mode: 1,
             skips: vec![skip(0), skip(1)],
             retry_token: "1".into(),
-            parking: Some(stored::Parking { stream: "p".into(), in_a_row_max: 1 }),
+            parking: Some(stored::Parking {
+                stream: "p".into(),
+                in_a_row_max: 1,
+            }),
             ..stored::Subscription::default()
         };
-        let put = stored::PutSubscription { subscription: Some(subscription), expected: None };
+        let put = stored::PutSubscription {
+            subscription: Some(subscription),
+            expected: None,
+        };
         log.command(Command::PutSubscription(put));
     }
     for nodes in [&[1, 2][..], &[2], &[]] {
         log.apply(&Entry::Membership(stored::Membership {
             configurations: vec![stored::Voters { node_ids: vec![2] }],
-            nodes: nodes.iter().map(|id| stored::Node { id: *id, ..Default::default() }).collect(),
+            nodes: nodes
+                .iter()
+                .map(|id| stored::Node {
+                    id: *id,
+                    ..Default::default()
+                })
+                .collect(),
         }));
     }
     log
@@ -76,9 +92,15 @@ fn image_round_trips() {
 #[test]
 fn absent_log_id_is_encoded_as_all_ones() {
     let image = State::default().to_image();
-    assert_eq!((image.applied_index, image.membership_index), (u64::MAX, u64::MAX));
+    assert_eq!(
+        (image.applied_index, image.membership_index),
+        (u64::MAX, u64::MAX)
+    );
     let mut state = State::default();
-    state.apply(LogId { term: 0, index: 0 }, &Entry::Membership(stored::Membership::default()));
+    state.apply(
+        LogId { term: 0, index: 0 },
+        &Entry::Membership(stored::Membership::default()),
+    );
     let image = state.to_image();
     assert_eq!((image.applied_index, image.membership_index), (0, 0));
     assert_eq!(State::from_image(image).unwrap(), state);
@@ -128,7 +150,10 @@ fn value_that_would_be_dropped_or_defaulted_is_refused() {
         let mut image = populated_log().state.to_image();
         change(&mut image);
         let decoded = State::decode(&image.encode_to_vec());
-        assert!(matches!(decoded, Err(ImageError::Invalid { .. })), "change {number}");
+        assert!(
+            matches!(decoded, Err(ImageError::Invalid { .. })),
+            "change {number}"
+        );
     }
 }
 
@@ -163,7 +188,12 @@ fn image_that_violates_an_invariant_is_refused() {
         |image| image.streams[0].producers[0].next_sequence = 4,
         |image| image.streams[0].producers[1].next_sequence = 1,
         |image| image.streams[0].producers[0].batches[1].first_sequence = 3,
-        |image| image.streams[0].safe_offsets = vec![stored::SafeOffset { epoch: 1, offset: 0 }],
+        |image| {
+            image.streams[0].safe_offsets = vec![stored::SafeOffset {
+                epoch: 1,
+                offset: 0,
+            }]
+        },
         |image| image.deleted_stream_ids.swap(0, 1),
         |image| image.deleted_stream_ids[0].first = ORDERS,
         |image| image.deleted_stream_ids[0].first = 0,
@@ -184,10 +214,16 @@ fn image_that_violates_an_invariant_is_refused() {
     for (number, breaks) in breaks.iter().enumerate() {
         let mut image = full.clone();
         breaks(&mut image);
-        assert!(State::from_image(image).is_err(), "violation {number} was not detected");
+        assert!(
+            State::from_image(image).is_err(),
+            "violation {number} was not detected"
+        );
     }
     let mut image = full;
     image.epoch = 1;
-    image.streams[0].safe_offsets = vec![stored::SafeOffset { epoch: 1, offset: 0 }];
+    image.streams[0].safe_offsets = vec![stored::SafeOffset {
+        epoch: 1,
+        offset: 0,
+    }];
     State::from_image(image).unwrap();
 }

@@ -12,11 +12,17 @@ use crate::{
 };
 
 fn refs(producers: &[(u64, u64)]) -> Vec<ProducerRef> {
-    producers.iter().map(|&(stream_id, id)| ProducerRef { stream_id, id }).collect()
+    producers
+        .iter()
+        .map(|&(stream_id, id)| ProducerRef { stream_id, id })
+        .collect()
 }
 
 fn remove(producers: &[(u64, u64)], only_idle: bool) -> Command {
-    Command::RemoveProducers(stored::RemoveProducers { producers: refs(producers), only_idle })
+    Command::RemoveProducers(stored::RemoveProducers {
+        producers: refs(producers),
+        only_idle,
+    })
 }
 
 fn removed(count: u64) -> ControlOutcome {
@@ -24,13 +30,24 @@ fn removed(count: u64) -> ControlOutcome {
 }
 
 fn close(closed: bool, for_good: bool) -> Command {
-    Command::SetClosed(stored::SetClosed { stream_id: ORDERS, closed, for_good })
+    Command::SetClosed(stored::SetClosed {
+        stream_id: ORDERS,
+        closed,
+        for_good,
+    })
 }
 
 /// Builds the `InitProducer` of the name `p` of `orders`.
 fn init(identity: &str, new_id: u64, resume_id: Option<u64>, allow_restart: bool) -> Command {
     let (stream_id, identity, name) = (ORDERS, identity.into(), "p".into());
-    let init = stored::InitProducer { stream_id, identity, name, resume_id, new_id, allow_restart };
+    let init = stored::InitProducer {
+        stream_id,
+        identity,
+        name,
+        resume_id,
+        new_id,
+        allow_restart,
+    };
     Command::InitProducer(init)
 }
 
@@ -38,7 +55,9 @@ fn init(identity: &str, new_id: u64, resume_id: Option<u64>, allow_restart: bool
 #[track_caller]
 fn start(log: &mut TestLog, command: Command) -> (u64, u64) {
     let outcome = log.command(command);
-    let ControlOutcome::ProducerReady(ready) = outcome else { panic!("no producer: {outcome:?}") };
+    let ControlOutcome::ProducerReady(ready) = outcome else {
+        panic!("no producer: {outcome:?}")
+    };
     (ready.id, ready.next_sequence)
 }
 
@@ -49,14 +68,24 @@ fn assert_unknown(log: &mut TestLog, command: Command) {
 
 fn start_epoch(log: &mut TestLog) {
     let (epoch, incarnation) = (log.state.epoch() + 1, vec![1; 16].into());
-    let start = stored::StartEpoch { epoch, incarnation, streams: Vec::new() };
-    assert_eq!(log.command(Command::StartEpoch(start)), ControlOutcome::EpochStarted);
+    let start = stored::StartEpoch {
+        epoch,
+        incarnation,
+        streams: Vec::new(),
+    };
+    assert_eq!(
+        log.command(Command::StartEpoch(start)),
+        ControlOutcome::EpochStarted
+    );
 }
 
 #[test]
 fn removed_producer_is_refused_however_it_returns() {
-    for removal in [remove(&[(ORDERS, 7)], false), remove(&[(ORDERS, 7)], true), close(true, true)]
-    {
+    for removal in [
+        remove(&[(ORDERS, 7)], false),
+        remove(&[(ORDERS, 7)], true),
+        close(true, true),
+    ] {
         let mut log = TestLog::with_orders(0);
         log.producer("p", 7);
         log.appended(from_producer(op(ORDERS, 2), 7, 1, 0));
@@ -66,7 +95,11 @@ fn removed_producer_is_refused_however_it_returns() {
         log.state = State::decode(&log.state.encode()).unwrap();
         assert_eq!(log.state.memory_bytes(), STREAM_BYTES + TOMBSTONE_BYTES);
         let by_name = init("local", 8, None, false);
-        assert_eq!(log.state.growth_bytes(&by_name), 0, "a full State gives the same refusal");
+        assert_eq!(
+            log.state.growth_bytes(&by_name),
+            0,
+            "a full State gives the same refusal"
+        );
         assert_unknown(&mut log, by_name);
         assert_unknown(&mut log, init("local", 8, Some(7), true));
 
@@ -78,7 +111,10 @@ fn removed_producer_is_refused_however_it_returns() {
         log.appended(from_producer(append, 8, 1, 0));
         for sequence in [0, 2] {
             let outcome = log.assert_not_written(from_producer(append, 7, 1, sequence));
-            assert_eq!(outcome, AppendOutcome::Refused(AppendRefusal::UnknownProducer));
+            assert_eq!(
+                outcome,
+                AppendOutcome::Refused(AppendRefusal::UnknownProducer)
+            );
         }
         for epoch in 0..3 {
             assert_unknown(&mut log, init("local", 9, Some(7), false));
@@ -92,12 +128,24 @@ fn removed_producer_is_refused_however_it_returns() {
 #[test]
 fn tombstone_is_per_identity_and_survives_a_move() {
     let mut log = TestLog::with_orders(0);
-    start(&mut log, init("spiffe://old/ns/shop/sa/app", 7, None, false));
+    start(
+        &mut log,
+        init("spiffe://old/ns/shop/sa/app", 7, None, false),
+    );
     assert_eq!(log.command(remove(&[(ORDERS, 7)], false)), removed(1));
     start_epoch(&mut log);
     let id = id_in_epoch(1, 8);
-    assert_unknown(&mut log, init("spiffe://new/ns/shop/sa/app", id, None, false));
-    assert_eq!(start(&mut log, init("spiffe://new/ns/shop/sa/web", id, None, false)), (id, 0));
+    assert_unknown(
+        &mut log,
+        init("spiffe://new/ns/shop/sa/app", id, None, false),
+    );
+    assert_eq!(
+        start(
+            &mut log,
+            init("spiffe://new/ns/shop/sa/web", id, None, false)
+        ),
+        (id, 0)
+    );
 }
 
 #[test]
@@ -123,7 +171,10 @@ fn stream_remembers_a_limited_number_of_removed_names() {
     assert!(!log.orders().producers.has_forgotten());
     add_and_remove(&mut log, 5_000);
     assert!(log.orders().producers.has_forgotten());
-    assert_eq!(log.state.memory_bytes(), STREAM_BYTES + PRODUCER_TOMBSTONES_MAX * TOMBSTONE_BYTES);
+    assert_eq!(
+        log.state.memory_bytes(),
+        STREAM_BYTES + PRODUCER_TOMBSTONES_MAX * TOMBSTONE_BYTES
+    );
     assert_unknown(&mut log, init_producer(ORDERS, "2", 9_000, None));
     assert_unknown(&mut log, init_producer(ORDERS, "1", 9_000, Some(1)));
     assert!(!log.producer("1", 9_000).known);
@@ -131,7 +182,12 @@ fn stream_remembers_a_limited_number_of_removed_names() {
     let mut image = log.state.to_image();
     assert!(State::from_image(image.clone()).is_ok());
     image.streams[0].producer_tombstones.push(1);
-    assert!(State::from_image(image).unwrap_err().to_string().ends_with("too many tombstones"));
+    assert!(
+        State::from_image(image)
+            .unwrap_err()
+            .to_string()
+            .ends_with("too many tombstones")
+    );
 
     // A restart makes room among the tombstones, but the forgotten name does not come back.
     start(&mut log, init("local", 9_001, None, false));
@@ -148,7 +204,10 @@ fn only_closing_for_good_removes_producers() {
     log.producer("q", 8);
     for (closed, for_good, left) in [(false, true, 2), (true, false, 2), (true, true, 0)] {
         log.command(close(closed, for_good));
-        assert_eq!((log.orders().closed, log.orders().producers.len()), (closed, left));
+        assert_eq!(
+            (log.orders().closed, log.orders().producers.len()),
+            (closed, left)
+        );
     }
     assert_eq!(log.state.memory_bytes(), STREAM_BYTES + 2 * TOMBSTONE_BYTES);
 }
@@ -166,7 +225,14 @@ fn eviction_spares_producers_that_were_used_within_a_day() {
     let applied = log.control(evict);
     // Without a change, no watcher wakes up and no snapshot becomes due.
     assert_eq!((applied.control, applied.change), (Some(removed(1)), None));
-    assert_eq!(log.orders().producers.iter().map(|(id, _)| id).collect::<Vec<_>>(), [8]);
+    assert_eq!(
+        log.orders()
+            .producers
+            .iter()
+            .map(|(id, _)| id)
+            .collect::<Vec<_>>(),
+        [8]
+    );
 }
 
 #[test]
@@ -175,18 +241,28 @@ fn idle_producers_are_found_across_streams_oldest_first() {
     log.command(create("shop/a", 12));
     for (running_ms, stream_id, id) in [(10, 12, 3), (20, ORDERS, 2), (30, 12, 1), (31, 12, 4)] {
         log.running_ms = running_ms;
-        start(&mut log, init_producer(stream_id, &id.to_string(), id, None));
+        start(
+            &mut log,
+            init_producer(stream_id, &id.to_string(), id, None),
+        );
     }
     log.running_ms = PRODUCER_IDLE_MS + 30;
     log.appended(op(ORDERS, 1));
     for (owner, len_max, found, next_ms) in [
         (None, 9, &[(12, 3), (ORDERS, 2), (12, 1)][..], 31),
         (None, 2, &[(12, 3), (ORDERS, 2)][..], 30),
-        (Some(Tenant::local()), 9, &[(12, 3), (ORDERS, 2), (12, 1)][..], 31),
+        (
+            Some(Tenant::local()),
+            9,
+            &[(12, 3), (ORDERS, 2), (12, 1)][..],
+            31,
+        ),
         (Some(Tenant::named("shop")), 9, &[][..], log.running_ms),
     ] {
-        let expected =
-            IdleProducers { producers: refs(found), next_idle_ms: next_ms + PRODUCER_IDLE_MS };
+        let expected = IdleProducers {
+            producers: refs(found),
+            next_idle_ms: next_ms + PRODUCER_IDLE_MS,
+        };
         assert_eq!(
             log.state.idle_producers(owner.as_ref(), len_max),
             expected,

@@ -7,7 +7,9 @@ use crate::fixture::*;
 use crate::{ControlOutcome, ControlRefusal, State, StateChange};
 
 fn intent(outcome: &ControlOutcome) -> u64 {
-    let ControlOutcome::Sealed { intent } = outcome else { panic!("not sealed: {outcome:?}") };
+    let ControlOutcome::Sealed { intent } = outcome else {
+        panic!("not sealed: {outcome:?}")
+    };
     *intent
 }
 
@@ -32,17 +34,37 @@ fn seals_must_be_contiguous_and_within_the_stream() {
     let mut log = TestLog::with_orders(1);
     log.appended(op(ORDERS, 1));
     log.appended(op(ORDERS, 1));
-    let not_contiguous = |sealed| ControlRefusal::NotContiguous { sealed: Offset::new(sealed) };
+    let not_contiguous = |sealed| ControlRefusal::NotContiguous {
+        sealed: Offset::new(sealed),
+    };
     assert_eq!(log.apply_refused(seal(ORDERS, 1, 2)), not_contiguous(0));
-    assert!(matches!(log.apply_refused(seal(ORDERS, 0, 0)), ControlRefusal::Invalid { .. }));
-    assert!(matches!(log.apply_refused(seal(ORDERS, 2, 1)), ControlRefusal::Invalid { .. }));
-    let beyond = ControlRefusal::BeyondNext { next: Offset::new(3) };
+    assert!(matches!(
+        log.apply_refused(seal(ORDERS, 0, 0)),
+        ControlRefusal::Invalid { .. }
+    ));
+    assert!(matches!(
+        log.apply_refused(seal(ORDERS, 2, 1)),
+        ControlRefusal::Invalid { .. }
+    ));
+    let beyond = ControlRefusal::BeyondNext {
+        next: Offset::new(3),
+    };
     assert_eq!(log.apply_refused(seal(ORDERS, 0, 4)), beyond);
     let at = log.next_id();
     let applied = log.control(seal(ORDERS, 0, 2));
-    assert_eq!(applied.control, Some(ControlOutcome::Sealed { intent: at.index }));
+    assert_eq!(
+        applied.control,
+        Some(ControlOutcome::Sealed { intent: at.index })
+    );
     let (stream_id, intent, next) = (id(ORDERS), at.index, Offset::new(2));
-    assert_eq!(applied.change, Some(StateChange::Sealed { stream_id, intent, next }));
+    assert_eq!(
+        applied.change,
+        Some(StateChange::Sealed {
+            stream_id,
+            intent,
+            next
+        })
+    );
     for base in [0, 1, 3] {
         assert_eq!(log.apply_refused(seal(ORDERS, base, 4)), not_contiguous(2));
     }
@@ -50,8 +72,14 @@ fn seals_must_be_contiguous_and_within_the_stream() {
     log.command(seal(ORDERS, 2, 3));
     assert_eq!(log.apply_refused(seal(99, 0, 1)), ControlRefusal::NotFound);
     let stream = log.orders();
-    assert_eq!((stream.sealed(), stream.shipped), (Offset::new(3), Offset::START));
-    assert_eq!((stream.open_seals.len(), log.state.open_seal_count()), (2, 2));
+    assert_eq!(
+        (stream.sealed(), stream.shipped),
+        (Offset::new(3), Offset::START)
+    );
+    assert_eq!(
+        (stream.open_seals.len(), log.state.open_seal_count()),
+        (2, 2)
+    );
     assert_eq!(stream.open_seal(intent).unwrap().next_offset, 2);
 }
 
@@ -69,23 +97,42 @@ fn stream_is_listed_while_it_has_open_seals() {
         (delete(ORDERS), 0),
     ] {
         log.command(command.clone());
-        assert_eq!(log.state.streams_with_open_seals().count(), expected, "{command:?}");
-        assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state, "{command:?}");
+        assert_eq!(
+            log.state.streams_with_open_seals().count(),
+            expected,
+            "{command:?}"
+        );
+        assert_eq!(
+            State::decode(&log.state.encode()).unwrap(),
+            log.state,
+            "{command:?}"
+        );
     }
 }
 
 #[test]
 fn chunks_commit_in_offset_order_with_chained_digests() {
     let (mut log, [first, second]) = log_with_two_seals();
-    let above = ControlRefusal::PreviousChunkMissing { shipped: Offset::START };
-    assert_eq!(log.apply_refused(commit_command(commit(second, 2, 4, (0, 2)))), above);
+    let above = ControlRefusal::PreviousChunkMissing {
+        shipped: Offset::START,
+    };
+    assert_eq!(
+        log.apply_refused(commit_command(commit(second, 2, 4, (0, 2)))),
+        above
+    );
     let other_digest = log.apply_refused(commit_command(commit(first, 0, 2, (1, 2))));
     assert_eq!(other_digest, ControlRefusal::DigestMismatch);
     let applied = log.control(commit_command(commit(first, 0, 2, (0, 1))));
     assert_eq!(applied.control, Some(ControlOutcome::Committed));
     let (stream_id, next) = (id(ORDERS), Offset::new(2));
-    assert_eq!(applied.change, Some(StateChange::Shipped { stream_id, next }));
-    assert_eq!((log.offsets(ORDERS), log.live.live_bytes(id(ORDERS))), ((0, 2, 5), 30));
+    assert_eq!(
+        applied.change,
+        Some(StateChange::Shipped { stream_id, next })
+    );
+    assert_eq!(
+        (log.offsets(ORDERS), log.live.live_bytes(id(ORDERS))),
+        ((0, 2, 5), 30)
+    );
     // A committed intent is closed, even for an identical command.
     let again = log.apply_refused(commit_command(commit(first, 0, 2, (0, 1))));
     assert_eq!(again, ControlRefusal::IntentClosed);
@@ -93,7 +140,10 @@ fn chunks_commit_in_offset_order_with_chained_digests() {
     assert_eq!(stale, ControlRefusal::DigestMismatch);
     log.command(commit_command(commit(second, 2, 4, (1, 2))));
     let stream = log.orders();
-    assert_eq!((stream.last_digest, stream.sealed()), ([2; 32], Offset::new(4)));
+    assert_eq!(
+        (stream.last_digest, stream.sealed()),
+        ([2; 32], Offset::new(4))
+    );
     let chunks: Vec<_> = stream.chunks.iter().cloned().collect();
     let expected = [commit(first, 0, 2, (0, 1)), commit(second, 2, 4, (1, 2))];
     assert_eq!(chunks, expected.map(|commit| commit.chunk.unwrap()));
@@ -111,10 +161,16 @@ fn chunk_must_match_its_seal_even_after_a_trim() {
     }
     let mut of_other = commit(first, 0, 2, (0, 1));
     of_other.chunk.as_mut().unwrap().intent = second;
-    assert_eq!(log.apply_refused(commit_command(of_other)), ControlRefusal::RangeMismatch);
+    assert_eq!(
+        log.apply_refused(commit_command(of_other)),
+        ControlRefusal::RangeMismatch
+    );
     // A trimmed range of an existing stream is shipped like any other.
     log.command(trim(ORDERS, 5));
-    assert_eq!(log.command(commit_command(commit(first, 0, 2, (0, 1)))), ControlOutcome::Committed);
+    assert_eq!(
+        log.command(commit_command(commit(first, 0, 2, (0, 1)))),
+        ControlOutcome::Committed
+    );
     assert_eq!(
         log.command(commit_command(commit(second, 2, 4, (1, 2)))),
         ControlOutcome::Committed
@@ -142,11 +198,22 @@ fn chunk_commit_requires_the_key_object() {
     assert_eq!(refused, ControlRefusal::KeyNotStored);
     let applied = log.control(key_stored(ORDERS, 3));
     assert_eq!(applied.control, Some(ControlOutcome::KeyStored { r: 3 }));
-    assert_eq!(applied.change, Some(StateChange::KeyStored { stream_id: id(ORDERS) }));
+    assert_eq!(
+        applied.change,
+        Some(StateChange::KeyStored {
+            stream_id: id(ORDERS)
+        })
+    );
     // The first key object wins.
     let again = log.control(key_stored(ORDERS, 4));
-    assert_eq!((again.control, again.change), (Some(ControlOutcome::KeyStored { r: 3 }), None));
-    assert_eq!(log.apply_refused(key_stored(99, 3)), ControlRefusal::NotFound);
+    assert_eq!(
+        (again.control, again.change),
+        (Some(ControlOutcome::KeyStored { r: 3 }), None)
+    );
+    assert_eq!(
+        log.apply_refused(key_stored(99, 3)),
+        ControlRefusal::NotFound
+    );
     assert_eq!(
         log.command(commit_command(commit(intent, 0, 1, (0, 1)))),
         ControlOutcome::Committed
@@ -169,7 +236,10 @@ fn invalid_chunk_is_refused() {
         let mut commit = commit(first, 0, 2, (0, 1));
         bad(&mut commit);
         let refused = log.apply_refused(commit_command(commit));
-        assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{refused:?}");
+        assert!(
+            matches!(refused, ControlRefusal::Invalid { .. }),
+            "{refused:?}"
+        );
     }
 }
 
@@ -209,7 +279,10 @@ fn ship(log: &mut TestLog, number: u8) {
         panic!("not sealed");
     };
     let commit = commit(intent, base, base + 1, (number, number + 1));
-    assert_eq!(log.command(Command::ChunkCommitted(commit)), ControlOutcome::Committed);
+    assert_eq!(
+        log.command(Command::ChunkCommitted(commit)),
+        ControlOutcome::Committed
+    );
 }
 
 fn retain() -> Command {
@@ -217,27 +290,46 @@ fn retain() -> Command {
 }
 
 fn trimmed_outcome(first: u64) -> ControlOutcome {
-    ControlOutcome::Trimmed { first: Offset::new(first) }
+    ControlOutcome::Trimmed {
+        first: Offset::new(first),
+    }
 }
 
 /// Returns the offsets in the garbage ranges, and the base offsets of the remaining chunks.
 fn base_offsets(log: &TestLog) -> (Vec<u64>, Vec<u64>) {
     let stream = log.orders();
-    let marked = stream.garbage.iter().flat_map(|it| it.base_offset..it.next_offset).collect();
-    (marked, stream.chunks.iter().map(|item| item.base_offset).collect())
+    let marked = stream
+        .garbage
+        .iter()
+        .flat_map(|it| it.base_offset..it.next_offset)
+        .collect();
+    (
+        marked,
+        stream.chunks.iter().map(|item| item.base_offset).collect(),
+    )
 }
 
 #[test]
 fn chunks_expire_by_time_since_their_seal() {
-    let mut log =
-        log_with_hourly_chunks(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
+    let mut log = log_with_hourly_chunks(StreamSettings {
+        retention_ms: 2 * HOUR_MS,
+        ..Default::default()
+    });
     // Chunks 0 and 1 are 3 and 2 hours old.
     let applied = log.control(retain());
     assert_eq!(applied.control, Some(trimmed_outcome(2)));
-    assert_eq!(applied.change, Some(StateChange::Trimmed { stream_id: id(ORDERS) }));
+    assert_eq!(
+        applied.change,
+        Some(StateChange::Trimmed {
+            stream_id: id(ORDERS)
+        })
+    );
     assert_eq!(base_offsets(&log), (vec![0, 1], vec![2, 3]));
     let again = log.control(retain());
-    assert_eq!((again.control, again.change), (Some(trimmed_outcome(2)), None));
+    assert_eq!(
+        (again.control, again.change),
+        (Some(trimmed_outcome(2)), None)
+    );
     log.running_ms += HOUR_MS - 1;
     assert_eq!(log.command(retain()), trimmed_outcome(2));
     log.running_ms += 1;
@@ -251,8 +343,10 @@ fn chunks_expire_by_time_since_their_seal() {
 
 #[test]
 fn closed_stream_retains_everything_until_reopened() {
-    let mut log =
-        log_with_hourly_chunks(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
+    let mut log = log_with_hourly_chunks(StreamSettings {
+        retention_ms: 2 * HOUR_MS,
+        ..Default::default()
+    });
     log.command(set_closed(ORDERS, true));
     assert_eq!(log.command(retain()), trimmed_outcome(0));
     log.command(set_closed(ORDERS, false));
@@ -262,9 +356,15 @@ fn closed_stream_retains_everything_until_reopened() {
 #[test]
 fn size_limit_drops_oldest_chunks_first() {
     for (retention_bytes, first) in [(0, 0), (1, 3), (100, 3), (101, 2), (300, 1), (301, 0)] {
-        let mut log =
-            log_with_hourly_chunks(StreamSettings { retention_bytes, ..Default::default() });
-        assert_eq!(log.command(retain()), trimmed_outcome(first), "{retention_bytes} bytes");
+        let mut log = log_with_hourly_chunks(StreamSettings {
+            retention_bytes,
+            ..Default::default()
+        });
+        assert_eq!(
+            log.command(retain()),
+            trimmed_outcome(first),
+            "{retention_bytes} bytes"
+        );
     }
 }
 
@@ -276,7 +376,10 @@ fn trim_marks_chunks_entirely_below_first_offset() {
     assert_eq!(base_offsets(&log), (vec![0, 1], vec![2, 3]));
     let marked_at = (log.state.applied().unwrap().index, log.running_ms);
     let stream = log.orders();
-    assert_eq!((stream.garbage[0].index, stream.garbage[0].marked_ms), marked_at);
+    assert_eq!(
+        (stream.garbage[0].index, stream.garbage[0].marked_ms),
+        marked_at
+    );
     assert_eq!(stream.chunks.total_len(), 200);
     // A chunk that is shipped after the trim is marked too.
     log.command(trim(ORDERS, 5));
@@ -289,14 +392,20 @@ fn trim_marks_chunks_entirely_below_first_offset() {
 
 #[test]
 fn wall_clock_jump_expires_no_record() {
-    let mut log =
-        log_with_hourly_chunks(StreamSettings { retention_ms: 4 * HOUR_MS, ..Default::default() });
+    let mut log = log_with_hourly_chunks(StreamSettings {
+        retention_ms: 4 * HOUR_MS,
+        ..Default::default()
+    });
     for ahead_ms in [8 * HOUR_MS, 20 * 365 * 24 * HOUR_MS] {
         log.time_ms += ahead_ms;
         assert_eq!(log.command(retain()), trimmed_outcome(0), "within a term");
         log.term += 1;
         log.time_ms += ahead_ms;
-        assert_eq!(log.command(retain()), trimmed_outcome(0), "at the start of a term");
+        assert_eq!(
+            log.command(retain()),
+            trimmed_outcome(0),
+            "at the start of a term"
+        );
     }
     // Chunk 0 is 3 hours old.
     log.running_ms += HOUR_MS - 1;
@@ -309,7 +418,10 @@ fn wall_clock_jump_expires_no_record() {
 fn log_with_page(settings: StreamSettings) -> (TestLog, Vec<stored::ChunkRef>) {
     let mut log = log_with_hourly_chunks(settings);
     let chunks: Vec<_> = log.orders().chunks.iter().cloned().collect();
-    assert_eq!(log.command(replace(&log, page(&chunks[..3]), 0..0)), ControlOutcome::Committed);
+    assert_eq!(
+        log.command(replace(&log, page(&chunks[..3]), 0..0)),
+        ControlOutcome::Committed
+    );
     (log, chunks)
 }
 
@@ -320,7 +432,11 @@ fn page(chunks: &[stored::ChunkRef]) -> Option<stored::PageRef> {
 /// Returns the command that stores `page`, or else a chunk with the `merged` offsets.
 fn replace(log: &TestLog, page: Option<stored::PageRef>, merged: std::ops::Range<u64>) -> Command {
     let (base_offset, next_offset) = (merged.start, merged.end);
-    let chunk = stored::ChunkRef { base_offset, next_offset, ..Default::default() };
+    let chunk = stored::ChunkRef {
+        base_offset,
+        next_offset,
+        ..Default::default()
+    };
     Command::ChunksReplaced(stored::ChunksReplaced {
         stream_id: ORDERS,
         index_revision: log.orders().index_revision,
@@ -333,7 +449,11 @@ fn replace(log: &TestLog, page: Option<stored::PageRef>, merged: std::ops::Range
 }
 
 fn garbage(log: &TestLog) -> Vec<(u64, u64, bool)> {
-    log.orders().garbage.iter().map(|it| (it.base_offset, it.next_offset, it.trimmed)).collect()
+    log.orders()
+        .garbage
+        .iter()
+        .map(|it| (it.base_offset, it.next_offset, it.trimmed))
+        .collect()
 }
 
 #[test]
@@ -341,14 +461,28 @@ fn page_replaces_references_and_then_an_older_page() {
     let (mut log, chunks) = log_with_page(StreamSettings::default());
     let sizes = |log: &TestLog| {
         let stream = log.orders();
-        (stream.chunk_count(), stream.chunk_bytes(), log.state.unpaged_chunk_count())
+        (
+            stream.chunk_count(),
+            stream.chunk_bytes(),
+            log.state.unpaged_chunk_count(),
+        )
     };
     assert_eq!((sizes(&log), garbage(&log)), ((4, 400, 1), vec![]));
-    for (page, merged) in [(page(&chunks[1..]), 0..0), (page(&chunks[..2]), 0..0), (None, 0..4)] {
-        assert_eq!(log.apply_refused(replace(&log, page, merged)), ControlRefusal::IndexChanged);
+    for (page, merged) in [
+        (page(&chunks[1..]), 0..0),
+        (page(&chunks[..2]), 0..0),
+        (None, 0..4),
+    ] {
+        assert_eq!(
+            log.apply_refused(replace(&log, page, merged)),
+            ControlRefusal::IndexChanged
+        );
     }
     log.command(replace(&log, page(&chunks), 0..0));
-    assert_eq!((sizes(&log), garbage(&log)), ((4, 400, 0), vec![(2, 3, false)]));
+    assert_eq!(
+        (sizes(&log), garbage(&log)),
+        ((4, 400, 0), vec![(2, 3, false)])
+    );
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
 }
 
@@ -371,7 +505,10 @@ fn merge_is_refused_after_a_trim_or_another_change() {
     for first in [trim(ORDERS, 2), replace(&before, None, 1..3), published] {
         let mut log = before.clone();
         assert_eq!(log.control(first).command_result(), Ok(()));
-        assert_eq!(log.apply_refused(merge.clone()), ControlRefusal::IndexChanged);
+        assert_eq!(
+            log.apply_refused(merge.clone()),
+            ControlRefusal::IndexChanged
+        );
     }
     let mut log = before;
     log.command(trim(ORDERS, 1));
@@ -379,27 +516,49 @@ fn merge_is_refused_after_a_trim_or_another_change() {
     assert_eq!(garbage(&log), [(0, 1, true), (1, 3, false)]);
     // The merged chunk stays, but a part of it is trimmed now.
     log.command(trim(ORDERS, 2));
-    assert_eq!(log.apply_refused(replace(&log, None, 1..4)), ControlRefusal::IndexChanged);
+    assert_eq!(
+        log.apply_refused(replace(&log, None, 1..4)),
+        ControlRefusal::IndexChanged
+    );
 }
 
 #[test]
 fn part_of_a_page_is_trimmed_only_if_it_has_expired() {
-    let settings = StreamSettings { retention_ms: 3 * HOUR_MS, ..Default::default() };
+    let settings = StreamSettings {
+        retention_ms: 3 * HOUR_MS,
+        ..Default::default()
+    };
     let (mut log, chunks) = log_with_page(settings);
     let cut = |at: usize| {
         let (page, sealed_running_ms) = (page(&chunks[at..3]), chunks[at - 1].sealed_running_ms);
-        Command::PageTrimmed(stored::PageTrimmed { stream_id: ORDERS, page, sealed_running_ms })
+        Command::PageTrimmed(stored::PageTrimmed {
+            stream_id: ORDERS,
+            page,
+            sealed_running_ms,
+        })
     };
     let is_due = |log: &TestLog| log.orders().page_to_trim(log.running_ms).is_some();
-    assert_eq!((log.command(retain()), is_due(&log)), (trimmed_outcome(0), true));
+    assert_eq!(
+        (log.command(retain()), is_due(&log)),
+        (trimmed_outcome(0), true)
+    );
     assert_eq!(log.apply_refused(cut(2)), ControlRefusal::IndexChanged);
-    assert_eq!((log.command(cut(1)), is_due(&log)), (trimmed_outcome(1), false));
+    assert_eq!(
+        (log.command(cut(1)), is_due(&log)),
+        (trimmed_outcome(1), false)
+    );
     assert_eq!(log.apply_refused(cut(1)), ControlRefusal::IndexChanged);
     log.command(trim(ORDERS, 2));
     assert!(is_due(&log));
-    assert_eq!((log.command(cut(2)), log.orders().chunk_bytes()), (trimmed_outcome(2), 200));
+    assert_eq!(
+        (log.command(cut(2)), log.orders().chunk_bytes()),
+        (trimmed_outcome(2), 200)
+    );
     log.running_ms += 2 * HOUR_MS;
-    assert_eq!((log.command(retain()), log.orders().pages.len()), (trimmed_outcome(3), 0));
+    assert_eq!(
+        (log.command(retain()), log.orders().pages.len()),
+        (trimmed_outcome(3), 0)
+    );
     assert_eq!(garbage(&log), [(0, 1, true), (1, 3, true)]);
 }
 
@@ -419,7 +578,11 @@ fn deletion_advances_only_the_range_that_it_names() {
         })
     };
     log.command(trim(ORDERS, 4));
-    assert_eq!(log.control(deleted(newer, 3)).change, None, "the range has grown since");
+    assert_eq!(
+        log.control(deleted(newer, 3)).change,
+        None,
+        "the range has grown since"
+    );
     log.command(deleted(older, 1));
     assert_eq!(garbage(&log), [(1, 2, true), (2, 4, true)]);
     log.command(deleted(older, 2));

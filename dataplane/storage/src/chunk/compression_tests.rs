@@ -9,7 +9,10 @@ use super::{Chunk, SealError, SealedChunk, merge, seal};
 /// Compresses the batch like a client that uses this level.
 fn compressed(batch: &Batch, level: i32) -> StoredBatch {
     let frame = Frame::parse(zstd::bulk::compress(&batch.records, level).unwrap().into());
-    StoredBatch { records: StoredRecords::Compressed(frame.unwrap()), ..batch.into() }
+    StoredBatch {
+        records: StoredRecords::Compressed(frame.unwrap()),
+        ..batch.into()
+    }
 }
 
 fn seal_and_open(stream: &TestStream, batches: Vec<StoredBatch>) -> (SealedChunk, Vec<Batch>) {
@@ -20,7 +23,10 @@ fn seal_and_open(stream: &TestStream, batches: Vec<StoredBatch>) -> (SealedChunk
 }
 
 fn open_all(stream: &TestStream, sealed: &SealedChunk) -> Vec<Batch> {
-    Chunk::open("chunk", &stream.key, sealed.bytes()).unwrap().open_all(sealed.bytes()).unwrap()
+    Chunk::open("chunk", &stream.key, sealed.bytes())
+        .unwrap()
+        .open_all(sealed.bytes())
+        .unwrap()
 }
 
 #[test]
@@ -31,11 +37,21 @@ fn compression_changes_neither_records_nor_digests() {
         let plain = stream.seal(&batches);
         for every in [1, 2, 7] {
             let mixed = batches.iter().enumerate().map(|(number, batch)| {
-                if number % every == 0 { compressed(batch, 1) } else { batch.into() }
+                if number % every == 0 {
+                    compressed(batch, 1)
+                } else {
+                    batch.into()
+                }
             });
             let (sealed, opened) = seal_and_open(&stream, mixed.collect());
-            assert_eq!((&opened, sealed.digest_after()), (&batches, plain.digest_after()));
-            assert_eq!(sealed.chunk_ref().plain_bytes, plain.chunk_ref().plain_bytes);
+            assert_eq!(
+                (&opened, sealed.digest_after()),
+                (&batches, plain.digest_after())
+            );
+            assert_eq!(
+                sealed.chunk_ref().plain_bytes,
+                plain.chunk_ref().plain_bytes
+            );
         }
     }
 }
@@ -43,7 +59,14 @@ fn compression_changes_neither_records_nor_digests() {
 #[test]
 fn chunk_keeps_the_frame_and_a_merge_compresses_again() {
     let stream = TestStream::new(1);
-    let batch = batch(0, 1, &[(0..20_000).map(|it| it.to_string()).collect::<String>().repeat(2)]);
+    let batch = batch(
+        0,
+        1,
+        &[(0..20_000)
+            .map(|it| it.to_string())
+            .collect::<String>()
+            .repeat(2)],
+    );
     // This level leaves literals as they are, so its frame is much larger than the Writer's.
     let weak = compressed(&batch, -1);
     let (frame_len, own) = (weak.records.bytes().len() as u64, stream.seal(&[batch]));
@@ -52,16 +75,38 @@ fn chunk_keeps_the_frame_and_a_merge_compresses_again() {
     assert!((frame_len..frame_len + 64).contains(&stored_len(&sealed)));
     assert!(stored_len(&own) < frame_len);
 
-    let sources = (vec![(sealed.chunk_ref().clone(), sealed.bytes().clone())], Offset::START);
+    let sources = (
+        vec![(sealed.chunk_ref().clone(), sealed.bytes().clone())],
+        Offset::START,
+    );
     let stream_id = stream.identity().stream_id;
-    let merged = merge(&stream.names, stream_id, 9, &stream.key, sources, &stream.entropy).unwrap();
-    assert_eq!((open_all(&stream, &merged), stored_len(&merged)), (opened, stored_len(&own)));
+    let merged = merge(
+        &stream.names,
+        stream_id,
+        9,
+        &stream.key,
+        sources,
+        &stream.entropy,
+    )
+    .unwrap();
+    assert_eq!(
+        (open_all(&stream, &merged), stored_len(&merged)),
+        (opened, stored_len(&own))
+    );
 }
 
 #[test]
 fn frame_with_other_records_is_not_sealed() {
     let (stream, batches) = (TestStream::new(1), run(0, 2, 20_000));
-    let wrong = StoredBatch { records: compressed(&batches[1], 1).records, ..(&batches[0]).into() };
+    let wrong = StoredBatch {
+        records: compressed(&batches[1], 1).records,
+        ..(&batches[0]).into()
+    };
     let sealed = seal(&stream.identity(), [wrong], &stream.entropy);
-    assert_eq!(sealed.err(), Some(SealError::DamagedBatch { base_offset: Offset::START }));
+    assert_eq!(
+        sealed.err(),
+        Some(SealError::DamagedBatch {
+            base_offset: Offset::START
+        })
+    );
 }

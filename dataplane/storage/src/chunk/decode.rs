@@ -150,7 +150,13 @@ impl Chunk {
             return Err(CorruptError);
         }
         let context = header.frame_context();
-        Ok(Self { object: object.to_owned(), header, table, keys, context })
+        Ok(Self {
+            object: object.to_owned(),
+            header,
+            table,
+            keys,
+            context,
+        })
     }
 
     /// The object key, or the URL without its signature.
@@ -188,7 +194,10 @@ impl Chunk {
         if offset < self.header.base_offset || offset >= self.header.next_offset {
             return None;
         }
-        let after = self.table.rows().partition_point(|row| row.first_offset <= offset.get());
+        let after = self
+            .table
+            .rows()
+            .partition_point(|row| row.first_offset <= offset.get());
         after.checked_sub(1)
     }
 
@@ -199,7 +208,10 @@ impl Chunk {
         if time_ms > self.header.last_time_ms {
             return None;
         }
-        let after = self.table.rows().partition_point(|row| row.first_time_ms < time_ms);
+        let after = self
+            .table
+            .rows()
+            .partition_point(|row| row.first_time_ms < time_ms);
         Some(after.saturating_sub(1))
     }
 
@@ -253,10 +265,18 @@ impl Chunk {
     ) -> Result<Vec<Batch>, CorruptError> {
         let row = self.table.row(frame).ok_or(CorruptError)?;
         let number = u32::try_from(frame).map_err(|_| CorruptError)?;
-        let binding = FrameBinding { number, context: &self.context, keys: &self.keys };
+        let binding = FrameBinding {
+            number,
+            context: &self.context,
+            keys: &self.keys,
+        };
         let plain = frame::open(row, &binding, ciphertext, decompressor)?;
         let batches = decode_batches(plain.into())?;
-        if self.batches_match_row(frame, row, &batches) { Ok(batches) } else { Err(CorruptError) }
+        if self.batches_match_row(frame, row, &batches) {
+            Ok(batches)
+        } else {
+            Err(CorruptError)
+        }
     }
 
     /// Returns whether the batches of a frame are consistent with its row and the next row.
@@ -265,11 +285,15 @@ impl Chunk {
         let (next_offset, last_time_is_valid) = match next_row {
             Some(next) => (
                 next.first_offset,
-                batches.last().is_some_and(|last| last.append_time_ms <= next.first_time_ms),
+                batches
+                    .last()
+                    .is_some_and(|last| last.append_time_ms <= next.first_time_ms),
             ),
             None => (
                 self.header.next_offset.get(),
-                batches.last().is_some_and(|last| last.append_time_ms == self.header.last_time_ms),
+                batches
+                    .last()
+                    .is_some_and(|last| last.append_time_ms == self.header.last_time_ms),
             ),
         };
         let mut expected = Offset::new(row.first_offset);
@@ -282,7 +306,9 @@ impl Chunk {
             && expected.get() == next_offset
             && last_time_is_valid
             && u32::try_from(batches.len()) == Ok(row.batch_count)
-            && batches.first().is_some_and(|first| first.append_time_ms == row.first_time_ms)
+            && batches
+                .first()
+                .is_some_and(|first| first.append_time_ms == row.first_time_ms)
             && batches.is_sorted_by_key(|batch| batch.append_time_ms)
     }
 }
@@ -308,7 +334,11 @@ impl ExpectedHead<'_> {
             && header.next_offset.get() == self.next_offset
             && header.generation == self.generation
             && header.total_len == self.total_len;
-        if matches_name { Ok(header) } else { Err(CorruptError) }
+        if matches_name {
+            Ok(header)
+        } else {
+            Err(CorruptError)
+        }
     }
 }
 

@@ -59,7 +59,9 @@ impl ChunkIdentity<'_> {
 /// Returns a batch with plain records that match their checksum.
 fn verified(batch: &StoredBatch) -> Result<Batch, SealError> {
     let plain = batch.to_plain().ok().filter(|plain| plain.verify().is_ok());
-    plain.ok_or(SealError::DamagedBatch { base_offset: batch.base_offset })
+    plain.ok_or(SealError::DamagedBatch {
+        base_offset: batch.base_offset,
+    })
 }
 
 /// An error from [`seal`].
@@ -103,7 +105,12 @@ pub fn seal(
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, SealError> {
     let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
-    seal_with_digest(identity, &batches, identity.digest_after(&batches)?, entropy)
+    seal_with_digest(
+        identity,
+        &batches,
+        identity.digest_after(&batches)?,
+        entropy,
+    )
 }
 
 /// Works like [`seal`], but takes the result of [`ChunkIdentity::digest_after`].
@@ -130,7 +137,11 @@ pub fn seal_with_digest(
     let chunk_key = ChunkKey::random(entropy);
     let keys = chunk_key.frame_keys(KIND);
     let context = header.frame_context();
-    let binding = FrameBinding { number: 0, context: &context, keys: &keys };
+    let binding = FrameBinding {
+        number: 0,
+        context: &context,
+        keys: &keys,
+    };
     let object = frame::reserve(head_len, frames.len(), plain_len);
     let (mut sealer, mut buffer) = (FrameSealer::new(binding, entropy, object), Vec::new());
     for batches in frames {
@@ -138,7 +149,10 @@ pub fn seal_with_digest(
     }
     let (rows, mut object) = sealer.finish();
 
-    let digests = Digests { before: identity.digest_before, after: digest_after };
+    let digests = Digests {
+        before: identity.digest_before,
+        after: digest_after,
+    };
     let header = ChunkHeader {
         frame_count,
         total_len: u64::try_from(object.len()).map_err(|_| SealError::TooLarge)?,
@@ -183,15 +197,21 @@ pub fn merge(
             (source.epoch, source.key_generation) == (oldest.epoch, oldest.key_generation)
         });
         let own = own.ok_or_else(unmergeable)?;
-        digests = Some(Digests { before: digests.unwrap_or(own).before, ..own });
+        digests = Some(Digests {
+            before: digests.unwrap_or(own).before,
+            ..own
+        });
         generation = generation.max(source.generation.saturating_add(1));
         batches.extend(chunk.open_all(&bytes)?);
     }
-    let (digests, stream_key) =
-        digests.zip(stream_key.at_generation(oldest.key_generation)).ok_or_else(unmergeable)?;
+    let (digests, stream_key) = digests
+        .zip(stream_key.at_generation(oldest.key_generation))
+        .ok_or_else(unmergeable)?;
     let mut before = DigestChain::new(&stream_key, digests.before);
     let trimmed = batches.partition_point(|batch| batch.next_offset() <= first);
-    batches.drain(..trimmed).for_each(|batch| before.push(&batch));
+    batches
+        .drain(..trimmed)
+        .for_each(|batch| before.push(&batch));
     let identity = ChunkIdentity {
         names,
         epoch: oldest.epoch,
@@ -204,7 +224,9 @@ pub fn merge(
     let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
     let sealed = seal_with_digest(&identity, &batches, digests.after, entropy).ok();
     drop(batches);
-    sealed.filter(|sealed| sealed.verify(&identity).is_ok()).ok_or_else(unmergeable)
+    sealed
+        .filter(|sealed| sealed.verify(&identity).is_ok())
+        .ok_or_else(unmergeable)
 }
 
 /// Builds the header fields that are known without reading any record. The others are zero.
@@ -223,7 +245,10 @@ fn partial_header(
             return Err(SealError::DamagedBatch { base_offset });
         };
         if base_offset != next_offset {
-            return Err(SealError::NotContiguous { expected: next_offset, found: base_offset });
+            return Err(SealError::NotContiguous {
+                expected: next_offset,
+                found: base_offset,
+            });
         }
         if batch.append_time_ms < last_time_ms {
             return Err(SealError::NonMonotonicTime { base_offset });
@@ -371,10 +396,19 @@ impl SealedChunk {
     /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
     /// again.
     pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
-        let ChunkIdentity { names, stream_id, stream_key, .. } = identity;
+        let ChunkIdentity {
+            names,
+            stream_id,
+            stream_key,
+            ..
+        } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
         let is_whole = chunk.verify_content(stream_key, &self.bytes) == Some(self.digests);
-        if is_whole { Ok(()) } else { Err(DamagedError::new(self.key.as_str())) }
+        if is_whole {
+            Ok(())
+        } else {
+            Err(DamagedError::new(self.key.as_str()))
+        }
     }
 
     /// Compares the length and head that were read back from the store with the uploaded chunk.
@@ -477,21 +511,29 @@ mod tests {
     #[test]
     fn verify_detects_any_flipped_bit() {
         let stream = TestStream::new(1);
-        let sealed =
-            stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])]);
+        let sealed = stream.seal(&[
+            batch(7, 1_000, &["first", "second"]),
+            batch(9, 1_001, &["third"]),
+        ]);
         sealed.verify(&stream.identity()).unwrap();
         for at in 0..sealed.bytes.len() {
             let mut bytes = sealed.bytes.to_vec();
             bytes[at] ^= 1;
-            let flipped = SealedChunk { bytes: bytes.into(), ..sealed.clone() };
+            let flipped = SealedChunk {
+                bytes: bytes.into(),
+                ..sealed.clone()
+            };
             assert!(flipped.verify(&stream.identity()).is_err(), "byte {at}");
         }
     }
 
     #[test]
     fn verify_detects_wrong_content_under_valid_macs() {
-        let (stream, right, wrong) =
-            (TestStream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
+        let (stream, right, wrong) = (
+            TestStream::new(1),
+            batch(7, 1_000, &["right"]),
+            batch(7, 1_000, &["wrong"]),
+        );
         let identity = stream.identity();
         let digest_after = identity.digest_after(&[(&right).into()]).unwrap();
         let verified = |batch: Batch| {
@@ -508,7 +550,10 @@ mod tests {
     #[test]
     fn reference_is_rebuilt_from_chunk_head() {
         let stream = TestStream::new(1);
-        let sealed = stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["3"])]);
+        let sealed = stream.seal(&[
+            batch(7, 1_000, &["first", "second"]),
+            batch(9, 1_001, &["3"]),
+        ]);
         let head_len = head_len(sealed.bytes()).unwrap();
         assert_eq!(head_len, sealed.head_len());
         let head = sealed.bytes().slice(..usize::try_from(head_len).unwrap());
@@ -523,7 +568,12 @@ mod tests {
         let stream = TestStream::new(1);
         let range = Offset::new(3)..Offset::new(9);
         let lost = lost(&range, 2, 1_000, &stream.key, &stream.entropy);
-        assert!(stream.key.unwrap(lost.key_generation, &lost.wrapped_key).is_some());
+        assert!(
+            stream
+                .key
+                .unwrap(lost.key_generation, &lost.wrapped_key)
+                .is_some()
+        );
         assert_eq!((lost.base_offset, lost.next_offset, lost.epoch), (3, 9, 2));
     }
 
@@ -541,23 +591,42 @@ mod tests {
 
         assert_eq!(header.cluster_id, stream.names.cluster_id());
         assert_eq!((header.epoch, header.intent, header.generation), (3, 5, 0));
-        assert_eq!((header.base_offset, header.next_offset), (Offset::new(100), Offset::new(200)));
+        assert_eq!(
+            (header.base_offset, header.next_offset),
+            (Offset::new(100), Offset::new(200))
+        );
         assert_eq!((header.first_time_ms, header.last_time_ms), (1_000, 1_490));
         assert_eq!(header.batch_count, 50);
-        assert_eq!(header.total_len, u64::try_from(sealed.bytes().len()).unwrap());
+        assert_eq!(
+            header.total_len,
+            u64::try_from(sealed.bytes().len()).unwrap()
+        );
         assert_eq!(header.digests(&stream.key), Some(sealed.digests));
 
         assert_eq!((chunk_ref.base_offset, chunk_ref.next_offset), (100, 200));
-        assert_eq!((chunk_ref.epoch, chunk_ref.intent, chunk_ref.generation), (3, 5, 0));
+        assert_eq!(
+            (chunk_ref.epoch, chunk_ref.intent, chunk_ref.generation),
+            (3, 5, 0)
+        );
         assert_eq!(chunk_ref.total_len, header.total_len);
         assert_eq!(chunk_ref.plain_bytes, header.plain_bytes);
-        assert_eq!(chunk_ref.wrapped_key, Bytes::copy_from_slice(&header.wrapped_key));
+        assert_eq!(
+            chunk_ref.wrapped_key,
+            Bytes::copy_from_slice(&header.wrapped_key)
+        );
         assert_eq!(
             *sealed.key(),
-            stream.names.chunk_of(stream.identity().stream_id, chunk_ref),
+            stream
+                .names
+                .chunk_of(stream.identity().stream_id, chunk_ref),
             "the key must include the attempt's random number"
         );
-        assert!(sealed.key().as_str().ends_with(&format!("-{:016x}.pyc", chunk_ref.r)));
+        assert!(
+            sealed
+                .key()
+                .as_str()
+                .ends_with(&format!("-{:016x}.pyc", chunk_ref.r))
+        );
     }
 
     #[test]
@@ -565,7 +634,10 @@ mod tests {
         let stream = TestStream::new(1);
         let mut batches = run(0, 60, 20_000);
         batches.push(batch(120, 9_000, &[vec![1; 1_000_000], vec![2; 1_000_000]]));
-        batches.extend([batch(122, 9_001, &["small"]), batch(123, 9_001, &["smaller"])]);
+        batches.extend([
+            batch(122, 9_001, &["small"]),
+            batch(123, 9_001, &["smaller"]),
+        ]);
         let sealed = stream.seal(&batches);
         let chunk = open(&stream, sealed.bytes());
 
@@ -579,7 +651,10 @@ mod tests {
             assert_eq!(opened.len(), usize::try_from(frame.batch_count).unwrap());
             let plain_len: usize = stored(&opened).iter().map(field_len).sum();
             assert_eq!(plain_len, usize::try_from(frame.plain_len).unwrap());
-            assert!(plain_len <= 256 << 10 || opened.len() == 1, "frame {number}: {plain_len}");
+            assert!(
+                plain_len <= 256 << 10 || opened.len() == 1,
+                "frame {number}: {plain_len}"
+            );
         }
         let last = frames.last().unwrap();
         assert_eq!((last.first_offset, last.batch_count), (Offset::new(122), 2));
@@ -591,17 +666,25 @@ mod tests {
         let stream = TestStream::new(1);
         let batches = run(0, 20, 30_000);
         let sealed = stream.seal(&batches);
-        let opened = open(&stream, sealed.bytes()).open_all(sealed.bytes()).unwrap();
+        let opened = open(&stream, sealed.bytes())
+            .open_all(sealed.bytes())
+            .unwrap();
         let plain = encode_plaintext(&opened);
         let mut digest = DigestChain::new(&stream.key, DIGEST_START);
         opened.iter().for_each(|batch| digest.push(batch));
         let encoded: Vec<_> = batches.iter().map(Batch::encode).collect();
-        assert_eq!(pb::ChunkContent::decode(plain.as_slice()).unwrap().batches, encoded);
+        assert_eq!(
+            pb::ChunkContent::decode(plain.as_slice()).unwrap().batches,
+            encoded
+        );
         assert_eq!(sealed.digest_after(), digest.digest());
 
         let (first, second) = batches.split_at(7);
         let first = stream.seal(first);
-        let identity = ChunkIdentity { digest_before: first.digest_after(), ..stream.identity() };
+        let identity = ChunkIdentity {
+            digest_before: first.digest_after(),
+            ..stream.identity()
+        };
         assert_eq!(
             identity.digest_after(&stored(second)).unwrap(),
             sealed.digest_after(),
@@ -628,7 +711,10 @@ mod tests {
         ivs.sort();
         ivs.dedup();
         assert_eq!(ivs.len(), count);
-        assert_ne!(chunks[0].chunk_ref().wrapped_key, chunks[1].chunk_ref().wrapped_key);
+        assert_ne!(
+            chunks[0].chunk_ref().wrapped_key,
+            chunks[1].chunk_ref().wrapped_key
+        );
         assert_ne!(chunks[0].key(), chunks[1].key());
     }
 
@@ -636,7 +722,10 @@ mod tests {
     fn read_back_detects_a_changed_head() {
         let sealed = TestStream::new(1).seal(&run(0, 10, 100));
         let head_len = usize::try_from(sealed.head_len()).unwrap();
-        let (head, total_len) = (sealed.bytes().slice(..head_len), sealed.chunk_ref().total_len);
+        let (head, total_len) = (
+            sealed.bytes().slice(..head_len),
+            sealed.chunk_ref().total_len,
+        );
         sealed.verify_read_back(&head, total_len).unwrap();
         assert!(sealed.verify_read_back(&head, total_len - 1).is_err());
         assert!(sealed.verify_read_back(&head[1..], total_len).is_err());
@@ -657,24 +746,44 @@ mod tests {
         for (found, expected) in [(1, 2), (3, 2), (0, 2)] {
             assert_eq!(
                 sealed(vec![batch(0, 5, &["a", "b"]), batch(found, 5, &["c"])]),
-                Err(SealError::NotContiguous { expected: offset(expected), found: offset(found) })
+                Err(SealError::NotContiguous {
+                    expected: offset(expected),
+                    found: offset(found)
+                })
             );
         }
         let (older, younger) = (batch(0, 5, &["a"]), batch(1, 4, &["b"]));
         assert_eq!(
             sealed(vec![older, younger]),
-            Err(SealError::NonMonotonicTime { base_offset: offset(1) })
+            Err(SealError::NonMonotonicTime {
+                base_offset: offset(1)
+            })
         );
         let good = batch(0, 5, &["a"]);
-        let at_the_end = Batch { base_offset: offset(u64::MAX), ..good.clone() };
+        let at_the_end = Batch {
+            base_offset: offset(u64::MAX),
+            ..good.clone()
+        };
         for damaged in [
-            Batch { records_crc32c: good.records_crc32c ^ 1, ..good.clone() },
-            Batch { records: Bytes::from_static(b"\x2a\x03\x0a\x01b"), ..good.clone() },
-            Batch { record_count: 0, ..good.clone() },
+            Batch {
+                records_crc32c: good.records_crc32c ^ 1,
+                ..good.clone()
+            },
+            Batch {
+                records: Bytes::from_static(b"\x2a\x03\x0a\x01b"),
+                ..good.clone()
+            },
+            Batch {
+                record_count: 0,
+                ..good.clone()
+            },
             at_the_end,
         ] {
             let base_offset = damaged.base_offset;
-            assert_eq!(sealed(vec![damaged]), Err(SealError::DamagedBatch { base_offset }));
+            assert_eq!(
+                sealed(vec![damaged]),
+                Err(SealError::DamagedBatch { base_offset })
+            );
         }
     }
 

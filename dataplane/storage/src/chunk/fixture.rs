@@ -17,7 +17,11 @@ impl TestStream {
     pub(crate) fn new(seed: u64) -> Self {
         let entropy = SeededEntropy::new(seed);
         let names = ObjectNames::new("test", ClusterId::new([0xc1; 16])).unwrap();
-        Self { names, key: StreamKey::random(&entropy), entropy }
+        Self {
+            names,
+            key: StreamKey::random(&entropy),
+            entropy,
+        }
     }
 
     pub(crate) fn identity(&self) -> ChunkIdentity<'_> {
@@ -40,7 +44,11 @@ impl TestStream {
 
 /// Builds a batch with one record per value.
 pub(crate) fn batch<V: AsRef<[u8]>>(base: u64, time_ms: u64, values: &[V]) -> Batch {
-    Batch::new(Offset::new(base), time_ms, &Records::from_values(values).unwrap())
+    Batch::new(
+        Offset::new(base),
+        time_ms,
+        &Records::from_values(values).unwrap(),
+    )
 }
 
 /// Returns the batches without compression.

@@ -182,11 +182,18 @@ impl ChunkHeader {
             plain_bytes: rest.get_u64_le(),
             total_len: rest.get_u64_le(),
             wrapped_key: take(&mut rest)?,
-            masked_digests: Digests { before: take(&mut rest)?, after: take(&mut rest)? },
+            masked_digests: Digests {
+                before: take(&mut rest)?,
+                after: take(&mut rest)?,
+            },
             writer_mac: take(&mut rest)?,
         };
         let known = codec == CODEC_ZSTD && cipher == CIPHER_AES_256_CBC_BLAKE3 && zero == 0;
-        if known && header.is_valid() { Ok(header) } else { Err(CorruptError) }
+        if known && header.is_valid() {
+            Ok(header)
+        } else {
+            Err(CorruptError)
+        }
     }
 
     fn is_valid(&self) -> bool {
@@ -202,7 +209,10 @@ impl ChunkHeader {
     /// Decrypts the digests. Returns `None` if `stream_key` does not open the chunk.
     #[must_use]
     pub fn digests(&self, stream_key: &StreamKey) -> Option<Digests> {
-        Some(self.masked_digests.mask(&stream_key.unwrap(self.key_generation, &self.wrapped_key)?))
+        Some(
+            self.masked_digests
+                .mask(&stream_key.unwrap(self.key_generation, &self.wrapped_key)?),
+        )
     }
 
     /// Returns whether the chunk appears to need a generation that `stream_key` lacks. The result is
@@ -222,8 +232,18 @@ impl ChunkHeader {
         let mut table = Vec::new();
         rows.iter().for_each(|row| row.encode_to(&mut table));
         let mac = self.writer_mac(&table, stream_key);
-        let writer_mac = mac.expect("the header names a generation of this key").finish();
-        frame::seal_head(&Self { writer_mac, ..self.clone() }.encode(), rows, keys)
+        let writer_mac = mac
+            .expect("the header names a generation of this key")
+            .finish();
+        frame::seal_head(
+            &Self {
+                writer_mac,
+                ..self.clone()
+            }
+            .encode(),
+            rows,
+            keys,
+        )
     }
 
     /// Verifies the writer MAC of `head`, which starts with this header, and returns the keys of
@@ -233,8 +253,12 @@ impl ChunkHeader {
         head: &[u8],
         stream_key: &StreamKey,
     ) -> Result<FrameKeys, CorruptError> {
-        let table = head.get(HEADER_LEN..head.len().saturating_sub(TAG_LEN)).ok_or(CorruptError)?;
-        self.writer_mac(table, stream_key).ok_or(CorruptError)?.verify(&self.writer_mac)?;
+        let table = head
+            .get(HEADER_LEN..head.len().saturating_sub(TAG_LEN))
+            .ok_or(CorruptError)?;
+        self.writer_mac(table, stream_key)
+            .ok_or(CorruptError)?
+            .verify(&self.writer_mac)?;
         let chunk_key = stream_key.unwrap(self.key_generation, &self.wrapped_key);
         Ok(chunk_key.ok_or(CorruptError)?.frame_keys(KIND))
     }
@@ -273,9 +297,14 @@ impl ChunkHeader {
 /// whole head; see [`HEAD_LEN_MAX`].
 #[must_use]
 pub fn newer_version(bytes: &[u8], stream_key: &StreamKey) -> Option<u16> {
-    let (version, rest) = bytes.strip_prefix(MAGIC.as_slice())?.split_first_chunk::<2>()?;
+    let (version, rest) = bytes
+        .strip_prefix(MAGIC.as_slice())?
+        .split_first_chunk::<2>()?;
     let version = u16::from_le_bytes(*version);
-    if READABLE_VERSIONS.iter().any(|known| u32::from(version) <= *known) {
+    if READABLE_VERSIONS
+        .iter()
+        .any(|known| u32::from(version) <= *known)
+    {
         return None;
     }
     // If the head is authentic with a known version, only the version is damaged.
@@ -286,7 +315,10 @@ pub fn newer_version(bytes: &[u8], stream_key: &StreamKey) -> Option<u16> {
         let head = restored.get(..frame::head_len(HEADER_LEN, header.frame_count)?)?;
         header.unlock(head, stream_key).ok()
     };
-    READABLE_VERSIONS.iter().all(|known| unlock_as(*known).is_none()).then_some(version)
+    READABLE_VERSIONS
+        .iter()
+        .all(|known| unlock_as(*known).is_none())
+        .then_some(version)
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], CorruptError> {
@@ -307,7 +339,9 @@ pub struct DamagedError {
 
 impl DamagedError {
     pub(super) fn new(object: &str) -> Self {
-        Self { object: object.to_owned() }
+        Self {
+            object: object.to_owned(),
+        }
     }
 
     pub(super) fn for_object(object: &str) -> impl Fn(CorruptError) -> Self + '_ {
@@ -327,7 +361,10 @@ pub(super) const BATCH_LEN_MAX: usize = APPEND_BYTES_MAX + FIXED_LEN;
 /// The maximum size of a frame in bytes. It is reached by a single batch of the maximum size.
 pub(super) const FRAME_LEN_MAX: usize = BATCH_LEN_MAX + 1 + LEN_BYTES_MAX;
 
-const _: () = assert!((FRAME_LEN_MAX as u64) < PLAIN_BYTES_MAX, "a frame must fit in a chunk");
+const _: () = assert!(
+    (FRAME_LEN_MAX as u64) < PLAIN_BYTES_MAX,
+    "a frame must fit in a chunk"
+);
 const _: () = assert!(
     frame::TARGET_LEN <= FRAME_LEN_MAX,
     "the target frame size must not exceed the maximum"
@@ -390,7 +427,10 @@ impl DigestChain {
     /// Creates a chain that continues from `digest`.
     #[must_use]
     pub fn new(stream_key: &StreamKey, digest: [u8; DIGEST_LEN]) -> Self {
-        Self { mac: Mac::new(stream_key.digest_key().as_bytes()), digest }
+        Self {
+            mac: Mac::new(stream_key.digest_key().as_bytes()),
+            digest,
+        }
     }
 
     /// Adds the next batch.
@@ -441,7 +481,11 @@ pub fn outline(object: &str, bytes: &[u8]) -> Result<ChunkOutline, DamagedError>
         let header = ChunkHeader::decode(bytes)?;
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
         let table = header.table(bytes.get(..head_len).ok_or(CorruptError)?)?;
-        Ok(ChunkOutline { header, head_len, frames: table_frames(&table).collect() })
+        Ok(ChunkOutline {
+            header,
+            head_len,
+            frames: table_frames(&table).collect(),
+        })
     };
     read().map_err(DamagedError::for_object(object))
 }

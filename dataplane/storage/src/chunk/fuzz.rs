@@ -26,25 +26,46 @@ pub(crate) fn chunk(bytes: &[u8]) {
     let entropy = SeededEntropy::new(1);
     let stream_key = StreamKey::random(&entropy);
     // Try the raw bytes first. The key is wrong, but lengths are parsed before it is checked.
-    assert!(Chunk::open("chunk", &stream_key, bytes).is_err(), "the fuzzer cannot guess the key");
+    assert!(
+        Chunk::open("chunk", &stream_key, bytes).is_err(),
+        "the fuzzer cannot guess the key"
+    );
     if let Ok(outline) = outline("chunk", bytes) {
-        assert!(outline.head_len <= bytes.len(), "the table extends past the input");
+        assert!(
+            outline.head_len <= bytes.len(),
+            "the table extends past the input"
+        );
     }
-    let Some((header, frames)) = read(bytes) else { return };
+    let Some((header, frames)) = read(bytes) else {
+        return;
+    };
     let object = forge_chunk(header, &frames, &stream_key, &entropy, |_| {});
-    let Ok(chunk) = Chunk::open("chunk", &stream_key, &object) else { return };
-    let Ok(batches) = chunk.open_all(&object) else { return };
+    let Ok(chunk) = Chunk::open("chunk", &stream_key, &object) else {
+        return;
+    };
+    let Ok(batches) = chunk.open_all(&object) else {
+        return;
+    };
     assert_consistent(&chunk, &batches);
 }
 
 /// Decodes a chunk location followed by a chunk head. The hash is made to match, so that the checks
 /// after it are reached.
 pub(crate) fn location(mut bytes: &[u8]) {
-    let Ok(decoded) = pb::ChunkLocation::decode_length_delimited(&mut bytes) else { return };
+    let Ok(decoded) = pb::ChunkLocation::decode_length_delimited(&mut bytes) else {
+        return;
+    };
     let head_len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let head_sha256 = Sha256::digest(bytes).to_vec().into();
-    let location = pb::ChunkLocation { head_len, head_sha256, ..decoded };
-    assert!(Chunk::open_location(&location, bytes).is_err(), "the fuzzer cannot forge a MAC");
+    let location = pb::ChunkLocation {
+        head_len,
+        head_sha256,
+        ..decoded
+    };
+    assert!(
+        Chunk::open_location(&location, bytes).is_err(),
+        "the fuzzer cannot forge a MAC"
+    );
 }
 
 fn assert_consistent(chunk: &Chunk, batches: &[Batch]) {
@@ -52,14 +73,20 @@ fn assert_consistent(chunk: &Chunk, batches: &[Batch]) {
     let mut next = header.base_offset;
     for batch in batches {
         assert_eq!(batch.base_offset, next, "batches must be contiguous");
-        let frame = chunk.frame_of_offset(next).expect("every batch is in a frame");
+        let frame = chunk
+            .frame_of_offset(next)
+            .expect("every batch is in a frame");
         assert!(frame < chunk.frame_count());
         next = batch.next_offset();
-        let frame =
-            chunk.frame_of_time(batch.append_time_ms).expect("every batch time maps to a frame");
+        let frame = chunk
+            .frame_of_time(batch.append_time_ms)
+            .expect("every batch time maps to a frame");
         assert!(frame < chunk.frame_count());
     }
-    assert_eq!(next, header.next_offset, "the batches must end at next_offset");
+    assert_eq!(
+        next, header.next_offset,
+        "the batches must end at next_offset"
+    );
     let times = batches.iter().map(|batch| batch.append_time_ms);
     assert_eq!(times.clone().min(), Some(header.first_time_ms));
     assert_eq!(times.max(), Some(header.last_time_ms));
@@ -113,7 +140,11 @@ fn frame(rest: &mut &[u8]) -> Option<ForgedFrame> {
     let actual_len = u32::try_from(bytes.len()).ok()?;
     let (compressed, packed, plain_len) = match form {
         0 => (false, bytes.to_vec(), actual_len),
-        1 => (true, Compressor::new().compress(bytes)?.to_vec(), actual_len),
+        1 => (
+            true,
+            Compressor::new().compress(bytes)?.to_vec(),
+            actual_len,
+        ),
         more => (true, bytes.to_vec(), actual_len.saturating_mul(more.into())),
     };
     let packed_len = None;
@@ -145,7 +176,11 @@ pub(super) fn forge_chunk(
     let rows: Vec<_> = (0..)
         .zip(frames)
         .map(|(number, frame)| {
-            let binding = FrameBinding { number, context: &context, keys: &keys };
+            let binding = FrameBinding {
+                number,
+                context: &context,
+                keys: &keys,
+            };
             frame::seal_forged(frame, &binding, &mut ciphertext)
         })
         .collect();

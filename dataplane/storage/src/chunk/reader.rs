@@ -59,7 +59,10 @@ impl ReadError {
     /// Returns whether the object was missing or damaged. A refusal or a timeout shows neither.
     #[must_use]
     pub fn is_loss(&self) -> bool {
-        matches!(self, Self::Damaged(_) | Self::Store(object_store::Error::NotFound { .. }))
+        matches!(
+            self,
+            Self::Damaged(_) | Self::Store(object_store::Error::NotFound { .. })
+        )
     }
 }
 
@@ -97,7 +100,13 @@ impl ChunkReader {
     /// Starts reading the chunk at a location received from a Writer. Requires a tokio runtime.
     #[must_use]
     pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: StartPosition) -> Self {
-        Self::spawn(ChunkSource::Url { fetcher: fetcher.clone(), location }, start)
+        Self::spawn(
+            ChunkSource::Url {
+                fetcher: fetcher.clone(),
+                location,
+            },
+            start,
+        )
     }
 
     /// Starts reading a chunk directly from the store. The Writer uses this to serve readers that
@@ -113,7 +122,14 @@ impl ChunkReader {
         threads: Threads,
     ) -> Self {
         let (names, stream_key) = (names.clone(), stream_key.clone());
-        let source = ChunkSource::Store { store, names, stream_id, chunk, stream_key, threads };
+        let source = ChunkSource::Store {
+            store,
+            names,
+            stream_id,
+            chunk,
+            stream_key,
+            threads,
+        };
         Self::spawn(source, start)
     }
 
@@ -128,7 +144,13 @@ impl ChunkReader {
                 let _ignored = sender.send(Err(error)).await;
             }
         });
-        Self { frames, current: None, start, object, _task: task }
+        Self {
+            frames,
+            current: None,
+            start,
+            object,
+            _task: task,
+        }
     }
 
     /// Returns the batches of the next frame, or `None` after the last frame or after an error.
@@ -143,13 +165,16 @@ impl ChunkReader {
             let current = match &mut self.current {
                 Some(current) => current,
                 None => match self.frames.recv().await {
-                    Some(frame) => self.current.insert(frame.inspect_err(|_| self.frames.close())?),
+                    Some(frame) => self
+                        .current
+                        .insert(frame.inspect_err(|_| self.frames.close())?),
                     None => return Ok(None),
                 },
             };
             // A join error means that the decoder panicked, which it never should.
-            let opened =
-                current.await.unwrap_or_else(|_| Err(DamagedError::new(&self.object).into()));
+            let opened = current
+                .await
+                .unwrap_or_else(|_| Err(DamagedError::new(&self.object).into()));
             self.current = None;
             let mut batches = opened.inspect_err(|_| {
                 self.frames.close();
@@ -178,7 +203,10 @@ async fn read(
 ) -> Result<(), ReadError> {
     let head_len = source.head_len()?;
     let mut body = BufferedBody::new(source.body(0..source.total_len()).await?);
-    let head = body.take(head_len).await?.ok_or_else(|| source.damaged_error())?;
+    let head = body
+        .take(head_len)
+        .await?
+        .ok_or_else(|| source.damaged_error())?;
     let chunk = Arc::new(source.open(&head)?);
 
     let first = match start {
@@ -187,21 +215,30 @@ async fn read(
         StartPosition::Time(time_ms) => chunk.frame_of_time(time_ms),
     };
     let Some(first) = first else { return Ok(()) };
-    let position = chunk.frame_range(first).ok_or_else(|| source.damaged_error())?.start;
+    let position = chunk
+        .frame_range(first)
+        .ok_or_else(|| source.damaged_error())?
+        .start;
     let skip_len = position - head_len;
     if skip_len > SKIP_LEN_MAX {
         body = BufferedBody::new(source.body(position..source.total_len()).await?);
     } else {
-        body.take(skip_len).await?.ok_or_else(|| source.damaged_error())?;
+        body.take(skip_len)
+            .await?
+            .ok_or_else(|| source.damaged_error())?;
     }
 
     for frame in first..chunk.frame_count() {
-        let range = chunk.frame_range(frame).ok_or_else(|| source.damaged_error())?;
+        let range = chunk
+            .frame_range(frame)
+            .ok_or_else(|| source.damaged_error())?;
         let Some(ciphertext) = body.take(range.end - range.start).await? else {
             return Err(source.damaged_error());
         };
         // Reserve a slot before spawning the task, to bound the number of frames in memory.
-        let Ok(slot) = frames.reserve().await else { return Ok(()) };
+        let Ok(slot) = frames.reserve().await else {
+            return Ok(());
+        };
         let chunk = Arc::clone(&chunk);
         let open = move || Ok(chunk.open_frame(frame, &ciphertext)?);
         slot.send(Ok(source.threads().spawn_blocking(open)));
@@ -218,7 +255,11 @@ impl ChunkSource {
         };
         let len_max = frame::head_len(HEADER_LEN, FRAMES_MAX);
         let is_valid = usize::try_from(head_len).is_ok_and(|len| Some(len) <= len_max);
-        if is_valid { Ok(u64::from(head_len)) } else { Err(self.damaged_error()) }
+        if is_valid {
+            Ok(u64::from(head_len))
+        } else {
+            Err(self.damaged_error())
+        }
     }
 
     fn threads(&self) -> Threads {
@@ -237,35 +278,54 @@ impl ChunkSource {
 
     async fn body(&self, range: Range<u64>) -> Result<Body, ReadError> {
         match self {
-            Self::Url { fetcher, location } => {
-                fetcher.open(&location.url, range).await.map_err(ReadError::Store)
-            }
-            Self::Store { store, names, stream_id, chunk, .. } => {
-                Ok(Body::stored(Arc::clone(store), names.chunk_of(*stream_id, chunk), range))
-            }
+            Self::Url { fetcher, location } => fetcher
+                .open(&location.url, range)
+                .await
+                .map_err(ReadError::Store),
+            Self::Store {
+                store,
+                names,
+                stream_id,
+                chunk,
+                ..
+            } => Ok(Body::stored(
+                Arc::clone(store),
+                names.chunk_of(*stream_id, chunk),
+                range,
+            )),
         }
     }
 
     fn open(&self, head: &[u8]) -> Result<Chunk, DamagedError> {
         match self {
             Self::Url { location, .. } => Chunk::open_location(location, head),
-            Self::Store { names, stream_id, chunk, stream_key, .. } => {
-                Chunk::open_ref(names, *stream_id, chunk, stream_key, head)
-            }
+            Self::Store {
+                names,
+                stream_id,
+                chunk,
+                stream_key,
+                ..
+            } => Chunk::open_ref(names, *stream_id, chunk, stream_key, head),
         }
     }
 
     fn object(&self) -> String {
         match self {
             Self::Url { location, .. } => strip_url_query(&location.url).to_owned(),
-            Self::Store { names, stream_id, chunk, .. } => {
-                names.chunk_of(*stream_id, chunk).to_string()
-            }
+            Self::Store {
+                names,
+                stream_id,
+                chunk,
+                ..
+            } => names.chunk_of(*stream_id, chunk).to_string(),
         }
     }
 
     fn damaged_error(&self) -> ReadError {
-        DamagedError { object: self.object() }.into()
+        DamagedError {
+            object: self.object(),
+        }
+        .into()
     }
 }
 
@@ -278,7 +338,11 @@ struct BufferedBody {
 
 impl BufferedBody {
     fn new(body: Body) -> Self {
-        Self { body, pieces: VecDeque::new(), len: 0 }
+        Self {
+            body,
+            pieces: VecDeque::new(),
+            len: 0,
+        }
     }
 
     /// Returns the next `len` bytes, or `None` if the body ends first.
@@ -290,7 +354,9 @@ impl BufferedBody {
             self.len += u64::try_from(piece.len()).unwrap_or(u64::MAX);
             self.pieces.push_back(piece);
         }
-        let Ok(wanted) = usize::try_from(len) else { return Ok(None) };
+        let Ok(wanted) = usize::try_from(len) else {
+            return Ok(None);
+        };
         self.len -= len;
         if let Some(first) = self.pieces.front_mut()
             && first.len() >= wanted
@@ -299,7 +365,9 @@ impl BufferedBody {
         }
         let mut taken = BytesMut::with_capacity(wanted);
         while taken.len() < wanted {
-            let Some(piece) = self.pieces.front_mut() else { return Ok(None) };
+            let Some(piece) = self.pieces.front_mut() else {
+                return Ok(None);
+            };
             let part = piece.split_to(piece.len().min(wanted - taken.len()));
             taken.extend_from_slice(&part);
             if !piece.has_remaining() {
@@ -340,7 +408,10 @@ pub async fn location(
         .unwrap(chunk.key_generation, &chunk.wrapped_key)
         .ok_or_else(|| LocateError::WrongStreamKey(DamagedError::new(key.as_str())))?;
     let keys = chunk_key.frame_keys(KIND);
-    let url = store.locate(&key, 0..chunk.total_len, lifetime).await.map_err(LocateError::Store)?;
+    let url = store
+        .locate(&key, 0..chunk.total_len, lifetime)
+        .await
+        .map_err(LocateError::Store)?;
     Ok(pb::ChunkLocation {
         url,
         total_len: chunk.total_len,
@@ -387,20 +458,37 @@ mod tests {
             let stream = TestStream::new(1);
             let batches = run(100, 80, 30_000);
             let sealed = stream.seal(&batches);
-            store.put(sealed.key(), sealed.bytes().clone(), Condition::Absent).await.unwrap();
+            store
+                .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+                .await
+                .unwrap();
             let stream_id = stream.identity().stream_id;
             let (names, chunk_ref) = (&stream.names, sealed.chunk_ref());
             let location =
                 location(&store, names, stream_id, chunk_ref, &stream.key, URL_TTL).await;
             let location = location.unwrap();
-            Self { store: Arc::new(store), sealed, batches, location, stream }
+            Self {
+                store: Arc::new(store),
+                sealed,
+                batches,
+                location,
+                stream,
+            }
         }
 
         fn stored(&self, start: StartPosition) -> ChunkReader {
             let (store, names) = (Arc::clone(&self.store), &self.stream.names);
             let (stream_id, chunk) = (self.stream.identity().stream_id, self.sealed.chunk_ref());
             let (chunk, key) = (chunk.clone(), &self.stream.key);
-            ChunkReader::stored(store, names, stream_id, chunk, key, start, Threads::Dedicated)
+            ChunkReader::stored(
+                store,
+                names,
+                stream_id,
+                chunk,
+                key,
+                start,
+                Threads::Dedicated,
+            )
         }
     }
 
@@ -420,22 +508,35 @@ mod tests {
             assert!(!frame.is_empty());
             batches.extend(frame);
         }
-        assert_eq!(reader.next().await, Ok(None), "the reader must remain at the end");
+        assert_eq!(
+            reader.next().await,
+            Ok(None),
+            "the reader must remain at the end"
+        );
         Ok(batches)
     }
 
     #[tokio::test]
     async fn chunk_is_read_by_url_and_from_the_store() {
         let memory = StoredChunk::new(MemoryStore::new()).await;
-        assert_eq!(read_all(memory.located(CHUNK_START)).await.as_ref(), Ok(&memory.batches));
-        assert_eq!(read_all(memory.stored(CHUNK_START)).await.as_ref(), Ok(&memory.batches));
+        assert_eq!(
+            read_all(memory.located(CHUNK_START)).await.as_ref(),
+            Ok(&memory.batches)
+        );
+        assert_eq!(
+            read_all(memory.stored(CHUNK_START)).await.as_ref(),
+            Ok(&memory.batches)
+        );
 
         let root = tempfile::tempdir().unwrap();
         let directory = StoredChunk::new(DirectoryStore::open(root.path()).await.unwrap()).await;
         let fetcher = Fetcher::new().with_directory(root.path());
         let reader = ChunkReader::located(&fetcher, directory.location.clone(), CHUNK_START);
         assert_eq!(read_all(reader).await.as_ref(), Ok(&directory.batches));
-        assert_eq!(read_all(directory.stored(CHUNK_START)).await.as_ref(), Ok(&directory.batches));
+        assert_eq!(
+            read_all(directory.stored(CHUNK_START)).await.as_ref(),
+            Ok(&directory.batches)
+        );
     }
 
     #[tokio::test]
@@ -445,7 +546,11 @@ mod tests {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.next_offset().get() > offset);
             let start = StartPosition::Offset(Offset::new(offset));
-            assert_eq!(read_all(stored.located(start)).await, Ok(expected), "offset {offset}");
+            assert_eq!(
+                read_all(stored.located(start)).await,
+                Ok(expected),
+                "offset {offset}"
+            );
         }
     }
 
@@ -502,9 +607,17 @@ mod tests {
                 }
             };
             let object = format!("mem:{}", stored.sealed.key());
-            assert_eq!(error, ReadError::Damaged(DamagedError { object }), "byte {at}");
+            assert_eq!(
+                error,
+                ReadError::Damaged(DamagedError { object }),
+                "byte {at}"
+            );
             assert_eq!(reader.next().await, Ok(None), "no batches follow an error");
-            assert_eq!(good, stored.batches[..good.len()], "earlier batches must be intact");
+            assert_eq!(
+                good,
+                stored.batches[..good.len()],
+                "earlier batches must be intact"
+            );
         }
     }
 
@@ -536,11 +649,19 @@ mod tests {
             read_all(stored.located(CHUNK_START)).await,
             Err(ReadError::Store(Error::NotFound { key }))
         );
-        stored.store.fail_next(StoreOperation::Get, Fault::FailBefore);
+        stored
+            .store
+            .fail_next(StoreOperation::Get, Fault::FailBefore);
         let unavailable = read_all(stored.located(CHUNK_START)).await;
-        assert!(matches!(unavailable, Err(ReadError::Store(Error::Unavailable { .. }))));
+        assert!(matches!(
+            unavailable,
+            Err(ReadError::Store(Error::Unavailable { .. }))
+        ));
         let refusing = ChunkReader::located(&Fetcher::new(), stored.location.clone(), CHUNK_START);
-        assert!(matches!(read_all(refusing).await, Err(ReadError::Store(Error::Refused { .. }))));
+        assert!(matches!(
+            read_all(refusing).await,
+            Err(ReadError::Store(Error::Refused { .. }))
+        ));
         assert_eq!(stored.store.faults_injected(), 2);
     }
 
@@ -549,7 +670,10 @@ mod tests {
     async fn oversized_head_is_rejected_before_any_request() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
         stored.store.fail_next(StoreOperation::Get, Fault::Hang);
-        let location = pb::ChunkLocation { head_len: u32::MAX, ..stored.location.clone() };
+        let location = pb::ChunkLocation {
+            head_len: u32::MAX,
+            ..stored.location.clone()
+        };
         let fetcher = Fetcher::new().with_memory(stored.store.clone());
         let reader = ChunkReader::located(&fetcher, location, CHUNK_START);
         assert!(matches!(read_all(reader).await, Err(ReadError::Damaged(_))));
@@ -583,6 +707,9 @@ mod tests {
             "expected both outcomes: {whole} succeeded, {failed} failed"
         );
         let met = stored.store.faults_injected();
-        assert!(met > failed, "{met} faults for {failed} failures: delays must be injected too");
+        assert!(
+            met > failed,
+            "{met} faults for {failed} failures: delays must be injected too"
+        );
     }
 }

@@ -34,11 +34,24 @@ struct ChunkOpeners {
 impl ChunkOpeners {
     async fn new(stream: TestStream, sealed: &SealedChunk) -> Self {
         let store = MemoryStore::new();
-        let (id, lifetime) = (stream.identity().stream_id, std::time::Duration::from_secs(60));
-        let location =
-            location(&store, &stream.names, id, sealed.chunk_ref(), &stream.key, lifetime);
+        let (id, lifetime) = (
+            stream.identity().stream_id,
+            std::time::Duration::from_secs(60),
+        );
+        let location = location(
+            &store,
+            &stream.names,
+            id,
+            sealed.chunk_ref(),
+            &stream.key,
+            lifetime,
+        );
         let location = location.await.unwrap();
-        Self { chunk_ref: sealed.chunk_ref().clone(), location, stream }
+        Self {
+            chunk_ref: sealed.chunk_ref().clone(),
+            location,
+            stream,
+        }
     }
 
     fn open(&self, bytes: &[u8]) -> [OpenResult; 3] {
@@ -62,7 +75,10 @@ impl ChunkOpeners {
 
 async fn small_chunk() -> (ChunkOpeners, Bytes) {
     let stream = TestStream::new(1);
-    let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
+    let batches = [
+        batch(7, 1_000, &["first", "second"]),
+        batch(9, 1_001, &["third"]),
+    ];
     let sealed = stream.seal(&batches);
     let readers = ChunkOpeners::new(stream, &sealed).await;
     for opened in readers.open(sealed.bytes()) {
@@ -108,10 +124,16 @@ async fn with_equal_frames() -> (ChunkOpeners, Vec<Bytes>) {
         .collect();
     let sealed = stream.seal(&batches);
     let chunk = Chunk::open("chunk", &stream.key, sealed.bytes()).unwrap();
-    let mut parts = vec![sealed.bytes().slice(..usize::try_from(sealed.head_len()).unwrap())];
+    let mut parts = vec![
+        sealed
+            .bytes()
+            .slice(..usize::try_from(sealed.head_len()).unwrap()),
+    ];
     parts.extend(chunk.frames().map(|frame| {
         let position = |at| usize::try_from(at).unwrap();
-        sealed.bytes().slice(position(frame.range.start)..position(frame.range.end))
+        sealed
+            .bytes()
+            .slice(position(frame.range.start)..position(frame.range.end))
     }));
     assert!(parts[1..].iter().all(|frame| frame.len() == parts[1].len()));
     (ChunkOpeners::new(stream, &sealed).await, parts)
@@ -160,12 +182,20 @@ async fn frames_moved_with_their_rows_are_detected() {
         let frames_len: usize = order.iter().map(|&part| parts[part].len()).sum();
         header.total_len = u64::try_from(head_len + frames_len).unwrap();
         let mut bytes = header.encode();
-        order.iter().for_each(|&part| bytes.extend_from_slice(row(part)));
+        order
+            .iter()
+            .for_each(|&part| bytes.extend_from_slice(row(part)));
         bytes.extend_from_slice(&head[head.len() - 32..]);
-        order.iter().for_each(|&part| bytes.extend_from_slice(&parts[part]));
+        order
+            .iter()
+            .for_each(|&part| bytes.extend_from_slice(&parts[part]));
         bytes
     };
-    assert_eq!(rebuilt(&[1, 2, 3, 4]), parts.concat(), "the unmodified input must be accepted");
+    assert_eq!(
+        rebuilt(&[1, 2, 3, 4]),
+        parts.concat(),
+        "the unmodified input must be accepted"
+    );
     for (what, order) in [
         ("moved", &[1, 3, 2, 4][..]),
         ("moved to the end", &[1, 2, 4, 3]),
@@ -182,21 +212,73 @@ async fn frames_moved_with_their_rows_are_detected() {
 #[tokio::test]
 async fn chunk_cannot_be_substituted_for_another() {
     let (readers, own) = small_chunk().await;
-    let TestStream { names, key, entropy } = &readers.stream;
+    let TestStream {
+        names,
+        key,
+        entropy,
+    } = &readers.stream;
     let other_names = ObjectNames::new("test", ClusterId::new([0xc2; 16])).unwrap();
     let identity = readers.stream.identity();
-    let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
-    let moved = [batch(8, 1_000, &["first", "second"]), batch(10, 1_001, &["third"])];
+    let batches = [
+        batch(7, 1_000, &["first", "second"]),
+        batch(9, 1_001, &["third"]),
+    ];
+    let moved = [
+        batch(8, 1_000, &["first", "second"]),
+        batch(10, 1_001, &["third"]),
+    ];
     let (stream_id, other_stream) = (identity.stream_id, StreamId::new(78).unwrap());
     for (what, identity, batches) in [
         ("another attempt", identity, &batches),
         ("another offset", identity, &moved),
-        ("another stream", ChunkIdentity { stream_id: other_stream, ..identity }, &batches),
-        ("another generation", ChunkIdentity { generation: 1, ..identity }, &batches),
-        ("another cluster", ChunkIdentity { names: &other_names, ..identity }, &batches),
-        ("another epoch", ChunkIdentity { epoch: 4, ..identity }, &batches),
-        ("another intent", ChunkIdentity { intent: 6, ..identity }, &batches),
-        ("another history", ChunkIdentity { digest_before: [1; 32], ..identity }, &batches),
+        (
+            "another stream",
+            ChunkIdentity {
+                stream_id: other_stream,
+                ..identity
+            },
+            &batches,
+        ),
+        (
+            "another generation",
+            ChunkIdentity {
+                generation: 1,
+                ..identity
+            },
+            &batches,
+        ),
+        (
+            "another cluster",
+            ChunkIdentity {
+                names: &other_names,
+                ..identity
+            },
+            &batches,
+        ),
+        (
+            "another epoch",
+            ChunkIdentity {
+                epoch: 4,
+                ..identity
+            },
+            &batches,
+        ),
+        (
+            "another intent",
+            ChunkIdentity {
+                intent: 6,
+                ..identity
+            },
+            &batches,
+        ),
+        (
+            "another history",
+            ChunkIdentity {
+                digest_before: [1; 32],
+                ..identity
+            },
+            &batches,
+        ),
     ] {
         let other = seal(&identity, batches, entropy).unwrap();
         // The store returns a different chunk that was sealed under the same stream key.
@@ -230,10 +312,16 @@ async fn chunk_cannot_be_substituted_for_another() {
 async fn old_generation_is_rejected() {
     let (readers, old) = small_chunk().await;
     let stream_id = readers.stream.identity().stream_id;
-    let expected = stored::ChunkRef { generation: 1, ..readers.chunk_ref.clone() };
+    let expected = stored::ChunkRef {
+        generation: 1,
+        ..readers.chunk_ref.clone()
+    };
     let TestStream { names, key, .. } = &readers.stream;
     assert!(Chunk::open_ref(names, stream_id, &expected, key, &old).is_err());
-    let expected = pb::ChunkLocation { generation: 1, ..readers.location.clone() };
+    let expected = pb::ChunkLocation {
+        generation: 1,
+        ..readers.location.clone()
+    };
     assert!(Chunk::open_location(&expected, &old).is_err());
 }
 
@@ -242,11 +330,20 @@ async fn version_must_match_the_header() {
     let (readers, bytes) = small_chunk().await;
     let stream_id = readers.stream.identity().stream_id;
     let TestStream { names, key, .. } = &readers.stream;
-    assert_eq!((readers.chunk_ref.version, readers.location.version), (1, 1));
+    assert_eq!(
+        (readers.chunk_ref.version, readers.location.version),
+        (1, 1)
+    );
     for version in [0, 2] {
-        let expected = stored::ChunkRef { version, ..readers.chunk_ref.clone() };
+        let expected = stored::ChunkRef {
+            version,
+            ..readers.chunk_ref.clone()
+        };
         assert!(Chunk::open_ref(names, stream_id, &expected, key, &bytes).is_err());
-        let expected = pb::ChunkLocation { version, ..readers.location.clone() };
+        let expected = pb::ChunkLocation {
+            version,
+            ..readers.location.clone()
+        };
         assert!(Chunk::open_location(&expected, &bytes).is_err());
     }
 }
@@ -257,7 +354,11 @@ fn newer_version_is_not_mistaken_for_damage() {
     let mut bytes = stream.seal(&run(100, 2, 50)).bytes().to_vec();
     assert_eq!(newer_version(&bytes, &stream.key), None);
     bytes[8] = 2;
-    assert_eq!(newer_version(&bytes, &stream.key), None, "only the version is damaged");
+    assert_eq!(
+        newer_version(&bytes, &stream.key),
+        None,
+        "only the version is damaged"
+    );
     // The writer MAC of a newer chunk covers its own version.
     bytes[224] ^= 1;
     assert_eq!(newer_version(&bytes, &stream.key), Some(2));
@@ -270,7 +371,11 @@ fn newer_version_is_not_mistaken_for_damage() {
 #[tokio::test]
 async fn swapped_or_unrelated_keys_are_rejected() {
     let (readers, bytes) = small_chunk().await;
-    let TestStream { names, key, entropy } = &readers.stream;
+    let TestStream {
+        names,
+        key,
+        entropy,
+    } = &readers.stream;
     let stream_id = readers.stream.identity().stream_id;
     let other = readers.stream.seal(&run(100, 2, 50));
 
@@ -291,19 +396,72 @@ async fn swapped_or_unrelated_keys_are_rejected() {
 
     let good = &readers.location;
     for (what, location) in [
-        ("mac key", pb::ChunkLocation { mac_key: good.encryption_key.clone(), ..good.clone() }),
-        ("short key", pb::ChunkLocation { mac_key: good.mac_key.slice(1..), ..good.clone() }),
-        ("no key", pb::ChunkLocation { encryption_key: Bytes::new(), ..good.clone() }),
-        ("no cluster", pb::ChunkLocation { cluster_id: Bytes::new(), ..good.clone() }),
-        ("no hash", pb::ChunkLocation { head_sha256: Bytes::new(), ..good.clone() }),
-        ("long head", pb::ChunkLocation { head_len: u32::MAX, ..good.clone() }),
-        ("no head", pb::ChunkLocation { head_len: 0, ..good.clone() }),
-        ("long object", pb::ChunkLocation { total_len: u64::MAX, ..good.clone() }),
+        (
+            "mac key",
+            pb::ChunkLocation {
+                mac_key: good.encryption_key.clone(),
+                ..good.clone()
+            },
+        ),
+        (
+            "short key",
+            pb::ChunkLocation {
+                mac_key: good.mac_key.slice(1..),
+                ..good.clone()
+            },
+        ),
+        (
+            "no key",
+            pb::ChunkLocation {
+                encryption_key: Bytes::new(),
+                ..good.clone()
+            },
+        ),
+        (
+            "no cluster",
+            pb::ChunkLocation {
+                cluster_id: Bytes::new(),
+                ..good.clone()
+            },
+        ),
+        (
+            "no hash",
+            pb::ChunkLocation {
+                head_sha256: Bytes::new(),
+                ..good.clone()
+            },
+        ),
+        (
+            "long head",
+            pb::ChunkLocation {
+                head_len: u32::MAX,
+                ..good.clone()
+            },
+        ),
+        (
+            "no head",
+            pb::ChunkLocation {
+                head_len: 0,
+                ..good.clone()
+            },
+        ),
+        (
+            "long object",
+            pb::ChunkLocation {
+                total_len: u64::MAX,
+                ..good.clone()
+            },
+        ),
     ] {
         assert!(Chunk::open_location(&location, &bytes).is_err(), "{what}");
     }
-    let swapped_cipher = pb::ChunkLocation { encryption_key: good.mac_key.clone(), ..good.clone() };
-    let opened = Chunk::open_location(&swapped_cipher, &bytes).unwrap().open_all(&bytes);
+    let swapped_cipher = pb::ChunkLocation {
+        encryption_key: good.mac_key.clone(),
+        ..good.clone()
+    };
+    let opened = Chunk::open_location(&swapped_cipher, &bytes)
+        .unwrap()
+        .open_all(&bytes);
     assert!(opened.is_err(), "cipher key");
 }
 
@@ -318,7 +476,11 @@ async fn reader_cannot_forge_a_chunk() {
     for base in [7, 10] {
         let plain = encode_plaintext(&[batch(base, 1_001, &["pay", "9000", "to mallory"])]);
         let (base_offset, next_offset) = (Offset::new(base), Offset::new(base + 3));
-        let mut header = ChunkHeader { base_offset, next_offset, ..genuine.clone() };
+        let mut header = ChunkHeader {
+            base_offset,
+            next_offset,
+            ..genuine.clone()
+        };
         (header.batch_count, header.first_time_ms) = (1, 1_001);
         let forged = ForgedFrame {
             first_offset: base,
@@ -327,7 +489,11 @@ async fn reader_cannot_forge_a_chunk() {
             ..uncompressed_frame(&plain)
         };
         let (context, mut ciphertext) = (header.frame_context(), Vec::new());
-        let binding = FrameBinding { number: 0, context: &context, keys: &keys };
+        let binding = FrameBinding {
+            number: 0,
+            context: &context,
+            keys: &keys,
+        };
         let rows = [frame::seal_forged(&forged, &binding, &mut ciphertext)];
         header.plain_bytes = len(&plain).into();
         header.total_len = (location.head_len + len(&ciphertext)).into();
@@ -346,16 +512,33 @@ fn leaked_generation_reveals_nothing_about_later_chunks() {
     let stream = TestStream::new(1);
     let (leaked, records) = (&stream.key, [batch(7, 1_000, &["yes"])]);
     let rotated = leaked.clone().rotate(&stream.entropy).unwrap();
-    let identity = ChunkIdentity { stream_key: &rotated, ..stream.identity() };
-    let (old, new) = (stream.seal(&records), seal(&identity, &records, &stream.entropy).unwrap());
+    let identity = ChunkIdentity {
+        stream_key: &rotated,
+        ..stream.identity()
+    };
+    let (old, new) = (
+        stream.seal(&records),
+        seal(&identity, &records, &stream.entropy).unwrap(),
+    );
     let opens = |key, chunk: &SealedChunk| Chunk::open("chunk", key, chunk.bytes()).is_ok();
-    assert_eq!([opens(leaked, &old), opens(&rotated, &old), opens(&rotated, &new)], [true; 3]);
+    assert_eq!(
+        [
+            opens(leaked, &old),
+            opens(&rotated, &old),
+            opens(&rotated, &new)
+        ],
+        [true; 3]
+    );
     assert!(!opens(leaked, &new) && !leaked.has_wrapped(&new.chunk_ref().wrapped_key));
 
     // The leaked key computes the digest of a guess, so the chunk must not show that digest.
     let guess = stream.identity().digest_after(&stored(&records)).unwrap();
     assert_eq!((old.digest_after(), new.digest_after()), (guess, guess));
-    assert!(!new.bytes().windows(guess.len()).any(|window| window == guess));
+    assert!(
+        !new.bytes()
+            .windows(guess.len())
+            .any(|window| window == guess)
+    );
 }
 
 /// This test covers invariant I12 of `docs/internals/security.md`, which documents a limitation.
@@ -377,7 +560,12 @@ fn damage_error_omits_url_signature() {
         ..pb::ChunkLocation::default()
     };
     let damaged = Chunk::open_location(&location, b"").unwrap_err();
-    assert_eq!(damaged, DamagedError { object: "https://host/bucket/a.pyc".to_owned() });
+    assert_eq!(
+        damaged,
+        DamagedError {
+            object: "https://host/bucket/a.pyc".to_owned()
+        }
+    );
     assert_eq!(
         damaged.to_string(),
         "https://host/bucket/a.pyc is damaged: it failed verification, so its content is not used"
@@ -389,7 +577,10 @@ fn damage_error_omits_url_signature() {
 
 /// Returns two batches that cover offsets 7 to 10.
 fn batches() -> [Batch; 2] {
-    [batch(7, 1_000, &[[b'a'; 200], [b'b'; 200]]), batch(9, 1_001, &[[b'c'; 200]])]
+    [
+        batch(7, 1_000, &[[b'a'; 200], [b'b'; 200]]),
+        batch(9, 1_001, &[[b'c'; 200]]),
+    ]
 }
 
 fn zstd(plain: &[u8]) -> Vec<u8> {
@@ -424,7 +615,11 @@ fn uncompressed_frame(plain: &[u8]) -> ForgedFrame {
 }
 
 fn packed(packed: Vec<u8>, plain_len: u32) -> ForgedFrame {
-    ForgedFrame { plain_len, packed, ..valid_frame() }
+    ForgedFrame {
+        plain_len,
+        packed,
+        ..valid_frame()
+    }
 }
 
 /// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
@@ -444,7 +639,10 @@ fn keep_header(_: &mut ChunkHeader) {}
 fn well_formed_forged_chunk_opens() {
     assert_eq!(open(&[valid_frame()], keep_header), Ok(batches().to_vec()));
     assert_eq!(
-        open(&[uncompressed_frame(&encode_plaintext(&batches()))], keep_header),
+        open(
+            &[uncompressed_frame(&encode_plaintext(&batches()))],
+            keep_header
+        ),
         Ok(batches().to_vec())
     );
 }
@@ -480,8 +678,14 @@ fn only_plain_zstd_frames_are_accepted() {
     with_checksum_cut.truncate(good.len() - 1);
 
     for (what, bytes) in [
-        ("a leading skippable frame", [&skippable[..], &good].concat()),
-        ("a trailing skippable frame", [&good[..], &skippable].concat()),
+        (
+            "a leading skippable frame",
+            [&skippable[..], &good].concat(),
+        ),
+        (
+            "a trailing skippable frame",
+            [&good[..], &skippable].concat(),
+        ),
         ("only a skippable frame", skippable),
         ("a dictionary", dictionary),
         ("trailing garbage", [&good[..], b"x"].concat()),
@@ -492,8 +696,15 @@ fn only_plain_zstd_frames_are_accepted() {
         ("shorter than its row", zstd(&plain[1..])),
         ("no frame", vec![0; 100]),
     ] {
-        assert!(len(&bytes) < len(&plain), "{what}: the row itself must be valid");
-        assert_eq!(open(&[packed(bytes, len(&plain))], keep_header), Err(()), "{what}");
+        assert!(
+            len(&bytes) < len(&plain),
+            "{what}: the row itself must be valid"
+        );
+        assert_eq!(
+            open(&[packed(bytes, len(&plain))], keep_header),
+            Err(()),
+            "{what}"
+        );
     }
 }
 
@@ -502,24 +713,78 @@ fn only_plain_zstd_frames_are_accepted() {
 fn row_that_contradicts_its_frame_is_rejected() {
     let plain_len = valid_frame().plain_len;
     for frame in [
-        ForgedFrame { packed_len: Some(u32::MAX), ..valid_frame() },
-        ForgedFrame { packed_len: Some(len(&valid_frame().packed) - 1), ..valid_frame() },
-        ForgedFrame { packed_len: Some(len(&valid_frame().packed) + 1), ..valid_frame() },
-        ForgedFrame { packed_len: Some(0), ..valid_frame() },
-        ForgedFrame { plain_len: plain_len + 1, ..valid_frame() },
-        ForgedFrame { plain_len: plain_len - 1, ..valid_frame() },
-        ForgedFrame { plain_len: u32::MAX, ..valid_frame() },
-        ForgedFrame { plain_len: 0, ..valid_frame() },
-        ForgedFrame { compressed: false, ..valid_frame() },
-        ForgedFrame { compressed: true, ..uncompressed_frame(&encode_plaintext(&batches())) },
-        ForgedFrame { batch_count: 1, ..valid_frame() },
-        ForgedFrame { batch_count: 3, ..valid_frame() },
-        ForgedFrame { batch_count: 0, ..valid_frame() },
-        ForgedFrame { batch_count: u32::MAX, ..valid_frame() },
-        ForgedFrame { first_offset: 6, ..valid_frame() },
-        ForgedFrame { first_offset: 8, ..valid_frame() },
-        ForgedFrame { first_time_ms: 999, ..valid_frame() },
-        ForgedFrame { first_time_ms: 1_001, ..valid_frame() },
+        ForgedFrame {
+            packed_len: Some(u32::MAX),
+            ..valid_frame()
+        },
+        ForgedFrame {
+            packed_len: Some(len(&valid_frame().packed) - 1),
+            ..valid_frame()
+        },
+        ForgedFrame {
+            packed_len: Some(len(&valid_frame().packed) + 1),
+            ..valid_frame()
+        },
+        ForgedFrame {
+            packed_len: Some(0),
+            ..valid_frame()
+        },
+        ForgedFrame {
+            plain_len: plain_len + 1,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            plain_len: plain_len - 1,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            plain_len: u32::MAX,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            plain_len: 0,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            compressed: false,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            compressed: true,
+            ..uncompressed_frame(&encode_plaintext(&batches()))
+        },
+        ForgedFrame {
+            batch_count: 1,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            batch_count: 3,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            batch_count: 0,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            batch_count: u32::MAX,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            first_offset: 6,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            first_offset: 8,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            first_time_ms: 999,
+            ..valid_frame()
+        },
+        ForgedFrame {
+            first_time_ms: 1_001,
+            ..valid_frame()
+        },
     ] {
         // Make the header match the row, so that only the frame content reveals the mismatch.
         let agree = |header: &mut ChunkHeader| {
@@ -527,8 +792,16 @@ fn row_that_contradicts_its_frame_is_rejected() {
             header.base_offset = Offset::new(frame.first_offset);
             header.first_time_ms = frame.first_time_ms;
         };
-        assert_eq!(open(std::slice::from_ref(&frame), agree), Err(()), "{frame:?}");
-        assert_eq!(open(std::slice::from_ref(&frame), keep_header), Err(()), "{frame:?}");
+        assert_eq!(
+            open(std::slice::from_ref(&frame), agree),
+            Err(()),
+            "{frame:?}"
+        );
+        assert_eq!(
+            open(std::slice::from_ref(&frame), keep_header),
+            Err(()),
+            "{frame:?}"
+        );
     }
 }
 
@@ -543,12 +816,18 @@ fn header_that_contradicts_its_table_is_rejected() {
         ("one extra frame", |header| header.frame_count = 2),
         ("no frame", |header| header.frame_count = 0),
         ("plain bytes", |header| header.plain_bytes += 1),
-        ("too many plain bytes", |header| header.plain_bytes = PLAIN_BYTES_MAX + 1),
+        ("too many plain bytes", |header| {
+            header.plain_bytes = PLAIN_BYTES_MAX + 1
+        }),
         ("u64::MAX bytes", |header| header.total_len = u64::MAX),
         ("one byte too short", |header| header.total_len -= 1),
         ("a later end", |header| header.next_offset = Offset::new(11)),
-        ("an earlier end", |header| header.next_offset = Offset::new(9)),
-        ("no records", |header| header.next_offset = header.base_offset),
+        ("an earlier end", |header| {
+            header.next_offset = Offset::new(9)
+        }),
+        ("no records", |header| {
+            header.next_offset = header.base_offset
+        }),
         ("another time", |header| header.last_time_ms = 1_002),
     ];
     for (what, change) in changes {
@@ -592,31 +871,69 @@ fn header_with_oversized_fields_is_rejected() {
 fn malformed_frame_content_is_rejected() {
     let [first, second] = batches();
     let good = encode_plaintext(&batches());
-    let damaged = Batch { records_crc32c: second.records_crc32c ^ 1, ..second.clone() };
-    let gap = Batch { base_offset: Offset::new(10), ..second.clone() };
-    let overlap = Batch { base_offset: Offset::new(8), ..second.clone() };
-    let older = Batch { append_time_ms: 999, ..second.clone() };
-    let younger = Batch { append_time_ms: 1_002, ..second.clone() };
-    let empty =
-        Batch { record_count: 0, records: Bytes::new(), records_crc32c: 0, ..second.clone() };
+    let damaged = Batch {
+        records_crc32c: second.records_crc32c ^ 1,
+        ..second.clone()
+    };
+    let gap = Batch {
+        base_offset: Offset::new(10),
+        ..second.clone()
+    };
+    let overlap = Batch {
+        base_offset: Offset::new(8),
+        ..second.clone()
+    };
+    let older = Batch {
+        append_time_ms: 999,
+        ..second.clone()
+    };
+    let younger = Batch {
+        append_time_ms: 1_002,
+        ..second.clone()
+    };
+    let empty = Batch {
+        record_count: 0,
+        records: Bytes::new(),
+        records_crc32c: 0,
+        ..second.clone()
+    };
     for (what, content) in [
-        ("a wrong checksum", encode_plaintext(&[first.clone(), damaged])),
+        (
+            "a wrong checksum",
+            encode_plaintext(&[first.clone(), damaged]),
+        ),
         ("a gap", encode_plaintext(&[first.clone(), gap])),
         ("an overlap", encode_plaintext(&[first.clone(), overlap])),
-        ("the wrong order", encode_plaintext(&[second.clone(), first.clone()])),
+        (
+            "the wrong order",
+            encode_plaintext(&[second.clone(), first.clone()]),
+        ),
         ("an earlier time", encode_plaintext(&[first.clone(), older])),
         ("a later time", encode_plaintext(&[first.clone(), younger])),
         ("no records", encode_plaintext(&[first.clone(), empty])),
-        ("a missing batch", encode_plaintext(std::slice::from_ref(&first))),
+        (
+            "a missing batch",
+            encode_plaintext(std::slice::from_ref(&first)),
+        ),
         ("another field", [&[0x12, 0x00][..], &good].concat()),
         ("trailing garbage", [&good[..], &[0x0a]].concat()),
         ("a length past the end", [&good[..], &[0x0a, 0x7f]].concat()),
-        ("the largest length", [&[0x0a; 1][..], &[0xff; 9], &[0x01], &good].concat()),
-        ("an unterminated length", [&[0x0a; 1][..], &[0xff; 20], &good].concat()),
+        (
+            "the largest length",
+            [&[0x0a; 1][..], &[0xff; 9], &[0x01], &good].concat(),
+        ),
+        (
+            "an unterminated length",
+            [&[0x0a; 1][..], &[0xff; 20], &good].concat(),
+        ),
         ("an empty batch", [&[0x0a, 0x00][..], &good].concat()),
         ("no message", vec![0xff; 50]),
     ] {
-        assert_eq!(open(&[uncompressed_frame(&content)], keep_header), Err(()), "{what}");
+        assert_eq!(
+            open(&[uncompressed_frame(&content)], keep_header),
+            Err(()),
+            "{what}"
+        );
     }
 }
 
@@ -628,8 +945,10 @@ fn decreasing_times_within_a_frame_are_rejected() {
             batch(8, middle, &["second"]),
             batch(9, 1_001, &["third"]),
         ];
-        let frame =
-            ForgedFrame { batch_count: 3, ..uncompressed_frame(&encode_plaintext(&batches)) };
+        let frame = ForgedFrame {
+            batch_count: 3,
+            ..uncompressed_frame(&encode_plaintext(&batches))
+        };
         open(&[frame], |header| header.batch_count = 3).map(|opened| opened == batches)
     };
     assert_eq!([run(1_000), run(1_001)], [Ok(true), Ok(true)]);
@@ -650,9 +969,18 @@ fn non_contiguous_frames_are_rejected() {
             ..uncompressed_frame(&plain)
         }
     };
-    assert_eq!(open(&[frame(&first), frame(&second)], keep_header), Ok(batches().to_vec()));
-    let moved = |base| Batch { base_offset: Offset::new(base), ..second.clone() };
-    let late = Batch { append_time_ms: 1_002, ..first.clone() };
+    assert_eq!(
+        open(&[frame(&first), frame(&second)], keep_header),
+        Ok(batches().to_vec())
+    );
+    let moved = |base| Batch {
+        base_offset: Offset::new(base),
+        ..second.clone()
+    };
+    let late = Batch {
+        append_time_ms: 1_002,
+        ..first.clone()
+    };
     for (what, frames) in [
         ("a gap", [frame(&first), frame(&moved(10))]),
         ("an overlap", [frame(&first), frame(&moved(8))]),
@@ -660,11 +988,23 @@ fn non_contiguous_frames_are_rejected() {
         ("the wrong order", [frame(&second), frame(&first)]),
         (
             "a row with the wrong offset",
-            [frame(&first), ForgedFrame { first_offset: 8, ..frame(&second) }],
+            [
+                frame(&first),
+                ForgedFrame {
+                    first_offset: 8,
+                    ..frame(&second)
+                },
+            ],
         ),
         (
             "decreasing times",
-            [ForgedFrame { first_time_ms: 1_000, ..frame(&late) }, frame(&second)],
+            [
+                ForgedFrame {
+                    first_time_ms: 1_000,
+                    ..frame(&late)
+                },
+                frame(&second),
+            ],
         ),
     ] {
         assert_eq!(open(&frames, keep_header), Err(()), "{what}");

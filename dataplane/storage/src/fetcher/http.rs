@@ -74,24 +74,45 @@ type FileStamp = (SystemTime, u64);
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("ca_file", &self.ca_file).finish_non_exhaustive()
+        f.debug_struct("Client")
+            .field("ca_file", &self.ca_file)
+            .finish_non_exhaustive()
     }
 }
 
 impl Client {
     pub(super) fn new(settings: HttpSettings) -> Result<Self, TrustError> {
-        let HttpSettings { ca_file, allows_plain_http } = settings;
+        let HttpSettings {
+            ca_file,
+            allows_plain_http,
+        } = settings;
         let ca_stamp = ca_file.as_ref().and_then(file_stamp);
         let client = client_from_file(ca_file.as_ref())?;
-        let state = ConnectionPool { client, ca_stamp, checked_at: Instant::now() };
-        Ok(Self { allows_plain_http, ca_file, state: Mutex::new(state) })
+        let state = ConnectionPool {
+            client,
+            ca_stamp,
+            checked_at: Instant::now(),
+        };
+        Ok(Self {
+            allows_plain_http,
+            ca_file,
+            state: Mutex::new(state),
+        })
     }
 
     /// Trusts only the CAs in `ca_pem`, which are never reloaded.
     pub(super) fn with_ca_pem(ca_pem: &str, allows_plain_http: bool) -> Result<Self, TrustError> {
         let client = HttpClient::for_store(Some(ca_pem.as_bytes()))?;
-        let state = ConnectionPool { client, ca_stamp: None, checked_at: Instant::now() };
-        Ok(Self { allows_plain_http, ca_file: None, state: Mutex::new(state) })
+        let state = ConnectionPool {
+            client,
+            ca_stamp: None,
+            checked_at: Instant::now(),
+        };
+        Ok(Self {
+            allows_plain_http,
+            ca_file: None,
+            state: Mutex::new(state),
+        })
     }
 
     /// Returns the client for the next request, reloading the CA file if it has changed. An invalid
@@ -99,7 +120,9 @@ impl Client {
     /// synchronously.
     fn client(&self) -> HttpClient {
         let mut state = self.state.lock();
-        let Some(file) = &self.ca_file else { return state.client.clone() };
+        let Some(file) = &self.ca_file else {
+            return state.client.clone();
+        };
         if state.checked_at.elapsed() < CA_CHECK_INTERVAL {
             return state.client.clone();
         }
@@ -140,7 +163,10 @@ impl Client {
             ));
         }
         if name.starts_with("http:") && !self.allows_plain_http {
-            return Err(refused_error(name, "this reader's settings do not allow plain HTTP"));
+            return Err(refused_error(
+                name,
+                "this reader's settings do not allow plain HTTP",
+            ));
         }
         let uri: Uri = url
             .split('#')
@@ -165,7 +191,10 @@ impl Client {
             RangeResponse::Body { len } => Ok(HttpBody::new(Some(body), len, name, server)),
             RangeResponse::EmptyBody => Ok(HttpBody::new(None, 0, name, server)),
             RangeResponse::Unusable => {
-                let text = timeout(STALL_TIMEOUT, Limited::new(body, ERROR_BODY_LEN_MAX).collect());
+                let text = timeout(
+                    STALL_TIMEOUT,
+                    Limited::new(body, ERROR_BODY_LEN_MAX).collect(),
+                );
                 let text = match text.await {
                     Ok(Ok(text)) => text.to_bytes(),
                     // Fall back to reporting only the status.
@@ -180,8 +209,13 @@ impl Client {
 /// Returns `scheme://host:port` for error messages, or `None` if the URL has user info or a host
 /// name that is invalid for TLS.
 fn server(uri: &Uri) -> Option<String> {
-    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
-    let host = authority.host().trim_start_matches('[').trim_end_matches(']');
+    let authority = uri
+        .authority()
+        .filter(|authority| !authority.as_str().contains('@'))?;
+    let host = authority
+        .host()
+        .trim_start_matches('[')
+        .trim_end_matches(']');
     let is_https = uri.scheme_str() == Some("https");
     if host.is_empty() || is_https && ServerName::try_from(host).is_err() {
         return None;
@@ -222,13 +256,24 @@ pub(super) struct HttpBody {
 
 impl fmt::Debug for HttpBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes of {}", self.remaining_bytes + length(&self.remainder), self.name)
+        write!(
+            f,
+            "{} bytes of {}",
+            self.remaining_bytes + length(&self.remainder),
+            self.name
+        )
     }
 }
 
 impl HttpBody {
     fn new(body: Option<Incoming>, len: u64, name: &str, server: String) -> Self {
-        Self { body, remainder: Bytes::new(), remaining_bytes: len, name: name.to_owned(), server }
+        Self {
+            body,
+            remainder: Bytes::new(),
+            remaining_bytes: len,
+            name: name.to_owned(),
+            server,
+        }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
@@ -240,10 +285,14 @@ impl HttpBody {
             if self.remaining_bytes == 0 {
                 return Ok(None);
             }
-            let Some(body) = &mut self.body else { return Ok(None) };
+            let Some(body) = &mut self.body else {
+                return Ok(None);
+            };
             let cause = match timeout(STALL_TIMEOUT, body.frame()).await {
                 Ok(Some(Ok(frame))) => {
-                    let Ok(data) = frame.into_data() else { continue };
+                    let Ok(data) = frame.into_data() else {
+                        continue;
+                    };
                     if let Some(remaining_bytes) = self.remaining_bytes.checked_sub(length(&data)) {
                         self.remaining_bytes = remaining_bytes;
                         self.remainder = data;
@@ -332,23 +381,31 @@ fn response_error(head: &Parts, body: &[u8], name: &str, server: &str) -> Error 
         let wait =
             header_text(head, &header::RETRY_AFTER).and_then(|text| text.trim().parse().ok());
         let wait = wait.map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));
-        Error::Unavailable { action: ACTION, key: name.to_owned(), reason, wait }
+        Error::Unavailable {
+            action: ACTION,
+            key: name.to_owned(),
+            reason,
+            wait,
+        }
     };
     let refused = |reason| Error::refused_with(ACTION, name, reason, response.clone());
     match (status, response.code()) {
         _ if response.object_advice().is_some() => refused(reason),
         // The codes with status 400 concern the token that signed the URL.
         (401 | 403, _) | (400, Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired")) => {
-            Error::Expired { key: name.to_owned(), reason }
+            Error::Expired {
+                key: name.to_owned(),
+                reason,
+            }
         }
-        (404, None | Some("NoSuchKey" | "BlobNotFound")) => {
-            Error::NotFound { key: name.to_owned() }
-        }
+        (404, None | Some("NoSuchKey" | "BlobNotFound")) => Error::NotFound {
+            key: name.to_owned(),
+        },
         (408 | 425 | 429 | 500..=599, _) => unavailable(reason),
         (300..=399, _) => refused(format!("{reason}, but readers do not follow redirects")),
-        (200 | 206, _) => {
-            unavailable(format!("{server} returned a different range than requested"))
-        }
+        (200 | 206, _) => unavailable(format!(
+            "{server} returned a different range than requested"
+        )),
         _ => refused(reason),
     }
 }
@@ -369,7 +426,9 @@ fn xml_error_code(body: &[u8]) -> Option<&str> {
 pub(crate) fn fuzz_response(bytes: &[u8]) {
     const REQUESTED_RANGE: Range<u64> = 3..9;
     let mut lines = bytes.split(|byte| *byte == b'\n');
-    let status = lines.next().and_then(|status| StatusCode::from_bytes(status).ok());
+    let status = lines
+        .next()
+        .and_then(|status| StatusCode::from_bytes(status).ok());
     let mut response = http::Response::new(());
     *response.status_mut() = status.unwrap_or(StatusCode::OK);
     for line in lines.by_ref().take_while(|line| !line.is_empty()) {
@@ -382,11 +441,17 @@ pub(crate) fn fuzz_response(bytes: &[u8]) {
     }
     let (head, ()) = response.into_parts();
     if let RangeResponse::Body { len } = classify_head(&head, &REQUESTED_RANGE) {
-        assert!((1..=REQUESTED_RANGE.end).contains(&len), "{len} bytes exceed the requested range");
+        assert!(
+            (1..=REQUESTED_RANGE.end).contains(&len),
+            "{len} bytes exceed the requested range"
+        );
     }
     let body = lines.next().unwrap_or_default();
     let message = response_error(&head, body, "name", "server").to_string();
-    assert!(message.len() < 400, "the error quotes the response body: {message}");
+    assert!(
+        message.len() < 400,
+        "the error quotes the response body: {message}"
+    );
 }
 
 /// How often the CA file is checked for changes.

@@ -124,12 +124,22 @@ pub enum Error {
 impl Error {
     /// Creates a transient error without a retry delay.
     pub(crate) fn unavailable(action: &'static str, key: &str, reason: impl fmt::Display) -> Self {
-        Self::Unavailable { action, key: key.to_owned(), reason: reason.to_string(), wait: None }
+        Self::Unavailable {
+            action,
+            key: key.to_owned(),
+            reason: reason.to_string(),
+            wait: None,
+        }
     }
 
     /// Creates a permanent error without a response from the store.
     pub(crate) fn refused(action: &'static str, key: &str, reason: impl fmt::Display) -> Self {
-        Self::Refused { action, key: key.to_owned(), reason: reason.to_string(), response: None }
+        Self::Refused {
+            action,
+            key: key.to_owned(),
+            reason: reason.to_string(),
+            response: None,
+        }
     }
 
     /// Creates a permanent error from the store's response.
@@ -139,13 +149,22 @@ impl Error {
         reason: String,
         response: ResponseCode,
     ) -> Self {
-        Self::Refused { action, key: key.to_owned(), reason, response: Some(Box::new(response)) }
+        Self::Refused {
+            action,
+            key: key.to_owned(),
+            reason,
+            response: Some(Box::new(response)),
+        }
     }
 
     /// Returns the retry delay that the store requested, if any.
     #[must_use]
     pub fn wait(&self) -> Option<Duration> {
-        if let Self::Unavailable { wait, .. } = self { *wait } else { None }
+        if let Self::Unavailable { wait, .. } = self {
+            *wait
+        } else {
+            None
+        }
     }
 }
 
@@ -212,7 +231,11 @@ pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
 /// Returns the part of `bytes` within `range`, with the semantics of [`ObjectStore::get`].
 #[cfg(any(test, feature = "testing"))]
 pub(super) fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
-    let at = |position: u64| usize::try_from(position).unwrap_or(usize::MAX).min(bytes.len());
+    let at = |position: u64| {
+        usize::try_from(position)
+            .unwrap_or(usize::MAX)
+            .min(bytes.len())
+    };
     let (start, end) = (at(range.start), at(range.end));
     bytes.slice(start..end.max(start))
 }
@@ -256,7 +279,9 @@ impl FromStr for ObjectKey {
         if text.len() <= KEY_BYTES_MAX && text.split('/').all(is_segment) {
             Ok(Self(text.into()))
         } else {
-            Err(InvalidKey { text: text.chars().take(KEY_BYTES_MAX).collect() })
+            Err(InvalidKey {
+                text: text.chars().take(KEY_BYTES_MAX).collect(),
+            })
         }
     }
 }
@@ -264,7 +289,9 @@ impl FromStr for ObjectKey {
 fn is_segment(text: &str) -> bool {
     (1..=SEGMENT_BYTES_MAX).contains(&text.len())
         && !text.starts_with('.')
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 impl fmt::Display for ObjectKey {
@@ -287,14 +314,22 @@ mod tests {
     fn keys_cannot_escape_their_directory() {
         let long = "a".repeat(SEGMENT_BYTES_MAX);
         for text in ["a", "dev/0a/cluster.json", "A_b-c.d/e", &long] {
-            assert_eq!(text.parse::<ObjectKey>().map(|key| key.to_string()), Ok(text.to_owned()));
+            assert_eq!(
+                text.parse::<ObjectKey>().map(|key| key.to_string()),
+                Ok(text.to_owned())
+            );
         }
-        for text in
-            ["", "/a", "a/", "a//b", "..", "a/../b", "./a", "a/.lock", "a b", "ä", "a\\b", "a\0b"]
-        {
+        for text in [
+            "", "/a", "a/", "a//b", "..", "a/../b", "./a", "a/.lock", "a b", "ä", "a\\b", "a\0b",
+        ] {
             assert!(text.parse::<ObjectKey>().is_err(), "{text:?}");
         }
         assert!(format!("{long}a").parse::<ObjectKey>().is_err());
-        assert!(vec!["a"; KEY_BYTES_MAX / 2 + 1].join("/").parse::<ObjectKey>().is_err());
+        assert!(
+            vec!["a"; KEY_BYTES_MAX / 2 + 1]
+                .join("/")
+                .parse::<ObjectKey>()
+                .is_err()
+        );
     }
 }

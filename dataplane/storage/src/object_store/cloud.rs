@@ -111,9 +111,18 @@ impl<S: Service> fmt::Debug for CloudStore<S> {
 
 impl<S: Service> CloudStore<S> {
     fn new(service: S, transport: Transport, settings: &BucketSettings) -> Self {
-        let key_file = settings.credentials_dir.as_ref().map(|dir| dir.join(S::KEY_FILE));
+        let key_file = settings
+            .credentials_dir
+            .as_ref()
+            .map(|dir| dir.join(S::KEY_FILE));
         let bucket = settings.bucket.clone();
-        Self { service, transport, bucket, key_file, cached: Mutex::new(None) }
+        Self {
+            service,
+            transport,
+            bucket,
+            key_file,
+            cached: Mutex::new(None),
+        }
     }
 
     /// Returns the client for the current key file, so that a rotated Secret takes effect without a
@@ -137,7 +146,11 @@ impl<S: Service> CloudStore<S> {
             }
         };
         let checked_at = Instant::now();
-        *cached = Some(CachedClient { client: Arc::clone(&client), key, checked_at });
+        *cached = Some(CachedClient {
+            client: Arc::clone(&client),
+            key,
+            checked_at,
+        });
         Ok(client)
     }
 
@@ -160,10 +173,21 @@ impl<S: Service> CloudStore<S> {
             return self.error(action, key.as_str(), why);
         }
         match self.list(key.as_str(), None).await {
-            Ok(listing) if listing.objects.first().is_some_and(|first| first.key == *key) => {
-                Error::unavailable(action, key.as_str(), "the object is listed, but was not found")
+            Ok(listing)
+                if listing
+                    .objects
+                    .first()
+                    .is_some_and(|first| first.key == *key) =>
+            {
+                Error::unavailable(
+                    action,
+                    key.as_str(),
+                    "the object is listed, but was not found",
+                )
             }
-            Ok(_) => Error::NotFound { key: key.to_string() },
+            Ok(_) => Error::NotFound {
+                key: key.to_string(),
+            },
             Err(error) => error,
         }
     }
@@ -179,15 +203,21 @@ impl<S: Service> CloudStore<S> {
         if range.is_empty() {
             return Ok(object(&client.head(&path).await?, Bytes::new()));
         }
-        let mut options =
-            GetOptions { range: Some(GetRange::Bounded(range.clone())), ..GetOptions::default() };
-        options.extensions.insert(ResponseLimit(range.end - range.start));
+        let mut options = GetOptions {
+            range: Some(GetRange::Bounded(range.clone())),
+            ..GetOptions::default()
+        };
+        options
+            .extensions
+            .insert(ResponseLimit(range.end - range.start));
         let failure = match client.get_opts(&path, options).await {
             Ok(got) => {
                 let (meta, len) = (got.meta.clone(), got.range.end - got.range.start);
                 let bytes = got.bytes().await?;
                 if bytes.len() as u64 != len {
-                    return Err(Failure::InvalidResponse("a body of another length".to_owned()));
+                    return Err(Failure::InvalidResponse(
+                        "a body of another length".to_owned(),
+                    ));
                 }
                 return Ok(object(&meta, bytes));
             }
@@ -217,7 +247,9 @@ impl<S: Service> CloudStore<S> {
             let page = client.list_paginated(requested, options.clone()).await?;
             for found in page.result.objects {
                 // Skip keys that Pyramid cannot have written, for example in a shared bucket.
-                let Ok(key) = found.location.as_ref().parse::<ObjectKey>() else { continue };
+                let Ok(key) = found.location.as_ref().parse::<ObjectKey>() else {
+                    continue;
+                };
                 if objects.last().is_some_and(|last| last.key >= key) {
                     // A console represents a folder as an empty object, whose name loses its slash.
                     if found.size == 0 {
@@ -230,16 +262,28 @@ impl<S: Service> CloudStore<S> {
                     continue;
                 }
                 if objects.len() == LISTING_LEN_MAX {
-                    return Ok(Listing { objects, more: true });
+                    return Ok(Listing {
+                        objects,
+                        more: true,
+                    });
                 }
-                objects.push(ListedObject { key, len: found.size });
+                objects.push(ListedObject {
+                    key,
+                    len: found.size,
+                });
             }
             options.page_token = page.page_token.filter(|token| !token.is_empty());
             if options.page_token.is_none() {
-                return Ok(Listing { objects, more: false });
+                return Ok(Listing {
+                    objects,
+                    more: false,
+                });
             }
             if objects.len() == LISTING_LEN_MAX && requested == Some(prefix) {
-                return Ok(Listing { objects, more: true });
+                return Ok(Listing {
+                    objects,
+                    more: true,
+                });
             }
         }
     }
@@ -250,17 +294,20 @@ impl<S: Service> ObjectStore for CloudStore<S> {
     async fn put(&self, key: &ObjectKey, bytes: Bytes, on: Condition) -> Result<Version, Error> {
         let put = async {
             let client = self.client().await?;
-            self.service.put((&client, &self.transport), key, bytes, on).await
+            self.service
+                .put((&client, &self.transport), key, bytes, on)
+                .await
         };
-        put.await.map_err(|failure| match self.error("put", key.as_str(), &failure) {
-            // The version in the condition belonged to an object that has been deleted.
-            Error::NotFound { key } => Error::ConditionFailed { key },
-            other @ (Error::ConditionFailed { .. }
-            | Error::Unavailable { .. }
-            | Error::StorageFull { .. }
-            | Error::Expired { .. }
-            | Error::Refused { .. }) => other,
-        })
+        put.await
+            .map_err(|failure| match self.error("put", key.as_str(), &failure) {
+                // The version in the condition belonged to an object that has been deleted.
+                Error::NotFound { key } => Error::ConditionFailed { key },
+                other @ (Error::ConditionFailed { .. }
+                | Error::Unavailable { .. }
+                | Error::StorageFull { .. }
+                | Error::Expired { .. }
+                | Error::Refused { .. }) => other,
+            })
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
@@ -271,8 +318,14 @@ impl<S: Service> ObjectStore for CloudStore<S> {
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let named = if prefix.is_empty() { "all objects" } else { prefix };
-        let listing = self.read_listing(prefix, after.map(ObjectKey::as_str)).await;
+        let named = if prefix.is_empty() {
+            "all objects"
+        } else {
+            prefix
+        };
+        let listing = self
+            .read_listing(prefix, after.map(ObjectKey::as_str))
+            .await;
         listing.map_err(|failure| self.error("list", named, &failure))
     }
 
@@ -281,9 +334,15 @@ impl<S: Service> ObjectStore for CloudStore<S> {
             let client = self.client().await?;
             self.service.delete((&client, &self.transport), key).await
         };
-        let Err(failure) = delete.await else { return Ok(()) };
+        let Err(failure) = delete.await else {
+            return Ok(());
+        };
         let error = self.object_error("delete", key, &failure).await;
-        if matches!(error, Error::NotFound { .. }) { Ok(()) } else { Err(error) }
+        if matches!(error, Error::NotFound { .. }) {
+            Ok(())
+        } else {
+            Err(error)
+        }
     }
 
     async fn locate(
@@ -294,9 +353,13 @@ impl<S: Service> ObjectStore for CloudStore<S> {
     ) -> Result<String, Error> {
         let sign = async {
             let client = self.client().await?;
-            Ok(client.signed_url(Method::GET, &client_path(key), lifetime).await?)
+            Ok(client
+                .signed_url(Method::GET, &client_path(key), lifetime)
+                .await?)
         };
-        let url = sign.await.map_err(|failure| self.error("locate", key.as_str(), &failure))?;
+        let url = sign
+            .await
+            .map_err(|failure| self.error("locate", key.as_str(), &failure))?;
         Ok(format!("{url}{}", range_fragment(&range)))
     }
 }
@@ -308,19 +371,24 @@ fn client_path(key: &ObjectKey) -> ClientPath {
 
 /// The caller retries with backoff, and checks what has already taken effect.
 fn no_retries() -> RetryConfig {
-    RetryConfig { max_retries: 0, ..RetryConfig::default() }
+    RetryConfig {
+        max_retries: 0,
+        ..RetryConfig::default()
+    }
 }
 
 async fn read_key(path: &Path) -> Result<Zeroizing<String>, Failure> {
     let mut key = Zeroizing::new(String::new());
     let read = async {
         let file = tokio::fs::File::open(path).await?;
-        file.take(KEY_FILE_LEN_MAX + 1).read_to_string(&mut key).await
+        file.take(KEY_FILE_LEN_MAX + 1)
+            .read_to_string(&mut key)
+            .await
     };
     match read.await {
-        Ok(len) if len as u64 > KEY_FILE_LEN_MAX => {
-            Err(Failure::InvalidKey(format!("the file has more than {KEY_FILE_LEN_MAX} bytes")))
-        }
+        Ok(len) if len as u64 > KEY_FILE_LEN_MAX => Err(Failure::InvalidKey(format!(
+            "the file has more than {KEY_FILE_LEN_MAX} bytes"
+        ))),
         Ok(_) if key.trim().is_empty() => Err(Failure::InvalidKey("the file is empty".to_owned())),
         Ok(_) => Ok(key),
         Err(error) => Err(Failure::InvalidKey(error.to_string())),

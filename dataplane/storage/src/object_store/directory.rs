@@ -144,22 +144,30 @@ impl ObjectStore for DirectoryStore {
         // The semaphore is never closed.
         let _permit = self.puts.acquire().await;
         let owned = key.clone();
-        self.call("put", key.as_str(), move |root| root.put(&owned, &bytes, &condition)).await
+        self.call("put", key.as_str(), move |root| {
+            root.put(&owned, &bytes, &condition)
+        })
+        .await
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
         let owned = key.clone();
-        self.call("get", key.as_str(), move |root| root.get(&owned, &range)).await
+        self.call("get", key.as_str(), move |root| root.get(&owned, &range))
+            .await
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
         let (owned, after) = (prefix.to_owned(), after.cloned());
-        self.call("list", prefix, move |root| root.list(&owned, after.as_ref())).await
+        self.call("list", prefix, move |root| {
+            root.list(&owned, after.as_ref())
+        })
+        .await
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
         let owned = key.clone();
-        self.call("delete", key.as_str(), move |root| root.delete(&owned)).await
+        self.call("delete", key.as_str(), move |root| root.delete(&owned))
+            .await
     }
 
     async fn locate(
@@ -199,8 +207,13 @@ impl RootDir {
         let own = path.join(METADATA_DIR);
         let new = own.join("new");
         fs::create_dir_all(&new).map_err(failed)?;
-        let lock_file =
-            |name| OpenOptions::new().create(true).truncate(false).write(true).open(own.join(name));
+        let lock_file = |name| {
+            OpenOptions::new()
+                .create(true)
+                .truncate(false)
+                .write(true)
+                .open(own.join(name))
+        };
         let users = lock_file("users").map_err(failed)?;
         if users.try_lock().is_ok() {
             for leftover in fs::read_dir(&new).map_err(failed)? {
@@ -213,7 +226,12 @@ impl RootDir {
             sync_directory(dir).map_err(failed)?;
         }
         let next_file = AtomicU64::new(0);
-        Ok(Self { path, next_file, _users: Some(users), has_metadata_dir: true })
+        Ok(Self {
+            path,
+            next_file,
+            _users: Some(users),
+            has_metadata_dir: true,
+        })
     }
 
     fn open_to_read(path: &Path) -> Result<Self, Error> {
@@ -222,7 +240,12 @@ impl RootDir {
         let path = path.canonicalize().map_err(failed)?;
         drop(fs::read_dir(&path).map_err(failed)?);
         let has_metadata_dir = path.join(METADATA_DIR).is_dir();
-        Ok(Self { path, next_file: AtomicU64::new(0), _users: None, has_metadata_dir })
+        Ok(Self {
+            path,
+            next_file: AtomicU64::new(0),
+            _users: None,
+            has_metadata_dir,
+        })
     }
 
     /// Returns the path of an object's file.
@@ -234,10 +257,12 @@ impl RootDir {
         self.check_mounted("put", key.as_str())?;
         let failed = |source| io_error("put", key.as_str(), &source);
         let (written, mut file) = self.new_file().map_err(failed)?;
-        let moved = write_synced(&mut file, bytes).map_err(failed).and_then(|checksum| {
-            self.move_into_place(&written, key, condition)?;
-            Ok(version_with_checksum(bytes, checksum))
-        });
+        let moved = write_synced(&mut file, bytes)
+            .map_err(failed)
+            .and_then(|checksum| {
+                self.move_into_place(&written, key, condition)?;
+                Ok(version_with_checksum(bytes, checksum))
+            });
         if moved.is_err() {
             // If this fails, the next `open` removes the file.
             let _ignored = fs::remove_file(&written);
@@ -261,7 +286,9 @@ impl RootDir {
                 // Unlike a rename, a hard link fails if the target exists.
                 fs::hard_link(written, &path).map_err(|source| {
                     if source.kind() == ErrorKind::AlreadyExists {
-                        Error::ConditionFailed { key: key.to_string() }
+                        Error::ConditionFailed {
+                            key: key.to_string(),
+                        }
                     } else {
                         failed(source)
                     }
@@ -278,14 +305,19 @@ impl RootDir {
                     Err(source) => return Err(failed(source)),
                 };
                 if found.as_ref() != Some(expected) {
-                    return Err(Error::ConditionFailed { key: key.to_string() });
+                    return Err(Error::ConditionFailed {
+                        key: key.to_string(),
+                    });
                 }
                 fs::rename(written, &path).map_err(failed)?;
             }
         }
         // Sync up to the root, because a concurrent put may have created a directory without
         // syncing it yet.
-        for dir in dir.ancestors().take_while(|dir| dir.starts_with(&self.path)) {
+        for dir in dir
+            .ancestors()
+            .take_while(|dir| dir.starts_with(&self.path))
+        {
             sync_directory(dir).map_err(failed)?;
         }
         Ok(())
@@ -296,16 +328,23 @@ impl RootDir {
             Ok(file) => file,
             Err(source) if is_absent(&source) => {
                 self.check_mounted("get", key.as_str())?;
-                return Err(Error::NotFound { key: key.to_string() });
+                return Err(Error::NotFound {
+                    key: key.to_string(),
+                });
             }
             Err(source) => return Err(io_error("get", key.as_str(), &source)),
         };
         let failed = |source| io_error("get", key.as_str(), &source);
         let metadata = file.metadata().map_err(failed)?;
         if !metadata.is_file() {
-            return Err(Error::NotFound { key: key.to_string() });
+            return Err(Error::NotFound {
+                key: key.to_string(),
+            });
         }
-        let (start, end) = (range.start.min(metadata.len()), range.end.min(metadata.len()));
+        let (start, end) = (
+            range.start.min(metadata.len()),
+            range.end.min(metadata.len()),
+        );
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(start)).map_err(failed)?;
         Read::by_ref(&mut file)
@@ -322,7 +361,10 @@ impl RootDir {
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
         self.check_mounted("list", prefix)?;
-        let filter = KeyFilter { prefix, after: after.map(ObjectKey::as_str) };
+        let filter = KeyFilter {
+            prefix,
+            after: after.map(ObjectKey::as_str),
+        };
         let mut listing = Listing::default();
         collect(&self.path, "", &filter, &mut listing)
             .map_err(|source| io_error("list", prefix, &source))?;
@@ -379,7 +421,10 @@ impl RootDir {
 /// Classifies an I/O error as an object store error.
 fn io_error(action: &'static str, key: &str, source: &io::Error) -> Error {
     let (key, reason) = (key.to_owned(), source.to_string());
-    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+    if matches!(
+        source.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    ) {
         return Error::StorageFull { action, key };
     }
     let is_permanent = matches!(
@@ -391,15 +436,28 @@ fn io_error(action: &'static str, key: &str, source: &io::Error) -> Error {
             | ErrorKind::InvalidFilename
     );
     if is_permanent {
-        Error::Refused { action, key, reason, response: None }
+        Error::Refused {
+            action,
+            key,
+            reason,
+            response: None,
+        }
     } else {
-        Error::Unavailable { action, key, reason, wait: None }
+        Error::Unavailable {
+            action,
+            key,
+            reason,
+            wait: None,
+        }
     }
 }
 
 /// Returns whether the file does not exist, including when one of its parents is a regular file.
 fn is_absent(source: &io::Error) -> bool {
-    matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+    matches!(
+        source.kind(),
+        ErrorKind::NotFound | ErrorKind::NotADirectory
+    )
 }
 
 /// Computes an object's version from its content, because timestamps and inodes can repeat when a
@@ -439,7 +497,13 @@ fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<u32> {
 #[cfg(target_os = "linux")]
 fn evict_from_page_cache(file: &File) {
     // This is only a hint, so a failure is harmless.
-    nix::fcntl::posix_fadvise(file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
+    nix::fcntl::posix_fadvise(
+        file,
+        0,
+        0,
+        nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+    )
+    .ok();
 }
 
 /// Selects the keys of a listing.
@@ -456,7 +520,10 @@ impl KeyFilter<'_> {
     /// Returns whether any key under `dir`, which ends with a slash, can match.
     fn may_match(&self, dir: &str) -> bool {
         let by_prefix = dir.starts_with(self.prefix) || self.prefix.starts_with(dir);
-        by_prefix && self.after.is_none_or(|after| dir > after || after.starts_with(dir))
+        by_prefix
+            && self
+                .after
+                .is_none_or(|after| dir > after || after.starts_with(dir))
     }
 }
 
@@ -478,7 +545,9 @@ fn collect(
     for entry in found {
         let entry = entry?;
         // A name that is not UTF-8 cannot be an object key.
-        let Ok(name) = entry.file_name().into_string() else { continue };
+        let Ok(name) = entry.file_name().into_string() else {
+            continue;
+        };
         let is_dir = entry.file_type()?.is_dir();
         // The trailing slash makes a directory sort like its keys: "a-b" comes before "a/b".
         entries.push(if is_dir { name + "/" } else { name });
@@ -540,17 +609,34 @@ mod tests {
     fn full_volume_is_reported_as_storage_full() {
         for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
             let error = io_error("put", "a", &kind.into());
-            assert_eq!(error, Error::StorageFull { action: "put", key: "a".to_owned() });
+            assert_eq!(
+                error,
+                Error::StorageFull {
+                    action: "put",
+                    key: "a".to_owned()
+                }
+            );
         }
     }
 
     #[tokio::test]
     async fn put_leaves_no_temporary_file() {
         let root = tempfile::tempdir().unwrap();
-        let store = DirectoryStore::open(root.path().join("new/store")).await.unwrap();
-        store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap();
-        store.put(&key("a/c"), CONTENT, Condition::None).await.unwrap();
-        store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap_err();
+        let store = DirectoryStore::open(root.path().join("new/store"))
+            .await
+            .unwrap();
+        store
+            .put(&key("a/b"), CONTENT, Condition::Absent)
+            .await
+            .unwrap();
+        store
+            .put(&key("a/c"), CONTENT, Condition::None)
+            .await
+            .unwrap();
+        store
+            .put(&key("a/b"), CONTENT, Condition::Absent)
+            .await
+            .unwrap_err();
         assert_eq!(temporary_files(store.root()), Vec::<PathBuf>::new());
         assert_eq!(fs::read(store.root().join("a/b")).unwrap(), CONTENT);
     }
@@ -560,7 +646,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let store = DirectoryStore::open(root.path()).await.unwrap();
         let mut bytes = vec![1; 2 * PIECE_BYTES + 1];
-        let put = store.put(&key("a"), bytes.clone().into(), Condition::Absent).await.unwrap();
+        let put = store
+            .put(&key("a"), bytes.clone().into(), Condition::Absent)
+            .await
+            .unwrap();
         let read = store.get(&key("a"), 0..u64::MAX).await.unwrap();
         assert_eq!((&*read.bytes, read.version.as_ref()), (&*bytes, Some(&put)));
         bytes[PIECE_BYTES] = 2;
@@ -592,7 +681,10 @@ mod tests {
             DirectoryStore::open(root.path()).await.unwrap(),
         ];
         for (number, store) in stores.iter().enumerate() {
-            store.put(&key(&format!("{number}")), CONTENT, Condition::Absent).await.unwrap();
+            store
+                .put(&key(&format!("{number}")), CONTENT, Condition::Absent)
+                .await
+                .unwrap();
         }
         assert_eq!(stores[0].list("", None).await.unwrap().objects.len(), 2);
     }
@@ -616,7 +708,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("store");
         let store = DirectoryStore::open(&path).await.unwrap();
-        store.put(&key("a"), CONTENT, Condition::None).await.unwrap();
+        store
+            .put(&key("a"), CONTENT, Condition::None)
+            .await
+            .unwrap();
         fs::rename(&path, root.path().join("unmounted")).unwrap();
         fs::create_dir(&path).unwrap();
 
@@ -624,7 +719,12 @@ mod tests {
         assert!(refused(store.get(&key("a"), 0..9).await.unwrap_err()));
         assert!(refused(store.list("", None).await.unwrap_err()));
         assert!(refused(store.delete(&key("a")).await.unwrap_err()));
-        assert!(refused(store.put(&key("a"), CONTENT, Condition::None).await.unwrap_err()));
+        assert!(refused(
+            store
+                .put(&key("a"), CONTENT, Condition::None)
+                .await
+                .unwrap_err()
+        ));
         assert_eq!(
             fs::read_dir(&path).unwrap().count(),
             0,
@@ -637,17 +737,32 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("file");
         fs::write(&path, b"").unwrap();
-        assert!(matches!(DirectoryStore::open(&path).await.unwrap_err(), Error::Refused { .. }));
+        assert!(matches!(
+            DirectoryStore::open(&path).await.unwrap_err(),
+            Error::Refused { .. }
+        ));
     }
 
     #[tokio::test]
     async fn put_fails_if_parent_is_an_object() {
         let root = tempfile::tempdir().unwrap();
         let store = DirectoryStore::open(root.path()).await.unwrap();
-        store.put(&key("a"), CONTENT, Condition::None).await.unwrap();
-        let error = store.put(&key("a/b"), CONTENT, Condition::None).await.unwrap_err();
-        assert!(matches!(error, Error::Refused { .. } | Error::Unavailable { .. }), "{error}");
-        let error = store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap_err();
+        store
+            .put(&key("a"), CONTENT, Condition::None)
+            .await
+            .unwrap();
+        let error = store
+            .put(&key("a/b"), CONTENT, Condition::None)
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(error, Error::Refused { .. } | Error::Unavailable { .. }),
+            "{error}"
+        );
+        let error = store
+            .put(&key("a/b"), CONTENT, Condition::Absent)
+            .await
+            .unwrap_err();
         assert!(!matches!(error, Error::ConditionFailed { .. }), "{error}");
         assert_eq!(temporary_files(root.path()), Vec::<PathBuf>::new());
     }
@@ -659,34 +774,54 @@ mod tests {
         let all = u32::try_from(CONCURRENT_CALLS_MAX).unwrap();
         let busy = store.calls.acquire_many(all).await.unwrap();
         let name = key("a");
-        let mut puts: Vec<_> =
-            (0..all).map(|_| store.put(&name, Bytes::new(), Condition::None)).collect();
+        let mut puts: Vec<_> = (0..all)
+            .map(|_| store.put(&name, Bytes::new(), Condition::None))
+            .collect();
         for put in &mut puts {
             timeout(Duration::ZERO, put).await.unwrap_err();
         }
         drop(busy);
-        assert_eq!(store.calls.available_permits(), CONCURRENT_CALLS_MAX - CONCURRENT_PUTS_MAX);
+        assert_eq!(
+            store.calls.available_permits(),
+            CONCURRENT_CALLS_MAX - CONCURRENT_PUTS_MAX
+        );
     }
 
     #[test]
     fn hung_calls_do_not_exhaust_blocking_threads() {
         let root = tempfile::tempdir().unwrap();
         let threads = CONCURRENT_CALLS_MAX + 1;
-        let runtime =
-            Builder::new_current_thread().enable_time().max_blocking_threads(threads).build();
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .max_blocking_threads(threads)
+            .build();
         let runtime = runtime.unwrap();
         // Opening a FIFO that has no writer hangs like a read from an unreachable mount.
         let pipe = root.path().join("pipe");
-        assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        assert!(
+            Command::new("mkfifo")
+                .arg(&pipe)
+                .status()
+                .unwrap()
+                .success()
+        );
         let is_thread_left = runtime.block_on(async {
             let store = DirectoryStore::open(root.path()).await.unwrap();
             for _ in 0..=threads {
-                timeout(Duration::ZERO, store.get(&key("pipe"), 0..1)).await.unwrap_err();
+                timeout(Duration::ZERO, store.get(&key("pipe"), 0..1))
+                    .await
+                    .unwrap_err();
             }
-            timeout(Duration::from_secs(60), spawn_blocking(|| ())).await.is_ok()
+            timeout(Duration::from_secs(60), spawn_blocking(|| ()))
+                .await
+                .is_ok()
         });
         // Unblock the threads, because dropping the runtime waits for them.
-        let _writer = OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
+        let _writer = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(&pipe)
+            .unwrap();
         drop(runtime);
         assert!(is_thread_left);
     }

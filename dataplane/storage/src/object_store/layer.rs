@@ -62,27 +62,48 @@ pub trait StoreLayer: fmt::Debug + Send + Sync + 'static {
 #[async_trait]
 impl<L: StoreLayer> ObjectStore for L {
     async fn put(&self, key: &ObjectKey, bytes: Bytes, on: Condition) -> Result<Version, Error> {
-        let request = StoreRequest { operation: Put, key: key.as_str(), len: bytes.len() as u64 };
-        self.call(request, || self.inner().put(key, bytes.clone(), on.clone())).await
+        let request = StoreRequest {
+            operation: Put,
+            key: key.as_str(),
+            len: bytes.len() as u64,
+        };
+        self.call(request, || self.inner().put(key, bytes.clone(), on.clone()))
+            .await
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
         let len = range.end.saturating_sub(range.start);
-        let request = StoreRequest { operation: Get, key: key.as_str(), len };
-        let object = self.call(request, || self.inner().get(key, range.clone())).await?;
+        let request = StoreRequest {
+            operation: Get,
+            key: key.as_str(),
+            len,
+        };
+        let object = self
+            .call(request, || self.inner().get(key, range.clone()))
+            .await?;
         self.after_get(&object);
         Ok(object)
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let request = StoreRequest { operation: List, key: prefix, len: 0 };
-        let mut listing = self.call(request, || self.inner().list(prefix, after)).await?;
+        let request = StoreRequest {
+            operation: List,
+            key: prefix,
+            len: 0,
+        };
+        let mut listing = self
+            .call(request, || self.inner().list(prefix, after))
+            .await?;
         self.after_list(&mut listing);
         Ok(listing)
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        let request = StoreRequest { operation: Delete, key: key.as_str(), len: 0 };
+        let request = StoreRequest {
+            operation: Delete,
+            key: key.as_str(),
+            len: 0,
+        };
         self.call(request, || self.inner().delete(key)).await
     }
 
@@ -92,7 +113,14 @@ impl<L: StoreLayer> ObjectStore for L {
         range: Range<u64>,
         lifetime: Duration,
     ) -> Result<String, Error> {
-        let request = StoreRequest { operation: Locate, key: key.as_str(), len: 0 };
-        self.call(request, || self.inner().locate(key, range.clone(), lifetime)).await
+        let request = StoreRequest {
+            operation: Locate,
+            key: key.as_str(),
+            len: 0,
+        };
+        self.call(request, || {
+            self.inner().locate(key, range.clone(), lifetime)
+        })
+        .await
     }
 }

@@ -44,7 +44,12 @@ impl MemoryStore {
 
     /// Injects `fault` into the next call of this kind. Faults are queued in order.
     pub fn fail_next(&self, call: StoreOperation, fault: Fault) {
-        self.faults.lock().next.entry(call).or_default().push_back(fault);
+        self.faults
+            .lock()
+            .next
+            .entry(call)
+            .or_default()
+            .push_back(fault);
     }
 
     /// Injects random faults at the given rates. The same seed and call sequence produce the same
@@ -77,7 +82,11 @@ impl MemoryStore {
     /// Cancels all pending and random faults.
     pub fn clear_faults(&self) {
         let mut faults = self.faults.lock();
-        *faults = Faults { injected: faults.injected, calls: faults.calls, ..Faults::default() };
+        *faults = Faults {
+            injected: faults.injected,
+            calls: faults.calls,
+            ..Faults::default()
+        };
     }
 
     /// Returns the number of injected faults, so that a test can confirm that its faults occurred.
@@ -103,7 +112,11 @@ impl MemoryStore {
     #[must_use]
     pub fn objects(&self) -> Vec<(ObjectKey, Bytes)> {
         let content = self.content.lock();
-        content.objects.iter().map(|(key, (bytes, _))| (key.clone(), bytes.clone())).collect()
+        content
+            .objects
+            .iter()
+            .map(|(key, (bytes, _))| (key.clone(), bytes.clone()))
+            .collect()
     }
 
     /// Creates or overwrites an object directly, as an attacker with bucket access could.
@@ -130,10 +143,13 @@ impl MemoryStore {
                 reason: "injected throttling".to_owned(),
                 wait: Some(wait),
             }),
-            Some(Fault::Expire) => {
-                Err(Error::Expired { key: key.to_owned(), reason: "injected expiry".to_owned() })
-            }
-            Some(Fault::NotFound) => Err(Error::NotFound { key: key.to_owned() }),
+            Some(Fault::Expire) => Err(Error::Expired {
+                key: key.to_owned(),
+                reason: "injected expiry".to_owned(),
+            }),
+            Some(Fault::NotFound) => Err(Error::NotFound {
+                key: key.to_owned(),
+            }),
             Some(Fault::Hang) => std::future::pending().await,
             Some(Fault::Delay(delay)) => {
                 tokio::time::sleep(delay).await;
@@ -147,7 +163,9 @@ impl MemoryStore {
     /// Waits for the simulated slow link, if the object uses it.
     async fn transfer(&self, key: &ObjectKey) -> Result<(), Error> {
         let started = Instant::now();
-        let Some(time) = self.faults.lock().begin_slow_put(key, started) else { return Ok(()) };
+        let Some(time) = self.faults.lock().begin_slow_put(key, started) else {
+            return Ok(());
+        };
         tokio::time::sleep(time).await;
         if self.faults.lock().inject_overlap(started, time) {
             return Err(Error::unavailable(
@@ -190,7 +208,9 @@ impl ObjectStore for MemoryStore {
         bytes: Bytes,
         condition: Condition,
     ) -> Result<Version, Error> {
-        let fault = self.inject_before_call(StoreOperation::Put, key.as_str()).await?;
+        let fault = self
+            .inject_before_call(StoreOperation::Put, key.as_str())
+            .await?;
         self.transfer(key).await?;
         let version = {
             let mut content = self.content.lock();
@@ -201,7 +221,9 @@ impl ObjectStore for MemoryStore {
                 Condition::Unchanged(expected) => found == Some(expected),
             };
             if !holds {
-                return Err(Error::ConditionFailed { key: key.to_string() });
+                return Err(Error::ConditionFailed {
+                    key: key.to_string(),
+                });
             }
             let version = content.put(key, bytes);
             if self.faults.lock().inject_loss(key) {
@@ -213,11 +235,19 @@ impl ObjectStore for MemoryStore {
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        let fault = self.inject_before_call(StoreOperation::Get, key.as_str()).await?;
+        let fault = self
+            .inject_before_call(StoreOperation::Get, key.as_str())
+            .await?;
         let found = self.content.lock().objects.get(key).cloned();
-        let (bytes, version) = found.ok_or_else(|| Error::NotFound { key: key.to_string() })?;
+        let (bytes, version) = found.ok_or_else(|| Error::NotFound {
+            key: key.to_string(),
+        })?;
         let total_len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        let mut object = Object { bytes: part(&bytes, &range), total_len, version: Some(version) };
+        let mut object = Object {
+            bytes: part(&bytes, &range),
+            total_len,
+            version: Some(version),
+        };
         if let Some(fault) = &fault {
             fault.corrupt_response(&mut object, range.start);
         }
@@ -225,7 +255,9 @@ impl ObjectStore for MemoryStore {
     }
 
     async fn list(&self, prefix: &str, after_key: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let fault = self.inject_before_call(StoreOperation::List, prefix).await?;
+        let fault = self
+            .inject_before_call(StoreOperation::List, prefix)
+            .await?;
         let mut listing = Listing::default();
         {
             let content = self.content.lock();
@@ -237,14 +269,19 @@ impl ObjectStore for MemoryStore {
                     break;
                 }
                 let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-                listing.objects.push(ListedObject { key: key.clone(), len });
+                listing.objects.push(ListedObject {
+                    key: key.clone(),
+                    len,
+                });
             }
         }
         inject_after_call(fault.as_ref(), StoreOperation::List, prefix, listing)
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        let fault = self.inject_before_call(StoreOperation::Delete, key.as_str()).await?;
+        let fault = self
+            .inject_before_call(StoreOperation::Delete, key.as_str())
+            .await?;
         if self.faults.lock().inject_lock(key) {
             return Err(Error::refused(
                 StoreOperation::Delete.action(),
@@ -266,7 +303,9 @@ impl ObjectStore for MemoryStore {
         range: Range<u64>,
         _lifetime: Duration,
     ) -> Result<String, Error> {
-        let fault = self.inject_before_call(StoreOperation::Locate, key.as_str()).await?;
+        let fault = self
+            .inject_before_call(StoreOperation::Locate, key.as_str())
+            .await?;
         let url = format!("mem:{key}{}", range_fragment(&range));
         inject_after_call(fault.as_ref(), StoreOperation::Locate, key.as_str(), url)
     }
@@ -315,7 +354,9 @@ impl Fault {
 
 fn with_flipped_bit(bytes: &Bytes, bit: u64) -> Bytes {
     let mut changed = bytes.to_vec();
-    let bits = u64::try_from(changed.len()).unwrap_or(u64::MAX).saturating_mul(8);
+    let bits = u64::try_from(changed.len())
+        .unwrap_or(u64::MAX)
+        .saturating_mul(8);
     let bit = bit.checked_rem(bits).unwrap_or(0);
     let at = usize::try_from(bit / 8).unwrap_or(usize::MAX);
     if let Some(byte) = changed.get_mut(at) {
@@ -365,7 +406,9 @@ impl Faults {
 
     /// Registers a put and returns its duration, if it uses the slow link.
     fn begin_slow_put(&mut self, key: &ObjectKey, now: Instant) -> Option<Duration> {
-        let (_, time) = self.slow_puts.filter(|(suffix, _)| key.as_str().ends_with(*suffix))?;
+        let (_, time) = self
+            .slow_puts
+            .filter(|(suffix, _)| key.as_str().ends_with(*suffix))?;
         self.slow_put_starts.push(now);
         Some(time)
     }
@@ -380,7 +423,9 @@ impl Faults {
     }
 
     fn inject_loss(&mut self, key: &ObjectKey) -> bool {
-        let is_lost = self.lost_suffix.is_some_and(|suffix| key.as_str().ends_with(suffix));
+        let is_lost = self
+            .lost_suffix
+            .is_some_and(|suffix| key.as_str().ends_with(suffix));
         self.injected += u64::from(is_lost);
         is_lost
     }
@@ -404,14 +449,26 @@ fn draw_random_fault(
     call: StoreOperation,
     entropy: &SeededEntropy,
 ) -> Option<Fault> {
-    let FaultRates { fail_before, timeout_after, not_found, cut_body, wrong_bit, delay } = rates;
+    let FaultRates {
+        fail_before,
+        timeout_after,
+        not_found,
+        cut_body,
+        wrong_bit,
+        delay,
+    } = rates;
     let of_get = |rate| if call == StoreOperation::Get { rate } else { 0 };
     let (mut roll, detail) = (entropy.u64() % 1000, entropy.u64());
     [
         (fail_before, Fault::FailBefore),
         (timeout_after, Fault::TimeoutAfter),
         (of_get(not_found), Fault::NotFound),
-        (of_get(cut_body), Fault::TruncateBody { len: detail % (1 << 20) }),
+        (
+            of_get(cut_body),
+            Fault::TruncateBody {
+                len: detail % (1 << 20),
+            },
+        ),
         (of_get(wrong_bit), Fault::FlipBit { bit: detail }),
         (delay, Fault::Delay(Duration::from_millis(detail % 10_000))),
     ]
@@ -438,7 +495,10 @@ mod tests {
     }
 
     async fn put(store: &MemoryStore) -> Result<(), Error> {
-        store.put(&key(), CONTENT, Condition::Absent).await.map(|_| ())
+        store
+            .put(&key(), CONTENT, Condition::Absent)
+            .await
+            .map(|_| ())
     }
 
     #[tokio::test]
@@ -450,8 +510,15 @@ mod tests {
         assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
         assert_eq!(store.objects(), [], "the failed put must have no effect");
         assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
-        assert_eq!(store.objects(), [(key(), CONTENT)], "the timed-out put must take effect");
-        assert!(matches!(put(&store).await, Err(Error::ConditionFailed { .. })));
+        assert_eq!(
+            store.objects(),
+            [(key(), CONTENT)],
+            "the timed-out put must take effect"
+        );
+        assert!(matches!(
+            put(&store).await,
+            Err(Error::ConditionFailed { .. })
+        ));
         assert_eq!(store.faults_injected(), 2);
     }
 
@@ -461,7 +528,10 @@ mod tests {
         store.lose_puts("a");
         put(&store).await.unwrap();
         assert_eq!((store.objects().len(), store.faults_injected()), (0, 1));
-        store.put(&"b".parse().unwrap(), CONTENT, Condition::Absent).await.unwrap();
+        store
+            .put(&"b".parse().unwrap(), CONTENT, Condition::Absent)
+            .await
+            .unwrap();
         store.clear_faults();
         put(&store).await.unwrap();
         assert_eq!(store.objects().len(), 2);
@@ -494,8 +564,14 @@ mod tests {
             let object = store.get(&key(), range).await.unwrap();
             assert_eq!(object.bytes, Bytes::from_static(expected.as_bytes()));
         }
-        assert!(matches!(store.get(&key(), 0..7).await, Err(Error::NotFound { .. })));
-        assert!(matches!(store.get(&key(), 0..7).await, Err(Error::Refused { .. })));
+        assert!(matches!(
+            store.get(&key(), 0..7).await,
+            Err(Error::NotFound { .. })
+        ));
+        assert!(matches!(
+            store.get(&key(), 0..7).await,
+            Err(Error::Refused { .. })
+        ));
         assert_eq!(store.get(&key(), 0..7).await.unwrap().bytes, CONTENT);
     }
 
@@ -509,13 +585,21 @@ mod tests {
         store.fail_next(StoreOperation::Delete, Fault::Hang);
         let key = key();
         let delete = store.delete(&key);
-        assert!(tokio::time::timeout(Duration::from_secs(3600), delete).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_secs(3600), delete)
+                .await
+                .is_err()
+        );
         assert_eq!(store.objects().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn random_faults_are_deterministic() {
-        let rates = FaultRates { fail_before: 100, timeout_after: 100, ..FaultRates::default() };
+        let rates = FaultRates {
+            fail_before: 100,
+            timeout_after: 100,
+            ..FaultRates::default()
+        };
         let mut traces = Vec::new();
         for seed in [1, 1, 2] {
             let store = MemoryStore::new();
@@ -524,7 +608,11 @@ mod tests {
             for _ in 0..200 {
                 trace.push(store.put(&key(), CONTENT, Condition::None).await.is_ok());
             }
-            assert!((20..60).contains(&store.faults_injected()), "{}", store.faults_injected());
+            assert!(
+                (20..60).contains(&store.faults_injected()),
+                "{}",
+                store.faults_injected()
+            );
             store.fail_next(StoreOperation::Get, Fault::FailBefore);
             store.clear_faults();
             assert!(store.get(&key(), 0..1).await.is_ok());
@@ -539,8 +627,14 @@ mod tests {
         let store = MemoryStore::new();
         store.slow_down_puts("a", Duration::from_secs(5));
         let start = Instant::now();
-        assert!(matches!(tokio::join!(put(&store), put(&store)), (Err(_), Err(_))));
+        assert!(matches!(
+            tokio::join!(put(&store), put(&store)),
+            (Err(_), Err(_))
+        ));
         put(&store).await.unwrap();
-        assert_eq!((start.elapsed(), store.faults_injected()), (Duration::from_secs(10), 2));
+        assert_eq!(
+            (start.elapsed(), store.faults_injected()),
+            (Duration::from_secs(10), 2)
+        );
     }
 }

@@ -67,7 +67,10 @@ pub enum Property {
 
 impl Property {
     fn missing(self, detail: impl fmt::Display) -> ProbeError {
-        ProbeError::Missing { property: self, detail: detail.to_string() }
+        ProbeError::Missing {
+            property: self,
+            detail: detail.to_string(),
+        }
     }
 }
 
@@ -110,12 +113,18 @@ pub enum ProbeError {
 }
 
 fn directory(prefix: &str) -> String {
-    if prefix.is_empty() { String::new() } else { format!("{prefix}/") }
+    if prefix.is_empty() {
+        String::new()
+    } else {
+        format!("{prefix}/")
+    }
 }
 
 fn key(prefix: &str, name: &str) -> Result<ObjectKey, ProbeError> {
     let key = format!("{}{name}", directory(prefix)).parse();
-    key.map_err(|_| ProbeError::Prefix { prefix: prefix.to_owned() })
+    key.map_err(|_| ProbeError::Prefix {
+        prefix: prefix.to_owned(),
+    })
 }
 
 /// Lists `prefix` and reads a missing object. This validates the bucket, endpoint, credentials,
@@ -131,9 +140,10 @@ pub async fn check_access(store: &dyn ObjectStore, prefix: &str) -> Result<bool,
     let listing = store.list(&directory(prefix), None).await?;
     let probes = format!("{}{DIRECTORY_PREFIX}", directory(prefix));
     match store.get(&missing, 0..1).await {
-        Ok(_) | Err(Error::NotFound { .. }) => {
-            Ok(listing.objects.iter().all(|object| object.key.as_str().starts_with(&probes)))
-        }
+        Ok(_) | Err(Error::NotFound { .. }) => Ok(listing
+            .objects
+            .iter()
+            .all(|object| object.key.as_str().starts_with(&probes))),
         Err(error) => Err(error.into()),
     }
 }
@@ -163,7 +173,12 @@ impl Probe {
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, fetcher: Fetcher, prefix: &str) -> Self {
         let name = format!("{DIRECTORY_PREFIX}{:016x}", SystemEntropy.u64());
-        Self { store, fetcher, prefix: prefix.to_owned(), name }
+        Self {
+            store,
+            fetcher,
+            prefix: prefix.to_owned(),
+            name,
+        }
     }
 
     /// Tests every [`Property`].
@@ -180,9 +195,18 @@ impl Probe {
         let own = key(&self.prefix, &self.name)?;
         let [first, second, third] = NAMES.map(|name| key(own.as_str(), name));
         let keys = [first?, second?, third?];
-        let run = ProbeRun { store, fetcher: &self.fetcher, directory: format!("{own}/"), keys };
+        let run = ProbeRun {
+            store,
+            fetcher: &self.fetcher,
+            directory: format!("{own}/"),
+            keys,
+        };
         let tested = run.test().await;
-        let signed = if tested.is_ok() { run.read_signed().await } else { Ok(()) };
+        let signed = if tested.is_ok() {
+            run.read_signed().await
+        } else {
+            Ok(())
+        };
         let deleted = run.delete().await;
         tested?;
         for error in [signed, deleted].into_iter().filter_map(Result::err) {
@@ -190,7 +214,10 @@ impl Probe {
             if is_missing && is_unused && occasion == Occasion::FirstStart {
                 return Err(error);
             }
-            tracing::warn!(error = error_chain(&error), "part of the object store probe failed");
+            tracing::warn!(
+                error = error_chain(&error),
+                "part of the object store probe failed"
+            );
         }
         Ok(())
     }
@@ -211,11 +238,19 @@ impl ProbeRun<'_> {
         // Replacing an object needs its own permission, and a retention policy forbids it.
         self.write(signed, "replaced", Condition::None).await?;
         self.write(signed, "0123456789", Condition::None).await?;
-        let first = self.write(replaced, "first", self.true_condition(replaced).await?).await?;
-        self.refuse(replaced, Condition::Absent, "an object was created twice").await?;
-        self.write(replaced, "second", Condition::Unchanged(first.clone())).await?;
-        self.refuse(replaced, Condition::Unchanged(first), "an outdated version was accepted")
+        let first = self
+            .write(replaced, "first", self.true_condition(replaced).await?)
             .await?;
+        self.refuse(replaced, Condition::Absent, "an object was created twice")
+            .await?;
+        self.write(replaced, "second", Condition::Unchanged(first.clone()))
+            .await?;
+        self.refuse(
+            replaced,
+            Condition::Unchanged(first),
+            "an outdated version was accepted",
+        )
+        .await?;
         self.race(raced).await?;
         if self.store.get(signed, 2..5).await?.bytes != "234" {
             return Err(Property::ConsistentReads.missing("a range returned other bytes"));
@@ -247,7 +282,9 @@ impl ProbeRun<'_> {
             Err(Error::ConditionFailed { .. }) => true,
             Err(error @ Error::Refused { .. }) if is_conditional => {
                 // The condition is the cause only if the same write succeeds without it.
-                self.store.put(key, Bytes::from(content), Condition::None).await?;
+                self.store
+                    .put(key, Bytes::from(content), Condition::None)
+                    .await?;
                 return Err(Property::ConditionalWrites.missing(error));
             }
             Err(error) => return Err(error.into()),
@@ -326,7 +363,10 @@ impl ProbeRun<'_> {
         };
         let mut result = read().await;
         for _ in 1..TRIES_MAX {
-            if matches!(result, Err(Error::Unavailable { .. } | Error::Expired { .. })) {
+            if matches!(
+                result,
+                Err(Error::Unavailable { .. } | Error::Expired { .. })
+            ) {
                 sleep(URL_RETRY_DELAY).await;
                 result = read().await;
             }
@@ -373,7 +413,10 @@ impl ProbedStore {
     /// Wraps the store that `probe` tests.
     #[must_use]
     pub fn new(probe: Probe) -> Self {
-        Self { probe, state: Mutex::default() }
+        Self {
+            probe,
+            state: Mutex::default(),
+        }
     }
 
     /// Runs the probe unless it has passed. A cancelled call leaves it running for the next one.
@@ -413,16 +456,18 @@ impl StoreLayer for ProbedStore {
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
         if request.operation == StoreOperation::Put {
-            self.ensure_probed(Occasion::Write).await.map_err(|error| match error {
-                ProbeError::Store(error @ (Error::Unavailable { .. } | Error::Refused { .. })) => {
-                    error
-                }
-                // The caller must not mistake a result for the probe's objects for its own.
-                ProbeError::Store(error) => Error::unavailable("put", request.key, error),
-                ProbeError::Missing { .. } | ProbeError::Prefix { .. } => {
-                    Error::refused("put", request.key, error_chain(&error))
-                }
-            })?;
+            self.ensure_probed(Occasion::Write)
+                .await
+                .map_err(|error| match error {
+                    ProbeError::Store(
+                        error @ (Error::Unavailable { .. } | Error::Refused { .. }),
+                    ) => error,
+                    // The caller must not mistake a result for the probe's objects for its own.
+                    ProbeError::Store(error) => Error::unavailable("put", request.key, error),
+                    ProbeError::Missing { .. } | ProbeError::Prefix { .. } => {
+                        Error::refused("put", request.key, error_chain(&error))
+                    }
+                })?;
         }
         forward().await
     }
@@ -485,11 +530,17 @@ mod tests {
                 }
                 _ => false,
             };
-            self.0.put(key, bytes, if is_ignored { Condition::None } else { on }).await
+            self.0
+                .put(key, bytes, if is_ignored { Condition::None } else { on })
+                .await
         }
 
         async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-            let start = if self.1 == Defect::IgnoresRangeStart { 0 } else { range.start };
+            let start = if self.1 == Defect::IgnoresRangeStart {
+                0
+            } else {
+                range.start
+            };
             self.0.get(key, start..range.end).await
         }
 
@@ -528,7 +579,10 @@ mod tests {
     fn probe(defect: Defect) -> (Probe, Arc<MemoryStore>) {
         let memory = Arc::new(MemoryStore::new());
         let store = Arc::new(DefectiveStore(Arc::clone(&memory), defect));
-        (Probe::new(store, Fetcher::new().with_memory(memory.clone()), "dev"), memory)
+        (
+            Probe::new(store, Fetcher::new().with_memory(memory.clone()), "dev"),
+            memory,
+        )
     }
 
     fn missing(result: &Result<(), ProbeError>) -> Option<Property> {
@@ -547,17 +601,27 @@ mod tests {
             (Defect::RejectsConditions, Some(Property::ConditionalWrites)),
             (Defect::IgnoresAbsent, Some(Property::ConditionalWrites)),
             (Defect::IgnoresVersion, Some(Property::ConditionalWrites)),
-            (Defect::ChecksBeforeWriting, Some(Property::ConditionalWrites)),
+            (
+                Defect::ChecksBeforeWriting,
+                Some(Property::ConditionalWrites),
+            ),
             (Defect::IgnoresRangeStart, Some(Property::ConsistentReads)),
             (Defect::ListsLate, Some(Property::ConsistentListings)),
-            (Defect::IgnoresListingStart, Some(Property::ConsistentListings)),
+            (
+                Defect::IgnoresListingStart,
+                Some(Property::ConsistentListings),
+            ),
             (Defect::CannotSign, Some(Property::SignedUrls)),
             (Defect::CannotDelete, Some(Property::Deletion)),
         ] {
             let (probe, memory) = probe(defect);
             // The second run must not mistake the objects of the first for a Writer's.
             for _ in 0..2 {
-                assert_eq!(missing(&probe.run(Occasion::FirstStart).await), property, "{defect:?}");
+                assert_eq!(
+                    missing(&probe.run(Occasion::FirstStart).await),
+                    property,
+                    "{defect:?}"
+                );
             }
             let is_clean = list_all(&*memory, "").await.is_empty();
             assert_eq!(
@@ -568,16 +632,30 @@ mod tests {
 
             let for_records =
                 property.filter(|it| ![Property::SignedUrls, Property::Deletion].contains(it));
-            assert_eq!(missing(&probe.run(Occasion::Write).await), for_records, "{defect:?}");
+            assert_eq!(
+                missing(&probe.run(Occasion::Write).await),
+                for_records,
+                "{defect:?}"
+            );
             memory.tamper(&key("dev", "cluster.json").unwrap(), Bytes::from("{}"));
-            assert_eq!(missing(&probe.run(Occasion::FirstStart).await), for_records, "{defect:?}");
+            assert_eq!(
+                missing(&probe.run(Occasion::FirstStart).await),
+                for_records,
+                "{defect:?}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn retention_policy_is_not_blamed_on_conditions() {
-        let result = probe(Defect::ForbidsReplacing).0.run(Occasion::FirstStart).await;
-        assert!(matches!(result, Err(ProbeError::Store(Error::Refused { .. }))), "{result:?}");
+        let result = probe(Defect::ForbidsReplacing)
+            .0
+            .run(Occasion::FirstStart)
+            .await;
+        assert!(
+            matches!(result, Err(ProbeError::Store(Error::Refused { .. }))),
+            "{result:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -597,7 +675,10 @@ mod tests {
                 memory.fail_next(StoreOperation::Delete, Fault::Refuse);
                 results.push(probe.run(Occasion::Write).await);
             }
-            assert!(results.iter().all(|result| *result == results[0]), "{defect:?}: {results:?}");
+            assert!(
+                results.iter().all(|result| *result == results[0]),
+                "{defect:?}: {results:?}"
+            );
             let left = list_all(&*memory, "").await.len();
             assert_eq!((results[0].is_ok(), left), (passes, objects), "{defect:?}");
         }
@@ -609,8 +690,16 @@ mod tests {
         let (defective, memory) = probe(Defect::IgnoresVersion);
         let store = ProbedStore::new(defective);
         for _ in 0..2 {
-            let error = store.put(&file, Bytes::new(), Condition::Absent).await.unwrap_err();
-            assert!(error.to_string().contains("does not provide conditional writes"), "{error}");
+            let error = store
+                .put(&file, Bytes::new(), Condition::Absent)
+                .await
+                .unwrap_err();
+            assert!(
+                error
+                    .to_string()
+                    .contains("does not provide conditional writes"),
+                "{error}"
+            );
             assert_eq!(list_all(&*memory, "").await, []);
             // This would fail a further probe, but the refusal is remembered.
             memory.fail_next(StoreOperation::Get, Fault::Refuse);
@@ -619,11 +708,20 @@ mod tests {
         let (sound, memory) = probe(Defect::None);
         let store = ProbedStore::new(sound);
         memory.fail_next(StoreOperation::List, Fault::Refuse);
-        store.put(&file, Bytes::new(), Condition::Absent).await.unwrap_err();
-        store.put(&file, Bytes::new(), Condition::Absent).await.unwrap();
+        store
+            .put(&file, Bytes::new(), Condition::Absent)
+            .await
+            .unwrap_err();
+        store
+            .put(&file, Bytes::new(), Condition::Absent)
+            .await
+            .unwrap();
         // A further probe would start with a listing.
         memory.fail_next(StoreOperation::List, Fault::Refuse);
-        store.put(&file, Bytes::new(), Condition::None).await.unwrap();
+        store
+            .put(&file, Bytes::new(), Condition::None)
+            .await
+            .unwrap();
     }
 
     #[tokio::test]
@@ -634,11 +732,17 @@ mod tests {
         for call in [StoreOperation::List, StoreOperation::Get] {
             store.fail_next(call, Fault::Refuse);
             let refused = check_access(&store, "dev").await;
-            assert!(matches!(refused, Err(ProbeError::Store(Error::Refused { .. }))), "{call:?}");
+            assert!(
+                matches!(refused, Err(ProbeError::Store(Error::Refused { .. }))),
+                "{call:?}"
+            );
         }
         for prefix in ["/dev", "../dev", "a b"] {
             let checked = check_access(&store, prefix).await;
-            assert!(matches!(checked, Err(ProbeError::Prefix { .. })), "{prefix}");
+            assert!(
+                matches!(checked, Err(ProbeError::Prefix { .. })),
+                "{prefix}"
+            );
         }
     }
 }

@@ -17,7 +17,10 @@ impl ResponseCode {
     /// Ignores a `code` that is not a single word, because stores echo signatures in their text.
     #[must_use]
     pub fn new(status: u16, code: Option<&str>) -> Self {
-        Self { status, code: code.filter(|code| is_error_code(code)).map(str::to_owned) }
+        Self {
+            status,
+            code: code.filter(|code| is_error_code(code)).map(str::to_owned),
+        }
     }
 
     pub(crate) fn code(&self) -> Option<&str> {
@@ -50,7 +53,8 @@ impl ResponseCode {
     /// them.
     #[must_use]
     pub fn explain(&self) -> String {
-        self.object_advice().map_or_else(|| self.to_string(), |advice| format!("{self}: {advice}"))
+        self.object_advice()
+            .map_or_else(|| self.to_string(), |advice| format!("{self}: {advice}"))
     }
 }
 
@@ -66,7 +70,9 @@ impl fmt::Display for ResponseCode {
 /// Returns whether `text` has the form of an error code.
 pub(super) fn is_error_code(text: &str) -> bool {
     (1..=CODE_LEN_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 #[cfg(test)]
@@ -78,8 +84,17 @@ mod tests {
         let explain = |code: &str| ResponseCode::new(403, Some(code)).explain();
         let longest = "a".repeat(CODE_LEN_MAX);
         assert_eq!(explain(&longest), format!("403 {longest}"));
-        assert_eq!(explain("KMS.DisabledException"), "403 KMS.DisabledException");
-        for text in [format!("{longest}a").as_str(), "", "two words", "Signature=a", "<b>"] {
+        assert_eq!(
+            explain("KMS.DisabledException"),
+            "403 KMS.DisabledException"
+        );
+        for text in [
+            format!("{longest}a").as_str(),
+            "",
+            "two words",
+            "Signature=a",
+            "<b>",
+        ] {
             assert_eq!(explain(text), "403", "{text}");
         }
     }

@@ -43,7 +43,11 @@ impl RetryingStore {
     /// and about a minute for twelve.
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, tries_max: u32) -> Self {
-        Self { store, tries_max, link: Arc::default() }
+        Self {
+            store,
+            tries_max,
+            link: Arc::default(),
+        }
     }
 }
 
@@ -60,9 +64,15 @@ impl StoreLayer for RetryingStore {
         let limit = CALL_TIMEOUT + Duration::from_secs(request.len / RATE_MIN);
         let timed = || async {
             timeout(limit, forward()).await.unwrap_or_else(|_elapsed| {
-                let reason =
-                    format!("the object store sent no response within {} s", limit.as_secs());
-                Err(Error::unavailable(request.operation.action(), request.key, reason))
+                let reason = format!(
+                    "the object store sent no response within {} s",
+                    limit.as_secs()
+                );
+                Err(Error::unavailable(
+                    request.operation.action(),
+                    request.key,
+                    reason,
+                ))
             })
         };
         let mut result = {
@@ -71,9 +81,19 @@ impl StoreLayer for RetryingStore {
         };
         let mut backoff = Backoff::new(FIRST_WAIT, WAIT_MAX);
         for _ in 1..self.tries_max {
-            let Err(Error::Unavailable { wait: requested, .. }) = &result else { return result };
+            let Err(Error::Unavailable {
+                wait: requested, ..
+            }) = &result
+            else {
+                return result;
+            };
             // Honour the delay that the store requested, within limits.
-            sleep(requested.unwrap_or_default().clamp(backoff.next_delay(), WAIT_MAX)).await;
+            sleep(
+                requested
+                    .unwrap_or_default()
+                    .clamp(backoff.next_delay(), WAIT_MAX),
+            )
+            .await;
             let _alone = self.link.write().await;
             result = timed().await;
         }
@@ -93,10 +113,16 @@ mod tests {
         let memory = Arc::new(MemoryStore::new());
         let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
         (0..11).for_each(|_| memory.fail_next(StoreOperation::Put, Fault::FailBefore));
-        store.put(&key, Bytes::from_static(b"1"), Condition::Absent).await.unwrap();
+        store
+            .put(&key, Bytes::from_static(b"1"), Condition::Absent)
+            .await
+            .unwrap();
         (0..12).for_each(|_| memory.fail_next(StoreOperation::Get, Fault::FailBefore));
         let failed = store.get(&key, 0..1).await;
-        assert!(matches!(failed, Err(Error::Unavailable { .. })), "{failed:?}");
+        assert!(
+            matches!(failed, Err(Error::Unavailable { .. })),
+            "{failed:?}"
+        );
         assert_eq!(store.get(&key, 0..1).await.unwrap().bytes, "1");
     }
 
@@ -105,7 +131,10 @@ mod tests {
         let memory = Arc::new(MemoryStore::new());
         let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
         let missing = store.get(&key, 0..1).await;
-        assert!(matches!(missing, Err(Error::NotFound { .. })), "{missing:?}");
+        assert!(
+            matches!(missing, Err(Error::NotFound { .. })),
+            "{missing:?}"
+        );
         memory.fail_next(StoreOperation::Get, Fault::Refuse);
         let refused = store.get(&key, 0..1).await;
         assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");

@@ -91,8 +91,11 @@ impl S3Store {
     ///
     /// Fails if the CA file is invalid or no region can be determined.
     pub async fn open(settings: &BucketSettings) -> Result<Self, OpenError> {
-        let client::ConfiguredClient { client, server, credentials } =
-            client::open(settings).await?;
+        let client::ConfiguredClient {
+            client,
+            server,
+            credentials,
+        } = client::open(settings).await?;
         Ok(Self {
             client,
             bucket: settings.bucket.clone(),
@@ -162,22 +165,36 @@ impl S3Store {
 
     /// Fetches an object's length and version with HEAD, because a 416 response includes neither.
     async fn head(&self, key: &ObjectKey) -> Result<Object, Error> {
-        let call = self.client.head_object().bucket(&self.bucket).key(key.as_str()).send();
+        let call = self
+            .client
+            .head_object()
+            .bucket(&self.bucket)
+            .key(key.as_str())
+            .send();
         let response = timeout(CALL_TIMEOUT, Box::pin(call)).await.ok();
         // A HEAD response has no body with an error code. The bucket existed a moment ago,
         // so a 404 means that the object was deleted.
         if error_status(response.as_ref()) == Some(404) {
-            return Err(Error::NotFound { key: key.to_string() });
+            return Err(Error::NotFound {
+                key: key.to_string(),
+            });
         }
         let head = self.result("get", key.as_str(), response)?;
-        let Some(total_len) = head.content_length().and_then(|len| u64::try_from(len).ok()) else {
+        let Some(total_len) = head
+            .content_length()
+            .and_then(|len| u64::try_from(len).ok())
+        else {
             return Err(self.invalid_response_error(
                 "get",
                 key,
                 "a response without the object's length",
             ));
         };
-        Ok(Object { bytes: Bytes::new(), total_len, version: head.e_tag().map(Version::new) })
+        Ok(Object {
+            bytes: Bytes::new(),
+            total_len,
+            version: head.e_tag().map(Version::new),
+        })
     }
 
     /// Checks that a GET response matches the range `wanted`, and downloads its body.
@@ -189,7 +206,9 @@ impl S3Store {
     ) -> Result<Object, Error> {
         let version = got.e_tag().map(Version::new);
         // A proxy's own page would pass for a short object, and so for damage. No object is HTML.
-        let is_html = got.content_type().is_some_and(|it| it.starts_with("text/html"));
+        let is_html = got
+            .content_type()
+            .is_some_and(|it| it.starts_with("text/html"));
         if is_html || (version.is_none() && got.content_range().is_none()) {
             let what = "a web page or a response without an ETag instead of the object";
             return Err(self.invalid_response_error("get", key, what));
@@ -216,7 +235,11 @@ impl S3Store {
             return Err(self.invalid_response_error("get", key, "more bytes than requested"));
         }
         match transfer::download(got.body.into_inner(), body_len..=body_len).await {
-            Ok(bytes) => Ok(Object { bytes, total_len, version }),
+            Ok(bytes) => Ok(Object {
+                bytes,
+                total_len,
+                version,
+            }),
             // The connection worked until now, so the failure is treated as transient.
             Err(cause) => Err(Error::unavailable(
                 "get",
@@ -283,7 +306,10 @@ impl ObjectStore for S3Store {
             Condition::Unchanged(version) => put.if_match(version.as_str()),
         };
         let upload = Upload::new([bytes]);
-        let put = put.customize().interceptor(signature).interceptor(upload.clone());
+        let put = put
+            .customize()
+            .interceptor(signature)
+            .interceptor(upload.clone());
         // The SDK's futures are large, so box them.
         let sent = Box::pin(put.send());
         let response = upload.with_stall_timeout(sent).await;
@@ -305,8 +331,13 @@ impl ObjectStore for S3Store {
         let requested = start..end.max(start + 1);
         let len = end.saturating_sub(start);
         let header = format!("bytes={}-{}", requested.start, requested.end - 1);
-        let get =
-            self.client.get_object().bucket(&self.bucket).key(key.as_str()).range(header).send();
+        let get = self
+            .client
+            .get_object()
+            .bucket(&self.bucket)
+            .key(key.as_str())
+            .range(header)
+            .send();
         let response = timeout(CALL_TIMEOUT, Box::pin(get)).await.ok();
         if error_status(response.as_ref()) == Some(416) {
             let head = self.head(key).await?;
@@ -321,7 +352,9 @@ impl ObjectStore for S3Store {
         }
         let got = self.result("get", key.as_str(), response)?;
         let mut object = self.part(key, &requested, got).await?;
-        object.bytes.truncate(usize::try_from(len).unwrap_or(usize::MAX));
+        object
+            .bytes
+            .truncate(usize::try_from(len).unwrap_or(usize::MAX));
         Ok(object)
     }
 
@@ -344,7 +377,11 @@ impl ObjectStore for S3Store {
                 .max_keys(i32::try_from(remaining).unwrap_or(1))
                 .set_start_after(after.map(|key| key.as_str().to_owned()))
                 .set_continuation_token(token.take());
-            let named = if prefix.is_empty() { "all objects" } else { prefix };
+            let named = if prefix.is_empty() {
+                "all objects"
+            } else {
+                prefix
+            };
             let page = self.call("list", named, list.send()).await?;
             for found in page.contents() {
                 // Skip keys that Pyramid cannot have written, for example in a shared bucket.
@@ -366,10 +403,16 @@ impl ObjectStore for S3Store {
                 objects.push(ListedObject { key, len });
             }
             if !page.is_truncated().unwrap_or(false) {
-                return Ok(Listing { objects, more: false });
+                return Ok(Listing {
+                    objects,
+                    more: false,
+                });
             }
             if objects.len() >= LISTING_LEN_MAX {
-                return Ok(Listing { objects, more: true });
+                return Ok(Listing {
+                    objects,
+                    more: true,
+                });
             }
             token = page.next_continuation_token().map(str::to_owned);
             if token.is_none() {
@@ -383,7 +426,11 @@ impl ObjectStore for S3Store {
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        let delete = self.client.delete_object().bucket(&self.bucket).key(key.as_str());
+        let delete = self
+            .client
+            .delete_object()
+            .bucket(&self.bucket)
+            .key(key.as_str());
         match self.call("delete", key.as_str(), delete.send()).await {
             Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -399,8 +446,14 @@ impl ObjectStore for S3Store {
         let presigning = PresigningConfig::expires_in(lifetime)
             .map_err(|_| self.error("locate", key.as_str(), &S3Failure::UrlTtlTooLong))?;
         // The reader chooses its own range, so the signature must not cover the `Range` header.
-        let get = self.client.get_object().bucket(&self.bucket).key(key.as_str());
-        let signed = self.call("locate", key.as_str(), get.presigned(presigning)).await?;
+        let get = self
+            .client
+            .get_object()
+            .bucket(&self.bucket)
+            .key(key.as_str());
+        let signed = self
+            .call("locate", key.as_str(), get.presigned(presigning))
+            .await?;
         if signed.headers().next().is_some() {
             return Err(self.invalid_response_error(
                 "locate",

@@ -178,7 +178,12 @@ impl StoreSettings {
         if let Some(directory) = url.strip_prefix("file:")
             && !directory.is_empty()
         {
-            let StoreOptions { endpoint, ca_file, credentials_dir, .. } = options;
+            let StoreOptions {
+                endpoint,
+                ca_file,
+                credentials_dir,
+                ..
+            } = options;
             let given = [
                 ("--store-endpoint", endpoint.is_some()),
                 ("--store-ca", ca_file.is_some()),
@@ -195,9 +200,17 @@ impl StoreSettings {
                 let Some((account, container)) = path.split_once('/') else {
                     let reason =
                         "name the storage account and the container: az://ACCOUNT/CONTAINER";
-                    return Err(SettingsError::Bucket { url: redact(url), reason });
+                    return Err(SettingsError::Bucket {
+                        url: redact(url),
+                        reason,
+                    });
                 };
-                (Provider::Azure { account: account.to_owned() }, container)
+                (
+                    Provider::Azure {
+                        account: account.to_owned(),
+                    },
+                    container,
+                )
             }
             Some(_) | None => return Err(SettingsError::Url { given: redact(url) }),
         };
@@ -207,7 +220,11 @@ impl StoreSettings {
     /// Returns a warning to show at startup if the store is reached over a network without TLS.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let Self::Bucket(BucketSettings { endpoint: Some(endpoint), .. }) = self else {
+        let Self::Bucket(BucketSettings {
+            endpoint: Some(endpoint),
+            ..
+        }) = self
+        else {
             return None;
         };
         let is_plaintext = !endpoint.is_https && !endpoint.is_loopback;
@@ -226,7 +243,10 @@ impl fmt::Display for StoreSettings {
             Self::Directory(directory) => write!(f, "file:{}", directory.display()),
             Self::Bucket(settings) => {
                 f.write_str(&settings.provider.url(&settings.bucket))?;
-                settings.endpoint.as_ref().map_or(Ok(()), |endpoint| write!(f, " at {endpoint}"))
+                settings
+                    .endpoint
+                    .as_ref()
+                    .map_or(Ok(()), |endpoint| write!(f, " at {endpoint}"))
             }
         }
     }
@@ -243,23 +263,42 @@ impl BucketSettings {
     }
 
     fn new(provider: Provider, bucket: &str, options: StoreOptions) -> Result<Self, SettingsError> {
-        let StoreOptions { endpoint, region, ca_file, credentials_dir } = options;
+        let StoreOptions {
+            endpoint,
+            region,
+            ca_file,
+            credentials_dir,
+        } = options;
         if let Some(reason) = bucket_name_error(&provider, bucket) {
-            return Err(SettingsError::Bucket { url: redact(&provider.url(bucket)), reason });
+            return Err(SettingsError::Bucket {
+                url: redact(&provider.url(bucket)),
+                reason,
+            });
         }
         let endpoint = endpoint.as_deref().map(Endpoint::parse).transpose()?;
         if let Some(endpoint) = &endpoint
             && ca_file.is_some()
             && !endpoint.is_https
         {
-            return Err(SettingsError::CaWithoutTls { endpoint: endpoint.url.clone() });
+            return Err(SettingsError::CaWithoutTls {
+                endpoint: endpoint.url.clone(),
+            });
         }
         if let Some(region) = &region
             && !is_region(region)
         {
-            return Err(SettingsError::Region { given: region.clone() });
+            return Err(SettingsError::Region {
+                given: region.clone(),
+            });
         }
-        Ok(Self { provider, bucket: bucket.to_owned(), endpoint, region, ca_file, credentials_dir })
+        Ok(Self {
+            provider,
+            bucket: bucket.to_owned(),
+            endpoint,
+            region,
+            ca_file,
+            credentials_dir,
+        })
     }
 }
 
@@ -270,7 +309,9 @@ impl Endpoint {
     ///
     /// Fails for any other form, and for the address of a metadata service.
     pub fn parse(text: &str) -> Result<Self, SettingsError> {
-        let bad = || SettingsError::Endpoint { given: redact(text) };
+        let bad = || SettingsError::Endpoint {
+            given: redact(text),
+        };
         let uri: Uri = text.parse().map_err(|_| bad())?;
         let is_https = match uri.scheme_str() {
             Some("https") => true,
@@ -289,11 +330,17 @@ impl Endpoint {
             return Err(bad());
         }
         if !is_allowed_host(authority.host()) {
-            return Err(SettingsError::Metadata { given: text.to_owned() });
+            return Err(SettingsError::Metadata {
+                given: text.to_owned(),
+            });
         }
         let scheme = if is_https { "https" } else { "http" };
         let is_loopback = net::is_loopback(&format!("{}:{ANY_PORT}", authority.host()));
-        Ok(Self { url: format!("{scheme}://{authority}"), is_https, is_loopback })
+        Ok(Self {
+            url: format!("{scheme}://{authority}"),
+            is_https,
+            is_loopback,
+        })
     }
 
     #[must_use]
@@ -337,21 +384,24 @@ fn is_allowed_host(host: &str) -> bool {
 /// Returns the provider's naming rule that a bucket name violates, if any.
 fn bucket_name_error(provider: &Provider, bucket: &str) -> Option<&'static str> {
     let (punctuation, characters): (&[u8], _) = match provider {
-        Provider::S3 => {
-            (b".-", "a bucket name may contain only lowercase letters, digits, '.' and '-'")
-        }
-        Provider::Gcs => {
-            (b"._-", "a bucket name may contain only lowercase letters, digits, '.', '_' and '-'")
-        }
+        Provider::S3 => (
+            b".-",
+            "a bucket name may contain only lowercase letters, digits, '.' and '-'",
+        ),
+        Provider::Gcs => (
+            b"._-",
+            "a bucket name may contain only lowercase letters, digits, '.', '_' and '-'",
+        ),
         Provider::Azure { account } if !is_account(account) => {
             return Some("the name of a storage account has 3 to 24 lowercase letters and digits");
         }
         Provider::Azure { .. } if bucket.contains("--") => {
             return Some("a container name must not contain '--'");
         }
-        Provider::Azure { .. } => {
-            (b"-", "a container name may contain only lowercase letters, digits and '-'")
-        }
+        Provider::Azure { .. } => (
+            b"-",
+            "a container name may contain only lowercase letters, digits and '-'",
+        ),
     };
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = bucket.as_bytes();
@@ -376,7 +426,9 @@ fn bucket_name_error(provider: &Provider, bucket: &str) -> Option<&'static str> 
 
 fn is_account(text: &str) -> bool {
     (ACCOUNT_LEN_MIN..=ACCOUNT_LEN_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
 fn is_region(text: &str) -> bool {
@@ -388,7 +440,11 @@ fn is_region(text: &str) -> bool {
 
 /// Redacts text that may contain a password.
 fn redact(text: &str) -> String {
-    if text.contains(['@', '?', '=']) { "(not shown)".to_owned() } else { text.to_owned() }
+    if text.contains(['@', '?', '=']) {
+        "(not shown)".to_owned()
+    } else {
+        text.to_owned()
+    }
 }
 
 #[cfg(test)]
@@ -400,7 +456,10 @@ mod tests {
     }
 
     fn options_with_endpoint(endpoint: &str) -> StoreOptions {
-        StoreOptions { endpoint: Some(endpoint.to_owned()), ..options() }
+        StoreOptions {
+            endpoint: Some(endpoint.to_owned()),
+            ..options()
+        }
     }
 
     fn parse_to_string(url: &str, options: StoreOptions) -> Result<String, SettingsError> {
@@ -426,10 +485,19 @@ mod tests {
         ] {
             assert_eq!(parse_to_string(url, options), Ok(expected.to_owned()));
         }
-        for url in ["", "file:", "/var/chunks", "s3:chunks", "S3://chunks", "https://chunks"] {
+        for url in [
+            "",
+            "file:",
+            "/var/chunks",
+            "s3:chunks",
+            "S3://chunks",
+            "https://chunks",
+        ] {
             assert_eq!(
                 parse_to_string(url, options()),
-                Err(SettingsError::Url { given: url.to_owned() })
+                Err(SettingsError::Url {
+                    given: url.to_owned()
+                })
             );
         }
         let secret = parse_to_string("https://user:password@host", options()).unwrap_err();
@@ -439,10 +507,15 @@ mod tests {
     #[test]
     fn remote_endpoint_without_tls_produces_a_warning() {
         let warning = |endpoint: &str| {
-            StoreSettings::parse("s3://chunks", options_with_endpoint(endpoint)).unwrap().warning()
+            StoreSettings::parse("s3://chunks", options_with_endpoint(endpoint))
+                .unwrap()
+                .warning()
         };
-        for endpoint in ["http://s3.example", "http://10.0.0.1:9000", "http://localhost.example:1"]
-        {
+        for endpoint in [
+            "http://s3.example",
+            "http://10.0.0.1:9000",
+            "http://localhost.example:1",
+        ] {
             let warning = warning(endpoint).unwrap();
             assert!(
                 warning.starts_with(&format!("--store-endpoint {endpoint} has no TLS")),
@@ -460,7 +533,11 @@ mod tests {
             assert_eq!(warning(endpoint), None, "{endpoint}");
         }
         for url in ["s3://chunks", "file:/chunks"] {
-            assert_eq!(StoreSettings::parse(url, options()).unwrap().warning(), None, "{url}");
+            assert_eq!(
+                StoreSettings::parse(url, options()).unwrap().warning(),
+                None,
+                "{url}"
+            );
         }
     }
 
@@ -468,7 +545,10 @@ mod tests {
     fn bucket_name_must_follow_s3_rules() {
         let longest = "a".repeat(BUCKET_LEN_MAX);
         for bucket in ["abc", "a-b.c", "0a1", "chunks-2026", &longest] {
-            assert!(parse_to_string(&format!("s3://{bucket}"), options()).is_ok(), "{bucket}");
+            assert!(
+                parse_to_string(&format!("s3://{bucket}"), options()).is_ok(),
+                "{bucket}"
+            );
         }
         let too_long = format!("{longest}a");
         for bucket in [
@@ -489,8 +569,15 @@ mod tests {
             "chunks--x-s3",
         ] {
             let error = parse_to_string(&format!("s3://{bucket}"), options()).unwrap_err();
-            assert!(matches!(&error, SettingsError::Bucket { .. }), "{bucket}: {error}");
-            assert!(error.to_string().starts_with(&format!("--object-store s3://{bucket}: ")));
+            assert!(
+                matches!(&error, SettingsError::Bucket { .. }),
+                "{bucket}: {error}"
+            );
+            assert!(
+                error
+                    .to_string()
+                    .starts_with(&format!("--object-store s3://{bucket}: "))
+            );
         }
     }
 
@@ -550,19 +637,27 @@ mod tests {
         ] {
             assert_eq!(
                 Endpoint::parse(given),
-                Err(SettingsError::Metadata { given: given.to_owned() })
+                Err(SettingsError::Metadata {
+                    given: given.to_owned()
+                })
             );
         }
-        for given in
-            ["http://169.253.255.255", "http://[fd00::10]:9000", "http://1.s3", "http://s3.0a"]
-        {
+        for given in [
+            "http://169.253.255.255",
+            "http://[fd00::10]:9000",
+            "http://1.s3",
+            "http://s3.0a",
+        ] {
             assert!(Endpoint::parse(given).is_ok(), "{given}");
         }
     }
 
     #[test]
     fn conflicting_flags_are_rejected() {
-        let ca = || StoreOptions { ca_file: Some("/ca.crt".into()), ..options() };
+        let ca = || StoreOptions {
+            ca_file: Some("/ca.crt".into()),
+            ..options()
+        };
         assert!(
             parse_to_string("s3://chunks", ca()).is_ok(),
             "a custom CA is allowed for AWS, to support proxies"
@@ -574,20 +669,42 @@ mod tests {
         assert!(parse_to_string("s3://chunks", with("https://a")).is_ok());
         assert_eq!(
             parse_to_string("s3://chunks", with("http://a")),
-            Err(SettingsError::CaWithoutTls { endpoint: "http://a".to_owned() })
+            Err(SettingsError::CaWithoutTls {
+                endpoint: "http://a".to_owned()
+            })
         );
-        let region = |region: &str| StoreOptions { region: Some(region.to_owned()), ..options() };
+        let region = |region: &str| StoreOptions {
+            region: Some(region.to_owned()),
+            ..options()
+        };
         assert!(parse_to_string("s3://chunks", region("eu-west-1")).is_ok());
-        for invalid in ["", "EU", "eu west", "eu/west", &"a".repeat(REGION_LEN_MAX + 1)] {
-            let expected = SettingsError::Region { given: invalid.to_owned() };
-            assert_eq!(parse_to_string("s3://chunks", region(invalid)), Err(expected));
+        for invalid in [
+            "",
+            "EU",
+            "eu west",
+            "eu/west",
+            &"a".repeat(REGION_LEN_MAX + 1),
+        ] {
+            let expected = SettingsError::Region {
+                given: invalid.to_owned(),
+            };
+            assert_eq!(
+                parse_to_string("s3://chunks", region(invalid)),
+                Err(expected)
+            );
         }
-        assert_eq!(parse_to_string("file:/a", region("eu")), Err(SettingsError::RegionWithoutS3));
+        assert_eq!(
+            parse_to_string("file:/a", region("eu")),
+            Err(SettingsError::RegionWithoutS3)
+        );
         for (options, flag) in [
             (options_with_endpoint("https://a"), "--store-endpoint"),
             (ca(), "--store-ca"),
             (
-                StoreOptions { credentials_dir: Some("/keys".into()), ..options() },
+                StoreOptions {
+                    credentials_dir: Some("/keys".into()),
+                    ..options()
+                },
                 "--store-credentials",
             ),
         ] {
@@ -606,9 +723,17 @@ mod tests {
             let settings = StoreSettings::parse(&url, options()).unwrap();
             async move { settings.open().await }
         };
-        open("new/store").await.unwrap().list("", None).await.unwrap();
+        open("new/store")
+            .await
+            .unwrap()
+            .list("", None)
+            .await
+            .unwrap();
         std::fs::write(dir.path().join("file"), "").unwrap();
-        assert!(matches!(open("file").await, Err(OpenError::Directory(Error::Refused { .. }))));
+        assert!(matches!(
+            open("file").await,
+            Err(OpenError::Directory(Error::Refused { .. }))
+        ));
     }
 
     #[cfg(not(feature = "s3"))]
@@ -617,16 +742,32 @@ mod tests {
         let settings = StoreSettings::parse("s3://chunks", options()).unwrap();
         let error = settings.open().await.unwrap_err();
         assert_eq!(error, OpenError::NotBuilt { feature: "s3" });
-        assert!(error.to_string().ends_with("build it with the cargo feature `s3`"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .ends_with("build it with the cargo feature `s3`"),
+            "{error}"
+        );
     }
 
     #[test]
     fn url_selects_the_provider() {
         let longest = format!("az://{}/abc", "a".repeat(ACCOUNT_LEN_MAX));
-        for url in ["gs://my_chunks", "az://acme01/my-chunks", "az://abc/abc", &longest] {
+        for url in [
+            "gs://my_chunks",
+            "az://acme01/my-chunks",
+            "az://abc/abc",
+            &longest,
+        ] {
             assert_eq!(parse_to_string(url, options()), Ok(url.to_owned()));
-            let region = StoreOptions { region: Some("eu".to_owned()), ..options() };
-            assert_eq!(parse_to_string(url, region), Err(SettingsError::RegionWithoutS3));
+            let region = StoreOptions {
+                region: Some("eu".to_owned()),
+                ..options()
+            };
+            assert_eq!(
+                parse_to_string(url, region),
+                Err(SettingsError::RegionWithoutS3)
+            );
         }
         let too_long = format!("az://{}/abc", "a".repeat(ACCOUNT_LEN_MAX + 1));
         for url in [
@@ -641,7 +782,10 @@ mod tests {
             &too_long,
         ] {
             let error = parse_to_string(url, options()).unwrap_err().to_string();
-            assert!(error.starts_with(&format!("--object-store {url}: ")), "{error}");
+            assert!(
+                error.starts_with(&format!("--object-store {url}: ")),
+                "{error}"
+            );
         }
     }
 }

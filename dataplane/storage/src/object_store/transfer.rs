@@ -67,7 +67,10 @@ impl Upload {
     /// Creates an upload of the concatenated `parts`.
     pub(super) fn new(parts: impl IntoIterator<Item = Bytes>) -> Self {
         let parts = parts.into_iter().filter(|part| !part.is_empty()).collect();
-        Self { parts, consumed_bytes: Arc::default() }
+        Self {
+            parts,
+            consumed_bytes: Arc::default(),
+        }
     }
 
     /// Returns the total length in bytes.
@@ -93,9 +96,15 @@ impl Upload {
             if let Ok(response) = timeout(CHECK_INTERVAL, response.as_mut()).await {
                 return Some(response);
             }
-            let before =
-                std::mem::replace(&mut consumed_bytes, self.consumed_bytes.load(Ordering::Relaxed));
-            let wait = if consumed_bytes < len { STALL_TIMEOUT } else { response_timeout(len) };
+            let before = std::mem::replace(
+                &mut consumed_bytes,
+                self.consumed_bytes.load(Ordering::Relaxed),
+            );
+            let wait = if consumed_bytes < len {
+                STALL_TIMEOUT
+            } else {
+                response_timeout(len)
+            };
             if consumed_bytes > before {
                 moved = Instant::now();
             } else if moved.elapsed() >= wait {
@@ -121,8 +130,13 @@ impl Body for ProgressBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Upload { parts, consumed_bytes } = &mut self.0;
-        let Some(mut piece) = parts.pop_front() else { return Poll::Ready(None) };
+        let Upload {
+            parts,
+            consumed_bytes,
+        } = &mut self.0;
+        let Some(mut piece) = parts.pop_front() else {
+            return Poll::Ready(None);
+        };
         if piece.len() > PIECE_LEN_MAX {
             parts.push_front(piece.split_off(PIECE_LEN_MAX));
         }
@@ -156,7 +170,10 @@ pub(super) async fn download(
             Err(_elapsed) => return Err(FailureCause::Timeout),
         }
     }
-    Err(FailureCause::Other(format!("the response is longer than {} bytes", len.end())))
+    Err(FailureCause::Other(format!(
+        "the response is longer than {} bytes",
+        len.end()
+    )))
 }
 
 /// Returns the value of the `Content-MD5` header. It hashes on a blocking thread, because a chunk
@@ -200,11 +217,17 @@ mod tests {
         let upload = || Upload::new([Bytes::from(vec![7; 20 * PIECE_LEN_MAX])]);
         let slow = upload();
         assert_eq!(
-            slow.with_stall_timeout(take(&slow, STALL_TIMEOUT - 2 * CHECK_INTERVAL)).await,
+            slow.with_stall_timeout(take(&slow, STALL_TIMEOUT - 2 * CHECK_INTERVAL))
+                .await,
             Some(())
         );
         let stalled = upload();
-        assert_eq!(stalled.with_stall_timeout(take(&stalled, STALL_TIMEOUT * 2)).await, None);
+        assert_eq!(
+            stalled
+                .with_stall_timeout(take(&stalled, STALL_TIMEOUT * 2))
+                .await,
+            None
+        );
 
         let no_response = upload();
         let started = Instant::now();
@@ -215,7 +238,10 @@ mod tests {
         assert_eq!(no_response.with_stall_timeout(consume).await, None);
         let waited = started.elapsed();
         let expected = response_timeout(no_response.len());
-        assert!(waited >= expected && waited <= expected + 2 * CHECK_INTERVAL, "{waited:?}");
+        assert!(
+            waited >= expected && waited <= expected + 2 * CHECK_INTERVAL,
+            "{waited:?}"
+        );
     }
 
     /// A body that yields one byte per interval.

@@ -64,20 +64,35 @@ pub(crate) struct Client<B> {
 
 impl<B> Clone for Client<B> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), routes: self.routes.clone() }
+        Self {
+            pool: self.pool.clone(),
+            routes: self.routes.clone(),
+        }
     }
 }
 
 impl<B: Body<Data: Send, Error: Into<BoxError>> + Send + Unpin + 'static> Client<B> {
     /// Creates a client for an object store. It trusts the CAs in `ca_pem`, or else the system's.
     pub(crate) fn for_store(ca_pem: Option<&[u8]>) -> Result<Self, TrustError> {
-        Self::new(ca_pem, Routes { proxies: Arc::new(Matcher::from_env()), is_for_store: true })
+        Self::new(
+            ca_pem,
+            Routes {
+                proxies: Arc::new(Matcher::from_env()),
+                is_for_store: true,
+            },
+        )
     }
 
     /// Creates a client for the services that hand out credentials. It trusts the system's CAs.
     #[cfg(any(feature = "gcs", feature = "azure"))]
     pub(crate) fn for_credentials() -> Result<Self, TrustError> {
-        Self::new(None, Routes { proxies: Arc::new(Matcher::from_env()), is_for_store: false })
+        Self::new(
+            None,
+            Routes {
+                proxies: Arc::new(Matcher::from_env()),
+                is_for_store: false,
+            },
+        )
     }
 
     fn new(ca_pem: Option<&[u8]>, routes: Routes) -> Result<Self, TrustError> {
@@ -111,18 +126,25 @@ impl<B: Body<Data: Send, Error: Into<BoxError>> + Send + Unpin + 'static> Client
             && let Some(proxy) = self.routes.proxy(request.uri())
             && let Some(authorization) = proxy.basic_auth()
         {
-            request.headers_mut().insert(header::PROXY_AUTHORIZATION, authorization.clone());
+            request
+                .headers_mut()
+                .insert(header::PROXY_AUTHORIZATION, authorization.clone());
         }
-        self.pool.request(request).await.map_err(|error| cause(&error))
+        self.pool
+            .request(request)
+            .await
+            .map_err(|error| cause(&error))
     }
 }
 
 /// Returns the name of a proxy variable that is not a valid URL. The HTTP clients would ignore it,
 /// or take a part of its password for the host.
 pub(crate) fn invalid_proxy_variable() -> Option<&'static str> {
-    ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"].into_iter().find(|name| {
-        std::env::var_os(name).is_some_and(|value| !value.to_str().is_some_and(is_proxy_value))
-    })
+    ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"]
+        .into_iter()
+        .find(|name| {
+            std::env::var_os(name).is_some_and(|value| !value.to_str().is_some_and(is_proxy_value))
+        })
 }
 
 fn is_proxy_value(text: &str) -> bool {
@@ -141,22 +163,36 @@ impl Routes {
     /// Credentials are fetched over plain HTTP only from an agent on this machine. A proxy could
     /// not reach it, and would see the credentials.
     fn proxy(&self, uri: &Uri) -> Option<Intercept> {
-        self.proxies.intercept(uri).filter(|_| self.is_for_store || is_https(uri))
+        self.proxies
+            .intercept(uri)
+            .filter(|_| self.is_for_store || is_https(uri))
     }
 
     fn check(&self, address: IpAddr) -> Result<(), BlockedAddress> {
         let is_blocked = self.is_for_store && !is_allowed_address(address);
-        if is_blocked { Err(BlockedAddress(address)) } else { Ok(()) }
+        if is_blocked {
+            Err(BlockedAddress(address))
+        } else {
+            Ok(())
+        }
     }
 
     async fn connect(self, uri: Uri) -> Result<Stream, BoxError> {
         // A literal address bypasses the resolver.
-        if let Ok(address) = uri.host().unwrap_or_default().trim_matches(['[', ']']).parse() {
+        if let Ok(address) = uri
+            .host()
+            .unwrap_or_default()
+            .trim_matches(['[', ']'])
+            .parse()
+        {
             self.check(address)?;
         }
         let Some(proxy) = self.proxy(&uri) else {
             let io = tcp(GuardedResolver(self)).oneshot(uri).await?;
-            return Ok(Stream { io, is_forwarded: false });
+            return Ok(Stream {
+                io,
+                is_forwarded: false,
+            });
         };
         if proxy.uri().scheme() != Some(&Scheme::HTTP) {
             return Err(ProxyError("only http:// proxies are supported".into()).into());
@@ -164,14 +200,23 @@ impl Routes {
         let to_proxy = tcp(GaiResolver::new());
         if !is_https(&uri) {
             let io = to_proxy.oneshot(proxy.uri().clone()).await;
-            return Ok(Stream { io: io.map_err(|it| ProxyError(it.into()))?, is_forwarded: true });
+            return Ok(Stream {
+                io: io.map_err(|it| ProxyError(it.into()))?,
+                is_forwarded: true,
+            });
         }
         let mut tunnel = Tunnel::new(proxy.uri().clone(), to_proxy);
         if let Some(authorization) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(authorization.clone());
         }
-        let io = tunnel.oneshot(uri).await.map_err(|error| ProxyError(error.into()))?;
-        Ok(Stream { io, is_forwarded: false })
+        let io = tunnel
+            .oneshot(uri)
+            .await
+            .map_err(|error| ProxyError(error.into()))?;
+        Ok(Stream {
+            io,
+            is_forwarded: false,
+        })
     }
 }
 
@@ -222,8 +267,12 @@ impl Service<Name> for GuardedResolver {
         Box::pin(async move {
             let addresses: Vec<_> = resolving.await?.collect();
             // A single blocked address suggests an attack, so the whole name is refused.
-            let checked = addresses.iter().try_for_each(|address| routes.check(address.ip()));
-            checked.map(|()| addresses.into_iter()).map_err(io::Error::other)
+            let checked = addresses
+                .iter()
+                .try_for_each(|address| routes.check(address.ip()));
+            checked
+                .map(|()| addresses.into_iter())
+                .map_err(io::Error::other)
         })
     }
 }
@@ -287,10 +336,19 @@ mod tests {
 
     #[test]
     fn proxy_must_be_a_url_without_a_path() {
-        for valid in ["", "http://proxy:3128", "http://user:p%2Fw@proxy:3128/", "proxy:3128"] {
+        for valid in [
+            "",
+            "http://proxy:3128",
+            "http://user:p%2Fw@proxy:3128/",
+            "proxy:3128",
+        ] {
             assert!(is_proxy_value(valid), "{valid:?}");
         }
-        for invalid in ["http://proxy:3128\n", "http://user:1/w@proxy", "http://user:1#w@proxy"] {
+        for invalid in [
+            "http://proxy:3128\n",
+            "http://user:1/w@proxy",
+            "http://user:1#w@proxy",
+        ] {
             assert!(!is_proxy_value(invalid), "{invalid:?}");
         }
     }
@@ -300,10 +358,20 @@ mod tests {
         let proxies = Arc::new(Matcher::builder().all("http://proxy:3128").build());
         let metadata = Uri::from_static("http://169.254.169.254/token");
         for is_for_store in [true, false] {
-            let routes = Routes { proxies: Arc::clone(&proxies), is_for_store };
-            assert!(routes.proxy(&Uri::from_static("https://login.example")).is_some());
+            let routes = Routes {
+                proxies: Arc::clone(&proxies),
+                is_for_store,
+            };
+            assert!(
+                routes
+                    .proxy(&Uri::from_static("https://login.example"))
+                    .is_some()
+            );
             assert_eq!(routes.proxy(&metadata).is_some(), is_for_store);
-            assert_eq!(routes.check([169, 254, 169, 254].into()).is_err(), is_for_store);
+            assert_eq!(
+                routes.check([169, 254, 169, 254].into()).is_err(),
+                is_for_store
+            );
         }
     }
 }

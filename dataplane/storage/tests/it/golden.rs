@@ -45,21 +45,35 @@ fn stream_key() -> StreamKey {
 }
 
 fn record(value: Vec<u8>, header: &str) -> pb::Record {
-    let header = pb::Header { name: header.to_owned(), value: Bytes::from_static(b"\x00\xff") };
-    pb::Record { value: value.into(), headers: vec![header], ..pb::Record::default() }
+    let header = pb::Header {
+        name: header.to_owned(),
+        value: Bytes::from_static(b"\x00\xff"),
+    };
+    pb::Record {
+        value: value.into(),
+        headers: vec![header],
+        ..pb::Record::default()
+    }
 }
 
 /// Returns batches for three frames: many small batches, one oversized batch and one incompressible
 /// batch.
 fn batches() -> Vec<Batch> {
     let text = |number: u64| {
-        let value = format!("{{\"order\":{number},\"sku\":\"pyramid\",\"count\":{}}}", number % 7);
+        let value = format!(
+            "{{\"order\":{number},\"sku\":\"pyramid\",\"count\":{}}}",
+            number % 7
+        );
         record(value.into_bytes(), "content-type")
     };
     let mut batches: Vec<Batch> = (0..20)
         .map(|number| {
             let records = Records::encode(&[text(2 * number), text(2 * number + 1)]).unwrap();
-            Batch::new(Offset::new(1_000 + 2 * number), 1_790_000_000_000 + number, &records)
+            Batch::new(
+                Offset::new(1_000 + 2 * number),
+                1_790_000_000_000 + number,
+                &records,
+            )
         })
         .collect();
     let mut random = vec![0; 200];
@@ -74,12 +88,17 @@ fn batches() -> Vec<Batch> {
 
 /// Compares `bytes` with a golden file, or regenerates the file if `UPDATE_GENERATED` is set.
 fn compare(file: &str, bytes: &[u8]) -> Vec<u8> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(file);
     if std::env::var_os("UPDATE_GENERATED").is_some() {
         fs::write(&path, bytes).unwrap();
     }
     let golden = fs::read(&path).unwrap();
-    assert!(golden == bytes, "{file} differs from the output of this build");
+    assert!(
+        golden == bytes,
+        "{file} differs from the output of this build"
+    );
     golden
 }
 
@@ -109,7 +128,10 @@ fn golden_chunk_round_trips() {
     assert_eq!(chunk.open_all(&golden).unwrap(), batches());
     let mut digest = DigestChain::new(&stream_key, DIGEST_START);
     batches().iter().for_each(|batch| digest.push(batch));
-    assert_eq!(chunk.header().digests(&stream_key).unwrap().after, digest.digest());
+    assert_eq!(
+        chunk.header().digests(&stream_key).unwrap().after,
+        digest.digest()
+    );
 }
 
 #[test]
@@ -123,24 +145,40 @@ fn golden_key_object_round_trips() {
             chunk_age_ms: 600_000,
             ..Default::default()
         }),
-        origin: Origin { created_epoch: 1, created_index: 42, stored_epoch: 2 },
+        origin: Origin {
+            created_epoch: 1,
+            created_index: 42,
+            stored_epoch: 2,
+        },
     };
     let cluster_id = names().cluster_id();
     let bytes = key_object.seal(cluster_id, &keks(), &SeededEntropy::new(4));
     let golden = compare("key_object_v1.pyk", &bytes);
 
     let opened = KeyObject::open("golden", &golden, cluster_id, stream_id(), &keks()).unwrap();
-    assert_eq!((&opened.name, opened.settings), (&key_object.name, key_object.settings));
+    assert_eq!(
+        (&opened.name, opened.settings),
+        (&key_object.name, key_object.settings)
+    );
     assert_eq!(opened.origin, key_object.origin);
     // The recovered key opens the chunk that was sealed under the original.
     let chunk = chunk();
-    let opened = Chunk::open("golden", &opened.key, &chunk).unwrap().open_all(&chunk).unwrap();
+    let opened = Chunk::open("golden", &opened.key, &chunk)
+        .unwrap()
+        .open_all(&chunk)
+        .unwrap();
     assert_eq!(opened, batches());
 }
 
 #[test]
 fn golden_snapshot_round_trips() {
-    let (cluster_id, id) = (names().cluster_id(), SnapshotId { index: 0x0102_0304, term: 7 });
+    let (cluster_id, id) = (
+        names().cluster_id(),
+        SnapshotId {
+            index: 0x0102_0304,
+            term: 7,
+        },
+    );
     let image = "what the Writer's state is; ".repeat(20_000).into_bytes();
     let sealed = snapshot_object::seal(cluster_id, id, &image, &keks(), &SeededEntropy::new(5));
     let golden = compare("snapshot_v1.pys", &sealed.unwrap());
@@ -150,8 +188,17 @@ fn golden_snapshot_round_trips() {
 
 #[test]
 fn golden_archive_object_round_trips() {
-    let name = ArchiveName { epoch: 2, first: 0x0102, last: 0x0304, term: 7, r: 9 };
-    let parts = ["the index; ".repeat(20), "the records of a stream; ".repeat(20_000)];
+    let name = ArchiveName {
+        epoch: 2,
+        first: 0x0102,
+        last: 0x0304,
+        term: 7,
+        r: 9,
+    };
+    let parts = [
+        "the index; ".repeat(20),
+        "the records of a stream; ".repeat(20_000),
+    ];
     let (cluster_id, mut sections) = (names().cluster_id(), Sections::default());
     for part in &parts {
         sections.write(part.as_bytes());
@@ -166,10 +213,16 @@ fn golden_archive_object_round_trips() {
 #[test]
 fn golden_index_page_round_trips() {
     let (key, chunk) = (stream_key(), chunk());
-    let chunks = [Chunk::open("golden", &key, &chunk).unwrap().to_ref(&chunk, 7).unwrap()];
+    let chunks = [Chunk::open("golden", &key, &chunk)
+        .unwrap()
+        .to_ref(&chunk, 7)
+        .unwrap()];
     let (cluster_id, entropy) = (names().cluster_id(), SeededEntropy::new(7));
     let (bytes, page) =
         index_page::seal(cluster_id, stream_id(), 100, &chunks, &key, &entropy).unwrap();
     let golden = compare("index_page_v1.pyi", &bytes);
-    assert_eq!(index_page::open(&names(), stream_id(), &page, &key, &golden).unwrap(), chunks);
+    assert_eq!(
+        index_page::open(&names(), stream_id(), &page, &key, &golden).unwrap(),
+        chunks
+    );
 }

@@ -26,7 +26,10 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let kek_file = Keks::generate("k1", &entropy);
     let keks = Keks::parse(&kek_file).unwrap();
     let (stream_id, stream_key) = (StreamId::new(77).unwrap(), StreamKey::random(&entropy));
-    let record = pb::Record { value: Bytes::from_static(MARKER), ..pb::Record::default() };
+    let record = pb::Record {
+        value: Bytes::from_static(MARKER),
+        ..pb::Record::default()
+    };
     let records = Records::encode(&[record]).unwrap();
     let batch = Batch::new(Offset::START, 1_000, &records);
     let identity = ChunkIdentity {
@@ -42,14 +45,37 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let sealed = seal(&identity, batches, &entropy).unwrap();
     let name = "a stream's name";
     let (key, origin) = (stream_key.clone(), Origin::default());
-    let key_object = KeyObject { stream_id, name: name.to_owned(), key, settings: None, origin };
+    let key_object = KeyObject {
+        stream_id,
+        name: name.to_owned(),
+        key,
+        settings: None,
+        origin,
+    };
 
     let store = MemoryStore::new();
-    store.put(sealed.key(), sealed.bytes().clone(), Condition::Absent).await.unwrap();
+    store
+        .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+        .await
+        .unwrap();
     let sealed_key = key_object.seal(names.cluster_id(), &keks, &entropy);
-    store.put(&names.key_object(stream_id, 1), sealed_key, Condition::Absent).await.unwrap();
+    store
+        .put(
+            &names.key_object(stream_id, 1),
+            sealed_key,
+            Condition::Absent,
+        )
+        .await
+        .unwrap();
     let lifetime = std::time::Duration::from_secs(60);
-    let location = location(&store, &names, stream_id, sealed.chunk_ref(), &stream_key, lifetime);
+    let location = location(
+        &store,
+        &names,
+        stream_id,
+        sealed.chunk_ref(),
+        &stream_key,
+        lifetime,
+    );
     let location = location.await.unwrap();
 
     let encoded = batch.encode();
@@ -58,16 +84,26 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     // The seeded generator produces the KEK first and the stream key second.
     let mut keys = [[0; 32]; 2];
     let again = SeededEntropy::new(1);
-    keys.iter_mut().for_each(|key| pyramid_runtime::Entropy::fill(&again, key));
-    assert!(kek_file.contains(&hex::encode(keys[0])), "the reproduced KEK must match");
+    keys.iter_mut()
+        .for_each(|key| pyramid_runtime::Entropy::fill(&again, key));
+    assert!(
+        kek_file.contains(&hex::encode(keys[0])),
+        "the reproduced KEK must match"
+    );
 
     let crc = |bytes: &[u8]| batch_crc(bytes).to_le_bytes();
     let mut secrets: Vec<(String, Vec<u8>)> = vec![
         ("a part of the record".to_owned(), MARKER[..12].to_vec()),
-        ("the stream's name".to_owned(), name.as_bytes()[..8].to_vec()),
+        (
+            "the stream's name".to_owned(),
+            name.as_bytes()[..8].to_vec(),
+        ),
         ("the KEK".to_owned(), keys[0].to_vec()),
         ("the stream key".to_owned(), keys[1].to_vec()),
-        ("the cipher key".to_owned(), location.encryption_key.to_vec()),
+        (
+            "the cipher key".to_owned(),
+            location.encryption_key.to_vec(),
+        ),
         ("the MAC key".to_owned(), location.mac_key.to_vec()),
     ];
     for (what, plain) in [
@@ -76,8 +112,14 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
         ("batch", &encoded),
         ("content", &content),
     ] {
-        secrets.push((format!("SHA-256 of the {what}"), Sha256::digest(plain).to_vec()));
-        secrets.push((format!("BLAKE3 of the {what}"), blake3::hash(plain).as_bytes().to_vec()));
+        secrets.push((
+            format!("SHA-256 of the {what}"),
+            Sha256::digest(plain).to_vec(),
+        ));
+        secrets.push((
+            format!("BLAKE3 of the {what}"),
+            blake3::hash(plain).as_bytes().to_vec(),
+        ));
         secrets.push((format!("CRC-32C of the {what}"), crc(plain).to_vec()));
         let big_endian = batch_crc(plain).to_be_bytes().to_vec();
         secrets.push((format!("CRC-32C of the {what}, big endian"), big_endian));
@@ -87,7 +129,10 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     for (key, bytes) in &objects {
         for (what, secret) in &secrets {
             assert!(!contains(bytes, secret), "{key} leaks {what}");
-            assert!(!contains(key.as_str().as_bytes(), secret), "the name {key} leaks {what}");
+            assert!(
+                !contains(key.as_str().as_bytes(), secret),
+                "the name {key} leaks {what}"
+            );
         }
     }
     assert_eq!(
@@ -100,6 +145,8 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
 /// An independent bitwise implementation of CRC-32C.
 fn batch_crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc, &byte| {
-        (0..8).fold(crc ^ u32::from(byte), |crc: u32, _| (crc >> 1) ^ (0x82F6_3B78 * (crc & 1)))
+        (0..8).fold(crc ^ u32::from(byte), |crc: u32, _| {
+            (crc >> 1) ^ (0x82F6_3B78 * (crc & 1))
+        })
     })
 }

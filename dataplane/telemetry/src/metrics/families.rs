@@ -56,7 +56,10 @@ impl<L: Label> SeriesKey for L {
 
 impl<A: Label, B: Label> SeriesKey for (A, B) {
     fn all() -> Vec<Self> {
-        A::ALL.iter().flat_map(|a| B::ALL.iter().map(|b| (*a, *b))).collect()
+        A::ALL
+            .iter()
+            .flat_map(|a| B::ALL.iter().map(|b| (*a, *b)))
+            .collect()
     }
 
     fn index(self) -> Option<usize> {
@@ -160,7 +163,10 @@ impl<K: SeriesKey, M> Family<K, M> {
 
 impl<K: SeriesKey, M: Default> Default for Family<K, M> {
     fn default() -> Self {
-        Self { series: K::all().iter().map(|_| M::default()).collect(), keys: PhantomData }
+        Self {
+            series: K::all().iter().map(|_| M::default()).collect(),
+            keys: PhantomData,
+        }
     }
 }
 
@@ -281,7 +287,11 @@ impl Histogram {
     /// Returns the number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+        self.0
+            .counts
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
@@ -291,8 +301,15 @@ impl EncodeMetric for Histogram {
     }
 
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds = LATENCY_BOUNDS_US.iter().map(|bound| seconds(*bound)).chain([f64::INFINITY]);
-        let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
+        let bounds = LATENCY_BOUNDS_US
+            .iter()
+            .map(|bound| seconds(*bound))
+            .chain([f64::INFINITY]);
+        let counts = self
+            .0
+            .counts
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
         let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
         // Sum the same snapshot, so that the count matches the `+Inf` bucket.
         let count = buckets.iter().map(|(_, count)| count).sum();

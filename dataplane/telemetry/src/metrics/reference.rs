@@ -13,7 +13,9 @@ const ENTRY_START: &str = "\n### `";
 #[must_use]
 pub fn update_reference(document: &str, program: &str, text: &str) -> String {
     let heading = format!("\n## {program}\n");
-    let start = document.find(&heading).map_or(document.len(), |start| start + heading.len());
+    let start = document
+        .find(&heading)
+        .map_or(document.len(), |start| start + heading.len());
     let (before, rest) = document.split_at(start);
     let (section, after) = rest.split_at(rest.find("\n## ").unwrap_or(rest.len()));
     let mut parts = section.split(ENTRY_START);
@@ -34,22 +36,33 @@ pub fn update_reference(document: &str, program: &str, text: &str) -> String {
 /// Returns the generated paragraph of a metric. Without a series, its help text names the `labels`.
 fn describe(kind: &str, help: &str, labels: Option<String>) -> String {
     let stable = help.strip_suffix(". Stable");
-    let stability = if stable.is_some() { "Stable" } else { "Diagnostic" };
+    let stability = if stable.is_some() {
+        "Stable"
+    } else {
+        "Diagnostic"
+    };
     let help = stable.unwrap_or(help);
     let (help, declared) = help.split_once(". Labels: ").unwrap_or((help, ""));
     let labels = labels.unwrap_or_else(|| declared.to_owned());
     if labels.is_empty() {
         return format!("{help}. Type: {kind}. {stability}.");
     }
-    format!("{help}. Type: {kind}. Labels: `{}`. {stability}.", labels.replace(", ", "`, `"))
+    format!(
+        "{help}. Type: {kind}. Labels: `{}`. {stability}.",
+        labels.replace(", ", "`, `")
+    )
 }
 
 /// Returns the label names of a metric's first series with labels, as `a, b`.
 fn series_labels(text: &str, name: &str, kind: &str) -> Option<String> {
     let suffix = if kind == "histogram" { "_count" } else { "" };
     let start = format!("{name}{suffix}{{");
-    let labels = text.lines().find_map(|line| line.strip_prefix(start.as_str()))?;
-    let names = labels.split("\",").filter_map(|label| Some(label.split_once('=')?.0));
+    let labels = text
+        .lines()
+        .find_map(|line| line.strip_prefix(start.as_str()))?;
+    let names = labels
+        .split("\",")
+        .filter_map(|label| Some(label.split_once('=')?.0));
     Some(names.collect::<Vec<_>>().join(", "))
 }
 
@@ -63,11 +76,16 @@ fn name_and_advice(entry: &str) -> Option<(&str, &str)> {
 /// Returns the queryable name, the type and the help text of each metric.
 fn descriptors(text: &str) -> impl Iterator<Item = (String, &str, &str)> {
     // Every metric has one HELP line and one TYPE line, in the same order.
-    let of = |word| text.lines().filter_map(move |line| line.strip_prefix(word)?.split_once(' '));
-    of("# HELP ").zip(of("# TYPE ")).map(|((name, help), (_, kind))| {
-        let suffix = if kind == "counter" { "_total" } else { "" };
-        (format!("{name}{suffix}"), kind, help.trim_end_matches('.'))
-    })
+    let of = |word| {
+        text.lines()
+            .filter_map(move |line| line.strip_prefix(word)?.split_once(' '))
+    };
+    of("# HELP ")
+        .zip(of("# TYPE "))
+        .map(|((name, help), (_, kind))| {
+            let suffix = if kind == "counter" { "_total" } else { "" };
+            (format!("{name}{suffix}"), kind, help.trim_end_matches('.'))
+        })
 }
 
 #[cfg(test)]

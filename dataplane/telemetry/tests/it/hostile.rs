@@ -24,13 +24,20 @@ async fn random_bytes_close_only_their_own_connection() {
         random.fill_bytes(&mut bytes);
         // Half of the inputs start like a valid request.
         let request = b"GET /healthz HTTP/1.1\r\nx: ";
-        let bytes = if round % 2 == 0 { bytes } else { [&request[..], &bytes].concat() };
+        let bytes = if round % 2 == 0 {
+            bytes
+        } else {
+            [&request[..], &bytes].concat()
+        };
         let mut connection = server.connect().await;
         // The server may close the connection before the write completes.
         connection.write_all(&bytes).await.ok();
         connection.shutdown().await.ok();
         let response = read(&mut connection).await;
-        assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{round}: {response}");
+        assert!(
+            response.is_empty() || response.starts_with("HTTP/1.1 4"),
+            "{round}: {response}"
+        );
     }
     assert_eq!(server.get("/healthz").await, (200, "ok\n".to_owned()));
     server.stop().await;
@@ -40,13 +47,21 @@ async fn random_bytes_close_only_their_own_connection() {
 async fn oversized_request_head_is_rejected() {
     let server = Server::start();
     let request = |filler: usize| {
-        format!("GET /healthz HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "y".repeat(filler))
+        format!(
+            "GET /healthz HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n",
+            "y".repeat(filler)
+        )
     };
-    let response = server.send(request(ops::HEAD_BYTES_MAX / 2).as_bytes()).await;
+    let response = server
+        .send(request(ops::HEAD_BYTES_MAX / 2).as_bytes())
+        .await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     let mut connection = server.connect().await;
     // The server closes the connection during the write.
-    connection.write_all(request(4 * ops::HEAD_BYTES_MAX).as_bytes()).await.ok();
+    connection
+        .write_all(request(4 * ops::HEAD_BYTES_MAX).as_bytes())
+        .await
+        .ok();
     let response = read(&mut connection).await;
     assert!(!response.starts_with("HTTP/1.1 200 "), "{response}");
     server.stop().await;
@@ -64,7 +79,12 @@ async fn request_body_is_not_awaited() {
 fn serve(registry: Registry) -> (PipeConnect, JoinSet<()>) {
     let ((connections, accept), mut server) = (pipes(), JoinSet::new());
     let health = Arc::new(FakeHealth::default());
-    server.spawn(ops::serve(accept, health, registry, CancellationToken::new()));
+    server.spawn(ops::serve(
+        accept,
+        health,
+        registry,
+        CancellationToken::new(),
+    ));
     (connections, server)
 }
 
@@ -95,11 +115,19 @@ async fn idle_connections_do_not_block_probes() {
     // The oldest connections were evicted, and the newest one still gets its response.
     let mut newest = idle.pop().unwrap();
     newest.write_all(b"host: x\r\n\r\n").await.unwrap();
-    assert!(read_response(&mut newest).await.starts_with("HTTP/1.1 200 "));
+    assert!(
+        read_response(&mut newest)
+            .await
+            .starts_with("HTTP/1.1 200 ")
+    );
     for oldest in &mut idle[..50] {
         assert_eq!(read_response(oldest).await, "");
     }
-    assert_eq!(start.elapsed(), Duration::ZERO, "connections must be evicted, not timed out");
+    assert_eq!(
+        start.elapsed(),
+        Duration::ZERO,
+        "connections must be evicted, not timed out"
+    );
 }
 
 /// Sends `sent` through a pipe of `pipe_bytes`, reads the response very slowly, and returns how
@@ -138,7 +166,10 @@ async fn read_byte_or_eof(client: &mut DuplexStream) -> bool {
 #[tokio::test(start_paused = true)]
 async fn incomplete_request_times_out() {
     let took = connection_lifetime(b"GET /healthz HT", 1_000).await;
-    assert!((ops::HEAD_TIMEOUT..ops::HEAD_TIMEOUT * 2).contains(&took), "{took:?}");
+    assert!(
+        (ops::HEAD_TIMEOUT..ops::HEAD_TIMEOUT * 2).contains(&took),
+        "{took:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,7 +178,10 @@ async fn slow_reader_times_out() {
     let took = connection_lifetime(request, 64).await;
     let limit = ops::CONNECTION_TIMEOUT;
     // The client still has to drain the pipe after the timeout.
-    assert!((limit..limit + Duration::from_secs(10)).contains(&took), "{took:?}");
+    assert!(
+        (limit..limit + Duration::from_secs(10)).contains(&took),
+        "{took:?}"
+    );
     // The same client finishes in time if the response is short.
     let took = connection_lifetime(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n", 64).await;
     assert!(took < limit, "{took:?}");

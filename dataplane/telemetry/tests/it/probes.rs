@@ -15,11 +15,20 @@ async fn each_probe_reports_its_own_failure_reason() {
         assert_eq!(server.get(path).await, ok());
     }
     server.set_failures(Some("replaying the log"), None, Some("not yet"));
-    assert_eq!(server.get("/startupz").await, (503, "no: replaying the log\n".to_owned()));
+    assert_eq!(
+        server.get("/startupz").await,
+        (503, "no: replaying the log\n".to_owned())
+    );
     assert_eq!(server.get("/healthz").await, ok());
-    assert_eq!(server.get("/readyz?verbose").await, (503, "no: not yet\n".to_owned()));
+    assert_eq!(
+        server.get("/readyz?verbose").await,
+        (503, "no: not yet\n".to_owned())
+    );
     server.set_failures(None, Some("hangs"), None);
-    assert_eq!(server.get("/healthz").await, (503, "no: hangs\n".to_owned()));
+    assert_eq!(
+        server.get("/healthz").await,
+        (503, "no: hangs\n".to_owned())
+    );
     assert_eq!(server.get("/startupz").await, ok());
     server.stop().await;
 }
@@ -28,10 +37,15 @@ async fn each_probe_reports_its_own_failure_reason() {
 async fn metrics_use_the_openmetrics_content_type() {
     let server = Server::start();
     server.counter.inc_by(3);
-    let response = server.send(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n").await;
+    let response = server
+        .send(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n")
+        .await;
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
-    assert!(head.contains(&format!("\r\ncontent-type: {CONTENT_TYPE}\r\n")), "{head}");
+    assert!(
+        head.contains(&format!("\r\ncontent-type: {CONTENT_TYPE}\r\n")),
+        "{head}"
+    );
     let expected = "# HELP p_turns Turns taken.\n# TYPE p_turns counter\np_turns_total 3\n# EOF\n";
     assert_eq!(body, expected);
     server.stop().await;

@@ -55,8 +55,19 @@ impl Server {
         registry.register("turns", "Turns taken", counter.clone());
         let (health, shutdown) = (FakeHealth::default(), CancellationToken::new());
         let mut task = JoinSet::new();
-        task.spawn(ops::serve(accept, Arc::new(health.clone()), registry, shutdown.clone()));
-        Self { connections, counter, health, shutdown, task }
+        task.spawn(ops::serve(
+            accept,
+            Arc::new(health.clone()),
+            registry,
+            shutdown.clone(),
+        ));
+        Self {
+            connections,
+            counter,
+            health,
+            shutdown,
+            task,
+        }
     }
 
     pub(crate) fn set_failures(
@@ -69,8 +80,9 @@ impl Server {
     }
 
     pub(crate) async fn get(&self, path: &str) -> (u16, String) {
-        let response =
-            self.send(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await;
+        let response = self
+            .send(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes())
+            .await;
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head[9..12].parse().unwrap(), body.to_owned())
     }
@@ -88,7 +100,11 @@ impl Server {
 
     pub(crate) async fn stop(mut self) {
         self.shutdown.cancel();
-        timeout(DEADLINE, self.task.join_next()).await.unwrap().unwrap().unwrap();
+        timeout(DEADLINE, self.task.join_next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
     }
 }
 

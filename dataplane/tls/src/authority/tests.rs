@@ -1,4 +1,7 @@
-#![expect(clippy::wildcard_enum_match_arm, reason = "a large enum from another crate")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a large enum from another crate"
+)]
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::PermissionsExt as _;
@@ -59,7 +62,12 @@ fn with_parsed<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) ->
 fn describe(pem: &str) -> (Vec<String>, i64, i64, Vec<String>) {
     with_parsed(pem, |it| {
         let names = it.subject_alternative_name().unwrap().unwrap();
-        let names = names.value.general_names.iter().map(ToString::to_string).collect();
+        let names = names
+            .value
+            .general_names
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let from_now = |time: x509_parser::time::ASN1Time| {
             time.timestamp() - i64::try_from(NOW_MS / 1000).unwrap()
         };
@@ -80,11 +88,19 @@ fn describe(pem: &str) -> (Vec<String>, i64, i64, Vec<String>) {
                     ParsedExtension::SubjectAlternativeName(_) => return None,
                     other => format!("{other:?}"),
                 };
-                Some(format!("{text}{}", if extension.critical { ", critical" } else { "" }))
+                Some(format!(
+                    "{text}{}",
+                    if extension.critical { ", critical" } else { "" }
+                ))
             })
             .collect();
         let validity = it.validity();
-        (names, from_now(validity.not_before), from_now(validity.not_after), extensions)
+        (
+            names,
+            from_now(validity.not_before),
+            from_now(validity.not_after),
+            extensions,
+        )
     })
 }
 
@@ -123,7 +139,10 @@ fn leaf_has_one_identity_its_hosts_and_usages() {
         .to_vec()
     };
     let names = vec!["URI(spiffe://test.local/ns/shop/sa/user)".to_owned()];
-    assert_eq!(leaf(&user()), (names, -300, 43_200, extensions("purposes false true")));
+    assert_eq!(
+        leaf(&user()),
+        (names, -300, 43_200, extensions("purposes false true"))
+    );
     let names = [
         "URI(spiffe://test.local/ns/shop/writer/main)",
         "DNSName(*.peers.svc)",
@@ -132,7 +151,10 @@ fn leaf_has_one_identity_its_hosts_and_usages() {
         "IPAddress(00:00:00:00:00:00:00:00:00:00:00:00:00:00:00:01)",
     ];
     let names = names.map(str::to_owned).to_vec();
-    assert_eq!(leaf(&writer()), (names, -300, 43_200, extensions("purposes true true")));
+    assert_eq!(
+        leaf(&writer()),
+        (names, -300, 43_200, extensions("purposes true true"))
+    );
 }
 
 #[test]
@@ -179,7 +201,11 @@ fn leaf_is_valid_even_if_root_was_created_in_the_future() {
         let right = FixedClock(NOW_MS - days_ahead * 86_400_000);
         let leaf = authority().issue(&user(), &right).unwrap();
         let seconds_ahead = i64::try_from(days_ahead).unwrap() * 86_400;
-        assert_eq!(describe(&leaf.chain_pem).1, -seconds_ahead - 300, "{days_ahead} days");
+        assert_eq!(
+            describe(&leaf.chain_pem).1,
+            -seconds_ahead - 300,
+            "{days_ahead} days"
+        );
     }
 }
 
@@ -198,7 +224,10 @@ fn serial_numbers_are_unique_and_full_length() {
 #[test]
 fn identity_from_another_trust_domain_is_refused() {
     let other = SpiffeId::service_account("other.local", "shop", "user").unwrap();
-    let request = Request { identity: other, ..user() };
+    let request = Request {
+        identity: other,
+        ..user()
+    };
     let error = authority().issue(&request, &NOW).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -211,34 +240,74 @@ fn leaf_has_at_most_64_names() {
     let authority = authority();
     let issue_with = |count: usize| {
         let dns_names = (1..count).map(|name| format!("n{name}")).collect();
-        authority.issue(&Request { dns_names, ..writer_without_addresses() }, &NOW)
+        authority.issue(
+            &Request {
+                dns_names,
+                ..writer_without_addresses()
+            },
+            &NOW,
+        )
     };
     assert!(issue_with(NAMES_MAX).is_ok());
-    assert!(matches!(issue_with(NAMES_MAX + 1), Err(Error::Names { names: 65 })));
+    assert!(matches!(
+        issue_with(NAMES_MAX + 1),
+        Err(Error::Names { names: 65 })
+    ));
 }
 
 fn writer_without_addresses() -> Request {
-    Request { ip_addresses: Vec::new(), ..writer() }
+    Request {
+        ip_addresses: Vec::new(),
+        ..writer()
+    }
 }
 
 #[test]
 fn invalid_dns_names_are_refused() {
     let issue_with = |name: &str| {
         let dns_names = vec![name.to_owned()];
-        authority().issue(&Request { dns_names, ..writer() }, &NOW)
+        authority().issue(
+            &Request {
+                dns_names,
+                ..writer()
+            },
+            &NOW,
+        )
     };
     for name in ["localhost", "*.a.b", "main-0.svc"] {
         assert!(issue_with(name).is_ok(), "{name}");
     }
-    for name in ["", "*", "a.*.b", "*.*.b", "a b", "\u{e4}", "127.0.0.1", "a/b", "spiffe://a"] {
-        assert!(matches!(issue_with(name), Err(Error::DnsName { .. })), "{name}");
+    for name in [
+        "",
+        "*",
+        "a.*.b",
+        "*.*.b",
+        "a b",
+        "\u{e4}",
+        "127.0.0.1",
+        "a/b",
+        "spiffe://a",
+    ] {
+        assert!(
+            matches!(issue_with(name), Err(Error::DnsName { .. })),
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn invalid_trust_domain_is_refused() {
-    for (name, is_valid) in [("dev-1.local", true), ("", false), ("Dev", false), ("a/b", false)] {
-        assert_eq!(Authority::generate(name, DAY, &NOW).is_ok(), is_valid, "{name}");
+    for (name, is_valid) in [
+        ("dev-1.local", true),
+        ("", false),
+        ("Dev", false),
+        ("a/b", false),
+    ] {
+        assert_eq!(
+            Authority::generate(name, DAY, &NOW).is_ok(),
+            is_valid,
+            "{name}"
+        );
     }
 }
 
@@ -252,7 +321,10 @@ fn saved_ca_loads_and_issues_for_the_same_root() {
     assert_eq!(loaded.bundle_pem(), saved.bundle_pem());
     assert_eq!(loaded.trust_domain(), "test.local");
     assert_eq!(loaded.not_after_ms(), saved.not_after_ms());
-    let mode = fs::metadata(path.join(KEY_FILE)).unwrap().permissions().mode();
+    let mode = fs::metadata(path.join(KEY_FILE))
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600);
     // Leaves from the loaded CA chain to the original root.
     let issued = loaded.issue(&user(), &NOW).unwrap();
@@ -265,9 +337,14 @@ fn root_created_over_a_year_ahead_is_not_valid_yet() {
     for (days_ahead, valid_from_days) in [(364, None), (365, None), (400, Some(35))] {
         let ahead = FixedClock(NOW_MS + millis(days_ahead * DAY));
         let authority = Authority::generate("test.local", 100 * DAY, &ahead).unwrap();
-        let expected =
-            valid_from_days.map(|days: u32| Timestamp { ms: NOW_MS + millis(days * DAY) });
-        assert_eq!(authority.valid_from(&NOW), expected, "{days_ahead} days ahead");
+        let expected = valid_from_days.map(|days: u32| Timestamp {
+            ms: NOW_MS + millis(days * DAY),
+        });
+        assert_eq!(
+            authority.valid_from(&NOW),
+            expected,
+            "{days_ahead} days ahead"
+        );
     }
 }
 
@@ -278,7 +355,10 @@ fn saved_ca_is_never_overwritten() {
     let first = authority();
     first.save(&path).unwrap();
     assert!(matches!(authority().save(&path), Err(Error::Exists { .. })));
-    assert_eq!(Authority::load(&path).unwrap().bundle_pem(), first.bundle_pem());
+    assert_eq!(
+        Authority::load(&path).unwrap().bundle_pem(),
+        first.bundle_pem()
+    );
 }
 
 #[test]
@@ -295,10 +375,22 @@ fn damaged_ca_is_not_reported_as_missing() {
     for (key_now, certificate_now, reason) in [
         (None, Some(&*certificate_text), "its key is missing"),
         (Some(&*key_text), None, "its certificate is missing"),
-        (Some(""), Some(&*certificate_text), "its key is not PKCS#8 PEM"),
+        (
+            Some(""),
+            Some(&*certificate_text),
+            "its key is not PKCS#8 PEM",
+        ),
         (Some(&*key_text), Some(""), "its certificate is not PEM"),
-        (Some(&*key_text), Some(&*leaf.chain_pem), "its certificate is not a CA certificate"),
-        (Some(&*key_text), Some(other.bundle_pem()), "its key does not match its certificate"),
+        (
+            Some(&*key_text),
+            Some(&*leaf.chain_pem),
+            "its certificate is not a CA certificate",
+        ),
+        (
+            Some(&*key_text),
+            Some(other.bundle_pem()),
+            "its key does not match its certificate",
+        ),
     ] {
         for (path, text) in [(&key, key_now), (&certificate, certificate_now)] {
             match text {
@@ -307,7 +399,9 @@ fn damaged_ca_is_not_reported_as_missing() {
             }
         }
         let error = Authority::load(&path).unwrap_err();
-        let Error::Damaged { reason: actual, .. } = error else { panic!("{reason}: {error}") };
+        let Error::Damaged { reason: actual, .. } = error else {
+            panic!("{reason}: {error}")
+        };
         assert_eq!(actual, reason);
     }
     fs::write(&key, &key_text).unwrap();
@@ -337,8 +431,9 @@ fn only_the_key_of_a_csr_is_used() {
     let own = authority.issue(&user(), &NOW).unwrap();
     assert_eq!(describe(&from_csr.chain_pem), describe(&own.chain_pem));
     assert_eq!(from_csr.not_after_ms, own.not_after_ms);
-    let public =
-        with_parsed(&from_csr.chain_pem, |it| it.public_key().subject_public_key.data.to_vec());
+    let public = with_parsed(&from_csr.chain_pem, |it| {
+        it.public_key().subject_public_key.data.to_vec()
+    });
     assert_eq!(public, key.public_key_raw());
 }
 
@@ -347,18 +442,26 @@ fn only_the_key_of_a_csr_is_used() {
 #[test]
 fn csr_must_be_signed_by_its_own_key() {
     let key = KeyPair::generate().unwrap();
-    let csr = CertificateParams::default().serialize_request(&key).unwrap();
+    let csr = CertificateParams::default()
+        .serialize_request(&key)
+        .unwrap();
     let authority = authority();
     let issue = |der: &[u8]| {
         let pem = crate::bundle::certificate_pem(der).replace("CERTIFICATE", "CERTIFICATE REQUEST");
-        authority.issue_csr(&pem, &user(), &NOW).map(drop).map_err(|error| error.to_string())
+        authority
+            .issue_csr(&pem, &user(), &NOW)
+            .map(drop)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(issue(csr.der()), Ok(()));
     // Swap another public key into the signed CSR.
     let other = KeyPair::generate().unwrap();
     let (own, others) = (key.public_key_raw(), other.public_key_raw());
     let mut forged = csr.der().to_vec();
-    let at = forged.windows(own.len()).position(|bytes| bytes == own).unwrap();
+    let at = forged
+        .windows(own.len())
+        .position(|bytes| bytes == own)
+        .unwrap();
     forged[at..at + own.len()].copy_from_slice(others);
     let text = "the certificate request has an invalid signature";
     assert_eq!(issue(&forged), Err(text.to_owned()));
@@ -367,9 +470,18 @@ fn csr_must_be_signed_by_its_own_key() {
 #[test]
 fn csr_needs_a_p256_key_and_at_most_16_kib() {
     let authority = authority();
-    let issue = |pem: &str| authority.issue_csr(pem, &user(), &NOW).map_err(|it| it.to_string());
-    let of =
-        |key: &KeyPair| CertificateParams::default().serialize_request(key).unwrap().pem().unwrap();
+    let issue = |pem: &str| {
+        authority
+            .issue_csr(pem, &user(), &NOW)
+            .map_err(|it| it.to_string())
+    };
+    let of = |key: &KeyPair| {
+        CertificateParams::default()
+            .serialize_request(key)
+            .unwrap()
+            .pem()
+            .unwrap()
+    };
     let good = of(&KeyPair::generate().unwrap());
     issue(&good).unwrap();
     let p384 = of(&KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap());
@@ -392,7 +504,10 @@ fn debug_output_omits_private_keys() {
     let authority = authority();
     let issued = authority.issue(&user(), &NOW).unwrap();
     let shown = format!("{authority:?} {issued:?}");
-    for key in [authority.issuer.key().serialize_pem(), issued.key_pem.clone()] {
+    for key in [
+        authority.issuer.key().serialize_pem(),
+        issued.key_pem.clone(),
+    ] {
         let inside = key.lines().nth(1).unwrap();
         assert!(!shown.contains(inside));
         assert!(!shown.contains("PRIVATE"));
@@ -421,13 +536,21 @@ fn ca_round_trips_through_pem() {
 fn mismatched_pem_is_rejected() {
     let (one, other) = (authority(), authority());
     let reason = |certificate: &str, key: &str| {
-        Authority::from_pem(certificate, key).err().map(|InvalidCaError { reason }| reason)
+        Authority::from_pem(certificate, key)
+            .err()
+            .map(|InvalidCaError { reason }| reason)
     };
     assert_eq!(reason(one.bundle_pem(), &one.to_key_pem()), None);
     let mismatch = Some("its key does not match its certificate");
     assert_eq!(reason(one.bundle_pem(), &other.to_key_pem()), mismatch);
-    assert_eq!(reason(one.bundle_pem(), ""), Some("its key is not PKCS#8 PEM"));
-    assert_eq!(reason("", &one.to_key_pem()), Some("its certificate is not PEM"));
+    assert_eq!(
+        reason(one.bundle_pem(), ""),
+        Some("its key is not PKCS#8 PEM")
+    );
+    assert_eq!(
+        reason("", &one.to_key_pem()),
+        Some("its certificate is not PEM")
+    );
 }
 
 #[test]
@@ -436,12 +559,19 @@ fn only_a_valid_leaf_of_this_root_is_recognized() {
     let leaf = one.issue(&writer(), &NOW).unwrap();
     let again = one.issue(&writer(), &NOW).unwrap();
     let recognizes = |authority: &Authority, key: &str, chain: &str, at_ms: u64| {
-        authority.recognize(key.as_bytes(), chain.as_bytes(), &FixedClock(at_ms)).is_some()
+        authority
+            .recognize(key.as_bytes(), chain.as_bytes(), &FixedClock(at_ms))
+            .is_some()
     };
     let last_ms = NOW_MS + 43_200_000;
     assert!(recognizes(&one, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
     assert!(recognizes(&one, &leaf.key_pem, &leaf.chain_pem, last_ms));
-    assert!(!recognizes(&one, &leaf.key_pem, &leaf.chain_pem, last_ms + 1000));
+    assert!(!recognizes(
+        &one,
+        &leaf.key_pem,
+        &leaf.chain_pem,
+        last_ms + 1000
+    ));
     assert!(!recognizes(&other, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
     assert!(!recognizes(&one, &again.key_pem, &leaf.chain_pem, NOW_MS));
     assert!(!recognizes(&one, &leaf.key_pem, "", NOW_MS));

@@ -21,7 +21,10 @@ use crate::test_pki::{
 async fn client_is_identified_by_its_certificate() {
     let pki = TestPki::new();
     let server = EchoServer::start(&pki.writer()).await;
-    assert_eq!(identity_seen_by_server(&pki.user(), &server).await, user_id().as_str());
+    assert_eq!(
+        identity_seen_by_server(&pki.user(), &server).await,
+        user_id().as_str()
+    );
     assert_eq!(
         identity_seen_by_server(&pki.writer(), &server).await,
         writer_id().as_str(),
@@ -36,10 +39,15 @@ async fn client_is_identified_by_its_certificate() {
 async fn client_without_certificate_is_refused() {
     let pki = TestPki::new();
     let server = EchoServer::start(&pki.writer()).await;
-    let error = raw_handshake(&server, pki.raw_client(None)).await.unwrap_err();
+    let error = raw_handshake(&server, pki.raw_client(None))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
     server.refused(&[(RefusalReason::NoCertificate, 1)]).await;
-    assert_eq!(pki.raw_handshake(&server, pki.client_cert()).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        pki.raw_handshake(&server, pki.client_cert()).await.unwrap(),
+        user_id().as_str()
+    );
 }
 
 /// This test covers attack A2 of `docs/internals/security.md`.
@@ -86,7 +94,12 @@ async fn self_signed_client_is_refused() {
     let server = pki.server_trusting(&forge).await;
     pki.raw_handshake(&server, self_signed()).await.unwrap_err();
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
-    assert_eq!(pki.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        pki.raw_handshake(&server, forge.leaf(|_| {}))
+            .await
+            .unwrap(),
+        user_id().as_str()
+    );
 }
 
 /// This test covers attack A2 of `docs/internals/security.md`.
@@ -95,9 +108,16 @@ async fn ca_with_same_name_and_other_key_is_refused() {
     let pki = TestPki::new();
     let (forge, double) = (TestCa::root_named("a root"), TestCa::root_named("a root"));
     let server = pki.server_trusting(&forge).await;
-    pki.raw_handshake(&server, double.leaf(|_| {})).await.unwrap_err();
+    pki.raw_handshake(&server, double.leaf(|_| {}))
+        .await
+        .unwrap_err();
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
-    assert_eq!(pki.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        pki.raw_handshake(&server, forge.leaf(|_| {}))
+            .await
+            .unwrap(),
+        user_id().as_str()
+    );
 }
 
 /// This test covers attack A2 of `docs/internals/security.md`: a certificate is public, so the
@@ -108,9 +128,20 @@ async fn stolen_certificate_without_key_is_refused() {
     let server = EchoServer::start(&pki.writer()).await;
     let (stolen, own) = (pki.client_cert(), pki.client_cert());
     let chain = stolen.chain.clone();
-    pki.raw_handshake(&server, ClientCert { chain, key: own.key }).await.unwrap_err();
+    pki.raw_handshake(
+        &server,
+        ClientCert {
+            chain,
+            key: own.key,
+        },
+    )
+    .await
+    .unwrap_err();
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
-    assert_eq!(pki.raw_handshake(&server, stolen).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        pki.raw_handshake(&server, stolen).await.unwrap(),
+        user_id().as_str()
+    );
 }
 
 /// This test covers attack A4 of `docs/internals/security.md`.
@@ -135,14 +166,22 @@ async fn wrong_host_error_lists_the_server_names() {
 #[tokio::test]
 async fn wildcard_matches_exactly_one_label() {
     let pki = TestPki::new();
-    let request =
-        Request { dns_names: vec!["*.main-writer-peers.shop.svc".to_owned()], ..writer_request() };
+    let request = Request {
+        dns_names: vec!["*.main-writer-peers.shop.svc".to_owned()],
+        ..writer_request()
+    };
     let server = EchoServer::start(&pki.open("peers", &request)).await;
     let client = pki.user();
     let open = |host: &'static str| open_at(&client, host, server.address);
     open("main-0.main-writer-peers.shop.svc").await.unwrap();
-    for host in ["main-writer-peers.shop.svc", "a.b.main-writer-peers.shop.svc"] {
-        assert!(matches!(connect_error(open(host).await), ConnectError::Name { .. }), "{host}");
+    for host in [
+        "main-writer-peers.shop.svc",
+        "a.b.main-writer-peers.shop.svc",
+    ] {
+        assert!(
+            matches!(connect_error(open(host).await), ConnectError::Name { .. }),
+            "{host}"
+        );
     }
 }
 
@@ -150,9 +189,18 @@ async fn wildcard_matches_exactly_one_label() {
 #[tokio::test]
 async fn server_with_client_certificate_is_refused() {
     let pki = TestPki::new();
-    for (usage, is_accepted) in [(LeafUsage::Client, false), (LeafUsage::ServerAndClient, true)] {
-        let server =
-            EchoServer::start(&pki.open("server", &Request { usage, ..writer_request() })).await;
+    for (usage, is_accepted) in [
+        (LeafUsage::Client, false),
+        (LeafUsage::ServerAndClient, true),
+    ] {
+        let server = EchoServer::start(&pki.open(
+            "server",
+            &Request {
+                usage,
+                ..writer_request()
+            },
+        ))
+        .await;
         let result = open(&pki.user(), &server).await;
         assert_eq!(result.is_ok(), is_accepted, "{usage:?}");
         if !is_accepted {
@@ -170,9 +218,13 @@ async fn client_without_client_usage_is_refused() {
     let with = |purposes: &[ExtendedKeyUsagePurpose]| {
         forge.leaf(|leaf| leaf.extended_key_usages = purposes.to_vec())
     };
-    let (servers, clients) =
-        (ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth);
-    pki.raw_handshake(&server, with(std::slice::from_ref(&servers))).await.unwrap_err();
+    let (servers, clients) = (
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    );
+    pki.raw_handshake(&server, with(std::slice::from_ref(&servers)))
+        .await
+        .unwrap_err();
     server.refused(&[(RefusalReason::Purpose, 1)]).await;
     pki.raw_handshake(&server, with(&[])).await.unwrap_err();
     server.refused(&[(RefusalReason::Purpose, 2)]).await;
@@ -190,10 +242,16 @@ async fn client_from_another_trust_domain_is_refused() {
         let identity = SpiffeId::service_account(domain, "shop", "user").unwrap();
         forge.leaf(|leaf| leaf.subject_alt_names = vec![uri(identity.as_str())])
     };
-    let error = pki.raw_handshake(&server, of("elsewhere.local")).await.unwrap_err();
+    let error = pki
+        .raw_handshake(&server, of("elsewhere.local"))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("CertificateUnknown"), "{error}");
     server.refused(&[(RefusalReason::TrustDomain, 1)]).await;
-    assert_eq!(pki.raw_handshake(&server, of(TRUST_DOMAIN)).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        pki.raw_handshake(&server, of(TRUST_DOMAIN)).await.unwrap(),
+        user_id().as_str()
+    );
 }
 
 #[tokio::test]
@@ -202,15 +260,26 @@ async fn server_from_another_trust_domain_is_refused() {
     let elsewhere = Authority::generate("elsewhere.local", 100 * DAY, &*pki.clock).unwrap();
     let both = bundle::join(&[pki.authority.bundle_pem(), elsewhere.bundle_pem()]).unwrap();
     let stranger = SpiffeId::service_account("elsewhere.local", "shop", "user").unwrap();
-    let request = Request { identity: stranger.clone(), ..user_request() };
+    let request = Request {
+        identity: stranger.clone(),
+        ..user_request()
+    };
     let issued = elsewhere.issue(&request, &*pki.clock).unwrap();
     write_directory(&pki.path("stranger"), &issued, &both).unwrap();
     let client = Tls::open(&pki.path("stranger"), pki.clock.clone()).unwrap();
     let server = EchoServer::start(&pki.writer()).await;
     let error = connect_error(open(&client, &server).await);
-    let ConnectError::Refused { source } = error else { panic!("{error}") };
+    let ConnectError::Refused { source } = error else {
+        panic!("{error}")
+    };
     let trust_domain = "elsewhere.local".to_owned();
-    assert_eq!(source, PeerRefusal::TrustDomain { identity: writer_id(), trust_domain });
+    assert_eq!(
+        source,
+        PeerRefusal::TrustDomain {
+            identity: writer_id(),
+            trust_domain
+        }
+    );
 }
 
 #[tokio::test]
@@ -229,13 +298,22 @@ async fn client_must_have_exactly_one_identity() {
         vec![uri(mine.as_str()), uri(mine.as_str())],
     ] {
         let client_cert = forge.leaf(|leaf| leaf.subject_alt_names.clone_from(&names));
-        assert!(pki.raw_handshake(&server, client_cert).await.is_err(), "{names:?}");
+        assert!(
+            pki.raw_handshake(&server, client_cert).await.is_err(),
+            "{names:?}"
+        );
         refused += 1;
         server.refused(&[(RefusalReason::Identity, refused)]).await;
     }
-    for names in [vec![uri(mine.as_str())], vec![dns("user.example"), uri(mine.as_str())]] {
+    for names in [
+        vec![uri(mine.as_str())],
+        vec![dns("user.example"), uri(mine.as_str())],
+    ] {
         let client_cert = forge.leaf(|leaf| leaf.subject_alt_names.clone_from(&names));
-        assert_eq!(pki.raw_handshake(&server, client_cert).await.unwrap(), mine.as_str());
+        assert_eq!(
+            pki.raw_handshake(&server, client_cert).await.unwrap(),
+            mine.as_str()
+        );
     }
 }
 
@@ -247,13 +325,18 @@ async fn server_must_be_a_writer() {
         (SpiffeId::operator(TRUST_DOMAIN).unwrap(), false),
         (writer_id(), true),
     ] {
-        let request = Request { identity: identity.clone(), ..writer_request() };
+        let request = Request {
+            identity: identity.clone(),
+            ..writer_request()
+        };
         let server = EchoServer::start(&pki.open(&identity.as_str()[9..], &request)).await;
         let result = open(&pki.user(), &server).await;
         assert_eq!(result.is_ok(), is_accepted, "{identity}");
         if !is_accepted {
             let error = connect_error(result);
-            let ConnectError::Refused { source } = error else { panic!("{error}") };
+            let ConnectError::Refused { source } = error else {
+                panic!("{error}")
+            };
             assert_eq!(source, PeerRefusal::NotWriter { identity });
         }
     }
@@ -265,12 +348,25 @@ async fn expected_identity_excludes_other_writers() {
     let server = EchoServer::start(&pki.writer()).await;
     let other = SpiffeId::writer(TRUST_DOMAIN, "shop", "other").unwrap();
     let address = format!("localhost:{}", server.address.port());
-    let connect =
-        |identity: &SpiffeId| pki.user().connect(Arc::new(TcpConnect)).expecting(identity.clone());
-    with_paused_clock(connect(&writer_id()).connect(&address)).await.unwrap();
+    let connect = |identity: &SpiffeId| {
+        pki.user()
+            .connect(Arc::new(TcpConnect))
+            .expecting(identity.clone())
+    };
+    with_paused_clock(connect(&writer_id()).connect(&address))
+        .await
+        .unwrap();
     let error = connect_error(with_paused_clock(connect(&other).connect(&address)).await);
-    let ConnectError::Refused { source } = error else { panic!("{error}") };
-    assert_eq!(source, PeerRefusal::Unexpected { identity: writer_id(), expected: other });
+    let ConnectError::Refused { source } = error else {
+        panic!("{error}")
+    };
+    assert_eq!(
+        source,
+        PeerRefusal::Unexpected {
+            identity: writer_id(),
+            expected: other
+        }
+    );
 }
 
 #[tokio::test]
@@ -288,7 +384,13 @@ async fn server_without_identity_is_refused() {
         forge.root_pem(),
     );
     let error = Tls::open(&pki.path("anonymous"), pki.clock.clone()).unwrap_err();
-    assert!(matches!(error, pyramid_tls::Error::Identity { source: LeafError::NoUri, .. }));
+    assert!(matches!(
+        error,
+        pyramid_tls::Error::Identity {
+            source: LeafError::NoUri,
+            ..
+        }
+    ));
 }
 
 /// This test covers attack A5 of `docs/internals/security.md`.
@@ -379,7 +481,10 @@ async fn certificate_has_at_most_64_names() {
         })
     };
     for names in [NAMES_MAX + 1, 10_000] {
-        assert!(pki.raw_handshake(&server, with(names)).await.is_err(), "{names}");
+        assert!(
+            pki.raw_handshake(&server, with(names)).await.is_err(),
+            "{names}"
+        );
     }
     server.refused(&[(RefusalReason::Identity, 2)]).await;
     pki.raw_handshake(&server, with(NAMES_MAX)).await.unwrap();
@@ -399,9 +504,15 @@ async fn certificate_has_at_most_16_kib() {
     let (overhead, _) = with(LEAF_BYTES_MAX);
     let overhead = overhead - LEAF_BYTES_MAX;
     let (len, fits) = with(LEAF_BYTES_MAX - overhead - 16);
-    assert!((LEAF_BYTES_MAX - 40..=LEAF_BYTES_MAX).contains(&len), "{len}");
+    assert!(
+        (LEAF_BYTES_MAX - 40..=LEAF_BYTES_MAX).contains(&len),
+        "{len}"
+    );
     for bytes in [LEAF_BYTES_MAX - overhead + 16, 60_000, 100_000, 1_000_000] {
-        assert!(pki.raw_handshake(&server, with(bytes).1).await.is_err(), "{bytes}");
+        assert!(
+            pki.raw_handshake(&server, with(bytes).1).await.is_err(),
+            "{bytes}"
+        );
     }
     server.refused(&[(RefusalReason::Identity, 4)]).await;
     pki.raw_handshake(&server, fits).await.unwrap();

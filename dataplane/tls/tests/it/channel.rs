@@ -34,15 +34,24 @@ struct EchoIdentity;
 #[tonic::async_trait]
 impl Consumer for EchoIdentity {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
-        let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
-        let reason = peer.identity.map(|identity| identity.to_string()).unwrap_or_default();
+        let peer = request
+            .extensions()
+            .get::<Peer>()
+            .cloned()
+            .unwrap_or_default();
+        let reason = peer
+            .identity
+            .map(|identity| identity.to_string())
+            .unwrap_or_default();
         let result = Some(PushResult::Rejected(Rejected { offset: 0, reason }));
         Ok(Response::new(PushResponse { result }))
     }
 }
 
 async fn serve(tls: &Tls, age: ConnectionAge) -> (SocketAddr, JoinSet<()>) {
-    let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+    let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+        .await
+        .unwrap();
     let address = tcp.local_address().unwrap();
     let incoming = net::incoming_with_age(tls.accept(tcp), age);
     let mut serving = JoinSet::new();
@@ -64,8 +73,13 @@ fn client(tls: &Tls, address: SocketAddr) -> ConsumerClient<tonic::transport::Ch
 async fn caller_identity(
     client: &mut ConsumerClient<tonic::transport::Channel>,
 ) -> Result<String, Status> {
-    let result = with_paused_clock(client.push(PushRequest::default())).await?.into_inner().result;
-    let Some(PushResult::Rejected(Rejected { reason, .. })) = result else { panic!("{result:?}") };
+    let result = with_paused_clock(client.push(PushRequest::default()))
+        .await?
+        .into_inner()
+        .result;
+    let Some(PushResult::Rejected(Rejected { reason, .. })) = result else {
+        panic!("{result:?}")
+    };
     Ok(reason)
 }
 
@@ -74,7 +88,9 @@ async fn service_sees_the_identity_of_its_caller() {
     let pki = TestPki::new();
     let (address, _serving) = serve(&pki.writer(), ConnectionAge::default()).await;
     assert_eq!(
-        caller_identity(&mut client(&pki.user(), address)).await.unwrap(),
+        caller_identity(&mut client(&pki.user(), address))
+            .await
+            .unwrap(),
         user_id().as_str()
     );
 }
@@ -84,7 +100,9 @@ async fn status_explains_an_untrusted_server() {
     let pki = TestPki::new();
     let (address, _serving) = serve(&pki.writer(), ConnectionAge::default()).await;
     let stranger = TestPki::new().user();
-    let status = caller_identity(&mut client(&stranger, address)).await.unwrap_err();
+    let status = caller_identity(&mut client(&stranger, address))
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(
         status.message(),
@@ -94,7 +112,9 @@ async fn status_explains_an_untrusted_server() {
             stranger.directory().join("ca.crt").display()
         )
     );
-    caller_identity(&mut client(&pki.user(), address)).await.unwrap();
+    caller_identity(&mut client(&pki.user(), address))
+        .await
+        .unwrap();
 }
 
 /// The refusal arrives after the client considers the handshake complete.
@@ -108,7 +128,9 @@ async fn status_explains_a_refused_client_certificate() {
         pyramid_tls::bundle::join(&[pki.authority.bundle_pem(), other.bundle_pem()]).unwrap();
     pyramid_tls::write_directory(&pki.path("other"), &issued, &both).unwrap();
     let refused = Tls::open(&pki.path("other"), pki.clock.clone()).unwrap();
-    let status = caller_identity(&mut client(&refused, address)).await.unwrap_err();
+    let status = caller_identity(&mut client(&refused, address))
+        .await
+        .unwrap_err();
     assert_eq!(
         (status.code(), status.message()),
         (
@@ -117,14 +139,19 @@ async fn status_explains_a_refused_client_certificate() {
              not trust the issuing CA; get tls.crt from that cluster's CA"
         )
     );
-    caller_identity(&mut client(&pki.user(), address)).await.unwrap();
+    caller_identity(&mut client(&pki.user(), address))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn calls_continue_after_connection_reaches_max_age() {
     let pki = TestPki::new();
     let writer = pki.writer();
-    let age = ConnectionAge { max: Duration::from_millis(50), grace: Duration::from_secs(3600) };
+    let age = ConnectionAge {
+        max: Duration::from_millis(50),
+        grace: Duration::from_secs(3600),
+    };
     let (address, _serving) = serve(&writer, age).await;
     let mut client = client(&pki.user(), address);
     while writer.status().handshakes < 4 {
@@ -151,7 +178,10 @@ async fn open_idle(pipes: &PipeConnect) -> BoxIo {
 }
 
 async fn connect(client: &Tls, pipes: &PipeConnect) -> io::Result<BoxIo> {
-    client.connect(Arc::new(pipes.clone())).connect("localhost:1").await
+    client
+        .connect(Arc::new(pipes.clone()))
+        .connect("localhost:1")
+        .await
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,9 +196,17 @@ async fn excess_handshake_evicts_the_oldest() {
         }
         let start = Instant::now();
         let io = connect(&pki.user(), &pipes).await.unwrap();
-        assert_eq!(read_greeting(io).await.unwrap(), user_id().as_str(), "{idle}");
+        assert_eq!(
+            read_greeting(io).await.unwrap(),
+            user_id().as_str(),
+            "{idle}"
+        );
         assert_eq!(start.elapsed(), Duration::ZERO, "{idle}");
-        let evictions: &[_] = if is_overloaded { &[(RefusalReason::Overloaded, 1)] } else { &[] };
+        let evictions: &[_] = if is_overloaded {
+            &[(RefusalReason::Overloaded, 1)]
+        } else {
+            &[]
+        };
         assert_eq!(refused(&writer), evictions, "{idle}");
 
         let mut ends = Vec::new();
@@ -176,7 +214,11 @@ async fn excess_handshake_evicts_the_oldest() {
             let _result = pipe.read_to_end(&mut Vec::new()).await;
             ends.push(start.elapsed());
         }
-        let first = if is_overloaded { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
+        let first = if is_overloaded {
+            Duration::ZERO
+        } else {
+            HANDSHAKE_TIMEOUT
+        };
         assert_eq!(ends, [first, HANDSHAKE_TIMEOUT], "{idle}");
     }
 }
@@ -216,9 +258,15 @@ async fn refused_client_that_writes_first_reads_the_alert() {
     let (pipes, _serving) = greet_over_pipes(&writer);
     let connector = TlsConnector::from(Arc::new(pki.raw_client(None)));
     let server = ServerName::try_from("localhost").unwrap();
-    let mut client = connector.connect(server, open_idle(&pipes).await).await.unwrap();
+    let mut client = connector
+        .connect(server, open_idle(&pipes).await)
+        .await
+        .unwrap();
     eventually(|| !refused(&writer).is_empty(), || "a refusal".to_owned()).await;
-    client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        .await
+        .unwrap();
     client.flush().await.unwrap();
     let error = client.read(&mut [0]).await.unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
@@ -231,8 +279,14 @@ async fn unresponsive_server_times_out_after_4_s() {
     let (pipes, _unpolled) = pipes();
     let start = Instant::now();
     let error = connect_error(connect(&pki.user(), &pipes).await);
-    assert!(matches!(error, ConnectError::Timeout(CONNECT_TIMEOUT)), "{error}");
-    assert!(!error.to_string().contains("TLS"), "a paused server has no TLS problem: {error}");
+    assert!(
+        matches!(error, ConnectError::Timeout(CONNECT_TIMEOUT)),
+        "{error}"
+    );
+    assert!(
+        !error.to_string().contains("TLS"),
+        "a paused server has no TLS problem: {error}"
+    );
     assert_eq!(start.elapsed(), CONNECT_TIMEOUT);
 }
 
@@ -272,8 +326,10 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
     let accept = writer.accept(accept);
     let mut noise = open_idle(&pipes).await;
     noise.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let request =
-        authority::Request { dns_names: vec![namespace_uid_name("4f1c")], ..user_request() };
+    let request = authority::Request {
+        dns_names: vec![namespace_uid_name("4f1c")],
+        ..user_request()
+    };
     let (client, good) = (pki.open("user", &request), pipes.clone());
     let mut clients = JoinSet::new();
     clients.spawn(async move { read_greeting(connect(&client, &good).await?).await });
@@ -287,7 +343,10 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
         }
     );
     first.write_all(b"hello\n").await.unwrap();
-    assert_eq!(clients.join_next().await.unwrap().unwrap().unwrap(), "hello");
+    assert_eq!(
+        clients.join_next().await.unwrap().unwrap().unwrap(),
+        "hello"
+    );
     drop((pipes, clients));
     let error = accept.accept().await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotConnected);

@@ -28,7 +28,9 @@ fn each_directory_problem_has_its_own_error() {
     let bundle = pki.authority.bundle_pem();
     let long = format!("{}{key}", "#\n".repeat(1 << 19));
     let leaf_as_root = format!("{bundle}{chain}");
-    let many: String = (0..17).map(|_| TestCa::root().root_pem().to_owned()).collect();
+    let many: String = (0..17)
+        .map(|_| TestCa::root().root_pem().to_owned())
+        .collect();
     let check = |key: &str, chain: &str, bundle: &str| {
         let path = pki.path("plain");
         write_plain(&path, key, chain, bundle);
@@ -48,7 +50,12 @@ fn each_directory_problem_has_its_own_error() {
         (&long, chain, bundle, unreadable),
         (key, "", bundle, bad_chain),
         (key, &chain[..chain.len() / 2], bundle, bad_chain),
-        (&other.key_pem, chain, bundle, "DIR: tls.key does not match tls.crt; reissue both"),
+        (
+            &other.key_pem,
+            chain,
+            bundle,
+            "DIR: tls.key does not match tls.crt; reissue both",
+        ),
         (key, chain, "", "DIR/ca.crt contains no certificate"),
         (key, chain, &leaf_as_root, not_ca),
         (key, chain, &many, too_many),
@@ -60,7 +67,10 @@ fn each_directory_problem_has_its_own_error() {
         write_plain(&pki.path("plain"), key, chain, bundle);
         fs::remove_file(pki.path("plain").join(name)).unwrap();
         let error = Tls::open(&pki.path("plain"), pki.clock.clone()).unwrap_err();
-        assert!(matches!(&error, Error::Missing { path } if path.ends_with(name)), "{error}");
+        assert!(
+            matches!(&error, Error::Missing { path } if path.ends_with(name)),
+            "{error}"
+        );
     }
 }
 
@@ -70,11 +80,21 @@ fn chain_with_intermediate_is_loaded() {
     let root = TestCa::root();
     let client_cert = root.intermediate("intermediate", |_| {}).leaf(|_| {});
     let path = pki.path("chain");
-    write_plain(&path, &client_cert.key_pem(), &client_cert.chain_pem(), root.root_pem());
+    write_plain(
+        &path,
+        &client_cert.key_pem(),
+        &client_cert.chain_pem(),
+        root.root_pem(),
+    );
     Tls::open(&path, pki.clock.clone()).unwrap();
     let leaf_only = client_cert.chain_pem();
     let end = leaf_only.find("-----END").unwrap() + "-----END CERTIFICATE-----\n".len();
-    write_plain(&path, &client_cert.key_pem(), &leaf_only[..end], root.root_pem());
+    write_plain(
+        &path,
+        &client_cert.key_pem(),
+        &leaf_only[..end],
+        root.root_pem(),
+    );
     let error = Tls::open(&path, pki.clock.clone()).unwrap_err();
     assert!(matches!(error, Error::Untrusted { .. }), "{error}");
 }
@@ -87,7 +107,10 @@ fn write_keeps_key_private_and_removes_old_versions() {
         pki.open("writer", &request);
     }
     let path = pki.path("writer");
-    let mode = fs::metadata(path.join("tls.key")).unwrap().permissions().mode();
+    let mode = fs::metadata(path.join("tls.key"))
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600);
     let mut names: Vec<String> = fs::read_dir(&path)
         .unwrap()
@@ -96,7 +119,11 @@ fn write_keeps_key_private_and_removes_old_versions() {
     names.sort();
     let (hidden, plain) = names.split_at(2);
     assert_eq!(plain, ["ca.crt", "tls.crt", "tls.key"]);
-    assert_eq!(hidden.iter().filter(|name| *name == "..data").count(), 1, "{hidden:?}");
+    assert_eq!(
+        hidden.iter().filter(|name| *name == "..data").count(),
+        1,
+        "{hidden:?}"
+    );
 }
 
 #[test]
@@ -114,9 +141,18 @@ fn writer_requires_a_writer_server_certificate() {
     let open = |name: &str, request: &Request| {
         Tls::open_writer(&pki.write(name, request), pki.clock.clone())
     };
-    assert_eq!(open("writer", &writer_request()).unwrap().identity(), &writer_id());
-    let no_server = Request { usage: LeafUsage::Client, ..writer_request() };
-    let no_writer = Request { identity: user_id(), ..writer_request() };
+    assert_eq!(
+        open("writer", &writer_request()).unwrap().identity(),
+        &writer_id()
+    );
+    let no_server = Request {
+        usage: LeafUsage::Client,
+        ..writer_request()
+    };
+    let no_writer = Request {
+        identity: user_id(),
+        ..writer_request()
+    };
     for (name, request) in [("no-server", no_server), ("no-writer", no_writer)] {
         let refused = open(name, &request).unwrap_err();
         let found =
@@ -136,7 +172,10 @@ fn status_describes_the_current_certificate() {
     let digest = bundle::digest(pki.authority.bundle_pem()).unwrap();
     assert_eq!(status.bundle_sha256, bundle::hex(&digest));
     assert_eq!(status.serial.len(), 32);
-    assert_eq!(status.not_after_ms - status.not_before_ms, (12 * 3600 + 300) * 1000);
+    assert_eq!(
+        status.not_after_ms - status.not_before_ms,
+        (12 * 3600 + 300) * 1000
+    );
     assert!(status.refused.iter().all(|(_, count)| *count == 0));
     let counts = (status.reloads, status.reload_failures, status.handshakes);
     assert_eq!(counts, (0, 0, 0));
@@ -158,7 +197,13 @@ fn replacement_bundle_must_trust_the_certificate() {
         assert_eq!((read("tls.key"), read("tls.crt")), pair);
     }
     let replaced = replace_bundle(&directory, theirs, &*pki.clock);
-    assert!(matches!(replaced, Err(Error::Untrusted { .. })), "{replaced:?}");
-    let mode = fs::metadata(directory.join("tls.key")).unwrap().permissions().mode();
+    assert!(
+        matches!(replaced, Err(Error::Untrusted { .. })),
+        "{replaced:?}"
+    );
+    let mode = fs::metadata(directory.join("tls.key"))
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600);
 }

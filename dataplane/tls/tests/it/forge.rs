@@ -48,7 +48,10 @@ impl ClientCert {
     }
 
     pub(crate) fn chain_pem(&self) -> String {
-        self.chain.iter().map(|certificate| pem(certificate)).collect()
+        self.chain
+            .iter()
+            .map(|certificate| pem(certificate))
+            .collect()
     }
 }
 
@@ -68,7 +71,11 @@ impl TestCa {
         let params = authority_params(name, BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let root_pem = params.self_signed(&key).unwrap().pem();
-        Self { issuer: Issuer::new(params, key), issuer_chain: Vec::new(), root_pem }
+        Self {
+            issuer: Issuer::new(params, key),
+            issuer_chain: Vec::new(),
+            root_pem,
+        }
     }
 
     pub(crate) fn root_pem(&self) -> &str {
@@ -87,7 +94,11 @@ impl TestCa {
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let mut issuer_chain = vec![certificate.der().clone()];
         issuer_chain.extend(self.issuer_chain.iter().cloned());
-        Self { issuer: Issuer::new(params, key), issuer_chain, root_pem: self.root_pem.clone() }
+        Self {
+            issuer: Issuer::new(params, key),
+            issuer_chain,
+            root_pem: self.root_pem.clone(),
+        }
     }
 
     /// Issues a client leaf. `change` can alter its parameters.
@@ -97,7 +108,10 @@ impl TestCa {
         let key = KeyPair::generate().unwrap();
         let mut chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
         chain.extend(self.issuer_chain.iter().cloned());
-        ClientCert { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
+        ClientCert {
+            chain,
+            key: PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+        }
     }
 }
 
@@ -105,7 +119,10 @@ impl TestCa {
 pub(crate) fn self_signed() -> ClientCert {
     let key = KeyPair::generate().unwrap();
     let chain = vec![leaf_params().self_signed(&key).unwrap().der().clone()];
-    ClientCert { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
+    ClientCert {
+        chain,
+        key: PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+    }
 }
 
 fn leaf_params() -> CertificateParams {
@@ -161,7 +178,10 @@ impl TestPki {
 
     /// Returns a valid client certificate.
     pub(crate) fn client_cert(&self) -> ClientCert {
-        let issued = self.authority.issue(&crate::test_pki::user_request(), &*self.clock).unwrap();
+        let issued = self
+            .authority
+            .issue(&crate::test_pki::user_request(), &*self.clock)
+            .unwrap();
         ClientCert {
             chain: vec![CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap()],
             key: PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap(),
@@ -218,7 +238,9 @@ struct TestTime(Arc<TestClock>);
 
 impl TimeProvider for TestTime {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0.wall_ms())))
+        Some(UnixTime::since_unix_epoch(Duration::from_millis(
+            self.0.wall_ms(),
+        )))
     }
 }
 

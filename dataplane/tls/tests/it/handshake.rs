@@ -38,7 +38,10 @@ async fn tls_1_2_is_refused() {
     server.refused(&[(RefusalReason::Incompatible, 1)]).await;
     for versions in [&[&TLS13][..], &[&TLS12, &TLS13]] {
         let config = pki.raw_client_of(versions, Some(pki.client_cert()));
-        assert_eq!(raw_handshake(&server, config).await.unwrap(), user_id().as_str());
+        assert_eq!(
+            raw_handshake(&server, config).await.unwrap(),
+            user_id().as_str()
+        );
     }
 }
 
@@ -60,9 +63,18 @@ async fn tls_1_0_and_1_1_are_refused() {
         let mut tcp = TcpStream::connect(server.address).await.unwrap();
         tcp.write_all(&record).await.unwrap();
         let mut received = Vec::new();
-        with_paused_clock(tcp.read_to_end(&mut received)).await.unwrap();
-        assert_eq!(received.first(), Some(&0x15), "1.{}: an alert: {received:?}", minor - 1);
-        server.refused(&[(RefusalReason::Incompatible, refused)]).await;
+        with_paused_clock(tcp.read_to_end(&mut received))
+            .await
+            .unwrap();
+        assert_eq!(
+            received.first(),
+            Some(&0x15),
+            "1.{}: an alert: {received:?}",
+            minor - 1
+        );
+        server
+            .refused(&[(RefusalReason::Incompatible, refused)])
+            .await;
     }
     identity_seen_by_server(&pki.user(), &server).await;
 }
@@ -76,9 +88,11 @@ async fn plaintext_and_noise_are_refused() {
     for (at, byte) in noise.iter_mut().enumerate() {
         *byte ^= u8::try_from(at * 31 % 251).unwrap();
     }
-    for (count, bytes) in
-        (1..).zip([&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], b"GET / HTTP/1.1\r\n\r\n", &noise])
-    {
+    for (count, bytes) in (1..).zip([
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
+        b"GET / HTTP/1.1\r\n\r\n",
+        &noise,
+    ]) {
         let mut tcp = TcpStream::connect(server.address).await.unwrap();
         // The server may close the connection during the write.
         let _result = tcp.write_all(bytes).await;
@@ -95,7 +109,9 @@ async fn plaintext_server_is_reported_as_not_tls() {
     let client = pki.user();
     // HTTP/2 starts with a SETTINGS frame, and other protocols start with a line of text.
     for first in [&[0, 0, 0, 4, 0, 0, 0, 0, 0][..], b"220 ready\r\n"] {
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+            .await
+            .unwrap();
         let address = tcp.local_address().unwrap();
         let mut serving = JoinSet::new();
         serving.spawn(async move {
@@ -114,7 +130,9 @@ async fn plaintext_server_is_reported_as_not_tls() {
 async fn server_hangup_is_reported_as_closed() {
     let pki = TestPki::new();
     let client = pki.user();
-    let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+    let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+        .await
+        .unwrap();
     let address = tcp.local_address().unwrap();
     let mut serving = JoinSet::new();
     serving.spawn(async move { drop(tcp.accept().await) });
@@ -158,7 +176,9 @@ async fn server_must_support_tls_1_3_and_http_2() {
             .with_single_cert(chain, key)
             .unwrap();
         config.alpn_protocols.clone_from(&protocols);
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+            .await
+            .unwrap();
         let address = tcp.local_address().unwrap();
         let mut serving = JoinSet::new();
         serving.spawn(async move {
@@ -196,13 +216,22 @@ async fn network_error_is_passed_through() {
     let pki = TestPki::new();
     // Nothing listens on this port, and no other test can be given it.
     let address = (Ipv4Addr::LOCALHOST, 1).into();
-    let error = open_at(&pki.user(), "localhost", address).await.err().unwrap();
+    let error = open_at(&pki.user(), "localhost", address)
+        .await
+        .err()
+        .unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
 }
 
 fn operator(pki: &TestPki) -> Tls {
     let identity = SpiffeId::operator(TRUST_DOMAIN).unwrap();
-    pki.open("operator", &Request { identity, ..writer_request() })
+    pki.open(
+        "operator",
+        &Request {
+            identity,
+            ..writer_request()
+        },
+    )
 }
 
 async fn start(tls: &Tls, protocols: Protocols) -> EchoServer {
@@ -215,13 +244,21 @@ async fn anonymous_port_accepts_clients_without_identity() {
     let tls = operator(&pki);
     for protocols in [Protocols::Grpc, Protocols::Http] {
         let server = start(&tls, protocols).await;
-        assert_eq!(raw_handshake(&server, pki.raw_client(None)).await.unwrap(), "anonymous");
+        assert_eq!(
+            raw_handshake(&server, pki.raw_client(None)).await.unwrap(),
+            "anonymous"
+        );
         // The server does not request a certificate, so the client does not send it.
         let client_cert = pki.raw_client(Some(pki.client_cert()));
-        assert_eq!(raw_handshake(&server, client_cert).await.unwrap(), "anonymous");
+        assert_eq!(
+            raw_handshake(&server, client_cert).await.unwrap(),
+            "anonymous"
+        );
     }
     let strict = EchoServer::start(&tls).await;
-    raw_handshake(&strict, pki.raw_client(None)).await.unwrap_err();
+    raw_handshake(&strict, pki.raw_client(None))
+        .await
+        .unwrap_err();
     strict.refused(&[(RefusalReason::NoCertificate, 1)]).await;
     assert_eq!(tls.status().handshakes, 4);
 }
@@ -230,7 +267,10 @@ async fn anonymous_port_accepts_clients_without_identity() {
 async fn http_1_is_only_accepted_on_http_ports() {
     let pki = TestPki::new();
     let tls = operator(&pki);
-    let (grpc, http) = (start(&tls, Protocols::Grpc).await, start(&tls, Protocols::Http).await);
+    let (grpc, http) = (
+        start(&tls, Protocols::Grpc).await,
+        start(&tls, Protocols::Http).await,
+    );
     for (protocols, is_accepted) in [
         (vec![b"h2".to_vec()], true),
         (vec![b"http/1.1".to_vec(), b"h2".to_vec()], true),
@@ -242,8 +282,16 @@ async fn http_1_is_only_accepted_on_http_ports() {
             config.alpn_protocols.clone_from(&protocols);
             config
         };
-        assert_eq!(raw_handshake(&grpc, client()).await.is_ok(), is_accepted, "{protocols:?}");
-        assert_eq!(raw_handshake(&http, client()).await.unwrap(), "anonymous", "{protocols:?}");
+        assert_eq!(
+            raw_handshake(&grpc, client()).await.is_ok(),
+            is_accepted,
+            "{protocols:?}"
+        );
+        assert_eq!(
+            raw_handshake(&http, client()).await.unwrap(),
+            "anonymous",
+            "{protocols:?}"
+        );
     }
     grpc.refused(&[(RefusalReason::Protocol, 2)]).await;
     let mut other = pki.raw_client(None);
@@ -257,9 +305,14 @@ async fn anonymous_port_refuses_tls_1_2() {
     let pki = TestPki::new();
     let tls = operator(&pki);
     let server = start(&tls, Protocols::Http).await;
-    raw_handshake(&server, pki.raw_client_of(&[&TLS12], None)).await.unwrap_err();
+    raw_handshake(&server, pki.raw_client_of(&[&TLS12], None))
+        .await
+        .unwrap_err();
     server.refused(&[(RefusalReason::Incompatible, 1)]).await;
-    assert_eq!(raw_handshake(&server, pki.raw_client(None)).await.unwrap(), "anonymous");
+    assert_eq!(
+        raw_handshake(&server, pki.raw_client(None)).await.unwrap(),
+        "anonymous"
+    );
 }
 
 #[tokio::test]
@@ -269,13 +322,19 @@ async fn explicit_reload_takes_effect_immediately() {
     assert!(!tls.reload().await.unwrap());
     let serial = tls.status().serial;
     let identity = SpiffeId::operator(TRUST_DOMAIN).unwrap();
-    let request = Request { identity, ..writer_request() };
+    let request = Request {
+        identity,
+        ..writer_request()
+    };
     let issued = pki.authority.issue(&request, &*pki.clock).unwrap();
     write_directory(tls.directory(), &issued, pki.authority.bundle_pem()).unwrap();
     assert!(tls.reload().await.unwrap());
     assert_ne!(tls.status().serial, serial);
     let server = start(&tls, Protocols::Grpc).await;
-    assert_eq!(raw_handshake(&server, pki.raw_client(None)).await.unwrap(), "anonymous");
+    assert_eq!(
+        raw_handshake(&server, pki.raw_client(None)).await.unwrap(),
+        "anonymous"
+    );
 }
 
 #[tokio::test]
@@ -285,9 +344,10 @@ async fn anonymous_client_verifies_the_server_identity() {
     let server = start(&tls, Protocols::Grpc).await;
     let bundle = pki.authority.bundle_pem();
     let clock: Arc<dyn Clock> = pki.clock.clone();
-    for (expected, is_accepted) in
-        [(SpiffeId::operator(TRUST_DOMAIN).unwrap(), true), (writer_id(), false)]
-    {
+    for (expected, is_accepted) in [
+        (SpiffeId::operator(TRUST_DOMAIN).unwrap(), true),
+        (writer_id(), false),
+    ] {
         let tcp = Arc::new(TcpConnect);
         let connect =
             connect_without_identity(bundle, Path::new("ca.crt"), expected, &clock, tcp).unwrap();

@@ -4,7 +4,12 @@
 //! A1 to A7 refer to the attacks in `docs/internals/security.md`. Each test of a refusal also
 //! checks that a connection which differs in one detail is accepted.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "tests"
+)]
 
 mod certificates;
 mod channel;

@@ -35,7 +35,11 @@ impl WatchedDirectory {
         let mut watch_task = JoinSet::new();
         let (watched, stop) = (tls.clone(), shutdown.clone());
         watch_task.spawn(async move { watched.watch(POLL_INTERVAL, stop).await });
-        Self { tls, shutdown, watch_task }
+        Self {
+            tls,
+            shutdown,
+            watch_task,
+        }
     }
 
     async fn wait_for_reloads(&self, reloads: u64, failures: u64) -> TlsStatus {
@@ -43,7 +47,11 @@ impl WatchedDirectory {
             let status = self.tls.status();
             (status.reloads, status.reload_failures)
         };
-        eventually(|| counts() == (reloads, failures), || format!("{:?}", counts())).await;
+        eventually(
+            || counts() == (reloads, failures),
+            || format!("{:?}", counts()),
+        )
+        .await;
         self.tls.status()
     }
 
@@ -102,7 +110,10 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
 
     write(&path, &pki.authority, &writer_request(), &both, &pki);
     let status = watched.wait_for_reloads(1, 0).await;
-    assert_eq!(status.bundle_sha256, bundle::hex(&bundle::digest(&both).unwrap()));
+    assert_eq!(
+        status.bundle_sha256,
+        bundle::hex(&bundle::digest(&both).unwrap())
+    );
     identity_seen_by_server(&of_old, &server).await;
     identity_seen_by_server(&of_new, &server).await;
 
@@ -120,7 +131,10 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
         ConnectError::ClientCertUntrusted { .. }
     ));
     identity_seen_by_server(&of_new, &server).await;
-    assert!(connection_echoes(&mut opened_before).await, "an open connection should stay usable");
+    assert!(
+        connection_echoes(&mut opened_before).await,
+        "an open connection should stay usable"
+    );
     server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
@@ -164,7 +178,11 @@ async fn partial_update_keeps_the_old_certificate() {
     assert_eq!(watched.tls.status().serial, before);
     identity_seen_by_server(&client, &server).await;
     replace("tls.crt", &issued.chain_pem);
-    eventually(|| watched.tls.status().reloads == 1, || "a reload".to_owned()).await;
+    eventually(
+        || watched.tls.status().reloads == 1,
+        || "a reload".to_owned(),
+    )
+    .await;
     assert_ne!(watched.tls.status().serial, before);
     identity_seen_by_server(&client, &server).await;
 }
@@ -179,13 +197,26 @@ async fn invalid_update_is_ignored_and_counted_once() {
     let bundle = pki.authority.bundle_pem();
     let path = pki.path("writer");
     let mut bad = pki.authority.issue(&writer_request(), &*pki.clock).unwrap();
-    bad.key_pem = pki.authority.issue(&writer_request(), &*pki.clock).unwrap().key_pem;
+    bad.key_pem = pki
+        .authority
+        .issue(&writer_request(), &*pki.clock)
+        .unwrap()
+        .key_pem;
     write_directory(&path, &bad, bundle).unwrap();
     watched.wait_for_reloads(0, 1).await;
-    write(&path, &authority(&pki.clock), &writer_request(), bundle, &pki);
+    write(
+        &path,
+        &authority(&pki.clock),
+        &writer_request(),
+        bundle,
+        &pki,
+    );
     watched.wait_for_reloads(0, 2).await;
     let other = SpiffeId::writer(TRUST_DOMAIN, "shop", "other").unwrap();
-    let request = Request { identity: other, ..writer_request() };
+    let request = Request {
+        identity: other,
+        ..writer_request()
+    };
     write(&path, &pki.authority, &request, bundle, &pki);
     watched.wait_for_reloads(0, 3).await;
     write(&path, &pki.authority, &writer_request(), "no bundle", &pki);
@@ -193,7 +224,11 @@ async fn invalid_update_is_ignored_and_counted_once() {
     identity_seen_by_server(&client, &server).await;
     let now = watched.tls.status();
     assert_eq!(
-        TlsStatus { reload_failures: 0, handshakes: 0, ..now },
+        TlsStatus {
+            reload_failures: 0,
+            handshakes: 0,
+            ..now
+        },
         before,
         "the old certificate should stay in use"
     );
@@ -212,11 +247,19 @@ async fn repeated_writes_are_never_seen_partially() {
         pki.write("writer", &writer_request());
         tokio::task::yield_now().await;
     }
-    let last = Tls::open(&pki.path("writer"), pki.clock.clone()).unwrap().status().serial;
-    eventually(|| watched.tls.status().serial == last, || "the latest certificate".to_owned())
-        .await;
+    let last = Tls::open(&pki.path("writer"), pki.clock.clone())
+        .unwrap()
+        .status()
+        .serial;
+    eventually(
+        || watched.tls.status().serial == last,
+        || "the latest certificate".to_owned(),
+    )
+    .await;
     assert_eq!(watched.stop().await.reload_failures, 0);
-    let io = open(&pki.user(), &EchoServer::start(&pki.writer()).await).await.unwrap();
+    let io = open(&pki.user(), &EchoServer::start(&pki.writer()).await)
+        .await
+        .unwrap();
     read_greeting(io).await.unwrap();
 }
 
@@ -235,7 +278,12 @@ impl SkewFixture {
         let user = Tls::open(&pki.write("user", &user_request()), client.clone()).unwrap();
         let greeter = EchoServer::start(&writer).await;
         identity_seen_by_server(&user, &greeter).await;
-        Self { server, client, greeter, user }
+        Self {
+            server,
+            client,
+            greeter,
+            user,
+        }
     }
 }
 
@@ -247,8 +295,16 @@ async fn expired_client_certificate_is_refused() {
     // The server's certificate has expired too, but the client's clock is slow, so it accepts it.
     clocks.server.advance(DAY);
     let error = connect_error(open(&clocks.user, &clocks.greeter).await);
-    assert!(matches!(error, ConnectError::ClientCertExpired { .. }), "{error}");
-    assert!(error.to_string().contains("expires at 2026-08-01T12:00:00Z"), "{error}");
+    assert!(
+        matches!(error, ConnectError::ClientCertExpired { .. }),
+        "{error}"
+    );
+    assert!(
+        error
+            .to_string()
+            .contains("expires at 2026-08-01T12:00:00Z"),
+        "{error}"
+    );
     clocks.greeter.refused(&[(RefusalReason::Expired, 1)]).await;
 }
 
@@ -287,10 +343,16 @@ async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     // The client's clock is a day ahead, so it rejects the server's certificate first.
     assert!(matches!(refused, ConnectError::Expired { .. }), "{refused}");
     // With a longer-lived server certificate, the handshake reaches the server's check.
-    let long = Request { lifetime: 2 * DAY, ..writer_request() };
+    let long = Request {
+        lifetime: 2 * DAY,
+        ..writer_request()
+    };
     let server = EchoServer::start(&pki.open("long", &long)).await;
     let refused = connect_error(open(&user_of_tomorrow, &server).await);
-    assert!(matches!(refused, ConnectError::ClientCertExpired { .. }), "{refused}");
+    assert!(
+        matches!(refused, ConnectError::ClientCertExpired { .. }),
+        "{refused}"
+    );
     server.refused(&[(RefusalReason::NotYetValid, 1)]).await;
     identity_seen_by_server(&pki.user(), &server).await;
 

@@ -35,7 +35,8 @@ impl TestClock {
     }
 
     pub(crate) fn advance(&self, by: Duration) {
-        self.0.fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
+        self.0
+            .fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
     }
 }
 
@@ -59,7 +60,11 @@ impl TestPki {
     pub(crate) fn new() -> Self {
         let clock = TestClock::at(NOW_MS);
         let authority = authority(&clock);
-        Self { clock, authority, temp_dir: TempDir::new().unwrap() }
+        Self {
+            clock,
+            authority,
+            temp_dir: TempDir::new().unwrap(),
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -140,23 +145,37 @@ impl EchoServer {
         tls: &Tls,
         wrap: impl FnOnce(TcpAccept) -> A,
     ) -> Self {
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+            .await
+            .unwrap();
         let address = tcp.local_address().unwrap();
         let mut serving = JoinSet::new();
         serving.spawn(greet(wrap(tcp)));
-        Self { address, tls: tls.clone(), _serving: serving }
+        Self {
+            address,
+            tls: tls.clone(),
+            _serving: serving,
+        }
     }
 
     /// Waits until the refusal counters equal `expected`.
     pub(crate) async fn refused(&self, expected: &[(RefusalReason, u64)]) {
         let refused = || refused(&self.tls);
-        eventually(|| refused() == expected, || format!("{:?}, not {expected:?}", refused())).await;
+        eventually(
+            || refused() == expected,
+            || format!("{:?}, not {expected:?}", refused()),
+        )
+        .await;
     }
 }
 
 /// Returns the refusal counters that are not zero.
 pub(crate) fn refused(tls: &Tls) -> Vec<(RefusalReason, u64)> {
-    tls.status().refused.into_iter().filter(|(_, count)| *count > 0).collect()
+    tls.status()
+        .refused
+        .into_iter()
+        .filter(|(_, count)| *count > 0)
+        .collect()
 }
 
 pub(crate) async fn greet(accept: impl Accept) {
@@ -203,14 +222,20 @@ pub(crate) async fn open(client: &Tls, server: &EchoServer) -> io::Result<BoxIo>
 
 /// Returns the identity that the server sees for `client`.
 pub(crate) async fn identity_seen_by_server(client: &Tls, server: &EchoServer) -> String {
-    read_greeting(open(client, server).await.unwrap()).await.unwrap()
+    read_greeting(open(client, server).await.unwrap())
+        .await
+        .unwrap()
 }
 
 /// Extracts the error of a connection attempt that must have failed.
 pub(crate) fn connect_error(result: io::Result<BoxIo>) -> ConnectError {
-    let error = result.err().expect("the connection should have been refused");
+    let error = result
+        .err()
+        .expect("the connection should have been refused");
     let error = error.into_inner().expect("the error has a cause");
-    *error.downcast::<ConnectError>().expect("the cause is a TLS error")
+    *error
+        .downcast::<ConnectError>()
+        .expect("the cause is a TLS error")
 }
 
 /// Reads the first line from the server.
@@ -263,5 +288,9 @@ pub(crate) async fn eventually(mut condition: impl FnMut() -> bool, what: impl F
             ticks.tick().await;
         }
     };
-    assert!(timeout(DEADLINE, polling).await.is_ok(), "timed out waiting for {}", what());
+    assert!(
+        timeout(DEADLINE, polling).await.is_ok(),
+        "timed out waiting for {}",
+        what()
+    );
 }

@@ -126,8 +126,13 @@ impl SimDisk {
     #[must_use]
     pub fn segment_syncs(&self) -> usize {
         let state = self.state.lock();
-        let syncs = state.trace.iter().filter(|operation| operation.kind == OperationKind::Sync);
-        syncs.filter(|operation| operation.path.starts_with("wal/0")).count()
+        let syncs = state
+            .trace
+            .iter()
+            .filter(|operation| operation.kind == OperationKind::Sync);
+        syncs
+            .filter(|operation| operation.path.starts_with("wal/0"))
+            .count()
     }
 
     /// Returns the reads since the last call.
@@ -257,7 +262,11 @@ impl SimDisk {
     pub fn contents(&self, path: &str) -> io::Result<Vec<u8>> {
         let state = self.state.lock();
         let node = state.file(path)?;
-        Ok(state.nodes.get(&node).map(|node| node.live.clone()).unwrap_or_default())
+        Ok(state
+            .nodes
+            .get(&node)
+            .map(|node| node.live.clone())
+            .unwrap_or_default())
     }
 
     /// Simulates corruption at rest by modifying a file durably. This is not counted as an
@@ -301,7 +310,9 @@ impl SimDiskState {
         self.failures_hit = 0;
         self.is_stalled = watch::Sender::default();
         self.locked = false;
-        SimDisk { state: Arc::new(Mutex::new(self)) }
+        SimDisk {
+            state: Arc::new(Mutex::new(self)),
+        }
     }
 
     /// Records an operation and returns its injected fault, if any.
@@ -309,7 +320,10 @@ impl SimDiskState {
         let index = self.trace.len();
         self.crashed |= self.crash_at == Some(index);
         self.check_alive()?;
-        self.trace.push(Operation { kind, path: path.to_owned() });
+        self.trace.push(Operation {
+            kind,
+            path: path.to_owned(),
+        });
         match self.failures.remove(&index) {
             Some(kind) => {
                 self.failures_hit += 1;
@@ -320,7 +334,11 @@ impl SimDiskState {
     }
 
     fn check_alive(&self) -> io::Result<()> {
-        if self.crashed { Err(io::Error::other("the machine has crashed")) } else { Ok(()) }
+        if self.crashed {
+            Err(io::Error::other("the machine has crashed"))
+        } else {
+            Ok(())
+        }
     }
 
     fn file(&self, path: &str) -> io::Result<u64> {
@@ -349,7 +367,9 @@ impl SimDiskState {
     fn used_bytes(&self) -> u64 {
         let files = self.names.values().flatten();
         let nodes = files.filter_map(|node| self.nodes.get(node));
-        nodes.map(|node| node.live.len() as u64 + node.copied_bytes).sum()
+        nodes
+            .map(|node| node.live.len() as u64 + node.copied_bytes)
+            .sum()
     }
 
     fn check_capacity(&self, more_bytes: u64) -> io::Result<()> {
@@ -370,14 +390,25 @@ impl SimDiskState {
     fn pending_pieces(&self) -> Vec<UnsyncedData> {
         let mut pieces = Vec::new();
         let changed = self.pending_names.iter().filter_map(NameChange::node);
-        let named: BTreeSet<u64> =
-            self.names.values().chain(self.durable_names.values()).flatten().copied().collect();
+        let named: BTreeSet<u64> = self
+            .names
+            .values()
+            .chain(self.durable_names.values())
+            .flatten()
+            .copied()
+            .collect();
         let reachable: BTreeSet<u64> = named.into_iter().chain(changed).collect();
         for (id, node) in self.nodes.iter().filter(|(id, _)| reachable.contains(id)) {
             if node.length_is_dirty && node.live.len() != node.durable.len() {
                 pieces.push(UnsyncedData::Length { node: *id });
             }
-            for sector in node.dirty.iter().cloned().flatten().collect::<BTreeSet<_>>() {
+            for sector in node
+                .dirty
+                .iter()
+                .cloned()
+                .flatten()
+                .collect::<BTreeSet<_>>()
+            {
                 if node.sector_differs(sector) {
                     pieces.push(UnsyncedData::Sector { node: *id, sector });
                 }
@@ -401,7 +432,10 @@ impl Disk for SimDisk {
         let state = self.state.lock();
         state.check_alive()?;
         let total_bytes = state.capacity_bytes.unwrap_or(u64::MAX);
-        Ok(Volume { total_bytes, free_bytes: total_bytes.saturating_sub(state.used_bytes()) })
+        Ok(Volume {
+            total_bytes,
+            free_bytes: total_bytes.saturating_sub(state.used_bytes()),
+        })
     }
 
     fn create(&self, path: &str) -> io::Result<Arc<dyn File>> {
@@ -413,22 +447,37 @@ impl Disk for SimDisk {
         let node = state.next_node;
         state.next_node += 1;
         state.nodes.insert(node, Arc::default());
-        state.change_name(NameChange::Put { path: path.to_owned(), node: Some(node) });
-        Ok(Arc::new(SimFile { disk: self.clone(), node, path: path.to_owned() }))
+        state.change_name(NameChange::Put {
+            path: path.to_owned(),
+            node: Some(node),
+        });
+        Ok(Arc::new(SimFile {
+            disk: self.clone(),
+            node,
+            path: path.to_owned(),
+        }))
     }
 
     fn open(&self, path: &str) -> io::Result<Arc<dyn File>> {
         let state = self.state.lock();
         state.check_alive()?;
         let node = state.file(path)?;
-        Ok(Arc::new(SimFile { disk: self.clone(), node, path: path.to_owned() }))
+        Ok(Arc::new(SimFile {
+            disk: self.clone(),
+            node,
+            path: path.to_owned(),
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         state.record(OperationKind::Rename, to)?;
         let node = Some(state.file(from)?);
-        state.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), node });
+        state.change_name(NameChange::Rename {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            node,
+        });
         Ok(())
     }
 
@@ -436,7 +485,10 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.record(OperationKind::Remove, path)?;
         let node = Some(state.file(path)?);
-        state.change_name(NameChange::Remove { path: path.to_owned(), node });
+        state.change_name(NameChange::Remove {
+            path: path.to_owned(),
+            node,
+        });
         Ok(())
     }
 
@@ -447,7 +499,10 @@ impl Disk for SimDisk {
             return Err(io::ErrorKind::NotFound.into());
         }
         let inside = state.names.keys().filter(|path| parent(path) == dir);
-        Ok(inside.filter_map(|path| path.rsplit('/').next()).map(str::to_owned).collect())
+        Ok(inside
+            .filter_map(|path| path.rsplit('/').next())
+            .map(str::to_owned)
+            .collect())
     }
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
@@ -455,7 +510,10 @@ impl Disk for SimDisk {
         state.record(OperationKind::CreateDir, dir)?;
         state.parent_exists(dir)?;
         if state.names.get(dir) != Some(&None) {
-            state.change_name(NameChange::Put { path: dir.to_owned(), node: None });
+            state.change_name(NameChange::Put {
+                path: dir.to_owned(),
+                node: None,
+            });
         }
         Ok(())
     }
@@ -507,12 +565,19 @@ impl File for SimFile {
         let mut state = self.disk.state.lock();
         state.record(OperationKind::Write, &self.path)?;
         let at = usize::try_from(at).map_err(io::Error::other)?;
-        let live = state.nodes.get(&self.node).map_or(0, |node| node.live.len() as u64);
+        let live = state
+            .nodes
+            .get(&self.node)
+            .map_or(0, |node| node.live.len() as u64);
         let more =
             (bytes.len() as u64).saturating_add(u64::try_from(at).map_err(io::Error::other)?);
         let grown = more.saturating_sub(live);
         let is_copied = state.copies_on_write;
-        let copied = if is_copied { (bytes.len() as u64).saturating_sub(grown) } else { 0 };
+        let copied = if is_copied {
+            (bytes.len() as u64).saturating_sub(grown)
+        } else {
+            0
+        };
         state.check_capacity(grown + copied)?;
         state.node_mut(self.node, |node| {
             node.copied_bytes += copied;
@@ -531,7 +596,10 @@ impl File for SimFile {
         let mut state = self.disk.state.lock();
         state.check_alive()?;
         let at = usize::try_from(at).map_err(io::Error::other)?;
-        let bytes = state.nodes.get(&self.node).and_then(|node| node.live.get(at..));
+        let bytes = state
+            .nodes
+            .get(&self.node)
+            .and_then(|node| node.live.get(at..));
         let bytes = bytes.unwrap_or_default();
         let len = bytes.len().min(buffer.len());
         if let (Some(to), Some(from)) = (buffer.get_mut(..len), bytes.get(..len)) {
@@ -558,7 +626,10 @@ impl File for SimFile {
     fn len(&self) -> io::Result<u64> {
         let state = self.disk.state.lock();
         state.check_alive()?;
-        Ok(state.nodes.get(&self.node).map_or(0, |node| node.live.len() as u64))
+        Ok(state
+            .nodes
+            .get(&self.node)
+            .map_or(0, |node| node.live.len() as u64))
     }
 }
 
@@ -593,9 +664,19 @@ struct Inode {
 /// A change to a directory entry.
 #[derive(Clone, Debug)]
 enum NameChange {
-    Put { path: String, node: Option<u64> },
-    Rename { from: String, to: String, node: Option<u64> },
-    Remove { path: String, node: Option<u64> },
+    Put {
+        path: String,
+        node: Option<u64>,
+    },
+    Rename {
+        from: String,
+        to: String,
+        node: Option<u64>,
+    },
+    Remove {
+        path: String,
+        node: Option<u64>,
+    },
 }
 
 /// Resizes `bytes` with zeros. `Vec::resize` is too slow for this in unoptimized builds.
@@ -617,7 +698,8 @@ impl Inode {
             range.copy_from_slice(bytes);
         }
         if !bytes.is_empty() {
-            self.dirty.push(at / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
+            self.dirty
+                .push(at / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
         }
     }
 
@@ -630,8 +712,11 @@ impl Inode {
     fn sector_differs(&self, sector: usize) -> bool {
         let range = self.byte_range(sector..sector + 1);
         let live = self.live.get(range.clone()).unwrap_or_default();
-        let mut durable =
-            self.durable.get(range.start.min(self.durable.len())..).unwrap_or_default().to_vec();
+        let mut durable = self
+            .durable
+            .get(range.start.min(self.durable.len())..)
+            .unwrap_or_default()
+            .to_vec();
         set_len(&mut durable, live.len());
         live != durable.as_slice()
     }
@@ -642,9 +727,10 @@ impl Inode {
         if self.durable.len() < range.end {
             set_len(&mut self.durable, range.end);
         }
-        if let (Some(from), Some(to)) =
-            (self.live.get(range.clone()), self.durable.get_mut(range.clone()))
-        {
+        if let (Some(from), Some(to)) = (
+            self.live.get(range.clone()),
+            self.durable.get_mut(range.clone()),
+        ) {
             to.copy_from_slice(from);
         }
     }
@@ -719,17 +805,27 @@ mod tests {
     }
 
     fn sectors(disk: &SimDisk) -> Vec<u8> {
-        disk.contents("wal/a").unwrap().chunks(SECTOR_BYTES).map(|sector| sector[0]).collect()
+        disk.contents("wal/a")
+            .unwrap()
+            .chunks(SECTOR_BYTES)
+            .map(|sector| sector[0])
+            .collect()
     }
 
     #[test]
     fn power_cut_keeps_any_subset_of_unsynced_sectors() {
         let disk = disk_with_a_synced_file();
-        disk.open("wal/a").unwrap().write_at(&[2; 2 * SECTOR_BYTES], 512).unwrap();
+        disk.open("wal/a")
+            .unwrap()
+            .write_at(&[2; 2 * SECTOR_BYTES], 512)
+            .unwrap();
         assert_eq!(disk.pending(), 2);
-        for (mask, left) in
-            [(0, [1, 1, 1, 1]), (1, [1, 2, 1, 1]), (2, [1, 1, 2, 1]), (3, [1, 2, 2, 1])]
-        {
+        for (mask, left) in [
+            (0, [1, 1, 1, 1]),
+            (1, [1, 2, 1, 1]),
+            (2, [1, 1, 2, 1]),
+            (3, [1, 2, 2, 1]),
+        ] {
             let after = disk.after_power_cut(|piece| mask >> piece & 1 == 1);
             assert_eq!(sectors(&after), left, "mask {mask}");
             assert_eq!(after.pending(), 0);
@@ -769,7 +865,10 @@ mod tests {
         disk.sync_dir("wal").unwrap();
         let after = disk.after_power_cut(|_| false);
         assert_eq!(after.list("").unwrap(), Vec::<String>::new());
-        assert_eq!(after.open("wal/a").unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            after.open("wal/a").unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 
     #[test]
@@ -781,7 +880,11 @@ mod tests {
         file.sync().unwrap_err();
         assert_eq!(disk.failures_hit(), 1);
         file.sync().unwrap();
-        assert_eq!(sectors(&disk), [2, 1, 1, 1], "reads must still return the data");
+        assert_eq!(
+            sectors(&disk),
+            [2, 1, 1, 1],
+            "reads must still return the data"
+        );
         assert_eq!(sectors(&disk.after_power_cut(|_| true)), [1, 1, 1, 1]);
     }
 
@@ -806,8 +909,14 @@ mod tests {
         disk.set_capacity(Some(4 * 512));
         let file = disk.open("wal/a").unwrap();
         file.write_at(&[2; 512], 0).unwrap();
-        assert_eq!(file.write_at(&[2], 4 * 512).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        assert_eq!(disk.create("wal/b").unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(
+            file.write_at(&[2], 4 * 512).unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
+        assert_eq!(
+            disk.create("wal/b").unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
         disk.set_capacity(None);
         file.write_at(&[2], 4 * 512).unwrap();
     }
@@ -819,7 +928,10 @@ mod tests {
         disk.set_capacity(Some(5 * 512));
         let file = disk.open("wal/a").unwrap();
         file.write_at(&[2; 512], 0).unwrap();
-        assert_eq!(file.write_at(&[3], 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(
+            file.write_at(&[3], 0).unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
         assert_eq!(sectors(&disk), [2, 1, 1, 1]);
         disk.remove("wal/a").unwrap();
         assert_eq!(disk.volume().unwrap().free_bytes, 5 * 512);
@@ -840,6 +952,9 @@ mod tests {
         disk.damage("wal/a", |bytes| bytes[512] ^= 4).unwrap();
         assert_eq!(sectors(&disk.after_power_cut(|_| false)), [1, 5, 1, 1]);
         disk.lose("wal/a").unwrap();
-        assert_eq!(disk.after_power_cut(|_| true).list("wal").unwrap(), Vec::<String>::new());
+        assert_eq!(
+            disk.after_power_cut(|_| true).list("wal").unwrap(),
+            Vec::<String>::new()
+        );
     }
 }

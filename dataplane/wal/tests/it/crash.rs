@@ -53,15 +53,38 @@ fn crash_at_any_point_loses_no_acknowledged_entry() {
             crash_at(at, seed, &steps, &mut counts);
         }
     }
-    print_stats(&format!("crash points of the log in {workloads} workloads: {counts:?}"));
+    print_stats(&format!(
+        "crash points of the log in {workloads} workloads: {counts:?}"
+    ));
     let workloads = usize::try_from(workloads).unwrap();
-    assert!(counts.crash_points > 10 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.states > 50 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.states_with_a_torn_tail > 5 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.states_with_lost_writes > 5 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.crashes_while_opening > 5 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.acknowledged > 2 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.segment_rolls > workloads / 10, "too little coverage: {counts:?}");
+    assert!(
+        counts.crash_points > 10 * workloads,
+        "too little coverage: {counts:?}"
+    );
+    assert!(
+        counts.states > 50 * workloads,
+        "too little coverage: {counts:?}"
+    );
+    assert!(
+        counts.states_with_a_torn_tail > 5 * workloads,
+        "too little coverage: {counts:?}"
+    );
+    assert!(
+        counts.states_with_lost_writes > 5 * workloads,
+        "too little coverage: {counts:?}"
+    );
+    assert!(
+        counts.crashes_while_opening > 5 * workloads,
+        "too little coverage: {counts:?}"
+    );
+    assert!(
+        counts.acknowledged > 2 * workloads,
+        "too little coverage: {counts:?}"
+    );
+    assert!(
+        counts.segment_rolls > workloads / 10,
+        "too little coverage: {counts:?}"
+    );
 }
 
 /// Returns the number of segments that were recycled as spares.
@@ -69,7 +92,9 @@ fn recycled_count(disk: &SimDisk) -> usize {
     let trace = disk.trace();
     let spares = |kind| {
         let of_kind = trace.iter().filter(|one| one.kind == kind);
-        of_kind.filter(|one| one.path.starts_with("wal/spare")).count()
+        of_kind
+            .filter(|one| one.path.starts_with("wal/spare"))
+            .count()
     };
     // Newly created spares are renamed too, so subtract them.
     spares(OperationKind::Rename) - spares(OperationKind::Create)
@@ -93,8 +118,13 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
             crash_at(at, seed, &steps, &mut counts);
         }
     }
-    print_stats(&format!("crash points during recycling in {workloads} workloads: {counts:?}"));
-    assert!(counts.states > 100 * workloads, "too little coverage: {counts:?}");
+    print_stats(&format!(
+        "crash points during recycling in {workloads} workloads: {counts:?}"
+    ));
+    assert!(
+        counts.states > 100 * workloads,
+        "too little coverage: {counts:?}"
+    );
 }
 
 /// After a burst, a small block is written together with the zeros that follow it. Here, the zeros
@@ -112,8 +142,10 @@ fn crash_in_a_padded_write_loses_no_acknowledged_entry() {
         ..config()
     };
     let appends = |count, len| (0..count).flat_map(move |_| [Append(vec![len]), Turn]);
-    let steps: Vec<_> =
-        appends(3, 40 << 10).chain([Commit, Purge, Turn]).chain(appends(36, 100)).collect();
+    let steps: Vec<_> = appends(3, 40 << 10)
+        .chain([Commit, Purge, Turn])
+        .chain(appends(36, 100))
+        .collect();
     let run = |crash_at| {
         let disk = SimDisk::new();
         wal::create(&disk, &config, &IDENTITY).unwrap();
@@ -124,15 +156,31 @@ fn crash_in_a_padded_write_loses_no_acknowledged_entry() {
         harness
     };
     let trace = run(usize::MAX).disk.trace();
-    let last_segment = &trace.iter().rfind(|it| it.kind == OperationKind::Write).unwrap().path;
+    let last_segment = &trace
+        .iter()
+        .rfind(|it| it.kind == OperationKind::Write)
+        .unwrap()
+        .path;
     let mut counts = CrashStats::default();
-    for (at, _) in trace.iter().enumerate().filter(|(_, it)| it.path == *last_segment) {
+    for (at, _) in trace
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| it.path == *last_segment)
+    {
         let harness = run(at);
         if harness.disk.pending() > SMALL_BLOCK_SECTORS {
-            check_crash(&harness, at as u64, &format!("crash at operation {at}"), &mut counts);
+            check_crash(
+                &harness,
+                at as u64,
+                &format!("crash at operation {at}"),
+                &mut counts,
+            );
         }
     }
-    assert_eq!(counts.crash_points, 2, "each crash point is a padded write: {counts:?}");
+    assert_eq!(
+        counts.crash_points, 2,
+        "each crash point is a padded write: {counts:?}"
+    );
 }
 
 /// Starting from a checkpoint may save work, but must not change the result.
@@ -143,7 +191,9 @@ fn start_from_checkpoint_matches_full_scan() {
     for seed in 0..seeds {
         let mut harness = WalHarness::new(new_disk(), seed);
         harness.run(&generate_purging(seed, 40));
-        let Some(covers) = harness.model.now.committed else { continue };
+        let Some(covers) = harness.model.now.committed else {
+            continue;
+        };
         let base = harness.wal().base(covers);
         for more in [0, 10] {
             let steps = generate_purging(seed + 1000, more);
@@ -218,7 +268,11 @@ fn check(harness: &WalHarness, disk: &SimDisk, context: &str, counts: &mut Crash
     counts.states += 1;
     counts.states_with_a_torn_tail += usize::from(opened.report.torn.is_some());
     counts.states_with_lost_writes += usize::from(held < harness.model.atoms.len());
-    assert_eq!(disk.pending(), 0, "{context}: the recovered log must be durable");
+    assert_eq!(
+        disk.pending(),
+        0,
+        "{context}: the recovered log must be durable"
+    );
     if !counts.states.is_multiple_of(4) {
         return;
     }
@@ -230,7 +284,11 @@ fn check(harness: &WalHarness, disk: &SimDisk, context: &str, counts: &mut Crash
     next.continue_writing();
     let disk = next.disk.after_power_cut(|_| false);
     let (wal, opened, _driver) = open(&disk);
-    assert_eq!(ExpectedLog::read(&wal, &opened), next.model.now, "{context}, after more appends");
+    assert_eq!(
+        ExpectedLog::read(&wal, &opened),
+        next.model.now,
+        "{context}, after more appends"
+    );
 }
 
 impl WalHarness {
@@ -274,9 +332,14 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
         let steps = generate(seed, STEPS);
         let whole = &mut WalHarness::new(new_disk(), seed);
         whole.run(&steps);
-        let syncs = whole.disk.trace().into_iter().enumerate().filter(|(_, operation)| {
-            matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDir)
-        });
+        let syncs = whole
+            .disk
+            .trace()
+            .into_iter()
+            .enumerate()
+            .filter(|(_, operation)| {
+                matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDir)
+            });
         for (at, operation) in syncs {
             let disk = new_disk();
             disk.fail_at(at, std::io::ErrorKind::Other);
@@ -287,14 +350,21 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
             failed += 1;
             harness.running = None;
             let context = format!("workload {seed}, failed {operation:?}");
-            check(&harness, &harness.disk.after_power_cut(|_| true), &context, &mut counts);
+            check(
+                &harness,
+                &harness.disk.after_power_cut(|_| true),
+                &context,
+                &mut counts,
+            );
             check(&harness, &harness.disk.after_kill(), &context, &mut counts);
             // After a failed sync, the page cache holds unwritten data and marks it clean.
             assert_recovered_log_is_durable(&harness.disk.after_kill(), &context);
             fail_while_opening(&harness, &harness.disk, &context);
         }
     }
-    print_stats(&format!("failing syncs of the log: {failed} failed syncs, {counts:?}"));
+    print_stats(&format!(
+        "failing syncs of the log: {failed} failed syncs, {counts:?}"
+    ));
     assert!(failed > 4 * workloads, "too little coverage: {failed}");
 }
 
@@ -339,9 +409,16 @@ fn failed_write_or_rename_stops_the_log() {
             assert!(harness.fatal, "workload {seed}, {operation:?}");
             failed += 1;
             let context = format!("workload {seed}, failed {operation:?}");
-            check(&harness, &harness.disk.after_kill(), &context, &mut CrashStats::default());
+            check(
+                &harness,
+                &harness.disk.after_kill(),
+                &context,
+                &mut CrashStats::default(),
+            );
         }
     }
-    print_stats(&format!("failing calls of the log: {failed} failed writes and renames"));
+    print_stats(&format!(
+        "failing calls of the log: {failed} failed writes and renames"
+    ));
     assert!(failed > 3 * workloads, "too little coverage: {failed}");
 }

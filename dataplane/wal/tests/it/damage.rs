@@ -37,7 +37,10 @@ const ENTRIES: u64 = 5;
 fn entry(index: u64) -> LogEntry {
     let len = [0, 100, 203, 5000, 9000, 300, 40, 50][usize::try_from(index).unwrap()];
     let byte = u8::try_from(index).unwrap();
-    LogEntry { id: LogId { term: 2, index }, payload: Bytes::from(vec![0xa0 | byte; len]) }
+    LogEntry {
+        id: LogId { term: 2, index },
+        payload: Bytes::from(vec![0xa0 | byte; len]),
+    }
 }
 
 /// ```text
@@ -53,11 +56,17 @@ fn entry(index: u64) -> LogEntry {
 fn whole_log() -> SimDisk {
     let disk = new_disk();
     let (wal, _, mut driver) = open(&disk).unwrap();
-    let vote = Vote { term: 2, node_id: 5, committed: true };
-    wal.save_vote(vote, Box::new(|result| result.unwrap())).unwrap();
+    let vote = Vote {
+        term: 2,
+        node_id: 5,
+        committed: true,
+    };
+    wal.save_vote(vote, Box::new(|result| result.unwrap()))
+        .unwrap();
     for block in [1..=2, 3..=3, 4..=4, 5..=5] {
         let entries = block.map(entry).collect();
-        wal.append(entries, Box::new(|result| result.unwrap())).unwrap();
+        wal.append(entries, Box::new(|result| result.unwrap()))
+            .unwrap();
         driver.turn(Duration::ZERO);
     }
     driver.turn(Duration::from_millis(2));
@@ -81,10 +90,17 @@ fn open_outcome_for(disk: &SimDisk, identity: &WalIdentity, written: u64) -> Ope
             let found = wal.entries(0..u64::MAX, None).unwrap();
             let kept = found.len();
             let all: Vec<LogEntry> = (1..=written).map(entry).collect();
-            assert_eq!(found, all[..kept], "the entries read must equal those written");
+            assert_eq!(
+                found,
+                all[..kept],
+                "the entries read must equal those written"
+            );
             let entries = all.len() - kept;
             match opened.report.torn {
-                Some(torn) => Truncates { at_lsn: torn.at_lsn, entries },
+                Some(torn) => Truncates {
+                    at_lsn: torn.at_lsn,
+                    entries,
+                },
                 None => {
                     assert_eq!(entries, 0, "entries were lost silently");
                     ServesAll
@@ -101,40 +117,119 @@ fn open_outcome_for(disk: &SimDisk, identity: &WalIdentity, written: u64) -> Ope
 #[test]
 fn every_flipped_bit_gets_its_verdict() {
     let disk = whole_log();
-    let idle_is_cut = Truncates { at_lsn: 40960, entries: 0 };
+    let idle_is_cut = Truncates {
+        at_lsn: 40960,
+        entries: 0,
+    };
     let table: &[(&str, &str, Range<usize>, OpenOutcome)] = &[
         ("bootstrap: header", FIRST_SEGMENT, 0..64, Quarantines(0)),
-        ("bootstrap: frame header", FIRST_SEGMENT, 64..96, Quarantines(0)),
+        (
+            "bootstrap: frame header",
+            FIRST_SEGMENT,
+            64..96,
+            Quarantines(0),
+        ),
         ("bootstrap: WAL id", FIRST_SEGMENT, 96..112, Quarantines(0)),
-        ("bootstrap: cluster id, node id, disk id", FIRST_SEGMENT, 112..152, Quarantines(0)),
+        (
+            "bootstrap: cluster id, node id, disk id",
+            FIRST_SEGMENT,
+            112..152,
+            Quarantines(0),
+        ),
         ("bootstrap: marks", FIRST_SEGMENT, 152..232, Quarantines(0)),
         ("bootstrap: zeros", FIRST_SEGMENT, 232..260, ServesAll),
         ("A: header", FIRST_SEGMENT, 4096..4160, Quarantines(4096)),
         ("A: head", FIRST_SEGMENT, 4160..4328, Quarantines(4096)),
         ("A: vote", FIRST_SEGMENT, 4328..4384, Quarantines(4096)),
-        ("A: frame header of an entry", FIRST_SEGMENT, 4384..4416, Quarantines(4096)),
+        (
+            "A: frame header of an entry",
+            FIRST_SEGMENT,
+            4384..4416,
+            Quarantines(4096),
+        ),
         ("A: payload", FIRST_SEGMENT, 4416..4516, Quarantines(4096)),
-        ("A: zeros between frames", FIRST_SEGMENT, 4516..4520, ServesAll),
-        ("A: the next frame header", FIRST_SEGMENT, 4520..4552, Quarantines(4096)),
-        ("A: the next payload", FIRST_SEGMENT, 4552..4755, Quarantines(4096)),
-        ("A: zeros after the frames", FIRST_SEGMENT, 4755..4800, ServesAll),
+        (
+            "A: zeros between frames",
+            FIRST_SEGMENT,
+            4516..4520,
+            ServesAll,
+        ),
+        (
+            "A: the next frame header",
+            FIRST_SEGMENT,
+            4520..4552,
+            Quarantines(4096),
+        ),
+        (
+            "A: the next payload",
+            FIRST_SEGMENT,
+            4552..4755,
+            Quarantines(4096),
+        ),
+        (
+            "A: zeros after the frames",
+            FIRST_SEGMENT,
+            4755..4800,
+            ServesAll,
+        ),
         ("A: the last zeros", FIRST_SEGMENT, 8180..8192, ServesAll),
         ("B: header", FIRST_SEGMENT, 8192..8256, Quarantines(8192)),
-        ("B: the second page", FIRST_SEGMENT, 12288..12300, Quarantines(8192)),
-        ("the gap: where a header would be", FIRST_SEGMENT, 16384..16448, ServesAll),
+        (
+            "B: the second page",
+            FIRST_SEGMENT,
+            12288..12300,
+            Quarantines(8192),
+        ),
+        (
+            "the gap: where a header would be",
+            FIRST_SEGMENT,
+            16384..16448,
+            ServesAll,
+        ),
         ("the gap: its end", FIRST_SEGMENT, 24570..24576, ServesAll),
         ("C: header", SECOND_SEGMENT, 0..64, Quarantines(16384)),
         ("C: head", SECOND_SEGMENT, 64..232, Quarantines(24576)),
-        ("C: frame header", SECOND_SEGMENT, 232..264, Quarantines(24576)),
-        ("C: the last payload", SECOND_SEGMENT, 9250..9264, Quarantines(24576)),
-        ("D: header", SECOND_SEGMENT, 12288..12352, Quarantines(36864)),
+        (
+            "C: frame header",
+            SECOND_SEGMENT,
+            232..264,
+            Quarantines(24576),
+        ),
+        (
+            "C: the last payload",
+            SECOND_SEGMENT,
+            9250..9264,
+            Quarantines(24576),
+        ),
+        (
+            "D: header",
+            SECOND_SEGMENT,
+            12288..12352,
+            Quarantines(36864),
+        ),
         ("D: frame", SECOND_SEGMENT, 12352..12684, Quarantines(36864)),
         ("D: zeros", SECOND_SEGMENT, 12684..12700, ServesAll),
         ("idle: header", SECOND_SEGMENT, 16384..16448, idle_is_cut),
         ("idle: frame", SECOND_SEGMENT, 16448..16480, idle_is_cut),
         ("idle: zeros", SECOND_SEGMENT, 16480..16500, ServesAll),
-        ("free: first page", SECOND_SEGMENT, 20480..20544, Truncates { at_lsn: 45056, entries: 0 }),
-        ("free: last byte", SECOND_SEGMENT, 24575..24576, Truncates { at_lsn: 45056, entries: 0 }),
+        (
+            "free: first page",
+            SECOND_SEGMENT,
+            20480..20544,
+            Truncates {
+                at_lsn: 45056,
+                entries: 0,
+            },
+        ),
+        (
+            "free: last byte",
+            SECOND_SEGMENT,
+            24575..24576,
+            Truncates {
+                at_lsn: 45056,
+                entries: 0,
+            },
+        ),
         ("a spare", "wal/spare-1.wal", 0..64, ServesAll),
     ];
     assert_eq!(open_outcome(&disk), ServesAll);
@@ -146,13 +241,23 @@ fn every_flipped_bit_gets_its_verdict() {
             for bit in (byte..byte + bits_per_byte).map(|bit| bit % 8) {
                 let disk = disk.after_kill();
                 disk.damage(path, |bytes| bytes[byte] ^= 1 << bit).unwrap();
-                assert_eq!(open_outcome(&disk), *expected, "{class}: byte {byte}, bit {bit}");
+                assert_eq!(
+                    open_outcome(&disk),
+                    *expected,
+                    "{class}: byte {byte}, bit {bit}"
+                );
                 flips += 1;
             }
         }
     }
-    print_stats(&format!("damage to the log: {flips} flipped bits in {} classes", table.len()));
-    assert!(flips > 1_250 * bits_per_byte, "too little coverage: {flips}");
+    print_stats(&format!(
+        "damage to the log: {flips} flipped bits in {} classes",
+        table.len()
+    ));
+    assert!(
+        flips > 1_250 * bits_per_byte,
+        "too little coverage: {flips}"
+    );
 }
 
 #[test]
@@ -160,7 +265,8 @@ fn entry_is_read_without_earlier_blocks() {
     let disk = whole_log();
     let (wal, _, _driver) = open(&disk).unwrap();
     // This range is the payload of entry 1, in block A.
-    disk.damage(FIRST_SEGMENT, |bytes| bytes[4416] ^= 1).unwrap();
+    disk.damage(FIRST_SEGMENT, |bytes| bytes[4416] ^= 1)
+        .unwrap();
     assert!(wal.entry(entry(1).id).is_err());
     assert_eq!(wal.entry(entry(3).id).unwrap(), entry(3));
 }
@@ -171,19 +277,35 @@ fn damaged_unacknowledged_block_is_truncated() {
     let (wal, _, mut driver) = open(&disk).unwrap();
     // Crash between the write and the sync.
     disk.crash_at(disk.operations() + 1);
-    wal.append(vec![entry(6), entry(7)], Box::new(|result| assert!(result.is_err()))).unwrap();
+    wal.append(
+        vec![entry(6), entry(7)],
+        Box::new(|result| assert!(result.is_err())),
+    )
+    .unwrap();
     driver.turn(Duration::ZERO);
     assert!(disk.crashed());
     let disk = disk.after_kill();
     assert_eq!(open_outcome_for(&disk, &IDENTITY, 7), ServesAll);
     for byte in (20480..20544).chain(20544 + 168..20544 + 168 + 72) {
         let disk = disk.after_kill();
-        disk.damage(SECOND_SEGMENT, |bytes| bytes[byte] ^= 1).unwrap();
-        let expected = Truncates { at_lsn: 45056, entries: 2 };
-        assert_eq!(open_outcome_for(&disk, &IDENTITY, 7), expected, "byte {byte}");
+        disk.damage(SECOND_SEGMENT, |bytes| bytes[byte] ^= 1)
+            .unwrap();
+        let expected = Truncates {
+            at_lsn: 45056,
+            entries: 2,
+        };
+        assert_eq!(
+            open_outcome_for(&disk, &IDENTITY, 7),
+            expected,
+            "byte {byte}"
+        );
         let after = disk.after_kill();
         drop(open(&after).unwrap());
-        assert_eq!(open_outcome(&after), ServesAll, "the log is truncated only once");
+        assert_eq!(
+            open_outcome(&after),
+            ServesAll,
+            "the log is truncated only once"
+        );
     }
 }
 
@@ -194,7 +316,11 @@ fn segment_of_wrong_length_is_damaged() {
         for len in [0, 1, 4096, 20480, 24575, 24577] {
             let disk = disk.after_kill();
             disk.damage(path, |bytes| bytes.resize(len, 0)).unwrap();
-            assert_eq!(open_outcome(&disk), Quarantines(start), "{path} with {len} bytes");
+            assert_eq!(
+                open_outcome(&disk),
+                Quarantines(start),
+                "{path} with {len} bytes"
+            );
         }
     }
 }
@@ -215,7 +341,8 @@ fn zeroed_range_before_flushed_data_is_damage() {
         (SECOND_SEGMENT, 16384..20480, ServesAll),
     ] {
         let disk = disk.after_kill();
-        disk.damage(path, |bytes| bytes[range.clone()].fill(0)).unwrap();
+        disk.damage(path, |bytes| bytes[range.clone()].fill(0))
+            .unwrap();
         assert_eq!(open_outcome(&disk), expected, "{path} {range:?}");
     }
 }
@@ -223,19 +350,35 @@ fn zeroed_range_before_flushed_data_is_damage() {
 #[test]
 fn misplaced_blocks_are_never_accepted() {
     let disk = whole_log();
-    let (first, second) =
-        (disk.contents(FIRST_SEGMENT).unwrap(), disk.contents(SECOND_SEGMENT).unwrap());
+    let (first, second) = (
+        disk.contents(FIRST_SEGMENT).unwrap(),
+        disk.contents(SECOND_SEGMENT).unwrap(),
+    );
     let copy = |from: &[u8], path: &str, at: usize| {
         let disk = disk.after_kill();
-        disk.damage(path, |bytes| bytes[at..at + from.len()].copy_from_slice(from)).unwrap();
+        disk.damage(path, |bytes| {
+            bytes[at..at + from.len()].copy_from_slice(from)
+        })
+        .unwrap();
         open_outcome(&disk)
     };
     let (a, d) = (&first[4096..8192], &second[12288..16384]);
     assert_eq!(copy(a, FIRST_SEGMENT, 8192), Quarantines(8192), "A twice");
-    assert_eq!(copy(d, FIRST_SEGMENT, 8192), Quarantines(8192), "D where B was");
-    assert_eq!(copy(d, SECOND_SEGMENT, 0), Quarantines(16384), "D where C was");
+    assert_eq!(
+        copy(d, FIRST_SEGMENT, 8192),
+        Quarantines(8192),
+        "D where B was"
+    );
+    assert_eq!(
+        copy(d, SECOND_SEGMENT, 0),
+        Quarantines(16384),
+        "D where C was"
+    );
     assert_eq!(copy(a, FIRST_SEGMENT, 16384), ServesAll, "A in the gap");
-    let cut = Truncates { at_lsn: 45056, entries: 0 };
+    let cut = Truncates {
+        at_lsn: 45056,
+        entries: 0,
+    };
     assert_eq!(copy(d, SECOND_SEGMENT, 20480), cut, "D again after the end");
 }
 
@@ -244,7 +387,8 @@ fn stale_segment_before_a_newer_one_is_damage() {
     let disk = whole_log();
     for older in [4096, 8192] {
         let disk = disk.after_kill();
-        disk.damage(FIRST_SEGMENT, |bytes| bytes[older..].fill(0)).unwrap();
+        disk.damage(FIRST_SEGMENT, |bytes| bytes[older..].fill(0))
+            .unwrap();
         assert_eq!(open_outcome(&disk), Quarantines(older as u64));
     }
 }
@@ -259,8 +403,12 @@ fn missing_segment_before_a_newer_one_is_damage() {
 
     let disk = whole_log();
     let (wal, _, mut driver) = open(&disk).unwrap();
-    let large = LogEntry { payload: Bytes::from(vec![1; 9000]), ..entry(6) };
-    wal.append(vec![large], Box::new(|result| result.unwrap())).unwrap();
+    let large = LogEntry {
+        payload: Bytes::from(vec![1; 9000]),
+        ..entry(6)
+    };
+    wal.append(vec![large], Box::new(|result| result.unwrap()))
+        .unwrap();
     driver.turn(Duration::ZERO);
     disk.lose(SECOND_SEGMENT).unwrap();
     assert_eq!(open_outcome(&disk), Quarantines(16384));
@@ -270,7 +418,8 @@ fn missing_segment_before_a_newer_one_is_damage() {
 #[test]
 fn lost_tail_looks_like_a_clean_end() {
     let disk = whole_log();
-    disk.damage(SECOND_SEGMENT, |bytes| bytes[12288..].fill(0)).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| bytes[12288..].fill(0))
+        .unwrap();
     let (_wal, opened, _driver) = open(&disk).unwrap();
     assert_eq!((opened.last, opened.report.torn), (Some(entry(4).id), None));
 
@@ -296,14 +445,19 @@ fn renamed_but_unwritten_segment_is_not_a_torn_tail() {
 #[test]
 fn segment_size_mismatch_is_distinguished_from_damage() {
     let opens = |disk: SimDisk, segment_bytes| {
-        let config = wal::Config { segment_bytes, ..config() };
+        let config = wal::Config {
+            segment_bytes,
+            ..config()
+        };
         Wal::open_driven(Arc::new(disk.after_kill()), config, &IDENTITY, None).map(drop)
     };
     let whole = config().segment_bytes;
     assert!(opens(whole_log(), whole).is_ok());
     for disk in [whole_log(), new_disk()] {
         let error = opens(disk, 2 * whole).unwrap_err();
-        let OpenError::SegmentBytes { found, configured } = error else { panic!("{error}") };
+        let OpenError::SegmentBytes { found, configured } = error else {
+            panic!("{error}")
+        };
         assert_eq!((found, configured), (whole, 2 * whole));
     }
 
@@ -311,13 +465,18 @@ fn segment_size_mismatch_is_distinguished_from_damage() {
     for len in [4096, 8192] {
         let cut = new_disk();
         cut.damage(FIRST_SEGMENT, |bytes| bytes[4096] = 1).unwrap();
-        cut.damage(FIRST_SEGMENT, |bytes| bytes.truncate(len)).unwrap();
+        cut.damage(FIRST_SEGMENT, |bytes| bytes.truncate(len))
+            .unwrap();
         let error = opens(cut, whole).unwrap_err();
-        assert!(matches!(error, OpenError::Quarantined { .. }), "{len}: {error}");
+        assert!(
+            matches!(error, OpenError::Quarantined { .. }),
+            "{len}: {error}"
+        );
     }
 
     let cut = whole_log();
-    cut.damage(SECOND_SEGMENT, |bytes| bytes.truncate(bytes.len() / 2)).unwrap();
+    cut.damage(SECOND_SEGMENT, |bytes| bytes.truncate(bytes.len() / 2))
+        .unwrap();
     let error = opens(cut, whole).unwrap_err();
     assert!(matches!(error, OpenError::Quarantined { .. }), "{error}");
 }
@@ -334,10 +493,14 @@ fn checkpoint_reveals_a_lost_tail() {
     };
     assert_eq!(from_checkpoint(&disk).unwrap(), Some(entry(5).id));
     // Without the checkpoint this looks like a clean end.
-    disk.damage(SECOND_SEGMENT, |bytes| bytes[12288..].fill(0)).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| bytes[12288..].fill(0))
+        .unwrap();
     assert_eq!(open(&disk).unwrap().1.last, Some(entry(4).id));
     let lost = from_checkpoint(&disk).unwrap_err();
-    assert!(matches!(lost, OpenError::Quarantined { at_lsn: 36864, .. }), "{lost}");
+    assert!(
+        matches!(lost, OpenError::Quarantined { at_lsn: 36864, .. }),
+        "{lost}"
+    );
 }
 
 #[test]
@@ -345,25 +508,35 @@ fn torn_block_right_after_checkpoint_is_truncated() {
     let disk = new_disk();
     let (wal, _, mut driver) = open(&disk).unwrap();
     let mut append = |index| {
-        wal.append(vec![entry(index)], Box::new(|result| result.unwrap())).unwrap();
+        wal.append(vec![entry(index)], Box::new(|result| result.unwrap()))
+            .unwrap();
         driver.turn(Duration::ZERO);
     };
     (1..=3).for_each(&mut append);
     let base = wal.base(entry(3).id);
     append(4);
     // Only the first page of the second segment's first block reached the disk.
-    disk.damage(SECOND_SEGMENT, |bytes| bytes[4096..].fill(0)).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| bytes[4096..].fill(0))
+        .unwrap();
     let disk = Arc::new(disk.after_kill());
     let (wal, opened, driver) =
         Wal::open_driven(Arc::clone(&disk) as _, config(), &IDENTITY, Some(&base)).unwrap();
-    let torn = opened.report.torn.map(|torn| (torn.at_lsn, torn.truncated_bytes));
-    assert_eq!((opened.last, torn), (Some(entry(3).id), Some((0x6000, 4096))));
+    let torn = opened
+        .report
+        .torn
+        .map(|torn| (torn.at_lsn, torn.truncated_bytes));
+    assert_eq!(
+        (opened.last, torn),
+        (Some(entry(3).id), Some((0x6000, 4096)))
+    );
 
     // A checkpoint that is taken before the next block is written must not cover that block.
     let base = wal.base(entry(3).id);
     drop((wal, driver));
     let disk = Arc::new(disk.after_kill());
-    let opened = Wal::open_driven(disk, config(), &IDENTITY, Some(&base)).unwrap().1;
+    let opened = Wal::open_driven(disk, config(), &IDENTITY, Some(&base))
+        .unwrap()
+        .1;
     assert_eq!(opened.last, Some(entry(3).id));
 }
 
@@ -371,17 +544,35 @@ fn torn_block_right_after_checkpoint_is_truncated() {
 fn log_of_another_replica_is_refused() {
     let disk = whole_log();
     for other in [
-        WalIdentity { wal_id: [9; 16], ..IDENTITY },
-        WalIdentity { disk_id: [9; 16], ..IDENTITY },
-        WalIdentity { cluster_id: [9; 16], ..IDENTITY },
-        WalIdentity { node_id: 9, ..IDENTITY },
+        WalIdentity {
+            wal_id: [9; 16],
+            ..IDENTITY
+        },
+        WalIdentity {
+            disk_id: [9; 16],
+            ..IDENTITY
+        },
+        WalIdentity {
+            cluster_id: [9; 16],
+            ..IDENTITY
+        },
+        WalIdentity {
+            node_id: 9,
+            ..IDENTITY
+        },
     ] {
-        assert_eq!(open_outcome_for(&disk, &other, ENTRIES), RefusesOtherReplica, "{other:?}");
+        assert_eq!(
+            open_outcome_for(&disk, &other, ENTRIES),
+            RefusesOtherReplica,
+            "{other:?}"
+        );
         let other_disk = SimDisk::new();
         wal::create(&other_disk, &config(), &other).unwrap();
         let other_segment = other_disk.contents(FIRST_SEGMENT).unwrap();
         let mixed = disk.after_kill();
-        mixed.damage(FIRST_SEGMENT, |bytes| *bytes = other_segment).unwrap();
+        mixed
+            .damage(FIRST_SEGMENT, |bytes| *bytes = other_segment)
+            .unwrap();
         assert_eq!(open_outcome(&mixed), RefusesOtherReplica, "{other:?}");
     }
 }
@@ -423,12 +614,22 @@ fn live_read_detects_damage() {
     // The live cache holds only the last 4 KiB, so this entry is read from disk.
     let (wal, _, _driver) = open(&disk).unwrap();
     assert_eq!(wal.entry(entry(3).id).unwrap(), entry(3));
-    disk.damage(FIRST_SEGMENT, |bytes| bytes[9000] ^= 1).unwrap();
+    disk.damage(FIRST_SEGMENT, |bytes| bytes[9000] ^= 1)
+        .unwrap();
     let damaged = wal.entry(entry(3).id);
-    assert!(matches!(damaged, Err(wal::ReadError::Damaged { lsn: 8192 })), "{damaged:?}");
+    assert!(
+        matches!(damaged, Err(wal::ReadError::Damaged { lsn: 8192 })),
+        "{damaged:?}"
+    );
     assert_eq!(wal.entry(entry(5).id).unwrap(), entry(5));
     let moved = wal.entry(LogId { term: 1, index: 5 });
-    assert!(matches!(moved, Err(wal::ReadError::Moved { index: 5 })), "{moved:?}");
+    assert!(
+        matches!(moved, Err(wal::ReadError::Moved { index: 5 })),
+        "{moved:?}"
+    );
     let moved = wal.entry(LogId { term: 2, index: 6 });
-    assert!(matches!(moved, Err(wal::ReadError::Moved { index: 6 })), "{moved:?}");
+    assert!(
+        matches!(moved, Err(wal::ReadError::Moved { index: 6 })),
+        "{moved:?}"
+    );
 }

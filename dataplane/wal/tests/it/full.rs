@@ -16,7 +16,10 @@ use super::workload::{IDENTITY, config, new_disk};
 /// Returns one entry that fills half a segment.
 fn half_segment_entry(index: u64) -> Vec<LogEntry> {
     let id = LogId { term: 1, index };
-    vec![LogEntry { id, payload: Bytes::from(vec![7; 10_000]) }]
+    vec![LogEntry {
+        id,
+        payload: Bytes::from(vec![7; 10_000]),
+    }]
 }
 
 struct TestWal {
@@ -32,7 +35,13 @@ impl TestWal {
         let (wal, opened, driver) =
             Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None).unwrap();
         let next = opened.last.map_or(1, |last| last.index + 1);
-        Self { wal, driver, flushed: Arc::default(), failed: Arc::default(), next }
+        Self {
+            wal,
+            driver,
+            flushed: Arc::default(),
+            failed: Arc::default(),
+            next,
+        }
     }
 
     fn append(&mut self) {
@@ -41,7 +50,9 @@ impl TestWal {
             let count = if result.is_ok() { &flushed } else { &failed };
             count.fetch_add(1, Ordering::Relaxed);
         };
-        self.wal.append(half_segment_entry(self.next), Box::new(notify)).unwrap();
+        self.wal
+            .append(half_segment_entry(self.next), Box::new(notify))
+            .unwrap();
         self.next += 1;
     }
 
@@ -54,8 +65,13 @@ impl TestWal {
     fn purge(&self, index: u64) {
         let upto = LogId { term: 1, index };
         self.wal.save_committed(upto).unwrap();
-        let purged = PurgeMark { upto, complete_at: index };
-        self.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+        let purged = PurgeMark {
+            upto,
+            complete_at: index,
+        };
+        self.wal
+            .purge(purged, Box::new(|result| result.unwrap()))
+            .unwrap();
     }
 
     fn turn_at(&mut self, ms: u64) -> TurnOutcome {
@@ -63,13 +79,18 @@ impl TestWal {
     }
 
     fn release_space(&mut self) -> bool {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         let turn = async { self.driver.turn(Duration::from_millis(1)) };
         runtime.block_on(async { tokio::join!(self.wal.release_space(), turn).0 })
     }
 
     fn counts(&self) -> (u64, u64) {
-        (self.flushed.load(Ordering::Relaxed), self.failed.load(Ordering::Relaxed))
+        (
+            self.flushed.load(Ordering::Relaxed),
+            self.failed.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -80,19 +101,36 @@ fn full_disk_refuses_appends_and_is_retried() {
     let mut log = TestWal::open(&disk, config());
     assert!(!log.wal.usage().refuses_appends());
     log.write();
-    assert_eq!(log.counts(), (1, 0), "the existing segment is still written");
+    assert_eq!(
+        log.counts(),
+        (1, 0),
+        "the existing segment is still written"
+    );
     assert!(log.wal.usage().refuses_appends() && log.wal.usage().is_under_pressure());
-    assert_eq!(disk.list("wal").unwrap(), ["0000000000000000.wal"], "no partial files");
+    assert_eq!(
+        disk.list("wal").unwrap(),
+        ["0000000000000000.wal"],
+        "no partial files"
+    );
 
     // An entry that needs the next segment waits instead of failing.
     log.append();
-    assert_eq!(log.turn_at(50), TurnOutcome::Idle(Some(Duration::from_millis(100))));
+    assert_eq!(
+        log.turn_at(50),
+        TurnOutcome::Idle(Some(Duration::from_millis(100)))
+    );
     let attempts = |disk: &SimDisk| {
-        let creates = disk.trace().into_iter().filter(|op| op.kind == OperationKind::Create);
+        let creates = disk
+            .trace()
+            .into_iter()
+            .filter(|op| op.kind == OperationKind::Create);
         creates.count()
     };
     assert_eq!(attempts(&disk), 1);
-    assert_eq!(log.turn_at(100), TurnOutcome::Idle(Some(Duration::from_millis(300))));
+    assert_eq!(
+        log.turn_at(100),
+        TurnOutcome::Idle(Some(Duration::from_millis(300)))
+    );
     assert_eq!(attempts(&disk), 2, "the retry delay doubles");
     assert_eq!(log.counts(), (1, 0));
 
@@ -126,7 +164,11 @@ fn enospc_while_creating_a_spare_is_not_fatal() {
         log.turn_at(100);
         assert_eq!(log.counts(), (2, 0), "{operation:?}");
         assert!(!log.wal.usage().refuses_appends(), "{operation:?}");
-        assert_eq!(disk.list("wal").unwrap().len(), 3, "two segments and a spare: {operation:?}");
+        assert_eq!(
+            disk.list("wal").unwrap().len(),
+            3,
+            "two segments and a spare: {operation:?}"
+        );
         tried += 1;
     }
     assert!(tried >= 5, "{tried} steps");
@@ -147,10 +189,14 @@ fn purge_three_segments(disk: &SimDisk, config: Config) -> (TestWal, usize) {
 #[test]
 fn enospc_while_releasing_a_segment_is_not_fatal() {
     // A budget of eight segments keeps one spare, so the purged ones are removed.
-    for (wal_bytes_max, kind) in
-        [(1 << 20, OperationKind::Rename), (8 * (24 << 10), OperationKind::Remove)]
-    {
-        let config = Config { wal_bytes_max, ..config() };
+    for (wal_bytes_max, kind) in [
+        (1 << 20, OperationKind::Rename),
+        (8 * (24 << 10), OperationKind::Remove),
+    ] {
+        let config = Config {
+            wal_bytes_max,
+            ..config()
+        };
         let whole = new_disk();
         let (_log, from) = purge_three_segments(&whole, config);
         let files = whole.list("wal").unwrap().len();
@@ -190,7 +236,10 @@ fn startup_needs_no_free_space() {
         disk.set_capacity(Some(0));
         let mut log = TestWal::open(&disk, config());
         log.turn_at(0);
-        assert_eq!(log.wal.entry(half_segment_entry(3)[0].id).unwrap(), half_segment_entry(3)[0]);
+        assert_eq!(
+            log.wal.entry(half_segment_entry(3)[0].id).unwrap(),
+            half_segment_entry(3)[0]
+        );
         log.write();
         assert_eq!(log.counts(), (1, 0), "kept {kept}");
     }
@@ -198,7 +247,10 @@ fn startup_needs_no_free_space() {
 
 #[test]
 fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
-    let four_segments = Config { wal_bytes_max: 4 * (24 << 10), ..config() };
+    let four_segments = Config {
+        wal_bytes_max: 4 * (24 << 10),
+        ..config()
+    };
     let disk = new_disk();
     let mut log = TestWal::open(&disk, four_segments);
     let mut refused_at = None;
@@ -224,9 +276,19 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     log.append();
     assert_eq!(log.turn_at(0), TurnOutcome::Stopped);
     assert_eq!(log.counts(), (15, 1));
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     let fatal = runtime.block_on(log.wal.fatal());
-    assert!(matches!(fatal, FatalError::BudgetExhausted { wal_bytes_max: 98304 }), "{fatal}");
+    assert!(
+        matches!(
+            fatal,
+            FatalError::BudgetExhausted {
+                wal_bytes_max: 98304
+            }
+        ),
+        "{fatal}"
+    );
 
     // A restart with a larger budget is enough to recover.
     let mut log = TestWal::open(&disk.after_kill(), config());
@@ -238,11 +300,22 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
 #[test]
 fn log_that_is_opened_beyond_its_budget_keeps_its_reserve() {
     let disk = new_disk();
-    let mut log = TestWal::open(&disk, Config { wal_bytes_max: 20 * (24 << 10), ..config() });
+    let mut log = TestWal::open(
+        &disk,
+        Config {
+            wal_bytes_max: 20 * (24 << 10),
+            ..config()
+        },
+    );
     // The bootstrap block and these entries fill ten segments.
     (0..19).for_each(|_| log.write());
-    let mut log =
-        TestWal::open(&disk.after_kill(), Config { wal_bytes_max: 2 * (24 << 10), ..config() });
+    let mut log = TestWal::open(
+        &disk.after_kill(),
+        Config {
+            wal_bytes_max: 2 * (24 << 10),
+            ..config()
+        },
+    );
     assert!(log.wal.usage().refuses_appends());
     (0..8).for_each(|_| log.write());
     assert_eq!(log.counts(), (8, 0));
@@ -252,13 +325,19 @@ fn log_that_is_opened_beyond_its_budget_keeps_its_reserve() {
 
 /// Shrinks the disk to the space that is in use.
 fn fill_disk(disk: &SimDisk) {
-    let Volume { total_bytes, free_bytes } = disk.volume().unwrap();
+    let Volume {
+        total_bytes,
+        free_bytes,
+    } = disk.volume().unwrap();
     disk.set_capacity(Some(total_bytes - free_bytes));
 }
 
 #[test]
 fn write_without_space_releases_a_spare() {
-    let config = Config { spares_min: 2, ..config() };
+    let config = Config {
+        spares_min: 2,
+        ..config()
+    };
     let disk = new_disk();
     disk.copy_on_write();
     let mut log = TestWal::open(&disk, config);
@@ -308,7 +387,10 @@ fn write_without_space_blocks_neither_start_nor_stop() {
     log.turn_at(1000);
     assert_eq!(log.counts(), (2, 0));
     assert!(!log.wal.usage().refuses_appends());
-    assert_eq!(TestWal::open(&disk.after_power_cut(|_| false), config()).next, 3);
+    assert_eq!(
+        TestWal::open(&disk.after_power_cut(|_| false), config()).next,
+        3
+    );
 
     let (_disk, mut log) = refused();
     log.wal.stop();
@@ -348,7 +430,11 @@ fn enospc_during_append_loses_nothing() {
 
 #[test]
 fn log_files_stay_within_budget() {
-    let config = Config { wal_bytes_max: 4 * (24 << 10), spares_min: 2, ..config() };
+    let config = Config {
+        wal_bytes_max: 4 * (24 << 10),
+        spares_min: 2,
+        ..config()
+    };
     let disk = new_disk();
     let mut log = TestWal::open(&disk, config);
     let files = |disk: &SimDisk| disk.list("wal").unwrap().len();
@@ -363,32 +449,55 @@ fn log_files_stay_within_budget() {
         room.is_exhausted && room.append_bytes < 10_000,
         "the last spare is reserved: {room:?}"
     );
-    assert!(log.wal.usage().refuses_appends(), "only commands that free space are accepted");
+    assert!(
+        log.wal.usage().refuses_appends(),
+        "only commands that free space are accepted"
+    );
     assert_eq!(room.bytes, 24 << 10);
 
     log.purge(4);
     log.turn_at(0);
     assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
-    assert!(log.wal.space().borrow().append_bytes >= 24 << 10, "there is space again");
+    assert!(
+        log.wal.space().borrow().append_bytes >= 24 << 10,
+        "there is space again"
+    );
     assert!(!log.wal.usage().refuses_appends());
 }
 
 fn spares(disk: &SimDisk) -> usize {
-    disk.list("wal").unwrap().iter().filter(|name| name.starts_with("spare")).count()
+    disk.list("wal")
+        .unwrap()
+        .iter()
+        .filter(|name| name.starts_with("spare"))
+        .count()
 }
 
 #[test]
 fn last_spare_is_kept_for_the_next_startup() {
     // A startup needs 16 KiB of this segment, and each small entry takes a block of 4 KiB.
-    let config = Config { segment_bytes: 1 << 20, spares_min: 2, ..Config::new(8 << 20, 4 << 10) };
-    let config = Config { block_bytes_max: 6 << 10, entry_bytes_max: 10 << 10, ..config };
+    let config = Config {
+        segment_bytes: 1 << 20,
+        spares_min: 2,
+        ..Config::new(8 << 20, 4 << 10)
+    };
+    let config = Config {
+        block_bytes_max: 6 << 10,
+        entry_bytes_max: 10 << 10,
+        ..config
+    };
     for (left_bytes, spares_kept) in [(16 << 10, 0), (12 << 10, 1), (0, 1)] {
         let disk = SimDisk::new();
         pyramid_wal::create(&disk, &config, &IDENTITY).unwrap();
         let mut log = TestWal::open(&disk, config);
         for index in 1.. {
-            let entry = LogEntry { id: LogId { term: 1, index }, payload: Bytes::new() };
-            log.wal.append(vec![entry], Box::new(|result| result.unwrap())).unwrap();
+            let entry = LogEntry {
+                id: LogId { term: 1, index },
+                payload: Bytes::new(),
+            };
+            log.wal
+                .append(vec![entry], Box::new(|result| result.unwrap()))
+                .unwrap();
             log.turn_at(0);
             if log.wal.flushed_lsn() == config.segment_bytes - left_bytes {
                 break;
@@ -401,7 +510,10 @@ fn last_spare_is_kept_for_the_next_startup() {
 
 #[test]
 fn released_spare_is_recreated_later() {
-    let config = Config { spares_min: 2, ..config() };
+    let config = Config {
+        spares_min: 2,
+        ..config()
+    };
     let disk = new_disk();
     let mut log = TestWal::open(&disk, config);
     log.turn_at(0);
@@ -412,7 +524,11 @@ fn released_spare_is_recreated_later() {
         assert!(log.wal.usage().refuses_appends());
     }
     log.turn_at(10_000);
-    assert_eq!(spares(&disk), 0, "the other file gets time to use the space");
+    assert_eq!(
+        spares(&disk),
+        0,
+        "the other file gets time to use the space"
+    );
     log.turn_at(10_001);
     assert_eq!(spares(&disk), 2);
     assert!(!log.wal.usage().refuses_appends());

@@ -47,7 +47,9 @@ const WORKLOADS_FULL: u64 = 500;
 /// Returns the number of cases to run: `usual` by default, and otherwise `full` scaled by the ratio
 /// of `PYRAMID_WORKLOADS` to [`WORKLOADS_FULL`].
 fn cases(usual: u64, full: u64) -> u64 {
-    let Some(text) = std::env::var_os("PYRAMID_WORKLOADS") else { return usual };
+    let Some(text) = std::env::var_os("PYRAMID_WORKLOADS") else {
+        return usual;
+    };
     let workloads = text.to_str().and_then(|text| text.parse::<u64>().ok());
     let workloads = workloads.expect("PYRAMID_WORKLOADS is a number");
     (full * workloads / WORKLOADS_FULL).max(1)
@@ -74,7 +76,10 @@ fn config() -> Config {
 }
 
 fn entry(term: u64, index: u64, payload: &'static str) -> LogEntry {
-    LogEntry { id: LogId { term, index }, payload: Bytes::from_static(payload.as_bytes()) }
+    LogEntry {
+        id: LogId { term, index },
+        payload: Bytes::from_static(payload.as_bytes()),
+    }
 }
 
 /// Writes every type of frame, in five blocks.
@@ -82,17 +87,37 @@ fn write(disk: &SimDisk) {
     wal::create(disk, &config(), &IDENTITY).unwrap();
     let (wal, _, mut driver) = open_golden(disk);
     let done = || Box::new(|result: std::io::Result<()>| result.unwrap());
-    let vote = Vote { term: 3, node_id: IDENTITY.node_id, committed: true };
+    let vote = Vote {
+        term: 3,
+        node_id: IDENTITY.node_id,
+        committed: true,
+    };
     wal.save_vote(vote, done()).unwrap();
-    wal.append(vec![entry(3, 0, ""), entry(3, 1, "one"), entry(3, 2, "twelve bytes")], done())
-        .unwrap();
+    wal.append(
+        vec![
+            entry(3, 0, ""),
+            entry(3, 1, "one"),
+            entry(3, 2, "twelve bytes"),
+        ],
+        done(),
+    )
+    .unwrap();
     driver.turn(Duration::ZERO);
-    wal.truncate_after(Some(LogId { term: 3, index: 1 }), done()).unwrap();
-    wal.append(vec![entry(4, 2, "another two")], done()).unwrap();
+    wal.truncate_after(Some(LogId { term: 3, index: 1 }), done())
+        .unwrap();
+    wal.append(vec![entry(4, 2, "another two")], done())
+        .unwrap();
     wal.save_committed(LogId { term: 4, index: 2 }).unwrap();
     driver.turn(Duration::ZERO);
     driver.turn(config().idle_after);
-    wal.purge(PurgeMark { upto: LogId { term: 3, index: 0 }, complete_at: 9 }, done()).unwrap();
+    wal.purge(
+        PurgeMark {
+            upto: LogId { term: 3, index: 0 },
+            complete_at: 9,
+        },
+        done(),
+    )
+    .unwrap();
     driver.turn(config().idle_after);
 }
 
@@ -110,11 +135,20 @@ fn truncation_of_an_empty_log_does_not_prevent_a_start_from_a_checkpoint() {
         if wal.flushed_lsn() >= config().segment_bytes {
             break;
         }
-        wal.save_vote(Vote { term, node_id: 1, committed: false }, done()).unwrap();
+        wal.save_vote(
+            Vote {
+                term,
+                node_id: 1,
+                committed: false,
+            },
+            done(),
+        )
+        .unwrap();
         driver.turn(Duration::ZERO);
     }
     let first = entry(9, 26, "one");
-    wal.truncate_after(Some(LogId { term: 1, index: 0 }), done()).unwrap();
+    wal.truncate_after(Some(LogId { term: 1, index: 0 }), done())
+        .unwrap();
     wal.append(vec![first.clone()], done()).unwrap();
     driver.turn(Duration::ZERO);
     let base = wal.base(first.id);
@@ -133,7 +167,10 @@ fn segment_matches_golden_file() {
         std::fs::write(&path, disk.contents(FIRST).unwrap()).unwrap();
     }
     let golden = std::fs::read(&path).unwrap();
-    assert!(disk.contents(FIRST).unwrap() == golden, "the bytes of a segment have changed");
+    assert!(
+        disk.contents(FIRST).unwrap() == golden,
+        "the bytes of a segment have changed"
+    );
 
     let fresh = SimDisk::new();
     wal::create(&fresh, &config(), &IDENTITY).unwrap();
@@ -142,9 +179,16 @@ fn segment_matches_golden_file() {
     assert_eq!((opened.report.blocks, opened.report.entries), (5, 4));
     let found = ExpectedLog::read(&wal, &opened);
     let expected = ExpectedLog {
-        vote: Some(Vote { term: 3, node_id: IDENTITY.node_id, committed: true }),
+        vote: Some(Vote {
+            term: 3,
+            node_id: IDENTITY.node_id,
+            committed: true,
+        }),
         committed: Some(LogId { term: 4, index: 2 }),
-        purged: Some(PurgeMark { upto: LogId { term: 3, index: 0 }, complete_at: 9 }),
+        purged: Some(PurgeMark {
+            upto: LogId { term: 3, index: 0 },
+            complete_at: 9,
+        }),
         entries: [entry(3, 1, "one"), entry(4, 2, "another two")]
             .map(|entry| (entry.id.index, entry))
             .into(),
@@ -157,19 +201,37 @@ fn checkpoint_is_usable_after_a_purge_mark_is_lost() {
     let disk = SimDisk::new();
     wal::create(&disk, &config(), &IDENTITY).unwrap();
     let (wal, _, mut driver) = open_golden(&disk);
-    let ids: Vec<_> = (0..12).map(|index| LogId { term: 1 + index / 2, index }).collect();
+    let ids: Vec<_> = (0..12)
+        .map(|index| LogId {
+            term: 1 + index / 2,
+            index,
+        })
+        .collect();
     for id in &ids {
-        let entry = LogEntry { id: *id, payload: Bytes::from(vec![1; 3 << 10]) };
+        let entry = LogEntry {
+            id: *id,
+            payload: Bytes::from(vec![1; 3 << 10]),
+        };
         wal.append(vec![entry], Box::new(drop)).unwrap();
         driver.turn(Duration::ZERO);
     }
-    wal.purge(PurgeMark { upto: ids[3], complete_at: 3 }, Box::new(drop)).unwrap();
+    wal.purge(
+        PurgeMark {
+            upto: ids[3],
+            complete_at: 3,
+        },
+        Box::new(drop),
+    )
+    .unwrap();
     let base = wal.base(ids[11]);
 
     let killed = Arc::new(disk.after_kill());
     let (reopened, opened, _driver) =
         Wal::open_driven(killed, config(), &IDENTITY, Some(&base)).unwrap();
-    assert!(opened.purged.is_none() && opened.report.entries < 12, "{opened:?}");
+    assert!(
+        opened.purged.is_none() && opened.report.entries < 12,
+        "{opened:?}"
+    );
     let found = reopened.entries(0..12, None).unwrap();
     assert_eq!(found.iter().map(|entry| entry.id).collect::<Vec<_>>(), ids);
 
@@ -196,10 +258,14 @@ fn segments_that_start_with_an_idle_block_are_freed() {
     // In segment 10, the first purge mark precedes the first entry.
     for (first, last, purged, oldest) in [(1, 30, 16, 5), (31, 37, 31, 10)] {
         for index in first..=last {
-            wal.append(vec![entry(index)], Box::new(|result| result.unwrap())).unwrap();
+            wal.append(vec![entry(index)], Box::new(|result| result.unwrap()))
+                .unwrap();
             flush_and_idle();
         }
-        let mark = PurgeMark { upto: entry(purged).id, complete_at: purged };
+        let mark = PurgeMark {
+            upto: entry(purged).id,
+            complete_at: purged,
+        };
         wal.purge(mark, Box::new(|result| result.unwrap())).unwrap();
         flush_and_idle();
         let name = format!("{:016x}.wal", oldest * workload::config().segment_bytes);
@@ -222,7 +288,10 @@ fn segments_that_start_with_an_idle_block_are_freed() {
 
 #[test]
 fn append_takes_one_sync_however_slow_the_disk() {
-    let config = Config { segment_bytes: 128 << 10, ..config() };
+    let config = Config {
+        segment_bytes: 128 << 10,
+        ..config()
+    };
     for sync_time in [0, 3, 50, 500].map(Duration::from_millis) {
         let disk = SimDisk::new();
         wal::create(&disk, &config, &IDENTITY).unwrap();
@@ -235,14 +304,22 @@ fn append_takes_one_sync_however_slow_the_disk() {
         let mut turn = |paused: Duration| driver.turn_with_clock(|| sync_time * syncs() + paused);
         let mut paused = Duration::ZERO;
         for index in 1..=10 {
-            wal.append(vec![small_entry(index)], Box::new(|result| result.unwrap())).unwrap();
+            wal.append(vec![small_entry(index)], Box::new(|result| result.unwrap()))
+                .unwrap();
             let idle_at = sync_time * index as u32 + paused + Duration::from_millis(100);
-            assert_eq!(turn(paused), TurnOutcome::Idle(Some(idle_at)), "{sync_time:?}");
+            assert_eq!(
+                turn(paused),
+                TurnOutcome::Idle(Some(idle_at)),
+                "{sync_time:?}"
+            );
             paused += Duration::from_millis(99);
             turn(paused);
         }
         assert_eq!(syncs(), 10, "{sync_time:?}");
-        assert_eq!(turn(paused + Duration::from_millis(1)), TurnOutcome::Idle(None));
+        assert_eq!(
+            turn(paused + Duration::from_millis(1)),
+            TurnOutcome::Idle(None)
+        );
         assert_eq!(syncs(), 11, "the idle block, with syncs of {sync_time:?}");
     }
 }
@@ -253,8 +330,12 @@ fn append(wal: &Wal, driver: &mut WalDriver, indexes: std::ops::RangeInclusive<u
     for index in indexes {
         // Three such entries fill a segment.
         let payload = Bytes::from(vec![1; 7 << 10]);
-        let entry = LogEntry { id: LogId { term: 1, index }, payload };
-        wal.append(vec![entry], Box::new(|result| result.unwrap())).unwrap();
+        let entry = LogEntry {
+            id: LogId { term: 1, index },
+            payload,
+        };
+        wal.append(vec![entry], Box::new(|result| result.unwrap()))
+            .unwrap();
         driver.turn(Duration::ZERO);
     }
 }
@@ -267,13 +348,18 @@ fn opened_at(disk: &SimDisk) -> Option<u64> {
 fn opened_at_is_from_first_open_since_last_comparison() {
     let disk = new_disk();
     let mut seen = Vec::new();
-    for (indexes, is_compared) in
-        [(1..=2, false), (3..=5, false), (6..=9, true), (10..=14, false), (15..=15, false)]
-    {
+    for (indexes, is_compared) in [
+        (1..=2, false),
+        (3..=5, false),
+        (6..=9, true),
+        (10..=14, false),
+        (15..=15, false),
+    ] {
         let (wal, opened, mut driver) = open(&disk).unwrap();
         seen.push(opened.opened_at);
         if is_compared {
-            wal.mark_verified(Box::new(|result| result.unwrap())).unwrap();
+            wal.mark_verified(Box::new(|result| result.unwrap()))
+                .unwrap();
         }
         append(&wal, &mut driver, indexes);
     }
@@ -304,7 +390,8 @@ fn acknowledged_comparison_survives_power_cut() {
 
     // A repeated comparison changes nothing, so nothing is written.
     let operations = disk.operations();
-    wal.mark_verified(Box::new(|result| result.unwrap())).unwrap();
+    wal.mark_verified(Box::new(|result| result.unwrap()))
+        .unwrap();
     driver.turn(Duration::ZERO);
     assert_eq!(disk.operations(), operations);
 }
@@ -312,7 +399,10 @@ fn acknowledged_comparison_survives_power_cut() {
 // The following tests run the driver as a single task on a paused clock, as the simulation does.
 
 fn small_entry(index: u64) -> LogEntry {
-    LogEntry { id: LogId { term: 1, index }, payload: Bytes::from_static(b"payload") }
+    LogEntry {
+        id: LogId { term: 1, index },
+        payload: Bytes::from_static(b"payload"),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -324,15 +414,23 @@ async fn task_flushes_then_writes_one_idle_block() {
     let mut flushed = wal.flushed();
     let (notify, flush_result) = oneshot::channel();
     let started = Instant::now();
-    wal.append(vec![small_entry(1)], Box::new(move |result| notify.send(result.is_ok()).unwrap()))
-        .unwrap();
+    wal.append(
+        vec![small_entry(1)],
+        Box::new(move |result| notify.send(result.is_ok()).unwrap()),
+    )
+    .unwrap();
     assert!(flush_result.await.unwrap());
-    flushed.wait_for(|last| *last == Some(small_entry(1).id)).await.unwrap();
+    flushed
+        .wait_for(|last| *last == Some(small_entry(1).id))
+        .await
+        .unwrap();
     assert_eq!(started.elapsed(), Duration::ZERO, "no timer delays a flush");
 
     let writes = || {
         let trace = disk.trace().into_iter();
-        trace.filter(|op| op.kind == OperationKind::Write && op.path.starts_with("wal/0")).count()
+        trace
+            .filter(|op| op.kind == OperationKind::Write && op.path.starts_with("wal/0"))
+            .count()
     };
     let before = writes();
     tokio::time::advance(Duration::from_millis(1)).await;
@@ -356,11 +454,17 @@ async fn failed_sync_is_reported_to_all_waiters() {
     tokio::task::yield_now().await;
     disk.fail_at(disk.operations() + 1, std::io::ErrorKind::Other);
     let (notify, flush_result) = oneshot::channel();
-    wal.append(vec![small_entry(1)], Box::new(move |result| notify.send(result.is_err()).unwrap()))
-        .unwrap();
+    wal.append(
+        vec![small_entry(1)],
+        Box::new(move |result| notify.send(result.is_err()).unwrap()),
+    )
+    .unwrap();
     let fatal = wal.fatal().await;
     assert!(flush_result.await.unwrap());
-    assert!(matches!(&fatal, FatalError::Io { action: "sync", .. }), "{fatal}");
+    assert!(
+        matches!(&fatal, FatalError::Io { action: "sync", .. }),
+        "{fatal}"
+    );
     assert_eq!(*wal.flushed().borrow(), None);
     let refused = wal.append(vec![small_entry(2)], Box::new(|_| ()));
     assert!(matches!(refused, Err(Error::Stopped)));
@@ -370,15 +474,25 @@ async fn failed_sync_is_reported_to_all_waiters() {
 
 #[test]
 fn limited_reads_in_sequence_read_each_block_once() {
-    let (disk, config) = (SimDisk::new(), Config { cache_bytes_max: 0, ..config() });
+    let (disk, config) = (
+        SimDisk::new(),
+        Config {
+            cache_bytes_max: 0,
+            ..config()
+        },
+    );
     wal::create(&disk, &config, &IDENTITY).unwrap();
     let (wal, _, mut driver) =
         Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None).unwrap();
     let payload = Bytes::from(vec![7; 1_800]);
-    let entry = |index| LogEntry { id: LogId { term: 1, index }, payload: payload.clone() };
+    let entry = |index| LogEntry {
+        id: LogId { term: 1, index },
+        payload: payload.clone(),
+    };
     let all: Vec<LogEntry> = (0..8).map(entry).collect();
     for block in all.chunks(2) {
-        wal.append(block.to_vec(), Box::new(|result| result.unwrap())).unwrap();
+        wal.append(block.to_vec(), Box::new(|result| result.unwrap()))
+            .unwrap();
         driver.turn(Duration::ZERO);
     }
     disk.take_reads();
@@ -414,7 +528,10 @@ fn create_real(root: &Path) -> (Arc<dyn Disk>, WalIdentity) {
 fn varied_entry(index: u64) -> LogEntry {
     let len = usize::try_from(index * 37 % 9000).unwrap();
     LogEntry {
-        id: LogId { term: 1 + index / 100, index },
+        id: LogId {
+            term: 1 + index / 100,
+            index,
+        },
         payload: Bytes::from(vec![u8::try_from(index % 251).unwrap(); len]),
     }
 }
@@ -427,8 +544,13 @@ fn flushed_entries_survive_restart() {
     assert_eq!((opened.last, opened.vote), (None, None));
 
     let (notify, flushes) = mpsc::channel();
-    let vote = Vote { term: 9, node_id: 1, committed: true };
-    wal.save_vote(vote, Box::new(|result| result.unwrap())).unwrap();
+    let vote = Vote {
+        term: 9,
+        node_id: 1,
+        committed: true,
+    };
+    wal.save_vote(vote, Box::new(|result| result.unwrap()))
+        .unwrap();
     for index in 1..=ENTRIES {
         let notify = notify.clone();
         let on_flushed = Box::new(move |result: std::io::Result<()>| {
@@ -439,7 +561,12 @@ fn flushed_entries_survive_restart() {
         if index % 3 == 0 {
             wal.append(vec![varied_entry(index)], on_flushed).unwrap();
         } else {
-            wal.append_on(wal::WriteThread::Caller, vec![varied_entry(index)], on_flushed).unwrap();
+            wal.append_on(
+                wal::WriteThread::Caller,
+                vec![varied_entry(index)],
+                on_flushed,
+            )
+            .unwrap();
         }
         assert_eq!(
             wal.entry(varied_entry(index).id).unwrap(),
@@ -452,8 +579,12 @@ fn flushed_entries_survive_restart() {
     assert_eq!(*wal.flushed().borrow(), Some(varied_entry(ENTRIES).id));
     let committed = varied_entry(ENTRIES - 10).id;
     wal.save_committed(committed).unwrap();
-    let purged = PurgeMark { upto: varied_entry(10).id, complete_at: 17 };
-    wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
+    let purged = PurgeMark {
+        upto: varied_entry(10).id,
+        complete_at: 17,
+    };
+    wal.purge(purged, Box::new(|result| result.unwrap()))
+        .unwrap();
     let state = wal.log_state();
     wal.close().unwrap();
     wal.close().unwrap();
@@ -463,8 +594,20 @@ fn flushed_entries_survive_restart() {
     let (wal, opened) = Wal::open(disk, real_config(), &identity, None).unwrap();
     assert_eq!(opened.report.torn, None);
     assert_eq!(
-        (opened.vote, opened.committed, opened.purged, opened.last, opened.first_index),
-        (Some(vote), Some(committed), Some(purged), Some(varied_entry(ENTRIES).id), Some(11))
+        (
+            opened.vote,
+            opened.committed,
+            opened.purged,
+            opened.last,
+            opened.first_index
+        ),
+        (
+            Some(vote),
+            Some(committed),
+            Some(purged),
+            Some(varied_entry(ENTRIES).id),
+            Some(11)
+        )
     );
     assert_eq!(wal.log_state(), state);
     let all: Vec<LogEntry> = (11..=ENTRIES).map(varied_entry).collect();
@@ -473,11 +616,18 @@ fn flushed_entries_survive_restart() {
     while prefixes.len() < all.len() {
         let next = 11 + u64::try_from(prefixes.len()).unwrap();
         let some = wal.entries(next..5000, Some(20_000)).unwrap();
-        assert!(!some.is_empty() && some.len() < all.len() / 2, "{} entries", some.len());
+        assert!(
+            !some.is_empty() && some.len() < all.len() / 2,
+            "{} entries",
+            some.len()
+        );
         prefixes.extend(some);
     }
     assert_eq!(prefixes, all);
-    assert!(wal.usage().used_bytes > real_config().segment_bytes, "the log spans several segments");
+    assert!(
+        wal.usage().used_bytes > real_config().segment_bytes,
+        "the log spans several segments"
+    );
     wal.close().unwrap();
 }
 

@@ -15,8 +15,12 @@ use pyramid_wal::{
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-pub(crate) const IDENTITY: WalIdentity =
-    WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+pub(crate) const IDENTITY: WalIdentity = WalIdentity {
+    cluster_id: [1; 16],
+    node_id: 5,
+    disk_id: [2; 16],
+    wal_id: [3; 16],
+};
 
 /// Returns a small configuration, so that a few appends fill a segment.
 pub(crate) fn config() -> Config {
@@ -55,7 +59,9 @@ pub(crate) fn generate(seed: u64, steps: usize) -> Vec<WorkloadStep> {
     (0..steps)
         .map(|_| match random.random_range(0..100) {
             0..30 => WorkloadStep::Append(
-                (0..random.random_range(1..4)).map(|_| len(&mut random)).collect(),
+                (0..random.random_range(1..4))
+                    .map(|_| len(&mut random))
+                    .collect(),
             ),
             30..36 => WorkloadStep::Vote,
             36..44 => WorkloadStep::Commit,
@@ -196,7 +202,10 @@ impl WalHarness {
                 let Some(upto) = committed.filter(|id| purged.is_none_or(|p| p < id.index)) else {
                     return;
                 };
-                let purged = PurgeMark { upto, complete_at: upto.index + 7 };
+                let purged = PurgeMark {
+                    upto,
+                    complete_at: upto.index + 7,
+                };
                 self.model.push(AtomicWrite::Purged(purged));
                 let callback = self.model.callback();
                 self.wal().purge(purged, callback).unwrap();
@@ -225,22 +234,36 @@ impl WalHarness {
         let mut entries = Vec::new();
         for len in lens {
             let index = self.model.now.last().map_or(1, |last| last.index + 1);
-            let id = LogId { term: self.term, index };
-            let entry = LogEntry { id, payload: payload(self.model.atoms.len(), *len) };
+            let id = LogId {
+                term: self.term,
+                index,
+            };
+            let entry = LogEntry {
+                id,
+                payload: payload(self.model.atoms.len(), *len),
+            };
             self.model.push(AtomicWrite::Entry(entry.clone()));
             entries.push(entry);
         }
         let callback = self.model.callback();
         self.wal().append(entries.clone(), callback).unwrap();
         for entry in entries {
-            assert_eq!(self.wal().entry(entry.id).unwrap(), entry, "readable immediately");
+            assert_eq!(
+                self.wal().entry(entry.id).unwrap(),
+                entry,
+                "readable immediately"
+            );
         }
     }
 
     pub(crate) fn vote(&mut self) {
         self.term += 1;
         let committed = self.random.random();
-        let vote = Vote { term: self.term, node_id: self.random.random_range(0..3), committed };
+        let vote = Vote {
+            term: self.term,
+            node_id: self.random.random_range(0..3),
+            committed,
+        };
         self.model.push(AtomicWrite::Vote(vote));
         let callback = self.model.callback();
         self.wal().save_vote(vote, callback).unwrap();
@@ -273,7 +296,9 @@ impl WalHarness {
     }
 
     pub(crate) fn turn(&mut self) {
-        let Some((wal, driver)) = &mut self.running else { return };
+        let Some((wal, driver)) = &mut self.running else {
+            return;
+        };
         if driver.turn(self.now) == TurnOutcome::Stopped {
             assert!(
                 self.disk.crashed() || self.disk.failures_hit() > 0,
@@ -286,23 +311,40 @@ impl WalHarness {
             return;
         }
         let issued = self.model.atoms.len();
-        let deferred =
-            self.model.atoms.iter().rev().take_while(|a| matches!(a, AtomicWrite::Committed(_)));
+        let deferred = self
+            .model
+            .atoms
+            .iter()
+            .rev()
+            .take_while(|a| matches!(a, AtomicWrite::Committed(_)));
         let acknowledged = self.model.acknowledged();
-        assert!(acknowledged >= issued - deferred.count(), "{acknowledged} of {issued} flushed");
+        assert!(
+            acknowledged >= issued - deferred.count(),
+            "{acknowledged} of {issued} flushed"
+        );
         let found = wal.entries(0..u64::MAX, None).unwrap();
         assert!(
             found.iter().eq(self.model.now.entries.values()),
             "{:?} not {:?}",
-            found.iter().map(|e| (e.id, e.payload.len())).collect::<Vec<_>>(),
-            self.model.now.entries.values().map(|e| (e.id, e.payload.len())).collect::<Vec<_>>()
+            found
+                .iter()
+                .map(|e| (e.id, e.payload.len()))
+                .collect::<Vec<_>>(),
+            self.model
+                .now
+                .entries
+                .values()
+                .map(|e| (e.id, e.payload.len()))
+                .collect::<Vec<_>>()
         );
         assert_eq!(*wal.flushed().borrow(), self.model.now.last());
     }
 
     /// Stops the log cleanly.
     pub(crate) fn stop(&mut self) {
-        let Some((wal, mut driver)) = self.running.take() else { return };
+        let Some((wal, mut driver)) = self.running.take() else {
+            return;
+        };
         drop(wal);
         assert_eq!(driver.turn(self.now), TurnOutcome::Stopped);
         self.fatal = self.disk.crashed() || self.disk.failures_hit() > 0;
@@ -312,7 +354,9 @@ impl WalHarness {
 /// Returns a payload without zeros, so that a lost sector never matches by accident.
 fn payload(number: usize, len: usize) -> Bytes {
     let seed = u8::try_from(number % 200).unwrap();
-    (0..len).map(|at| 1 + seed.wrapping_add(u8::try_from(at % 50).unwrap()) % 255).collect()
+    (0..len)
+        .map(|at| 1 + seed.wrapping_add(u8::try_from(at % 50).unwrap()) % 255)
+        .collect()
 }
 
 // This section is the reference model of the log.
@@ -369,7 +413,10 @@ impl ExpectedLog {
             vote: opened.vote,
             committed: opened.committed,
             purged: opened.purged,
-            entries: entries.into_iter().map(|entry| (entry.id.index, entry)).collect(),
+            entries: entries
+                .into_iter()
+                .map(|entry| (entry.id.index, entry))
+                .collect(),
         };
         assert_eq!(opened.last, found.last());
         assert_eq!(opened.first_index, found.entries.keys().next().copied());
@@ -442,7 +489,11 @@ impl WalModel {
                 found.vote,
                 found.committed,
                 found.purged,
-                found.entries.values().map(|entry| entry.id).collect::<Vec<_>>(),
+                found
+                    .entries
+                    .values()
+                    .map(|entry| entry.id)
+                    .collect::<Vec<_>>(),
                 self.atoms.iter().map(describe_atom).collect::<Vec<_>>(),
             )
         })

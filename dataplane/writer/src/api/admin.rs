@@ -103,7 +103,11 @@ impl AdminService {
         bootstrapper: Bootstrapper,
         tls: Option<Tls>,
     ) -> Self {
-        Self { phase, bootstrapper, tls }
+        Self {
+            phase,
+            bootstrapper,
+            tls,
+        }
     }
 
     async fn request_bootstrap(
@@ -116,8 +120,16 @@ impl AdminService {
             .map_err(|_| bad_request("the cluster id must be 16 bytes long"))?;
         let (reply, result) = oneshot::channel();
         let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer is shutting down");
-        let call = BootstrapCall { cluster_id, kind, reply };
-        self.bootstrapper.requests.send(call).await.map_err(|_| stopped())?;
+        let call = BootstrapCall {
+            cluster_id,
+            kind,
+            reply,
+        };
+        self.bootstrapper
+            .requests
+            .send(call)
+            .await
+            .map_err(|_| stopped())?;
         result.await.map_err(|_| stopped())?
     }
 
@@ -151,15 +163,25 @@ impl Admin for AdminService {
         let recovery = recovery.filter(|recovery| *recovery != pb::Recovery::default());
         let instance_id = self.bootstrapper.instance_id.clone();
         let found_clusters = self.bootstrapper.found_clusters.borrow().clone();
-        Ok(Response::new(pb::GetInfoResponse { recovery, found_clusters, instance_id, ..info }))
+        Ok(Response::new(pb::GetInfoResponse {
+            recovery,
+            found_clusters,
+            instance_id,
+            ..info
+        }))
     }
 
     async fn bootstrap(
         &self,
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
-        let pb::BootstrapRequest { cluster_id, ignore_other_clusters } = request.into_inner();
-        let kind = BootstrapKind::NewCluster { ignore_other_clusters };
+        let pb::BootstrapRequest {
+            cluster_id,
+            ignore_other_clusters,
+        } = request.into_inner();
+        let kind = BootstrapKind::NewCluster {
+            ignore_other_clusters,
+        };
         let identity = self.request_bootstrap(&cluster_id, kind).await?;
         let node_id = identity.map_or(0, |identity| identity.node_id);
         Ok(Response::new(pb::BootstrapResponse { node_id }))
@@ -169,8 +191,13 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
-        let pb::RecoverRequest { cluster_id, release_streams, allow_loss, from_chunks, take_over } =
-            request.into_inner();
+        let pb::RecoverRequest {
+            cluster_id,
+            release_streams,
+            allow_loss,
+            from_chunks,
+            take_over,
+        } = request.into_inner();
         let options = recover::Options {
             take_over,
             allow_loss,
@@ -178,7 +205,8 @@ impl Admin for AdminService {
             release_streams,
             until_ms: None,
         };
-        self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options)).await?;
+        self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options))
+            .await?;
         Ok(Response::new(pb::RecoverResponse {}))
     }
 
@@ -186,7 +214,10 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::SetDrainedRequest>,
     ) -> Result<Response<pb::SetDrainedResponse>, Status> {
-        let pb::SetDrainedRequest { cluster_id, drained } = request.into_inner();
+        let pb::SetDrainedRequest {
+            cluster_id,
+            drained,
+        } = request.into_inner();
         let command = Command::SetDrained(stored::SetDrained { drained });
         self.leader(&cluster_id).await?.command(command).await?;
         Ok(Response::new(pb::SetDrainedResponse {}))
@@ -196,12 +227,18 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::EndRecoveryWindowRequest>,
     ) -> Result<Response<pb::EndRecoveryWindowResponse>, Status> {
-        let pb::EndRecoveryWindowRequest { cluster_id, expected_ended_index } =
-            request.into_inner();
+        let pb::EndRecoveryWindowRequest {
+            cluster_id,
+            expected_ended_index,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
-        let ended = member.view.read(|state, _| state.recovery_window().ended_index.unwrap_or(0));
+        let ended = member
+            .view
+            .read(|state, _| state.recovery_window().ended_index.unwrap_or(0));
         if expected_ended_index.is_none_or(|expected| expected == ended) {
-            member.command(Command::EndRecoveryWindow(stored::EndRecoveryWindow {})).await?;
+            member
+                .command(Command::EndRecoveryWindow(stored::EndRecoveryWindow {}))
+                .await?;
         }
         Ok(Response::new(pb::EndRecoveryWindowResponse {}))
     }
@@ -210,8 +247,15 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::ConfirmKekRequest>,
     ) -> Result<Response<pb::ConfirmKekResponse>, Status> {
-        let pb::ConfirmKekRequest { cluster_id, fingerprint } = request.into_inner();
-        self.leader(&cluster_id).await?.chunks.keks.confirm(&fingerprint);
+        let pb::ConfirmKekRequest {
+            cluster_id,
+            fingerprint,
+        } = request.into_inner();
+        self.leader(&cluster_id)
+            .await?
+            .chunks
+            .keks
+            .confirm(&fingerprint);
         Ok(Response::new(pb::ConfirmKekResponse {}))
     }
 
@@ -219,14 +263,20 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::PutStreamsRequest>,
     ) -> Result<Response<pb::PutStreamsResponse>, Status> {
-        let pb::PutStreamsRequest { cluster_id, streams } = request.into_inner();
+        let pb::PutStreamsRequest {
+            cluster_id,
+            streams,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
         let results = stream::iter(streams).map(async |stream| {
             let (result, created) = match put_stream(&member, stream).await {
                 Ok((info, created)) => (PutResult::Stream(info), created),
                 Err(refusal) => (PutResult::Refused(refusal), false),
             };
-            pb::PutStreamResult { result: Some(result), created }
+            pb::PutStreamResult {
+                result: Some(result),
+                created,
+            }
         });
         // Propose several streams concurrently, so that they share log flushes.
         let results = results.buffered(CONCURRENT_PUTS).collect().await;
@@ -258,7 +308,11 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::DeleteStreamRequest>,
     ) -> Result<Response<pb::DeleteStreamResponse>, Status> {
-        let pb::DeleteStreamRequest { cluster_id, name, stream_id } = request.into_inner();
+        let pb::DeleteStreamRequest {
+            cluster_id,
+            name,
+            stream_id,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
         let objects_left = delete_stream(&member, &name, stream_id).await?;
         Ok(Response::new(pb::DeleteStreamResponse { objects_left }))
@@ -268,11 +322,20 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::SetClosedRequest>,
     ) -> Result<Response<pb::SetClosedResponse>, Status> {
-        let pb::SetClosedRequest { cluster_id, name, stream_id, closed, for_good } =
-            request.into_inner();
+        let pb::SetClosedRequest {
+            cluster_id,
+            name,
+            stream_id,
+            closed,
+            for_good,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
         check_name_and_id(&member, &name, stream_id)?;
-        let command = stored::SetClosed { stream_id, closed, for_good };
+        let command = stored::SetClosed {
+            stream_id,
+            closed,
+            for_good,
+        };
         member.command(Command::SetClosed(command)).await?;
         Ok(Response::new(pb::SetClosedResponse {}))
     }
@@ -281,10 +344,15 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::AdminRemoveProducersRequest>,
     ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
-        let pb::AdminRemoveProducersRequest { cluster_id, request } = request.into_inner();
+        let pb::AdminRemoveProducersRequest {
+            cluster_id,
+            request,
+        } = request.into_inner();
         let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
         // Like a local caller, the operator needs no permission on the stream.
-        Ok(Response::new(remove_producers(&member, &Caller::Local, &request).await?))
+        Ok(Response::new(
+            remove_producers(&member, &Caller::Local, &request).await?,
+        ))
     }
 
     async fn list_cursors(
@@ -292,23 +360,33 @@ impl Admin for AdminService {
         request: Request<pb::ListCursorsRequest>,
     ) -> Result<Response<pb::ListCursorsResponse>, Status> {
         let member = self.member()?;
-        Ok(Response::new(cursors::list(&member, &Caller::Local, request.get_ref()).await?))
+        Ok(Response::new(
+            cursors::list(&member, &Caller::Local, request.get_ref()).await?,
+        ))
     }
 
     async fn change_cursors(
         &self,
         request: Request<pb::AdminChangeCursorsRequest>,
     ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
-        let pb::AdminChangeCursorsRequest { cluster_id, request } = request.into_inner();
+        let pb::AdminChangeCursorsRequest {
+            cluster_id,
+            request,
+        } = request.into_inner();
         let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
-        Ok(Response::new(cursors::change(&member, &Caller::Local, request).await?))
+        Ok(Response::new(
+            cursors::change(&member, &Caller::Local, request).await?,
+        ))
     }
 
     async fn put_subscriptions(
         &self,
         request: Request<pb::PutSubscriptionsRequest>,
     ) -> Result<Response<pb::PutSubscriptionsResponse>, Status> {
-        let pb::PutSubscriptionsRequest { cluster_id, subscriptions } = request.into_inner();
+        let pb::PutSubscriptionsRequest {
+            cluster_id,
+            subscriptions,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
         let mut results = Vec::with_capacity(subscriptions.len());
         for subscription in subscriptions {
@@ -325,10 +403,15 @@ impl Admin for AdminService {
         let pb::GetSubscriptionRequest { name } = request.into_inner();
         let member = self.member()?;
         member.ensure_leader().await?;
-        let found = member.view.read(|state, _| state.subscription(&name).cloned());
+        let found = member
+            .view
+            .read(|state, _| state.subscription(&name).cloned());
         let found = found.ok_or_else(|| {
             let name = truncate(&name, NAME_BYTES_MAX);
-            Refusal::new(Reason::NotFound, format!("there is no subscription {name:?}"))
+            Refusal::new(
+                Reason::NotFound,
+                format!("there is no subscription {name:?}"),
+            )
         })?;
         let subscription = Some(found.to_request());
         Ok(Response::new(pb::GetSubscriptionResponse { subscription }))
@@ -338,12 +421,17 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::DeleteSubscriptionRequest>,
     ) -> Result<Response<pb::DeleteSubscriptionResponse>, Status> {
-        let pb::DeleteSubscriptionRequest { cluster_id, name, object: deleted } =
-            request.into_inner();
+        let pb::DeleteSubscriptionRequest {
+            cluster_id,
+            name,
+            object: deleted,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
         let deleted = parse_object(deleted)?;
         let declared = member.view.read(|state, _| {
-            state.subscription(&name).and_then(|subscription| subscription.object.clone())
+            state
+                .subscription(&name)
+                .and_then(|subscription| subscription.object.clone())
         });
         if declared.is_some_and(|declared| declared.uid != deleted.uid) {
             return Err(bad_request("the subscription is now declared by another object").into());
@@ -382,11 +470,16 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::AdoptRequest>,
     ) -> Result<Response<pb::AdoptResponse>, Status> {
-        let pb::AdoptRequest { cluster_id, node_id } = request.into_inner();
+        let pb::AdoptRequest {
+            cluster_id,
+            node_id,
+        } = request.into_inner();
         if !(FIRST_NODE_ID + 1..=NODE_ID_MAX).contains(&node_id) {
             return Err(bad_request(format!("node_id: must be from 2 to {NODE_ID_MAX}")).into());
         }
-        let identity = self.request_bootstrap(&cluster_id, BootstrapKind::Adopt(node_id)).await?;
+        let identity = self
+            .request_bootstrap(&cluster_id, BootstrapKind::Adopt(node_id))
+            .await?;
         let recovering = || Refusal::new(Reason::WrongCluster, "this replica is being recovered");
         let disk_id = identity.ok_or_else(recovering)?.disk_id.to_vec().into();
         Ok(Response::new(pb::AdoptResponse { disk_id }))
@@ -396,7 +489,10 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::AddLearnerRequest>,
     ) -> Result<Response<pb::AddLearnerResponse>, Status> {
-        let pb::AddLearnerRequest { cluster_id, replica } = request.into_inner();
+        let pb::AddLearnerRequest {
+            cluster_id,
+            replica,
+        } = request.into_inner();
         let node = parse_node(replica)?;
         self.leader(&cluster_id).await?.add_learner(node).await?;
         Ok(Response::new(pb::AddLearnerResponse {}))
@@ -406,8 +502,14 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::RemoveLearnerRequest>,
     ) -> Result<Response<pb::RemoveLearnerResponse>, Status> {
-        let pb::RemoveLearnerRequest { cluster_id, node_id } = request.into_inner();
-        self.leader(&cluster_id).await?.remove_learner(node_id).await?;
+        let pb::RemoveLearnerRequest {
+            cluster_id,
+            node_id,
+        } = request.into_inner();
+        self.leader(&cluster_id)
+            .await?
+            .remove_learner(node_id)
+            .await?;
         Ok(Response::new(pb::RemoveLearnerResponse {}))
     }
 
@@ -415,10 +517,15 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        let pb::ChangeMembershipRequest { cluster_id, voters, expected_config_index } =
-            request.into_inner();
+        let pb::ChangeMembershipRequest {
+            cluster_id,
+            voters,
+            expected_config_index,
+        } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
-        member.change_voters(voters.into_iter().collect(), expected_config_index).await?;
+        member
+            .change_voters(voters.into_iter().collect(), expected_config_index)
+            .await?;
         Ok(Response::new(pb::ChangeMembershipResponse {}))
     }
 
@@ -426,7 +533,10 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::SetAddressRequest>,
     ) -> Result<Response<pb::SetAddressResponse>, Status> {
-        let pb::SetAddressRequest { cluster_id, replica } = request.into_inner();
+        let pb::SetAddressRequest {
+            cluster_id,
+            replica,
+        } = request.into_inner();
         let node = parse_node(replica)?;
         self.leader(&cluster_id).await?.set_address(node).await?;
         Ok(Response::new(pb::SetAddressResponse {}))
@@ -437,7 +547,10 @@ impl Admin for AdminService {
         request: Request<pb::SetFeatureLevelRequest>,
     ) -> Result<Response<pb::SetFeatureLevelResponse>, Status> {
         let pb::SetFeatureLevelRequest { cluster_id, level } = request.into_inner();
-        self.leader(&cluster_id).await?.set_feature_level(level).await?;
+        self.leader(&cluster_id)
+            .await?
+            .set_feature_level(level)
+            .await?;
         Ok(Response::new(pb::SetFeatureLevelResponse {}))
     }
 
@@ -445,9 +558,13 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::ContinueFromSurvivorRequest>,
     ) -> Result<Response<pb::ContinueFromSurvivorResponse>, Status> {
-        let pb::ContinueFromSurvivorRequest { cluster_id, epoch, allow_loss } =
-            request.into_inner();
-        self.request_bootstrap(&cluster_id, BootstrapKind::Survive { epoch, allow_loss }).await?;
+        let pb::ContinueFromSurvivorRequest {
+            cluster_id,
+            epoch,
+            allow_loss,
+        } = request.into_inner();
+        self.request_bootstrap(&cluster_id, BootstrapKind::Survive { epoch, allow_loss })
+            .await?;
         Ok(Response::new(pb::ContinueFromSurvivorResponse {}))
     }
 
@@ -474,11 +591,17 @@ impl Admin for AdminService {
 
 /// Validates the identity and the addresses of a member.
 fn parse_node(replica: Option<pb::Replica>) -> Result<stored::Node, Refusal> {
-    let pb::Replica { node_id: id, disk_id, raft_address, writer_address } =
-        replica.unwrap_or_default();
+    let pb::Replica {
+        node_id: id,
+        disk_id,
+        raft_address,
+        writer_address,
+    } = replica.unwrap_or_default();
     let refuse = |what: String| Err(bad_request(format!("replica {id}: {what}")));
     if !(FIRST_NODE_ID..=NODE_ID_MAX).contains(&id) {
-        return refuse(format!("the node id must be from {FIRST_NODE_ID} to {NODE_ID_MAX}"));
+        return refuse(format!(
+            "the node id must be from {FIRST_NODE_ID} to {NODE_ID_MAX}"
+        ));
     }
     if disk_id.len() != 16 {
         return refuse("the disk id must be the 16 bytes that Adopt returned".to_owned());
@@ -490,17 +613,26 @@ fn parse_node(replica: Option<pb::Replica>) -> Result<stored::Node, Refusal> {
             });
         if !is_valid || raft_address == writer_address {
             let address = truncate(address, QUOTED_BYTES_MAX);
-            return refuse(format!("the address {address:?} must be a HOST:PORT of its own"));
+            return refuse(format!(
+                "the address {address:?} must be a HOST:PORT of its own"
+            ));
         }
     }
-    Ok(stored::Node { id, raft_address, disk_id, writer_address })
+    Ok(stored::Node {
+        id,
+        raft_address,
+        disk_id,
+        writer_address,
+    })
 }
 
 /// Checks that `name` still refers to `stream_id`. Streams are deleted and closed by name and id,
 /// so that a request never affects a recreated stream.
 fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), Refusal> {
     let name = parse_name(name)?;
-    let found = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id.get()));
+    let found = member
+        .view
+        .read(|state, _| state.stream_by_name(&name).map(|s| s.id.get()));
     match found {
         Some(id) if id == stream_id => Ok(()),
         Some(id) => Err(stream_recreated(name.as_str(), id)),
@@ -533,7 +665,8 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
 }
 
 fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| bad_request(format!("name: {error}")))
+    name.parse()
+        .map_err(|error| bad_request(format!("name: {error}")))
 }
 
 fn stream_not_found(name: &StreamName) -> Refusal {
@@ -561,13 +694,17 @@ fn check_whitespace(name: &str) -> Result<(), Refusal> {
     if name.trim() == name {
         return Ok(());
     }
-    Err(bad_request(format!("the name {name:?} starts or ends with a space; remove it")))
+    Err(bad_request(format!(
+        "the name {name:?} starts or ends with a space; remove it"
+    )))
 }
 
 async fn describe_stream(member: &Member, name: &StreamName) -> Option<pb::StreamInfo> {
     let recovery_point_ms = member.shipper.recovery_point_ms().await;
     member.view.read(|state, live| {
-        state.stream_by_name(name).map(|stream| stream_info(state, live, stream, recovery_point_ms))
+        state
+            .stream_by_name(name)
+            .map(|stream| stream_info(state, live, stream, recovery_point_ms))
     })
 }
 
@@ -575,7 +712,13 @@ async fn put_stream(
     member: &Member,
     put: pb::PutStream,
 ) -> Result<(pb::StreamInfo, bool), Refusal> {
-    let pb::PutStream { object: declared, name, settings, permissions, expected } = put;
+    let pb::PutStream {
+        object: declared,
+        name,
+        settings,
+        permissions,
+        expected,
+    } = put;
     let name = parse_name(&name)?;
     check_whitespace(name.as_str())?;
     let settings = stored::StreamSettings::from(settings.unwrap_or_default());
@@ -592,9 +735,15 @@ async fn put_stream(
     let mut created = false;
     let mut attempts = 0;
     while attempts < ID_ATTEMPTS_MAX {
-        let existing = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id));
+        let existing = member
+            .view
+            .read(|state, _| state.stream_by_name(&name).map(|s| s.id));
         let outcome = match existing {
-            Some(_) if expected.as_ref().is_some_and(|expected| expected.uid.is_empty()) => {
+            Some(_)
+                if expected
+                    .as_ref()
+                    .is_some_and(|expected| expected.uid.is_empty()) =>
+            {
                 let message = format!("stream {name} already exists");
                 return Err(Refusal::new(Reason::AlreadyExists, message));
             }
@@ -609,7 +758,10 @@ async fn put_stream(
                 });
                 member.outcome(command).await
             }
-            None if expected.as_ref().is_some_and(|expected| !expected.uid.is_empty()) => {
+            None if expected
+                .as_ref()
+                .is_some_and(|expected| !expected.uid.is_empty()) =>
+            {
                 return Err(stream_not_found(&name));
             }
             None => {
@@ -644,7 +796,10 @@ async fn put_stream(
             return Err(control_refusal(refused));
         }
     }
-    Err(Refusal::new(Reason::Unavailable, "the stream is being modified concurrently; retry"))
+    Err(Refusal::new(
+        Reason::Unavailable,
+        "the stream is being modified concurrently; retry",
+    ))
 }
 
 async fn create_stream(
@@ -654,7 +809,11 @@ async fn create_stream(
     settings: stored::StreamSettings,
     permissions: &stored::StreamPermissions,
 ) -> Result<ControlOutcome, Refusal> {
-    if let Ok(Some(activation)) = member.chunks.keks.activation(&member.view, &member.consensus) {
+    if let Ok(Some(activation)) = member
+        .chunks
+        .keks
+        .activation(&member.view, &member.consensus)
+    {
         member.command(Command::UseKek(activation)).await?;
     }
     let keks = member.shipper.active_keks().map_err(|error| {
@@ -662,7 +821,9 @@ async fn create_stream(
         Refusal::new(Reason::Unavailable, text)
     })?;
     let key = pyramid_storage::StreamKey::random(&*member.entropy);
-    let reserved = member.view.read(|state, _| member.stream_ids.reserve(state));
+    let reserved = member
+        .view
+        .read(|state, _| member.stream_ids.reserve(state));
     let command = Command::CreateStream(stored::CreateStream {
         object: Some(declared.clone()),
         name: name.to_string(),
@@ -738,7 +899,9 @@ fn list_page(
         PageStart::Streams(after) => (Some(after.as_ref()), ""),
         PageStart::Subscriptions(after) => (None, *after),
     };
-    let streams = after_stream.into_iter().flat_map(|after| state.streams_by_name("", after));
+    let streams = after_stream
+        .into_iter()
+        .flat_map(|after| state.streams_by_name("", after));
     let subscriptions = state.subscriptions(after_subscription);
     let mut objects: Vec<_> = streams
         .map(|found| configured_stream(stream_info(state, live, found, recovery_point_ms), found))
@@ -783,12 +946,18 @@ fn configured_stream(info: pb::StreamInfo, stream: &Stream) -> pb::ConfiguredObj
         object: Some(stream.object.clone().into()),
         content_sha256: sha256(&declared),
         stream_id: stream.id.get(),
-        stream: Some(pb::StreamInfo { settings: None, ..info }),
+        stream: Some(pb::StreamInfo {
+            settings: None,
+            ..info
+        }),
     }
 }
 
 fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject {
-    let declared = stored::Subscription { object: None, ..found.clone() };
+    let declared = stored::Subscription {
+        object: None,
+        ..found.clone()
+    };
     pb::ConfiguredObject {
         kind: KIND_SUBSCRIPTION.to_owned(),
         name: found.name.clone(),
@@ -813,13 +982,19 @@ mod tests {
     fn identity_lists_are_limited_in_count_and_length() {
         let path = "x".repeat(IDENTITY_BYTES_MAX - "spiffe://td/".len());
         let longest = format!("spiffe://td/{path}");
-        assert_eq!(check_identities("permissions", &vec![longest.clone(); IDENTITIES_MAX]), Ok(()));
+        assert_eq!(
+            check_identities("permissions", &vec![longest.clone(); IDENTITIES_MAX]),
+            Ok(())
+        );
         let refused = |identities: &[String]| {
             check_identities("permissions", identities).map_err(|refusal| refusal.reason())
         };
         let short = "spiffe://td/a".to_owned();
         assert_eq!(refused(&vec![short.clone(); IDENTITIES_MAX]), Ok(()));
-        assert_eq!(refused(&vec![short; IDENTITIES_MAX + 1]), Err(Reason::Invalid));
+        assert_eq!(
+            refused(&vec![short; IDENTITIES_MAX + 1]),
+            Err(Reason::Invalid)
+        );
         assert_eq!(refused(&[longest + "x"]), Err(Reason::Invalid));
     }
 

@@ -113,7 +113,9 @@ struct PermissionCheck {
 
 impl PermissionCheck {
     fn schedule(&mut self) -> Instant {
-        *self.due_at.get_or_insert_with(|| Instant::now() + UNAUTHORIZED_TIMEOUT)
+        *self
+            .due_at
+            .get_or_insert_with(|| Instant::now() + UNAUTHORIZED_TIMEOUT)
     }
 
     /// Waits until a check is due. This method is cancel safe.
@@ -218,7 +220,11 @@ impl Session {
     /// Returns the next response, or `None` once all requests have been read and completed.
     pub(super) async fn next_response(&mut self) -> Option<Result<pb::AppendResponse, Status>> {
         loop {
-            if let Some(result) = self.responses.pop_front_if(|result| result.is_some()).flatten() {
+            if let Some(result) = self
+                .responses
+                .pop_front_if(|result| result.is_some())
+                .flatten()
+            {
                 self.returned_count += 1;
                 // A deposed leader must not refuse an append permanently because of its old State.
                 if is_refused_by_state(&result)
@@ -285,7 +291,10 @@ impl Session {
     fn close_if_unauthorized(&mut self) {
         let is_unused = self.streams.is_empty() && self.broken_streams.is_empty();
         let is_authorized = self.member.view.read(|state, _| {
-            let mut streams = self.streams.values().filter_map(|it| state.stream(it.stream_id));
+            let mut streams = self
+                .streams
+                .values()
+                .filter_map(|it| state.stream(it.stream_id));
             streams.any(|stream| {
                 self.caller.access(Permission::Append, stream, state) == AccessDecision::Allowed
             })
@@ -312,7 +321,8 @@ impl Session {
             return;
         };
         self.member.metrics.refused(Call::Append, &refusal);
-        self.responses.push_back(Some(refusals::append_response(Err(refusal))));
+        self.responses
+            .push_back(Some(refusals::append_response(Err(refusal))));
         let text = "the session was closed because an append could not be read; send later \
                     appends in a new session";
         self.close(Refusal::new(Reason::SessionBroken, text));
@@ -320,21 +330,34 @@ impl Session {
 
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
     fn complete(&mut self, result: AppendResult) {
-        let Some(queued) = self.queued.pop_front() else { return };
-        let QueuedAppend { number, arrived_at, stream, stream_id, has_producer, bytes, .. } =
-            queued;
+        let Some(queued) = self.queued.pop_front() else {
+            return;
+        };
+        let QueuedAppend {
+            number,
+            arrived_at,
+            stream,
+            stream_id,
+            has_producer,
+            bytes,
+            ..
+        } = queued;
         if let Some(state) = self.streams.get_mut(&stream) {
             state.complete(&result);
         }
         let cursor = queued.cursor.as_ref();
         let (epoch, conflict) = self.member.view.read(|state, _| {
             let conflicting = cursor.filter(|_| cursors::is_conflict(&result));
-            (state.epoch(), conflicting.and_then(|it| it.explain(state, stream_id)))
+            (
+                state.epoch(),
+                conflicting.and_then(|it| it.explain(state, stream_id)),
+            )
         });
         let result = match result {
-            Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => {
-                Err(self.member.view.read(|state, _| deleted_refusal(state, &self.caller, &stream)))
-            }
+            Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => Err(self
+                .member
+                .view
+                .read(|state, _| deleted_refusal(state, &self.caller, &stream))),
             Ok(outcome) => {
                 conflict.map_or_else(|| refusals::append_result(outcome, stream_id, epoch), Err)
             }
@@ -342,14 +365,21 @@ impl Session {
         };
         if !cursor.is_some_and(AppendCursor::is_check) {
             let record_bytes = bytes - cursor.map_or(0, |it| it.len_bytes);
-            self.member.metrics.record_append(&result, record_bytes, arrived_at.elapsed());
+            self.member
+                .metrics
+                .record_append(&result, record_bytes, arrived_at.elapsed());
         } else if let Err(refusal) = &result {
             self.member.metrics.refused(Call::Append, refusal);
         }
         self.set_response(number, bytes, result);
-        while let Some(mut held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
+        while let Some(mut held) = self
+            .streams
+            .get_mut(&stream)
+            .and_then(StreamState::next_held)
+        {
             self.held_bytes -= held.request.payload_len();
-            self.submit(&mut held).unwrap_or_else(|refusal| self.refuse(&held, refusal));
+            self.submit(&mut held)
+                .unwrap_or_else(|refusal| self.refuse(&held, refusal));
         }
     }
 
@@ -378,14 +408,24 @@ impl Session {
             self.config_version = *self.configuration.borrow_and_update();
         }
         let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
-        let IncomingAppend { number, arrived_at, ref mut request, ref mut memory } = *incoming;
+        let IncomingAppend {
+            number,
+            arrived_at,
+            ref mut request,
+            ref mut memory,
+        } = *incoming;
         let (stream, bytes) = (request.stream.as_str(), request.payload_len());
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
             Some(state) if state.must_wait(number, request) => {
                 memory.get_or_insert_with(|| self.account.track(Pool::Calls, bytes));
                 let (request, memory) = (mem::take(request), memory.take());
-                state.held.push_back(IncomingAppend { number, arrived_at, request, memory });
+                state.held.push_back(IncomingAppend {
+                    number,
+                    arrived_at,
+                    request,
+                    memory,
+                });
                 self.held_bytes += bytes;
                 return Ok(());
             }
@@ -401,14 +441,22 @@ impl Session {
             }
         };
         state.check(member, caller, version, request)?;
-        let StreamState { stream_id, revision: stream_revision, .. } = *state;
+        let StreamState {
+            stream_id,
+            revision: stream_revision,
+            ..
+        } = *state;
         let cursor = AppendCursor::parse(request, caller, &self.account)?;
         let expectation = parse_expectation(request, stream_id)?;
         let producer = request.producer.map(parse_producer).transpose()?;
-        member.view.read(|view, _| check_writable(view, caller, request, stream_id))?;
+        member
+            .view
+            .read(|view, _| check_writable(view, caller, request, stream_id))?;
         // A tiny frame can take milliseconds to decompress, so its tenant is charged first.
         let is_compressed = Frame::parse(request.compressed_records.clone()).is_ok();
-        let admitted = is_compressed.then(|| admit(member, &self.tenant, bytes)).transpose()?;
+        let admitted = is_compressed
+            .then(|| admit(member, &self.tenant, bytes))
+            .transpose()?;
         let records = validate_records(request)?;
         let condition = parse_condition(member, caller, stream_id, request, records.as_ref())?;
         let record_count = records.as_ref().map_or(0, Records::count);
@@ -417,8 +465,14 @@ impl Session {
             (PendingResult::Check(check), None)
         } else {
             let cursor = cursor.as_ref().map(|it| Arc::clone(&it.update));
-            let append =
-                Append { stream_id, stream_revision, expectation, producer, records, cursor };
+            let append = Append {
+                stream_id,
+                stream_revision,
+                expectation,
+                producer,
+                records,
+                cursor,
+            };
             let permit = reserve(member, &self.tenant, &append, admitted)?;
             let memory = if permit.exceeds_share && is_compressed {
                 // The reservation of the request covers only its frame.
@@ -428,7 +482,9 @@ impl Session {
                 memory.take().filter(|_| permit.exceeds_share)
             };
             let (reply, result) = AppendReply::new(state.shared.clone(), permit);
-            member.appender.append(append, reply.with_condition(condition));
+            member
+                .appender
+                .append(append, reply.with_condition(condition));
             (PendingResult::Appender(result), memory)
         };
         state.record_queued(is_conditional(request), request.producer, record_count);
@@ -451,8 +507,13 @@ impl Session {
     fn refuse(&mut self, incoming: &IncomingAppend, refusal: Refusal) {
         self.member.metrics.refused(Call::Append, &refusal);
         self.permission_check.schedule();
-        self.broken_streams.insert(self.hasher.hash_one(incoming.request.stream.as_str()));
-        self.set_response(incoming.number, incoming.request.payload_len(), Err(refusal));
+        self.broken_streams
+            .insert(self.hasher.hash_one(incoming.request.stream.as_str()));
+        self.set_response(
+            incoming.number,
+            incoming.request.payload_len(),
+            Err(refusal),
+        );
         if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
             let text = format!(
                 "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} streams \
@@ -476,8 +537,9 @@ impl StreamState {
             return Err(member.refusal(AppenderFailure::NotLeader));
         }
         let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
-            let stream =
-                state.stream_by_name(&stream).ok_or_else(|| caller.stream_not_found(name))?;
+            let stream = state
+                .stream_by_name(&stream)
+                .ok_or_else(|| caller.stream_not_found(name))?;
             caller.check(Permission::Append, stream, state)?;
             Ok((stream.id, stream.revision))
         })?;
@@ -516,8 +578,14 @@ impl StreamState {
         if self.shared.is_broken() {
             return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
-        if request.stream_id.is_some_and(|id| id != self.stream_id.get()) {
-            return Err(refusals::stream_recreated(&request.stream, self.stream_id.get()));
+        if request
+            .stream_id
+            .is_some_and(|id| id != self.stream_id.get())
+        {
+            return Err(refusals::stream_recreated(
+                &request.stream,
+                self.stream_id.get(),
+            ));
         }
         Ok(())
     }
@@ -526,7 +594,9 @@ impl StreamState {
     /// later ones, and a change of producer waits for all earlier appends. Everything else is
     /// pipelined.
     fn must_wait(&self, number: usize, request: &pb::AppendRequest) -> bool {
-        self.held.front().is_some_and(|oldest| oldest.number < number)
+        self.held
+            .front()
+            .is_some_and(|oldest| oldest.number < number)
             || (self.in_flight > 0 && (self.is_uncertain || self.producer != producer_of(request)))
     }
 
@@ -612,8 +682,9 @@ fn validate_records(request: &pb::AppendRequest) -> Result<Option<Records>, Refu
     if request.cursor.is_some() && !request.has_records() && records_crc32c.unwrap_or(0) == 0 {
         return Ok(None);
     }
-    let records =
-        request.check_records().map_err(|error| refusals::bad_request(error.to_string()))?;
+    let records = request
+        .check_records()
+        .map_err(|error| refusals::bad_request(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
         return Err(refusals::bad_request(
             "the records do not match records_crc32c and were damaged in transit; send them again",
@@ -626,7 +697,9 @@ fn parse_expectation(
     request: &pb::AppendRequest,
     stream_id: StreamId,
 ) -> Result<Option<Expectation>, Refusal> {
-    let Some(expected) = request.expected_next else { return Ok(None) };
+    let Some(expected) = request.expected_next else {
+        return Ok(None);
+    };
     let expected = Position::try_from(expected)
         .map_err(|error| refusals::bad_request(format!("expected_next has an {error}")))?;
     if expected.stream_id != stream_id {
@@ -638,7 +711,11 @@ fn parse_expectation(
 }
 
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
-    let pb::Producer { id, epoch, sequence } = producer;
+    let pb::Producer {
+        id,
+        epoch,
+        sequence,
+    } = producer;
     Producer::new(id, epoch, sequence)
         .ok_or_else(|| refusals::bad_request("the producer id must be between 1 and 2^53 - 1"))
 }
@@ -649,7 +726,9 @@ fn is_conditional(request: &pb::AppendRequest) -> bool {
 }
 
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
-    request.producer.map(|producer| (producer.id, producer.epoch))
+    request
+        .producer
+        .map(|producer| (producer.id, producer.epoch))
 }
 
 /// Refuses an append that the applied State already rules out.
@@ -681,7 +760,11 @@ fn check_open(
     producer_id: Option<u64>,
 ) -> Result<(), Refusal> {
     let Some(producer_id) = producer_id else {
-        return if stream.closed { Err(refusals::stream_closed()) } else { Ok(()) };
+        return if stream.closed {
+            Err(refusals::stream_closed())
+        } else {
+            Ok(())
+        };
     };
     match stream.producers.by_id(producer_id) {
         Some(producer) if !caller.owns(&producer.identity) => {
@@ -701,8 +784,13 @@ fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
     let Some(pb::append_response::Result::Refused(refusal)) = &response.result else {
         return false;
     };
-    matches!(refusal.reason(), NotFound | Denied | Closed | StreamRecreated | UnknownProducer)
-        || matches!(refusal.reason(), KeyChanged | AheadOfStream | EpochChanged | EpochAhead)
+    matches!(
+        refusal.reason(),
+        NotFound | Denied | Closed | StreamRecreated | UnknownProducer
+    ) || matches!(
+        refusal.reason(),
+        KeyChanged | AheadOfStream | EpochChanged | EpochAhead
+    )
 }
 
 /// Waits for the result of the oldest queued append. Never completes if the queue is empty.
@@ -728,7 +816,13 @@ mod tests {
     #[test]
     fn only_consecutive_unconditional_appends_are_pipelined() {
         let mut state = StreamState::new(StreamId::new(1).unwrap(), 1, 0);
-        let of = |epoch, sequence| Some(pb::Producer { id: 7, epoch, sequence });
+        let of = |epoch, sequence| {
+            Some(pb::Producer {
+                id: 7,
+                epoch,
+                sequence,
+            })
+        };
         for (is_conditional, producer, is_uncertain) in [
             (false, None, false),
             (true, None, true),
@@ -743,12 +837,18 @@ mod tests {
             (false, None, false),
         ] {
             state.record_queued(is_conditional, producer, 2);
-            assert_eq!(state.is_uncertain, is_uncertain, "{is_conditional} {producer:?}");
+            assert_eq!(
+                state.is_uncertain, is_uncertain,
+                "{is_conditional} {producer:?}"
+            );
         }
         state.record_queued(false, of(1, 0), 2);
         state.complete(&Ok(AppendOutcome::Duplicate(None)));
         state.record_queued(false, of(1, 2), 2);
-        assert!(state.is_uncertain, "the append after a duplicate must be uncertain");
+        assert!(
+            state.is_uncertain,
+            "the append after a duplicate must be uncertain"
+        );
         assert_eq!(state.in_flight, 12);
     }
 }

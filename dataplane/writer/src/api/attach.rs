@@ -87,27 +87,35 @@ pub(super) fn responses(
         resend_at: None,
         is_closed: false,
     };
-    stream::unfold((call, interrupted), |(mut call, mut interrupted)| async move {
-        if call.is_closed {
-            return None;
-        }
-        // A former leader must not renew a lease, so the end of leadership is checked first.
-        let next = tokio::select! {
-            biased;
-            refusal = &mut interrupted => Err(refusal),
-            next = call.next() => next,
-        };
-        let message = match next {
-            Ok(Some(assignment)) => attach_response::Message::Assignment(assignment),
-            Ok(None) => return None,
-            Err(refusal) => {
-                call.is_closed = true;
-                call.member.metrics.refused(Call::Attach, &refusal);
-                attach_response::Message::Refused(refusal)
+    stream::unfold(
+        (call, interrupted),
+        |(mut call, mut interrupted)| async move {
+            if call.is_closed {
+                return None;
             }
-        };
-        Some((Ok(pb::AttachResponse { message: Some(message) }), (call, interrupted)))
-    })
+            // A former leader must not renew a lease, so the end of leadership is checked first.
+            let next = tokio::select! {
+                biased;
+                refusal = &mut interrupted => Err(refusal),
+                next = call.next() => next,
+            };
+            let message = match next {
+                Ok(Some(assignment)) => attach_response::Message::Assignment(assignment),
+                Ok(None) => return None,
+                Err(refusal) => {
+                    call.is_closed = true;
+                    call.member.metrics.refused(Call::Attach, &refusal);
+                    attach_response::Message::Refused(refusal)
+                }
+            };
+            Some((
+                Ok(pb::AttachResponse {
+                    message: Some(message),
+                }),
+                (call, interrupted),
+            ))
+        },
+    )
 }
 
 impl AttachCall {
@@ -131,7 +139,9 @@ impl AttachCall {
                     .as_ref()
                     .is_none_or(|last_sent| !is_same_assignment(last_sent, &assignment));
                 if is_due || has_changed {
-                    registration.attached.retain_reports(|report| is_assigned(&assignment, report));
+                    registration
+                        .attached
+                        .retain_reports(|report| is_assigned(&assignment, report));
                     self.resend_at = is_exclusive.then(|| Instant::now() + RESEND_INTERVAL);
                     self.last_sent = Some(assignment.clone());
                     self.update_memory()?;
@@ -140,7 +150,10 @@ impl AttachCall {
                 wake_at = [recheck_at, self.resend_at].into_iter().flatten().min();
             }
             let is_attached = self.attached.is_some();
-            let leases = self.attached.as_mut().map(|registration| &mut registration.leases);
+            let leases = self
+                .attached
+                .as_mut()
+                .map(|registration| &mut registration.leases);
             let last_sent = self.last_sent.as_ref();
             let (configuration, config_version) =
                 (&mut self.configuration, &mut self.config_version);
@@ -183,8 +196,10 @@ impl AttachCall {
         let last_sent = self.last_sent.as_ref();
         let assignment =
             last_sent.map_or(0, |it| it.encoded_len() + it.streams.len() * LEASE_BYTES);
-        let reports =
-            self.attached.as_ref().map_or(0, |registration| registration.attached.reports_bytes());
+        let reports = self
+            .attached
+            .as_ref()
+            .map_or(0, |registration| registration.attached.reports_bytes());
         Ok(self.memory.grow(assignment + reports)?)
     }
 
@@ -207,19 +222,25 @@ impl AttachCall {
                 let attached = self.member.attachments.attach(hello, self.caller.clone());
                 let attached = attached.map_err(refusals::attachments_full)?;
                 let leases = attached.changes();
-                self.attached = Some(PusherRegistration { subscription, attached, leases });
+                self.attached = Some(PusherRegistration {
+                    subscription,
+                    attached,
+                    leases,
+                });
                 Ok(())
             }
             (Some(attach_request::Message::Report(mut report)), Some(registration)) => {
                 // The report may predate the newest assignment.
                 let last_sent = self.last_sent.as_ref();
-                report.streams.retain(|one| last_sent.is_some_and(|it| is_assigned(it, one)));
+                report
+                    .streams
+                    .retain(|one| last_sent.is_some_and(|it| is_assigned(it, one)));
                 registration.attached.report(report);
                 self.update_memory()
             }
-            (Some(attach_request::Message::Hello(_)), Some(_)) => {
-                Err(refusals::bad_request("the hello message may be sent only once"))
-            }
+            (Some(attach_request::Message::Hello(_)), Some(_)) => Err(refusals::bad_request(
+                "the hello message may be sent only once",
+            )),
             // A newer pusher may send messages that this version does not know.
             (None, Some(_)) => Ok(()),
             (Some(attach_request::Message::Report(_)) | None, None) => {
@@ -264,7 +285,10 @@ fn affects_assignment(
     let is_used = |name: &StreamName| {
         assignment.is_none_or(|assignment| {
             has_stream(assignment, name.as_str())
-                || assignment.parking.as_ref().is_some_and(|it| it.stream == name.as_str())
+                || assignment
+                    .parking
+                    .as_ref()
+                    .is_some_and(|it| it.stream == name.as_str())
         })
     };
     changed.iter().any(|(_, name)| is_used(name))
@@ -276,7 +300,9 @@ fn find_subscription<'a>(
     caller: &Caller,
     subscription: &str,
 ) -> Result<&'a Arc<stored::Subscription>, Refusal> {
-    let found = state.subscription(subscription).filter(|one| caller.can_attach(one));
+    let found = state
+        .subscription(subscription)
+        .filter(|one| caller.can_attach(one));
     found.ok_or_else(|| {
         let refusal = caller.subscription_not_found(subscription);
         refusal.with_retry_after_ms(UNKNOWN_RETRY_AFTER_MS)
@@ -300,7 +326,10 @@ fn assignment(
         stored::DeliveryMode::Exclusive => registration.attached.leases(&found),
         stored::DeliveryMode::Unspecified | stored::DeliveryMode::Broadcast => {
             registration.attached.clear_leases();
-            LeaseStatus { leased: vec![None; streams.len()], recheck_at: None }
+            LeaseStatus {
+                leased: vec![None; streams.len()],
+                recheck_at: None,
+            }
         }
     };
     let now = Instant::now();
@@ -340,7 +369,11 @@ fn assigned_streams(
         Some(target) => parking::refusals(state, caller, &target.stream, &sources),
         None => vec![None; sources.len()],
     };
-    let streams = subscription.streams.iter().zip(sources).zip(parking_refusals);
+    let streams = subscription
+        .streams
+        .iter()
+        .zip(sources)
+        .zip(parking_refusals);
     let mut assigned = Vec::new();
     for ((name, stream), parking_refusal) in streams {
         // The first shard takes them.
@@ -371,12 +404,18 @@ fn assigned_streams(
 fn is_assigned(assignment: &pb::Assignment, report: &pb::StreamReport) -> bool {
     let order = |shard: Option<pb::Shard>| shard.map(|it| (it.count, it.index));
     let wanted = (&report.stream, order(report.shard));
-    assignment.streams.binary_search_by(|one| (&one.stream, order(one.shard)).cmp(&wanted)).is_ok()
+    assignment
+        .streams
+        .binary_search_by(|one| (&one.stream, order(one.shard)).cmp(&wanted))
+        .is_ok()
 }
 
 /// Returns whether the stream is assigned. Assignments are sorted by stream name.
 fn has_stream(assignment: &pb::Assignment, stream: &str) -> bool {
-    assignment.streams.binary_search_by(|one| one.stream.as_str().cmp(stream)).is_ok()
+    assignment
+        .streams
+        .binary_search_by(|one| one.stream.as_str().cmp(stream))
+        .is_ok()
 }
 
 fn is_broadcast(assignment: &pb::Assignment) -> bool {
@@ -390,7 +429,11 @@ fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
             (stream.lease_ms, stream.failovers) = (stream.lease_ms.min(1), None);
-            (stream.parked_up_to, stream.parked_in_a_row, stream.retry_hash) = (None, 0, 0);
+            (
+                stream.parked_up_to,
+                stream.parked_in_a_row,
+                stream.retry_hash,
+            ) = (None, 0, 0);
             stream.parked_records = 0;
         }
         assignment
@@ -421,14 +464,25 @@ mod tests {
 
     #[test]
     fn stream_change_affects_only_assigned_pushers() {
-        let stream =
-            |name: &str| pb::AssignedStream { stream: name.to_owned(), ..Default::default() };
+        let stream = |name: &str| pb::AssignedStream {
+            stream: name.to_owned(),
+            ..Default::default()
+        };
         let streams = vec![stream("a"), stream("c")];
-        let parking = Some(pb::Parking { stream: "p".into(), max_in_a_row: 1 });
-        let assignment = pb::Assignment { streams, parking, ..Default::default() };
+        let parking = Some(pb::Parking {
+            stream: "p".into(),
+            max_in_a_row: 1,
+        });
+        let assignment = pb::Assignment {
+            streams,
+            parking,
+            ..Default::default()
+        };
         let concerns = |names: &[&str]| {
             let id = StreamId::new(1).unwrap();
-            let changed = names.iter().map(|name| (id, name.parse::<StreamName>().unwrap()));
+            let changed = names
+                .iter()
+                .map(|name| (id, name.parse::<StreamName>().unwrap()));
             let changed: Vec<_> = changed.collect();
             affects_assignment(&changed, Some(&assignment))
         };

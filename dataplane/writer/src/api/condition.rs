@@ -21,7 +21,9 @@ pub(super) fn parse_condition(
     request: &pb::AppendRequest,
     records: Option<&Records>,
 ) -> Result<Option<Condition>, Refusal> {
-    let Some(since) = request.unchanged_since else { return Ok(None) };
+    let Some(since) = request.unchanged_since else {
+        return Ok(None);
+    };
     let has_other =
         request.expected_next.is_some() || request.producer.is_some() || request.cursor.is_some();
     if has_other {
@@ -68,7 +70,10 @@ fn in_current_epoch(since: Position, stream: &Stream, epoch: u32) -> Result<Posi
     if since.epoch > epoch {
         return Err(refusals::epoch_ahead(epoch, since.epoch));
     }
-    if let Some(safe) = stream.safe_since(since.epoch).filter(|safe| since.offset > *safe) {
+    if let Some(safe) = stream
+        .safe_since(since.epoch)
+        .filter(|safe| since.offset > *safe)
+    {
         return Err(refusals::refusal(AppendRefusal::EpochChanged { safe }));
     }
     if since.offset > stream.next {

@@ -46,7 +46,9 @@ impl AppendCursor {
         caller: &Caller,
         account: &MemoryAccount,
     ) -> Result<Option<Self>, Refusal> {
-        let Some(update) = &request.cursor else { return Ok(None) };
+        let Some(update) = &request.cursor else {
+            return Ok(None);
+        };
         if request.expected_next.is_some()
             || request.producer.is_some()
             || request.unchanged_since.is_some()
@@ -60,7 +62,11 @@ impl AppendCursor {
         let len_bytes = request.payload_len() - request.records_len();
         let memory = account.reserve(Pool::Calls, len_bytes + APPEND_OVERHEAD_BYTES)?;
         let update = Arc::new(cursor_move(caller.identity(), update.clone()));
-        Ok(Some(Self { update, len_bytes, _memory: memory }))
+        Ok(Some(Self {
+            update,
+            len_bytes,
+            _memory: memory,
+        }))
     }
 
     pub(super) fn is_check(&self) -> bool {
@@ -84,7 +90,9 @@ impl AppendCursor {
             } else if member.confirm(&leadership).await.is_err() {
                 Err(AppenderFailure::NotLeader)
             } else {
-                let checked = member.view.read(|state, _| compare(state, stream_id, &update));
+                let checked = member
+                    .view
+                    .read(|state, _| compare(state, stream_id, &update));
                 Ok(checked.map_or_else(AppendOutcome::Refused, AppendOutcome::Appended))
             };
             if !matches!(result, Ok(AppendOutcome::Appended(_))) {
@@ -100,7 +108,12 @@ impl AppendCursor {
         let (stream, update) = (state.stream(stream_id)?, &*self.update);
         if let Some((name, cursor)) = stream.cursors.foreign(update, state.epoch()) {
             let (stream, identity) = (stream.name.as_str(), &update.identity);
-            return Some(refusals::cursor_denied(stream, name, &cursor.owner, identity));
+            return Some(refusals::cursor_denied(
+                stream,
+                name,
+                &cursor.owner,
+                identity,
+            ));
         }
         let value = stream.cursors.value(&update.name);
         if value != update.base {
@@ -138,7 +151,9 @@ pub(super) fn is_conflict(result: &AppendResult) -> bool {
     use CursorRefusal::{Lost, OtherOwner, WrongValue};
     matches!(
         result,
-        Ok(AppendOutcome::Refused(AppendRefusal::Cursor(OtherOwner | WrongValue | Lost)))
+        Ok(AppendOutcome::Refused(AppendRefusal::Cursor(
+            OtherOwner | WrongValue | Lost
+        )))
     )
 }
 
@@ -148,12 +163,23 @@ fn compare(
     stream_id: StreamId,
     update: &CursorMove,
 ) -> Result<AppendPosition, AppendRefusal> {
-    let (stream, epoch) = (state.stream(stream_id).ok_or(AppendRefusal::NoStream)?, state.epoch());
+    let (stream, epoch) = (
+        state.stream(stream_id).ok_or(AppendRefusal::NoStream)?,
+        state.epoch(),
+    );
     if state.drained_index().is_some() {
         return Err(AppendRefusal::Drained);
     }
-    stream.cursors.check(update, epoch).map_err(AppendRefusal::Cursor)?;
-    Ok(AppendPosition { first: stream.next, next: stream.next, epoch, time_ms: state.time_ms() })
+    stream
+        .cursors
+        .check(update, epoch)
+        .map_err(AppendRefusal::Cursor)?;
+    Ok(AppendPosition {
+        first: stream.next,
+        next: stream.next,
+        epoch,
+        time_ms: state.time_ms(),
+    })
 }
 
 /// Returns a page of a stream's cursors to a caller that has any permission on it.
@@ -165,18 +191,25 @@ pub(super) async fn list(
     let name = parse_name(&request.stream)?;
     member.ensure_readable().await?;
     let stored = member.view.read(|state, _| {
-        let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
+        let stream = state
+            .stream_by_name(&name)
+            .filter(|stream| caller.can_see(stream, state));
         stream.map(|stream| Arc::clone(&stream.cursors))
     });
     let stored = stored.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
-    let mut remaining = stored.after(&request.after).map(|(name, cursor)| pb::Cursor {
-        name: name.to_owned(),
-        value: cursor.value.clone(),
-        owner: cursor.owner.clone(),
-        time_ms: cursor.time_ms,
-    });
+    let mut remaining = stored
+        .after(&request.after)
+        .map(|(name, cursor)| pb::Cursor {
+            name: name.to_owned(),
+            value: cursor.value.clone(),
+            owner: cursor.owner.clone(),
+            time_ms: cursor.time_ms,
+        });
     let cursors = remaining.by_ref().take(CURSORS_PER_PAGE_MAX).collect();
-    Ok(pb::ListCursorsResponse { cursors, more: remaining.next().is_some() })
+    Ok(pb::ListCursorsResponse {
+        cursors,
+        more: remaining.next().is_some(),
+    })
 }
 
 /// Sets or removes cursors for a manager of the stream.
@@ -187,11 +220,18 @@ pub(super) async fn change(
 ) -> Result<pb::ChangeCursorsResponse, Refusal> {
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
-    let stream_id = resolve(member, caller, Permission::Manage, &name, None)?.id.get();
+    let stream_id = resolve(member, caller, Permission::Manage, &name, None)?
+        .id
+        .get();
     let change = parse_change(caller, request.change)?;
     charge_command(member, caller)?;
-    let command = stored::ChangeCursors { stream_id, change: Some(change.clone()) };
-    let outcome = member.command_of(&caller.tenant(), Command::ChangeCursors(command)).await?;
+    let command = stored::ChangeCursors {
+        stream_id,
+        change: Some(change.clone()),
+    };
+    let outcome = member
+        .command_of(&caller.tenant(), Command::ChangeCursors(command))
+        .await?;
     let ControlOutcome::CursorsChanged { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
@@ -212,9 +252,9 @@ fn parse_change(caller: &Caller, change: Option<RequestedChange>) -> Result<Chan
             Ok(Change::Remove(name))
         }
         Some(RequestedChange::AllowNew(true)) => Ok(Change::AllowNew(stored::AllowNewCursors {})),
-        Some(RequestedChange::AllowNew(false)) | None => {
-            Err(refusals::bad_request("set one of `set`, `remove` and `allow_new`"))
-        }
+        Some(RequestedChange::AllowNew(false)) | None => Err(refusals::bad_request(
+            "set one of `set`, `remove` and `allow_new`",
+        )),
     }
 }
 
@@ -230,8 +270,9 @@ fn check_owner(caller: &Caller, owner: &str) -> Result<(), Refusal> {
              identity that moves the cursor becomes the owner"
         )));
     }
-    let owner: SpiffeId =
-        owner.parse().map_err(|error| refusals::bad_request(format!("owner: {error}")))?;
+    let owner: SpiffeId = owner
+        .parse()
+        .map_err(|error| refusals::bad_request(format!("owner: {error}")))?;
     if *caller == Caller::Local || Tenant::of_identity(Some(&owner)) == caller.tenant() {
         return Ok(());
     }

@@ -91,7 +91,11 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
         let is_session = SESSION_METHODS.contains(&parts.uri.path());
-        let pool = if READ_METHODS.contains(&parts.uri.path()) { Pool::Reads } else { Pool::Calls };
+        let pool = if READ_METHODS.contains(&parts.uri.path()) {
+            Pool::Reads
+        } else {
+            Pool::Calls
+        };
         // The service refuses calls without a peer.
         let peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
         let account = self.memory.account(&peer);
@@ -127,7 +131,12 @@ where
                 }
                 None => body,
             };
-            let responses = ResponseBody { body, remainder: Bytes::new(), account, _open: open };
+            let responses = ResponseBody {
+                body,
+                remainder: Bytes::new(),
+                account,
+                _open: open,
+            };
             Ok(Response::from_parts(parts, Body::new(responses)))
         })
     }
@@ -208,8 +217,10 @@ impl http_body::Body for ResponseBody {
             match frame.into_data() {
                 Ok(data) => {
                     let reservation = self.account.track_response(data.len());
-                    self.remainder =
-                        Bytes::from_owner(UnsentBytes { data, _reservation: reservation });
+                    self.remainder = Bytes::from_owner(UnsentBytes {
+                        data,
+                        _reservation: reservation,
+                    });
                 }
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
@@ -318,8 +329,15 @@ impl RequestReader {
     /// Copies received bytes into the message, and returns the message once it is complete.
     fn assemble(&mut self) -> Result<Option<RawRequest>, Refusal> {
         if self.memory.is_none() && !self.data.is_empty() {
-            let unread = if self.is_session { RECEIVE_WINDOW_BYTES } else { 0 };
-            self.memory = Some(self.account.reserve(Pool::Calls, SMALL_REQUEST_BYTES + unread)?);
+            let unread = if self.is_session {
+                RECEIVE_WINDOW_BYTES
+            } else {
+                0
+            };
+            self.memory = Some(
+                self.account
+                    .reserve(Pool::Calls, SMALL_REQUEST_BYTES + unread)?,
+            );
         }
         while !self.data.is_empty() {
             let missing = self.message_len - self.message.len();
@@ -339,14 +357,21 @@ impl RequestReader {
             }
             self.message_len = PREFIX_LEN;
             let bytes = take(&mut self.message).into();
-            return Ok(Some(RawRequest { bytes, memory: self.message_memory.take() }));
+            return Ok(Some(RawRequest {
+                bytes,
+                memory: self.message_memory.take(),
+            }));
         }
         Ok(None)
     }
 
     /// Validates the prefix of a message.
     fn check(&self, flag: u8, len: usize) -> Result<(), Refusal> {
-        let len_max = if self.is_session { MESSAGE_BYTES_MAX } else { REQUEST_BYTES_MAX };
+        let len_max = if self.is_session {
+            MESSAGE_BYTES_MAX
+        } else {
+            REQUEST_BYTES_MAX
+        };
         let text = if flag != 0 {
             "requests must not be compressed".to_owned()
         } else if len > len_max && self.is_session {
@@ -453,12 +478,17 @@ impl MessageStream<RawRequest> {
         &mut self,
         validate: fn(&[u8]) -> Result<(), Refusal>,
     ) -> Result<Option<(T, Option<MemoryReservation>)>, Status> {
-        let Some(received) = self.next().await else { return Ok(None) };
+        let Some(received) = self.next().await else {
+            return Ok(None);
+        };
         let RawRequest { mut bytes, memory } = received?;
         bytes.advance(PREFIX_LEN);
         validate(&bytes)?;
         let message = T::decode(bytes).map_err(|error| {
-            Refusal::new(Reason::Invalid, format!("the request cannot be decoded: {error}"))
+            Refusal::new(
+                Reason::Invalid,
+                format!("the request cannot be decoded: {error}"),
+            )
         })?;
         Ok(Some((message, memory)))
     }
@@ -474,7 +504,9 @@ pub(crate) fn respond<T: Message + 'static>(
         message.map(|message| with_prefix(&message))
     });
     let mut response = tonic::Response::new(stream::empty());
-    response.extensions_mut().insert(EncodedResponses::new(responses));
+    response
+        .extensions_mut()
+        .insert(EncodedResponses::new(responses));
     response
 }
 
@@ -503,7 +535,9 @@ fn with_prefix(message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(PREFIX_LEN + len);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
-    message.encode(&mut bytes).expect("encoding into a vector cannot fail");
+    message
+        .encode(&mut bytes)
+        .expect("encoding into a vector cannot fail");
     bytes
 }
 
@@ -522,7 +556,11 @@ mod tests {
 
     /// Returns a client memory with 1 MiB each for calls and responses.
     fn memory() -> Arc<ClientMemory> {
-        let shares = MemoryShares { calls: 1 << 20, responses: 1 << 20, ..MemoryShares::of(0) };
+        let shares = MemoryShares {
+            calls: 1 << 20,
+            responses: 1 << 20,
+            ..MemoryShares::of(0)
+        };
         ClientMemory::new(&shares, 1, Arc::default())
     }
 
@@ -541,7 +579,9 @@ mod tests {
             .chunks(len)
             .map(|part| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(part))))
             .collect();
-        let body = Body::new(StreamBody::new(stream::iter(frames).chain(stream::pending())));
+        let body = Body::new(StreamBody::new(
+            stream::iter(frames).chain(stream::pending()),
+        ));
         RequestReader::new(body, is_session, memory.account(&Peer::default()))
     }
 
@@ -576,9 +616,16 @@ mod tests {
         let mut requests = reader_with_input(&memory, true, &framed_message(500_000), 16_000);
         let request = requests.next().await.unwrap().ok().unwrap();
         let session = SMALL_REQUEST_BYTES + RECEIVE_WINDOW_BYTES;
-        assert_eq!(used_bytes(&memory), [session + PREFIX_LEN + 500_000 - SMALL_REQUEST_BYTES, 0]);
+        assert_eq!(
+            used_bytes(&memory),
+            [session + PREFIX_LEN + 500_000 - SMALL_REQUEST_BYTES, 0]
+        );
         drop(request);
-        assert_eq!(used_bytes(&memory), [session, 0], "the request must be released");
+        assert_eq!(
+            used_bytes(&memory),
+            [session, 0],
+            "the request must be released"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -587,7 +634,10 @@ mod tests {
         for is_session in [false, true] {
             let started_at = Instant::now();
             let refusal = refusal(&memory, is_session, &framed_message(300)[..100]).await;
-            assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
+            assert_eq!(
+                (refusal.reason(), refusal.retry),
+                (Reason::ResourceExhausted, true)
+            );
             assert_eq!(started_at.elapsed().as_secs(), REQUEST_TIMEOUT.as_secs());
             assert_eq!(used_bytes(&memory), [0, 0], "the memory must be released");
         }
@@ -598,15 +648,25 @@ mod tests {
         let memory = memory();
         let started_at = Instant::now();
         let long = framed_message(REQUEST_BYTES_MAX + 1);
-        assert_eq!(refusal(&memory, false, &long[..100]).await.reason(), Reason::Invalid);
+        assert_eq!(
+            refusal(&memory, false, &long[..100]).await.reason(),
+            Reason::Invalid
+        );
         let mut compressed = framed_message(1);
         compressed[0] = 1;
-        assert_eq!(refusal(&memory, true, &compressed).await.reason(), Reason::Invalid);
+        assert_eq!(
+            refusal(&memory, true, &compressed).await.reason(),
+            Reason::Invalid
+        );
         // Only received bytes are charged, and these already exceed the limit.
         let large = framed_message(MESSAGE_BYTES_MAX);
         let refused = refusal(&memory, true, &large[..1 << 20]).await;
         assert_eq!(refused.reason(), Reason::ResourceExhausted);
-        assert_eq!(started_at.elapsed(), Duration::ZERO, "all must be refused immediately");
+        assert_eq!(
+            started_at.elapsed(),
+            Duration::ZERO,
+            "all must be refused immediately"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -614,9 +674,17 @@ mod tests {
         let memory = memory();
         let account = memory.account(&Peer::default());
         let responses = stream::iter([vec![7; 10], vec![7; 99_990], vec![7; 5]].map(Ok));
-        let body = Body::new(StreamBody::new(frames(EncodedResponses::new(responses), PART_BYTES)));
+        let body = Body::new(StreamBody::new(frames(
+            EncodedResponses::new(responses),
+            PART_BYTES,
+        )));
         let open = account.reserve(Pool::Calls, CALL_BYTES).unwrap();
-        let responses = ResponseBody { body, remainder: Bytes::new(), account, _open: open };
+        let responses = ResponseBody {
+            body,
+            remainder: Bytes::new(),
+            account,
+            _open: open,
+        };
         let mut parts = BodyStream::new(responses);
         let mut sent = Vec::new();
         while let Ok(part) = parts.next().await.unwrap().unwrap().into_data() {
@@ -624,7 +692,10 @@ mod tests {
         }
         assert_eq!(sent.iter().map(Bytes::len).sum::<usize>(), 100_005);
         assert_eq!(sent.iter().map(Bytes::len).max(), Some(PART_BYTES));
-        assert!(parts.next().await.is_none(), "the trailers must be the last frame");
+        assert!(
+            parts.next().await.is_none(),
+            "the trailers must be the last frame"
+        );
         // The test keeps the parts alive, as the connection would.
         assert_eq!(used_bytes(&memory), [CALL_BYTES, 100_005]);
         drop(sent);

@@ -67,8 +67,14 @@ pub(crate) fn serve(
     let health_service = health_service.max_decoding_message_size(HEALTH_BYTES_MAX);
     // The Admin port needs no limits because it only accepts requests from the operator.
     let clients = &memory.clients;
-    let writer_service = LimitedService { service: writer_service, memory: Arc::clone(clients) };
-    let health_service = LimitedService { service: health_service, memory: Arc::clone(clients) };
+    let writer_service = LimitedService {
+        service: writer_service,
+        memory: Arc::clone(clients),
+    };
+    let health_service = LimitedService {
+        service: health_service,
+        memory: Arc::clone(clients),
+    };
     let reporting = report_health(phase.clone(), health, shutdown.clone());
     let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -80,10 +86,18 @@ pub(crate) fn serve(
     };
     let admin_service = InterceptedService::new(admin_service, authorize);
     let metrics = Arc::clone(&ops.metrics);
-    let (writer, admin) =
-        (ops.count_connections(Port::Writer, writer), ops.count_connections(Port::Admin, admin));
-    let writer_service = CountRefusals { service: writer_service, metrics: Arc::clone(&metrics) };
-    let admin_service = CountRefusals { service: admin_service, metrics };
+    let (writer, admin) = (
+        ops.count_connections(Port::Writer, writer),
+        ops.count_connections(Port::Admin, admin),
+    );
+    let writer_service = CountRefusals {
+        service: writer_service,
+        metrics: Arc::clone(&metrics),
+    };
+    let admin_service = CountRefusals {
+        service: admin_service,
+        metrics,
+    };
     let writer = incoming(Port::Writer, writer, Arc::clone(clients));
     let admin = incoming(Port::Admin, admin, Arc::clone(clients));
     let mut servers = JoinSet::new();
@@ -91,17 +105,25 @@ pub(crate) fn serve(
         reporting.await;
         Ok(())
     });
-    let serve = net::server().add_service(writer_service).add_service(health_service);
+    let serve = net::server()
+        .add_service(writer_service)
+        .add_service(health_service);
     let stop = shutdown.clone().cancelled_owned();
     servers.spawn(async move {
         let served = serve.serve_with_incoming_shutdown(writer, stop).await;
-        served.map_err(|source| Error { port: "the Writer service", source })
+        served.map_err(|source| Error {
+            port: "the Writer service",
+            source,
+        })
     });
     let serve = net::server().add_service(admin_service);
     let stop = shutdown.clone().cancelled_owned();
     servers.spawn(async move {
         let served = serve.serve_with_incoming_shutdown(admin, stop).await;
-        served.map_err(|source| Error { port: "the Admin service", source })
+        served.map_err(|source| Error {
+            port: "the Admin service",
+            source,
+        })
     });
     servers
 }
@@ -115,7 +137,11 @@ fn incoming(
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> {
     net::incoming(accept).map(move |accepted| {
         let accepted = accepted?;
-        let is_administrator = accepted.peer().identity.as_ref().is_none_or(SpiffeId::is_operator);
+        let is_administrator = accepted
+            .peer()
+            .identity
+            .as_ref()
+            .is_none_or(SpiffeId::is_operator);
         if port == Port::Admin && is_administrator {
             return Ok(accepted);
         }
@@ -176,12 +202,16 @@ async fn report_health(
     let mut reported = None;
     loop {
         let member = phase.borrow_and_update().member();
-        let is_new =
-            member.as_ref().is_ok_and(|it| services.insert(health_service_name(it.node_id)));
+        let is_new = member
+            .as_ref()
+            .is_ok_and(|it| services.insert(health_service_name(it.node_id)));
         let is_serving = member.is_ok_and(|it| it.is_read_only || it.check_serving().is_ok());
         if reported.replace(is_serving) != Some(is_serving) || is_new {
-            let status =
-                if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+            let status = if is_serving {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
+            };
             for service in &services {
                 health.set_service_status(service, status).await;
             }

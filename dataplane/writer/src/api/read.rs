@@ -83,20 +83,26 @@ pub(super) fn items(
 ) -> impl Stream<Item = Result<pb::ReadResponse, Status>> {
     let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
     let state = ReadState::Starting(member, caller, account, Box::new(request));
-    stream::unfold((state, shutdown, metrics), |(state, shutdown, metrics)| async move {
-        // Shutdown is reported explicitly, so that it is not mistaken for the end of the stream.
-        let (item, state) = tokio::select! {
-            biased;
-            next = state.next() => next?,
-            () = shutdown.cancelled() => {
-                (Item::Refused(refusals::shutting_down()), ReadState::Finished)
+    stream::unfold(
+        (state, shutdown, metrics),
+        |(state, shutdown, metrics)| async move {
+            // Shutdown is reported explicitly, so that it is not mistaken for the end of the stream.
+            let (item, state) = tokio::select! {
+                biased;
+                next = state.next() => next?,
+                () = shutdown.cancelled() => {
+                    (Item::Refused(refusals::shutting_down()), ReadState::Finished)
+                }
+            };
+            if let Item::Refused(refusal) = &item {
+                metrics.refused(Call::Read, refusal);
             }
-        };
-        if let Item::Refused(refusal) = &item {
-            metrics.refused(Call::Read, refusal);
-        }
-        Some((Ok(pb::ReadResponse { item: Some(item) }), (state, shutdown, metrics)))
-    })
+            Some((
+                Ok(pb::ReadResponse { item: Some(item) }),
+                (state, shutdown, metrics),
+            ))
+        },
+    )
 }
 
 enum ReadState {
@@ -153,7 +159,10 @@ impl IdleChunks {
             tokio::time::sleep(IDLE_CHUNKS_TIMEOUT).await;
             *expiring.lock() = (None, VecDeque::new());
         });
-        Some(Self { chunks, _timer: timer })
+        Some(Self {
+            chunks,
+            _timer: timer,
+        })
     }
 
     fn return_to(self, reader: &mut ReadSession) {
@@ -269,7 +278,10 @@ fn stale_refusal(member: &Member, refusal: Refusal) -> Refusal {
         return not_leader;
     }
     // Another replica may have the key or an intact copy, but the cause must not get lost.
-    Refusal { message: format!("{}; {}", refusal.message, not_leader.message), ..not_leader }
+    Refusal {
+        message: format!("{}; {}", refusal.message, not_leader.message),
+        ..not_leader
+    }
 }
 
 async fn open_session(
@@ -299,7 +311,14 @@ async fn open_session(
         member.chunks.pages.suspect(stream.id, position);
     }
     let start = pb::ReadStart {
-        position: Some(Position { stream_id: stream.id, epoch, offset: position }.into()),
+        position: Some(
+            Position {
+                stream_id: stream.id,
+                epoch,
+                offset: position,
+            }
+            .into(),
+        ),
         first_offset: stream.first.get(),
         next_offset: stream.next.get(),
         stale,
@@ -340,7 +359,10 @@ async fn open_session(
 fn trimmed_refusal(stream: &StreamState, offset: Offset) -> Refusal {
     Refusal::new(
         Reason::Trimmed,
-        format!("offset {offset} is trimmed; the first retained offset is {}", stream.first),
+        format!(
+            "offset {offset} is trimmed; the first retained offset is {}",
+            stream.first
+        ),
     )
     .with_detail(Detail::FirstOffset(stream.first.get()))
 }
@@ -358,9 +380,13 @@ fn known_loss_refusal(stream: &StreamState, offset: Offset) -> Option<Refusal> {
 /// Returns the memory needed to read a chunk, in bytes.
 fn open_bytes(chunk: &ChunkRef) -> usize {
     // Decoded batches take more memory than their encoding.
-    let content = chunk.total_len.saturating_add(chunk.plain_bytes.saturating_mul(2));
+    let content = chunk
+        .total_len
+        .saturating_add(chunk.plain_bytes.saturating_mul(2));
     let content = usize::try_from(content).unwrap_or(usize::MAX);
-    content.saturating_add(OPEN_CHUNK_BYTES_MIN).min(OPEN_CHUNKS_BYTES_MAX)
+    content
+        .saturating_add(OPEN_CHUNK_BYTES_MIN)
+        .min(OPEN_CHUNKS_BYTES_MAX)
 }
 
 fn open(
@@ -371,14 +397,17 @@ fn open(
     start: ChunkStart,
 ) -> Result<OpenChunk, Refusal> {
     let reservation = account.reserve(Pool::Reads, open_bytes(&chunk))?;
-    let reader = member.chunks.read(stream, chunk.clone(), start).map_err(|error| {
-        tracing::error!(
-            stream = %stream.id,
-            error = error_chain(&error),
-            "failed to open a chunk"
-        );
-        member_refusal(member, &error)
-    })?;
+    let reader = member
+        .chunks
+        .read(stream, chunk.clone(), start)
+        .map_err(|error| {
+            tracing::error!(
+                stream = %stream.id,
+                error = error_chain(&error),
+                "failed to open a chunk"
+            );
+            member_refusal(member, &error)
+        })?;
     let index_revision = stream.index_revision;
     Ok(OpenChunk {
         reference: chunk,
@@ -440,7 +469,11 @@ fn access_refusal(node_id: u64, error: &chunks::Error) -> Refusal {
 /// Even a refused request is retried, because credentials are reloaded and another replica may take
 /// over. Clients get only the store's code, because the whole error can name buckets and access keys.
 fn store_refusal(error: &object_store::Error) -> Refusal {
-    let code = if let object_store::Error::Refused { response: Some(response), .. } = error {
+    let code = if let object_store::Error::Refused {
+        response: Some(response),
+        ..
+    } = error
+    {
         format!(" ({})", response.explain())
     } else {
         String::new()
@@ -453,7 +486,13 @@ fn store_refusal(error: &object_store::Error) -> Refusal {
 /// Returns the refusal of `member`, which cannot read a chunk. A replica that reaches another
 /// object store cannot judge the original one.
 fn read_refusal(member: &Member, error: &ReadError) -> Refusal {
-    if member.consensus.report().faults.iter().any(|fault| fault.kind() == FaultKind::OtherStore) {
+    if member
+        .consensus
+        .report()
+        .faults
+        .iter()
+        .any(|fault| fault.kind() == FaultKind::OtherStore)
+    {
         let message = format!(
             "replica {} does not reach the Writer's original object store; retry, and see its log",
             member.node_id
@@ -490,12 +529,18 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
 impl ReadSession {
     /// Returns the next item, unless the replica's role has changed since the read started.
     async fn next_item(&mut self) -> Result<Option<Item>, Refusal> {
-        let Some(ended) = self.leadership.as_ref().map(|leadership| leadership.ended.clone())
+        let Some(ended) = self
+            .leadership
+            .as_ref()
+            .map(|leadership| leadership.ended.clone())
         else {
             if !self.member.may_serve_stale() {
                 return Err(self.member.not_leader());
             }
-            return self.next().await.map_err(|refusal| stale_refusal(&self.member, refusal));
+            return self
+                .next()
+                .await
+                .map_err(|refusal| stale_refusal(&self.member, refusal));
         };
         tokio::select! {
             biased;
@@ -512,7 +557,10 @@ impl ReadSession {
             }
             if let Some(next_batch_bytes) = self.next_batch_bytes {
                 let offset = self.position.get();
-                return Ok(Some(Item::ContinueAt(pb::ContinueAt { offset, next_batch_bytes })));
+                return Ok(Some(Item::ContinueAt(pb::ContinueAt {
+                    offset,
+                    next_batch_bytes,
+                })));
             }
             if let Some(batches) = self.read_chunk().await? {
                 if let Some(item) = self.send(ReadSource::ObjectStore, batches)? {
@@ -554,7 +602,9 @@ impl ReadSession {
                 }
                 NextSource::CaughtUp { next } if !self.caught_up => {
                     self.caught_up = true;
-                    return Ok(Some(Item::CaughtUp(pb::CaughtUp { next_offset: next.get() })));
+                    return Ok(Some(Item::CaughtUp(pb::CaughtUp {
+                        next_offset: next.get(),
+                    })));
                 }
                 NextSource::CaughtUp { .. } => {
                     tokio::select! {
@@ -581,12 +631,21 @@ impl ReadSession {
         page: &[ChunkRef],
     ) -> Result<(), Refusal> {
         // A merge may have replaced the chunks that were fetched ahead.
-        let current = self.ahead.pop_front().filter(|next| next.reference == chunk);
+        let current = self
+            .ahead
+            .pop_front()
+            .filter(|next| next.reference == chunk);
         let current = if let Some(current) = current {
             current
         } else {
             self.ahead.clear();
-            open(&self.member, &self.account, stream, chunk, ChunkStart::Offset(self.position))?
+            open(
+                &self.member,
+                &self.account,
+                stream,
+                chunk,
+                ChunkStart::Offset(self.position),
+            )?
         };
         let (mut end, mut memory_bytes, mut plain_bytes) = (0, 0, 0_u64);
         for OpenChunk { reference, .. } in [&current].into_iter().chain(&self.ahead) {
@@ -602,7 +661,9 @@ impl ReadSession {
             .or_else(|| stream.chunks.at(Offset::new(end)))
             .filter(|next| next.base_offset == end && !self.wants_location(next))
             && memory_bytes + open_bytes(next) <= OPEN_CHUNKS_BYTES_MAX
-            && self.limit.continues_after(end.saturating_sub(self.position.get()), plain_bytes)
+            && self
+                .limit
+                .continues_after(end.saturating_sub(self.position.get()), plain_bytes)
             && self.window_bytes.is_none_or(|left| plain_bytes < left)
         {
             let start = ChunkStart::Offset(Offset::new(end));
@@ -610,7 +671,10 @@ impl ReadSession {
             let Ok(opened) = open(&self.member, &self.account, stream, next.clone(), start) else {
                 break;
             };
-            self.ahead.push_back(OpenChunk { is_prefetched: true, ..opened });
+            self.ahead.push_back(OpenChunk {
+                is_prefetched: true,
+                ..opened
+            });
             (end, memory_bytes) = (next.next_offset, memory_bytes + open_bytes(next));
             plain_bytes += next.plain_bytes;
         }
@@ -632,10 +696,15 @@ impl ReadSession {
     /// Returns the source of the next item, and looks up its chunk if that is in a page.
     async fn next_source(&mut self) -> Result<NextSource, Refusal> {
         let source = self.member.view.read(|state, _| self.step(state))?;
-        if matches!(source, NextSource::Live { .. } | NextSource::CaughtUp { .. }) {
+        if matches!(
+            source,
+            NextSource::Live { .. } | NextSource::CaughtUp { .. }
+        ) {
             self.ahead.clear();
         }
-        let NextSource::Page(stream, page) = source else { return Ok(source) };
+        let NextSource::Page(stream, page) = source else {
+            return Ok(source);
+        };
         let chunks = read_page(&self.member, &stream, &page).await;
         // The read may have taken so long that the records were trimmed, or the page was replaced.
         self.check_permission()?;
@@ -644,7 +713,9 @@ impl ReadSession {
                 let chunks = chunks.map_err(|refusal| {
                     // Only the refusal for a lost page has a detail.
                     let known = known_loss_refusal(&stream, self.position);
-                    known.filter(|_| refusal.detail.is_some()).unwrap_or(refusal)
+                    known
+                        .filter(|_| refusal.detail.is_some())
+                        .unwrap_or(refusal)
                 })?;
                 let chunk = index::chunk_at(&chunks, self.position).cloned();
                 let chunk = chunk.ok_or_else(|| self.gap_refusal())?;
@@ -666,7 +737,10 @@ impl ReadSession {
             return Ok(NextSource::Page(Arc::clone(stream), page.clone()));
         }
         if self.position < stream.shipped {
-            let chunk = stream.chunks.at(self.position).ok_or_else(|| self.gap_refusal())?;
+            let chunk = stream
+                .chunks
+                .at(self.position)
+                .ok_or_else(|| self.gap_refusal())?;
             return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone(), None));
         }
         if self.position < stream.next {
@@ -684,14 +758,19 @@ impl ReadSession {
                 next_batch_bytes: 0,
             }));
         }
-        let location = self.member.chunks.locate(stream, chunk).await.map_err(|error| {
-            tracing::error!(
-                stream = %stream.id,
-                error = error_chain(&error),
-                "failed to locate a chunk"
-            );
-            member_refusal(&self.member, &error)
-        })?;
+        let location = self
+            .member
+            .chunks
+            .locate(stream, chunk)
+            .await
+            .map_err(|error| {
+                tracing::error!(
+                    stream = %stream.id,
+                    error = error_chain(&error),
+                    "failed to locate a chunk"
+                );
+                member_refusal(&self.member, &error)
+            })?;
         self.locations_sent += 1;
         // The caller needs the memory of its window for the chunk.
         self.window_bytes = self.window_bytes.and(Some(0));
@@ -705,7 +784,9 @@ impl ReadSession {
     /// Returns the next batches of the open chunk, or `None` if no chunk is open or it is
     /// exhausted.
     async fn read_chunk(&mut self) -> Result<Option<Vec<Batch>>, Refusal> {
-        let Some(chunk) = &mut self.chunk else { return Ok(None) };
+        let Some(chunk) = &mut self.chunk else {
+            return Ok(None);
+        };
         let batches = match chunk.reader.next().await {
             Ok(batches) => batches,
             // Retry once: the bytes may have been corrupted in transit rather than at rest.
@@ -745,12 +826,18 @@ impl ReadSession {
         if refusal.reason() != Reason::Damaged {
             return refusal;
         }
-        self.member.chunks.pages.suspect(self.stream_id, self.position);
+        self.member
+            .chunks
+            .pages
+            .suspect(self.stream_id, self.position);
         if stream.garbage_index(self.position).is_none() {
             return refusal;
         }
         // The chunk may be a merged one whose sources still exist.
-        let message = format!("{}, or retry while the Writer attempts a repair", refusal.message);
+        let message = format!(
+            "{}, or retry while the Writer attempts a repair",
+            refusal.message
+        );
         Refusal::new(Reason::Unavailable, message)
     }
 
@@ -762,7 +849,9 @@ impl ReadSession {
             let bytes_max = usize::try_from(self.sent_bytes / 2).unwrap_or(ITEM_BYTES_MAX);
             bytes_max.clamp(FIRST_ITEM_BYTES_MAX, ITEM_BYTES_MAX)
         };
-        let window_bytes = self.window_bytes.and_then(|left| usize::try_from(left).ok());
+        let window_bytes = self
+            .window_bytes
+            .and_then(|left| usize::try_from(left).ok());
         let bytes_max = window_bytes.map_or(bytes_max, |left| bytes_max.min(left).max(1));
         let read = live::read(view, wal, self.stream_id, self.position, end, bytes_max);
         match read.await {
@@ -795,7 +884,9 @@ impl ReadSession {
             if batch.next_offset() <= self.position {
                 continue;
             }
-            let batch = self.prepare(batch).map_err(|error| self.corruption_refusal(&error))?;
+            let batch = self
+                .prepare(batch)
+                .map_err(|error| self.corruption_refusal(&error))?;
             if batch.base_offset != self.position {
                 return Err(self.gap_refusal());
             }
@@ -814,7 +905,10 @@ impl ReadSession {
             self.position = batch.next_offset();
             encoded.push(batch.encode());
         }
-        self.member.metrics.read.inc_by(from, encoded.iter().map(|batch| batch.len() as u64).sum());
+        self.member
+            .metrics
+            .read
+            .inc_by(from, encoded.iter().map(|batch| batch.len() as u64).sum());
         let batches = pb::ReadBatches { batches: encoded };
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
     }
@@ -906,9 +1000,11 @@ mod tests {
     fn store_refusal_shows_only_the_code_and_known_advice() {
         let archived = " (403 InvalidObjectState: the object is archived; restore it, and exclude \
                         the prefix from the lifecycle rule)";
-        for (code, shown) in
-            [(Some("InvalidObjectState"), archived), (Some("Other"), " (403 Other)"), (None, "")]
-        {
+        for (code, shown) in [
+            (Some("InvalidObjectState"), archived),
+            (Some("Other"), " (403 Other)"),
+            (None, ""),
+        ] {
             let refusal = store_refusal(&object_store::Error::Refused {
                 action: "get",
                 key: "a".to_owned(),

@@ -58,7 +58,10 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (MemoryAccount::of(&request)?, MessageStream::of(&mut request)?);
+        let (account, requests) = (
+            MemoryAccount::of(&request)?,
+            MessageStream::of(&mut request)?,
+        );
         let open = member.metrics.open_calls.hold(Call::Append);
         let leadership = member.leadership().await?;
         let session = Session::new(member, caller, account, requests, leadership);
@@ -75,7 +78,10 @@ impl Writer for WriterService {
         let (member, caller) = self.authenticate(&request)?;
         let account = MemoryAccount::of(&request)?;
         let open = member.metrics.open_calls.hold(Call::Read);
-        Ok(respond(read::items(member, caller, account, request.into_inner()), open))
+        Ok(respond(
+            read::items(member, caller, account, request.into_inner()),
+            open,
+        ))
     }
 
     async fn watch(
@@ -91,7 +97,10 @@ impl Writer for WriterService {
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
         let responses = super::watch::responses(member, caller, account, request.get_ref())?;
-        Ok(respond(until_interrupted(responses, interrupted), (open, held)))
+        Ok(respond(
+            until_interrupted(responses, interrupted),
+            (open, held),
+        ))
     }
 
     async fn attach(
@@ -99,10 +108,16 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (MemoryAccount::of(&request)?, MessageStream::of(&mut request)?);
+        let (account, requests) = (
+            MemoryAccount::of(&request)?,
+            MessageStream::of(&mut request)?,
+        );
         let open = member.metrics.open_calls.hold(Call::Attach);
         let leadership = member.ensure_leader().await?;
-        Ok(respond(attach::responses(member, caller, account, requests, &leadership), open))
+        Ok(respond(
+            attach::responses(member, caller, account, requests, &leadership),
+            open,
+        ))
     }
 
     async fn get_stream(
@@ -110,7 +125,9 @@ impl Writer for WriterService {
         request: Request<pb::GetStreamRequest>,
     ) -> Result<Response<pb::StreamInfo>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::get(&member, &caller, request.into_inner()).await?))
+        Ok(Response::new(
+            streams::get(&member, &caller, request.into_inner()).await?,
+        ))
     }
 
     async fn list_streams(
@@ -118,7 +135,9 @@ impl Writer for WriterService {
         request: Request<pb::ListStreamsRequest>,
     ) -> Result<Response<pb::ListStreamsResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::list(&member, &caller, request.get_ref()).await?))
+        Ok(Response::new(
+            streams::list(&member, &caller, request.get_ref()).await?,
+        ))
     }
 
     async fn init_producer(
@@ -126,7 +145,9 @@ impl Writer for WriterService {
         request: Request<pb::InitProducerRequest>,
     ) -> Result<Response<pb::InitProducerResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::init_producer(&member, &caller, request.into_inner()).await?))
+        Ok(Response::new(
+            streams::init_producer(&member, &caller, request.into_inner()).await?,
+        ))
     }
 
     async fn trim(
@@ -134,7 +155,9 @@ impl Writer for WriterService {
         request: Request<pb::TrimRequest>,
     ) -> Result<Response<pb::TrimResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::trim(&member, &caller, request.into_inner()).await?))
+        Ok(Response::new(
+            streams::trim(&member, &caller, request.into_inner()).await?,
+        ))
     }
 
     async fn remove_producers(
@@ -142,7 +165,9 @@ impl Writer for WriterService {
         request: Request<pb::RemoveProducersRequest>,
     ) -> Result<Response<pb::RemoveProducersResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::remove_producers(&member, &caller, request.get_ref()).await?))
+        Ok(Response::new(
+            streams::remove_producers(&member, &caller, request.get_ref()).await?,
+        ))
     }
 
     async fn list_cursors(
@@ -150,7 +175,9 @@ impl Writer for WriterService {
         request: Request<pb::ListCursorsRequest>,
     ) -> Result<Response<pb::ListCursorsResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(cursors::list(&member, &caller, request.get_ref()).await?))
+        Ok(Response::new(
+            cursors::list(&member, &caller, request.get_ref()).await?,
+        ))
     }
 
     async fn change_cursors(
@@ -158,7 +185,9 @@ impl Writer for WriterService {
         request: Request<pb::ChangeCursorsRequest>,
     ) -> Result<Response<pb::ChangeCursorsResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(cursors::change(&member, &caller, request.into_inner()).await?))
+        Ok(Response::new(
+            cursors::change(&member, &caller, request.into_inner()).await?,
+        ))
     }
 
     async fn accept_loss(
@@ -166,7 +195,9 @@ impl Writer for WriterService {
         request: Request<pb::AcceptLossRequest>,
     ) -> Result<Response<pb::AcceptLossResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::accept_loss(&member, &caller, request.into_inner()).await?))
+        Ok(Response::new(
+            streams::accept_loss(&member, &caller, request.into_inner()).await?,
+        ))
     }
 
     async fn seal(
@@ -174,14 +205,18 @@ impl Writer for WriterService {
         request: Request<pb::SealRequest>,
     ) -> Result<Response<pb::SealResponse>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        Ok(Response::new(streams::seal(&member, &caller, request.into_inner()).await?))
+        Ok(Response::new(
+            streams::seal(&member, &caller, request.into_inner()).await?,
+        ))
     }
 
     async fn check_leader(
         &self,
         request: Request<pb::CheckLeaderRequest>,
     ) -> Result<Response<pb::CheckLeaderResponse>, Status> {
-        let expected = request.metadata().get_bin(pyramid_protocol::pb::DISK_ID_KEY);
+        let expected = request
+            .metadata()
+            .get_bin(pyramid_protocol::pb::DISK_ID_KEY);
         let expected = expected.and_then(|disk_id| disk_id.to_bytes().ok());
         if expected.is_some_and(|disk_id| disk_id != self.phase.borrow().disk_id()) {
             let message = "another replica or Writer has this address";
@@ -200,11 +235,16 @@ impl Writer for WriterService {
     ) -> Result<Response<pb::GetMembersResponse>, Status> {
         let (member, _) = self.authenticate(&request)?;
         let members = member.consensus.members();
-        let addresses = members.nodes.values().map(|node| node.writer_address.clone());
+        let addresses = members
+            .nodes
+            .values()
+            .map(|node| node.writer_address.clone());
         let own = members.nodes.get(&member.node_id);
         Ok(Response::new(pb::GetMembersResponse {
             addresses: addresses.filter(|address| !address.is_empty()).collect(),
-            own_address: own.map(|node| node.writer_address.clone()).unwrap_or_default(),
+            own_address: own
+                .map(|node| node.writer_address.clone())
+                .unwrap_or_default(),
             leader: member.check_serving().is_ok(),
             fenced: member.consensus.out_of_service().is_some(),
         }))

@@ -91,7 +91,10 @@ impl SessionBody {
                 }
             }
         });
-        Self { input, _checks: checks }
+        Self {
+            input,
+            _checks: checks,
+        }
     }
 }
 
@@ -121,7 +124,8 @@ impl SessionInput {
             match Pin::new(&mut self.body).poll_frame(&mut cx) {
                 // Request trailers are ignored.
                 Poll::Ready(Some(Ok(frame))) => {
-                    self.ahead.extend_from_slice(&frame.into_data().unwrap_or_default());
+                    self.ahead
+                        .extend_from_slice(&frame.into_data().unwrap_or_default());
                 }
                 Poll::Ready(Some(Err(status))) => {
                     (self.body, self.error) = (Body::empty(), Some(status));
@@ -152,7 +156,12 @@ impl http_body::Body for SessionBody {
         if let Some(status) = input.error.take() {
             return Poll::Ready(Some(Err(status)));
         }
-        let SessionInput { body, arrival, waker, .. } = &mut *input;
+        let SessionInput {
+            body,
+            arrival,
+            waker,
+            ..
+        } = &mut *input;
         arrival.session.register(cx.waker());
         Pin::new(body).poll_frame(&mut Context::from_waker(waker))
     }
@@ -168,7 +177,9 @@ mod tests {
     /// Returns the body of a session that has received `len` bytes, and gets no more.
     fn session(len: usize, slots: &Arc<Semaphore>) -> BodyStream<SessionBody> {
         let frame = Ok::<_, Status>(Frame::data(Bytes::from(vec![7; len])));
-        let body = Body::new(StreamBody::new(stream::iter([frame]).chain(stream::pending())));
+        let body = Body::new(StreamBody::new(
+            stream::iter([frame]).chain(stream::pending()),
+        ));
         BodyStream::new(SessionBody::new(body, Arc::clone(slots)))
     }
 

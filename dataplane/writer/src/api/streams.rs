@@ -45,9 +45,14 @@ pub(crate) fn stream_info(
         shipped_bytes: stream.chunk_bytes(),
         unshipped_bytes: live.live_bytes(stream.id),
         settings: Some(stream.settings.into()),
-        recovery_point_ms: recovery_point_ms.filter(|ms| *ms <= stream.last_time_ms).unwrap_or(0),
+        recovery_point_ms: recovery_point_ms
+            .filter(|ms| *ms <= stream.last_time_ms)
+            .unwrap_or(0),
         lost_records: stream.lost_records(),
-        first_lost_offset: stream.unaccepted_losses().next().map_or(0, |loss| loss.start),
+        first_lost_offset: stream
+            .unaccepted_losses()
+            .next()
+            .map_or(0, |loss| loss.start),
         accepted_lost_records: accepted.map(|it| it.next_offset - it.base_offset).sum(),
         producer_count: stream.producers.len() as u64,
         has_forgotten_producers: stream.producers.has_forgotten(),
@@ -58,11 +63,16 @@ pub(crate) fn stream_info(
 
 /// Returns the page length for a requested limit, where 0 selects the maximum.
 pub(super) fn page_len(limit: u32) -> usize {
-    if limit == 0 { LIST_LEN_MAX } else { LIST_LEN_MAX.min(limit as usize) }
+    if limit == 0 {
+        LIST_LEN_MAX
+    } else {
+        LIST_LEN_MAX.min(limit as usize)
+    }
 }
 
 pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| refusals::bad_request(format!("stream: {error}")))
+    name.parse()
+        .map_err(|error| refusals::bad_request(format!("stream: {error}")))
 }
 
 /// Looks up a stream by name and checks the caller's permission. If `stream_id` is given, it must
@@ -75,8 +85,9 @@ pub(super) fn resolve(
     stream_id: Option<u64>,
 ) -> Result<Arc<Stream>, Refusal> {
     let stream = member.view.read(|state, _| -> Result<_, Refusal> {
-        let stream =
-            state.stream_by_name(name).ok_or_else(|| caller.stream_not_found(name.as_str()))?;
+        let stream = state
+            .stream_by_name(name)
+            .ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         caller.check(right, stream, state)?;
         Ok(Arc::clone(stream))
     })?;
@@ -95,12 +106,17 @@ pub(super) fn existing_stream<'a>(
     name: &str,
     id: StreamId,
 ) -> Result<&'a Arc<Stream>, Refusal> {
-    state.stream(id).ok_or_else(|| deleted_refusal(state, caller, name))
+    state
+        .stream(id)
+        .ok_or_else(|| deleted_refusal(state, caller, name))
 }
 
 /// Returns the refusal for a stream that was deleted, and possibly recreated, during a call.
 pub(super) fn deleted_refusal(state: &State, caller: &Caller, name: &str) -> Refusal {
-    let other = name.parse().ok().and_then(|name| state.stream_by_name(&name));
+    let other = name
+        .parse()
+        .ok()
+        .and_then(|name| state.stream_by_name(&name));
     match other.filter(|other| caller.can_see(other, state)) {
         Some(other) => refusals::stream_recreated(name, other.id.get()),
         None => caller.stream_not_found(name),
@@ -117,7 +133,9 @@ pub(super) async fn get(
     let recovery_point_ms = member.shipper.recovery_point_ms().await;
     member.view.read(|state, live| {
         // Any permission on a stream allows the caller to see its offsets.
-        let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
+        let stream = state
+            .stream_by_name(&name)
+            .filter(|stream| caller.can_see(stream, state));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         Ok(stream_info(state, live, stream, recovery_point_ms))
     })
@@ -139,7 +157,9 @@ pub(super) async fn list(
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
             let (mut scanned, mut last) = (0, None);
-            for stream in state.streams_by_name(&request.prefix, after.as_ref()).take(SCAN_LEN_MAX)
+            for stream in state
+                .streams_by_name(&request.prefix, after.as_ref())
+                .take(SCAN_LEN_MAX)
             {
                 if caller.can_see(stream, state) {
                     if streams.len() == limit {
@@ -181,7 +201,10 @@ pub(super) async fn init_producer(
             name: request.name.clone(),
             resume_id: request.resume_id,
             allow_restart: request.allow_restart,
-            new_id: id_in_epoch(member.view.read(|state, _| state.epoch()), member.entropy.u64()),
+            new_id: id_in_epoch(
+                member.view.read(|state, _| state.epoch()),
+                member.entropy.u64(),
+            ),
         });
         match member.command_of(&caller.tenant(), command).await {
             Ok(ControlOutcome::ProducerReady(ready)) => {
@@ -199,7 +222,10 @@ pub(super) async fn init_producer(
             Err(refusal) => return Err(refusal),
         }
     }
-    Err(Refusal::new(Reason::Unavailable, "the log entry was dropped before it was written; retry"))
+    Err(Refusal::new(
+        Reason::Unavailable,
+        "the log entry was dropped before it was written; retry",
+    ))
 }
 
 /// Removes producers for a manager of the stream.
@@ -215,8 +241,13 @@ pub(super) async fn remove_producers(
     if producers.is_empty() {
         return Ok(pb::RemoveProducersResponse { removed: 0 });
     }
-    let command = stored::RemoveProducers { producers, only_idle: false };
-    let outcome = member.command_of(&caller.tenant(), Command::RemoveProducers(command)).await?;
+    let command = stored::RemoveProducers {
+        producers,
+        only_idle: false,
+    };
+    let outcome = member
+        .command_of(&caller.tenant(), Command::RemoveProducers(command))
+        .await?;
     let ControlOutcome::ProducersRemoved { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
@@ -229,7 +260,12 @@ fn select_producers(
     stream: &Stream,
     request: &pb::RemoveProducersRequest,
 ) -> Result<Vec<stored::ProducerRef>, Refusal> {
-    let pb::RemoveProducersRequest { name, all, identity, stream: _ } = request;
+    let pb::RemoveProducersRequest {
+        name,
+        all,
+        identity,
+        stream: _,
+    } = request;
     if *all != name.is_empty() {
         return Err(refusals::bad_request("set either a producer name or `all`"));
     }
@@ -245,7 +281,10 @@ fn select_producers(
         )));
     }
     let stream_id = stream.id.get();
-    Ok(selected.into_iter().map(|(id, _)| stored::ProducerRef { stream_id, id }).collect())
+    Ok(selected
+        .into_iter()
+        .map(|(id, _)| stored::ProducerRef { stream_id, id })
+        .collect())
 }
 
 pub(super) async fn trim(
@@ -265,7 +304,9 @@ pub(super) async fn trim(
     let ControlOutcome::Trimmed { first } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
-    Ok(pb::TrimResponse { first_offset: first.get() })
+    Ok(pb::TrimResponse {
+        first_offset: first.get(),
+    })
 }
 
 /// Seals all current records of a stream, into several chunks if necessary.
@@ -279,7 +320,9 @@ pub(super) async fn seal(
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
     let sealed = member.shipper.seal(stream.id, stream.next).await;
     let sealed = sealed.map_err(|failure| member.refusal(failure))?;
-    Ok(pb::SealResponse { sealed_offset: Offset::get(sealed) })
+    Ok(pb::SealResponse {
+        sealed_offset: Offset::get(sealed),
+    })
 }
 
 pub(super) async fn accept_loss(
@@ -312,10 +355,15 @@ pub(super) async fn accept_loss(
 
 /// Charges the caller's share of a filling WAL for a command that it could repeat without end.
 pub(super) fn charge_command(member: &Member, caller: &Caller) -> Result<(), Refusal> {
-    member.admission.charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
+    member
+        .admission
+        .charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
     Ok(())
 }
 
 pub(crate) fn unexpected_outcome(outcome: &ControlOutcome) -> Refusal {
-    Refusal::new(Reason::Internal, format!("the command had the unexpected outcome {outcome:?}"))
+    Refusal::new(
+        Reason::Internal,
+        format!("the command had the unexpected outcome {outcome:?}"),
+    )
 }

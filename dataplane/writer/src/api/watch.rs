@@ -53,8 +53,11 @@ pub(super) fn responses(
             "a call may watch at most {WATCH_STREAMS_MAX} streams"
         )));
     }
-    let names: BTreeSet<StreamName> =
-        request.streams.iter().map(|name| parse_name(name)).collect::<Result<_, _>>()?;
+    let names: BTreeSet<StreamName> = request
+        .streams
+        .iter()
+        .map(|name| parse_name(name))
+        .collect::<Result<_, _>>()?;
     let names: Box<[StreamName]> = names.into_iter().collect();
     let mut configuration = member.view.configuration();
     let config_version = *configuration.borrow_and_update();
@@ -87,7 +90,9 @@ impl WatchCall {
             if !changes.is_empty() {
                 return Some(changes);
             }
-            let Some(watched_streams) = &self.watched_streams else { continue };
+            let Some(watched_streams) = &self.watched_streams else {
+                continue;
+            };
             tokio::select! {
                 changed = self.configuration.changed() => {
                     changed.ok()?;
@@ -108,9 +113,13 @@ impl WatchCall {
 
     /// Refreshes the watched streams that were created, deleted or reconfigured.
     fn refresh(&mut self, changed: &[(StreamId, StreamName)]) {
-        let Some(watched_streams) = &mut self.watched_streams else { return };
+        let Some(watched_streams) = &mut self.watched_streams else {
+            return;
+        };
         for (stream_id, name) in changed {
-            let Ok(index) = self.names.binary_search(name) else { continue };
+            let Ok(index) = self.names.binary_search(name) else {
+                continue;
+            };
             let is_visible = self.member.view.read(|state, _| {
                 let stream = state.stream(*stream_id);
                 stream.is_some_and(|stream| self.caller.can_see(stream, state))
@@ -159,7 +168,10 @@ impl WatchCall {
             self.account.mark_authorized();
         }
         let ids: BTreeSet<StreamId> = indexes.keys().copied().collect();
-        WatchedStreams { indexes, subscription: self.member.view.subscribe(ids) }
+        WatchedStreams {
+            indexes,
+            subscription: self.member.view.subscribe(ids),
+        }
     }
 
     /// Returns the dirty streams whose position differs from the one last sent. One response can
@@ -167,18 +179,26 @@ impl WatchCall {
     fn changes(&mut self) -> Vec<pb::WatchedStream> {
         let mut changes = Vec::new();
         while let Some(index) = self.dirty.pop_first() {
-            let Some(name) = self.names.get(index) else { continue };
-            let next =
-                self.member.view.read(|state, _| {
-                    let stream = state.stream_by_name(name);
-                    stream.filter(|stream| self.caller.can_see(stream, state)).map(|stream| {
-                        Position { stream_id: stream.id, epoch: state.epoch(), offset: stream.next }
+            let Some(name) = self.names.get(index) else {
+                continue;
+            };
+            let next = self.member.view.read(|state, _| {
+                let stream = state.stream_by_name(name);
+                stream
+                    .filter(|stream| self.caller.can_see(stream, state))
+                    .map(|stream| Position {
+                        stream_id: stream.id,
+                        epoch: state.epoch(),
+                        offset: stream.next,
                     })
-                });
+            });
             if self.last_sent.get(&index) != Some(&next) {
                 let stream = name.to_string();
                 self.last_sent.insert(index, next);
-                changes.push(pb::WatchedStream { stream, next: next.map(Into::into) });
+                changes.push(pb::WatchedStream {
+                    stream,
+                    next: next.map(Into::into),
+                });
             }
         }
         changes

@@ -24,8 +24,10 @@ pub(super) fn parse(text: &str) -> Result<QuotaArg, String> {
                 quota.rate = NonZeroU64::new(rate.map_err(|error| format!("rate: {error}"))?);
             }
             Some(("share", percent)) => {
-                let percent =
-                    percent.parse::<usize>().ok().filter(|it| (1..=SHARE_PERCENT_MAX).contains(it));
+                let percent = percent
+                    .parse::<usize>()
+                    .ok()
+                    .filter(|it| (1..=SHARE_PERCENT_MAX).contains(it));
                 let error = || format!("share: must be a percentage from 1 to {SHARE_PERCENT_MAX}");
                 quota.share_percent = Some(percent.ok_or_else(error)?);
             }
@@ -57,9 +59,15 @@ mod tests {
 
     #[test]
     fn quota_has_an_optional_tenant_rate_and_share() {
-        let quota = Quota { rate: NonZeroU64::new(10 << 20), share_percent: Some(25) };
+        let quota = Quota {
+            rate: NonZeroU64::new(10 << 20),
+            share_percent: Some(25),
+        };
         let tenant = Some(Tenant::named("spiffe://td/vm"));
-        assert_eq!(parse("tenant=spiffe://td/vm,rate=10MiB,share=25"), Ok((tenant, quota)));
+        assert_eq!(
+            parse("tenant=spiffe://td/vm,rate=10MiB,share=25"),
+            Ok((tenant, quota))
+        );
         assert_eq!(parse("share=25, rate=10MiB"), Ok((None, quota)));
         assert_eq!(parse("share=25,rate=10Mi"), Ok((None, quota)));
     }
@@ -77,7 +85,15 @@ mod tests {
         for text in ["share=1", "share=90", "rate=1024"] {
             assert!(parse(text).is_ok(), "{text}");
         }
-        for text in ["share=0", "share=91", "rate=1023", "rate=fast", "tenant=", "shop", ""] {
+        for text in [
+            "share=0",
+            "share=91",
+            "rate=1023",
+            "rate=fast",
+            "tenant=",
+            "shop",
+            "",
+        ] {
             assert!(parse(text).is_err(), "{text}");
         }
     }

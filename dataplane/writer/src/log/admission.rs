@@ -80,7 +80,12 @@ impl Throughput {
                 self.previous = std::mem::take(&mut self.current);
                 self.ends_at = Some(end + period);
             }
-            Some(_) | None => *self = Self { ends_at: Some(now + period), ..Self::default() },
+            Some(_) | None => {
+                *self = Self {
+                    ends_at: Some(now + period),
+                    ..Self::default()
+                }
+            }
         }
     }
 }
@@ -119,7 +124,11 @@ impl Admission {
     /// Creates an admission controller with a budget of `bytes_max`, and no bytes in flight.
     #[must_use]
     pub fn new(bytes_max: u64, quotas: Arc<Quotas>) -> Arc<Self> {
-        Arc::new(Self { bytes_max: amount(bytes_max), quotas, state: Mutex::default() })
+        Arc::new(Self {
+            bytes_max: amount(bytes_max),
+            quotas,
+            state: Mutex::default(),
+        })
     }
 
     /// Returns the bytes in flight and their limit.
@@ -132,13 +141,18 @@ impl Admission {
     /// they must.
     #[must_use]
     pub fn is_congested(&self, tenant: &Tenant) -> bool {
-        self.in_flight_share(&self.state.lock(), tenant).is_congested()
+        self.in_flight_share(&self.state.lock(), tenant)
+            .is_congested()
     }
 
     /// Returns whether a tenant's next append would wait for its rate.
     #[must_use]
     pub fn is_rate_limited(&self, tenant: &Tenant) -> bool {
-        self.state.lock().rate_clocks.get(tenant).is_some_and(|ready| *ready > Instant::now())
+        self.state
+            .lock()
+            .rate_clocks
+            .get(tenant)
+            .is_some_and(|ready| *ready > Instant::now())
     }
 
     /// Reserves the bytes of one append. A tenant that has nothing in flight always has room for it.
@@ -152,14 +166,19 @@ impl Admission {
         records_bytes: usize,
         usage: WalUsage,
     ) -> Result<Permit, ShareExhausted> {
-        let (bytes, quota) = (records_bytes + APPEND_OVERHEAD_BYTES, self.quotas.of(tenant));
+        let (bytes, quota) = (
+            records_bytes + APPEND_OVERHEAD_BYTES,
+            self.quotas.of(tenant),
+        );
         let mut state = self.state.lock();
         state.check_wal(tenant, quota, usage)?;
         let share = self.in_flight_share(&state, tenant);
         if share.used > 0 {
             share.check(Pool::InFlight, tenant, bytes)?;
         }
-        let not_before = quota.rate.map(|rate| state.schedule(tenant, rate, records_bytes));
+        let not_before = quota
+            .rate
+            .map(|rate| state.schedule(tenant, rate, records_bytes));
         let not_before = not_before.transpose()?;
         state.in_flight.add(tenant, bytes);
         state.throughput.advance();
@@ -200,7 +219,9 @@ impl Admission {
         if let Some(wal) = &mut state.wal {
             wal.written.add(tenant, bytes);
         }
-        Ok(share.map_or(usage.free_bytes(), |share| (share.limit - share.used) as u64))
+        Ok(share.map_or(usage.free_bytes(), |share| {
+            (share.limit - share.used) as u64
+        }))
     }
 
     /// Returns the bytes per second that each tenant has appended recently, the highest first.
@@ -208,8 +229,9 @@ impl Admission {
         let mut state = self.state.lock();
         state.throughput.advance();
         let bytes = state.throughput.previous.iter();
-        let mut rates: Vec<_> =
-            bytes.map(|(tenant, it)| (tenant.clone(), it as u64 / THROUGHPUT_SECONDS)).collect();
+        let mut rates: Vec<_> = bytes
+            .map(|(tenant, it)| (tenant.clone(), it as u64 / THROUGHPUT_SECONDS))
+            .collect();
         rates.sort_by_key(|(_, rate)| Reverse(*rate));
         rates
     }
@@ -227,11 +249,19 @@ impl Admission {
         state.observe_wal(usage);
         let (mut shares, now) = (Vec::new(), Instant::now());
         for (tenant, _) in state.in_flight.iter() {
-            shares.push((Pool::InFlight, tenant.clone(), self.in_flight_share(&state, tenant)));
+            shares.push((
+                Pool::InFlight,
+                tenant.clone(),
+                self.in_flight_share(&state, tenant),
+            ));
         }
         if let Some(wal) = &state.wal {
             for (tenant, _) in wal.written.iter() {
-                shares.push((Pool::Wal, tenant.clone(), wal.share(tenant, self.quotas.of(tenant))));
+                shares.push((
+                    Pool::Wal,
+                    tenant.clone(),
+                    wal.share(tenant, self.quotas.of(tenant)),
+                ));
             }
         }
         for (tenant, ready) in state.rate_clocks.iter().filter(|(_, ready)| **ready > now) {
@@ -244,7 +274,9 @@ impl Admission {
 
     fn in_flight_share(&self, state: &AdmissionState, tenant: &Tenant) -> Share {
         let in_flight = &state.in_flight;
-        self.quotas.of(tenant).share(self.bytes_max, in_flight.get(tenant), in_flight.total())
+        self.quotas
+            .of(tenant)
+            .share(self.bytes_max, in_flight.get(tenant), in_flight.total())
     }
 }
 
@@ -253,9 +285,11 @@ impl AdmissionState {
         if let Some(slots) = self.command_slots.get(tenant).and_then(Weak::upgrade) {
             return slots;
         }
-        self.command_slots.retain(|_, slots| slots.strong_count() > 0);
+        self.command_slots
+            .retain(|_, slots| slots.strong_count() > 0);
         let slots = Arc::new(Semaphore::new(TENANT_COMMANDS_MAX));
-        self.command_slots.insert(tenant.clone(), Arc::downgrade(&slots));
+        self.command_slots
+            .insert(tenant.clone(), Arc::downgrade(&slots));
         slots
     }
 
@@ -275,7 +309,11 @@ impl AdmissionState {
         let start = earliest.max(*ready);
         if !rate_share(rate, start.saturating_duration_since(now)).fits(0) {
             let (tenant, amount) = (tenant.clone(), amount(rate.get()));
-            return Err(ShareExhausted { pool: Pool::Rate, tenant, amount });
+            return Err(ShareExhausted {
+                pool: Pool::Rate,
+                tenant,
+                amount,
+            });
         }
         *ready = start + duration_at(rate.get(), bytes);
         Ok(start)
@@ -289,7 +327,9 @@ impl AdmissionState {
         usage: WalUsage,
     ) -> Result<Option<Share>, ShareExhausted> {
         self.observe_wal(usage);
-        let Some(wal) = &self.wal else { return Ok(None) };
+        let Some(wal) = &self.wal else {
+            return Ok(None);
+        };
         let share = wal.share(tenant, quota);
         share.check(Pool::Wal, tenant, 0).map(|()| Some(share))
     }
@@ -336,7 +376,10 @@ fn rate_share(rate: NonZeroU64, wait: Duration) -> Share {
         let bytes = time.as_millis().saturating_mul(rate.get().into()) / 1_000;
         usize::try_from(bytes).unwrap_or(usize::MAX)
     };
-    Share { used: bytes(wait), limit: bytes(RATE_WAIT_MAX) }
+    Share {
+        used: bytes(wait),
+        limit: bytes(RATE_WAIT_MAX),
+    }
 }
 
 /// Returns how long `bytes` take at a positive rate in bytes per second.
@@ -359,7 +402,10 @@ impl Permit {
     /// that compresses would be refused for the growth that others cause.
     pub(crate) fn discount_compression(&mut self, records: &StoredRecords) {
         let plain_len = records.plain_len();
-        let used = records.bytes().len().max(plain_len / amount(WAL_COMPRESSION_RATIO_MAX));
+        let used = records
+            .bytes()
+            .len()
+            .max(plain_len / amount(WAL_COMPRESSION_RATIO_MAX));
         self.wal_bytes = self.bytes.saturating_sub(plain_len - used);
     }
 
@@ -371,7 +417,11 @@ impl Permit {
         bytes: usize,
     ) -> Result<(), ShareExhausted> {
         let mut state = self.admission.state.lock();
-        share.check(Pool::Metadata, &self.tenant, state.new_metadata.get(&self.tenant) + bytes)?;
+        share.check(
+            Pool::Metadata,
+            &self.tenant,
+            state.new_metadata.get(&self.tenant) + bytes,
+        )?;
         state.new_metadata.add(&self.tenant, bytes);
         self.metadata_bytes += bytes;
         Ok(())
@@ -383,7 +433,8 @@ impl Permit {
         padding_bytes: usize,
         usage: WalUsage,
     ) -> Result<u64, ShareExhausted> {
-        self.admission.charge_wal(&self.tenant, self.wal_bytes + padding_bytes, usage)
+        self.admission
+            .charge_wal(&self.tenant, self.wal_bytes + padding_bytes, usage)
     }
 }
 
@@ -407,11 +458,18 @@ mod tests {
 
     /// Returns the usage of a WAL of 1,000 bytes.
     fn usage(used_bytes: u64) -> WalUsage {
-        WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false, is_lowered: false }
+        WalUsage {
+            used_bytes,
+            max_bytes: 1_000,
+            is_disk_full: false,
+            is_lowered: false,
+        }
     }
 
     fn admit(admission: &Arc<Admission>, tenant: &str) -> Result<Permit, Pool> {
-        admission.admit(&Tenant::named(tenant), 1_000, usage(0)).map_err(|error| error.pool)
+        admission
+            .admit(&Tenant::named(tenant), 1_000, usage(0))
+            .map_err(|error| error.pool)
     }
 
     fn fill(admission: &Arc<Admission>, tenant: &str) -> Vec<Permit> {
@@ -421,7 +479,10 @@ mod tests {
     #[test]
     fn tenant_leaves_room_and_is_congested_alone() {
         let admission = Admission::new(64 * ONE as u64, Arc::default());
-        let (loud, _quiet) = (fill(&admission, "loud"), admit(&admission, "quiet").unwrap());
+        let (loud, _quiet) = (
+            fill(&admission, "loud"),
+            admit(&admission, "quiet").unwrap(),
+        );
         assert_eq!(loud.len(), 48);
         assert_eq!(admit(&admission, "loud").unwrap_err(), Pool::InFlight);
         let congested = ["loud", "quiet"].map(|name| admission.is_congested(&Tenant::named(name)));
@@ -433,24 +494,40 @@ mod tests {
     fn only_append_of_a_tenant_is_always_admitted() {
         let admission = Admission::new(1, Arc::default());
         let permits = ["a", "b"].map(|tenant| fill(&admission, tenant));
-        assert!(permits.iter().all(|own| own.len() == 1 && own[0].exceeds_share));
+        assert!(
+            permits
+                .iter()
+                .all(|own| own.len() == 1 && own[0].exceeds_share)
+        );
         drop(permits);
         assert_eq!(admission.state.lock().in_flight, Ledger::default());
     }
 
     #[tokio::test(start_paused = true)]
     async fn rate_delays_appends_and_refuses_those_that_would_time_out() {
-        let quota = Quota { rate: NonZeroU64::new(1_000), share_percent: None };
+        let quota = Quota {
+            rate: NonZeroU64::new(1_000),
+            share_percent: None,
+        };
         let quotas = Quotas::from_iter([(Some(Tenant::named("slow")), quota)]);
         let (admission, now) = (Admission::new(1 << 20, Arc::new(quotas)), Instant::now());
         let permits = fill(&admission, "slow");
-        let wait = |it: &Permit| it.not_before.unwrap().saturating_duration_since(now).as_secs();
+        let wait = |it: &Permit| {
+            it.not_before
+                .unwrap()
+                .saturating_duration_since(now)
+                .as_secs()
+        };
         let expected: Vec<u64> = iter::once(0).chain(0..=RATE_WAIT_MAX.as_secs()).collect();
         assert_eq!(permits.iter().map(wait).collect::<Vec<_>>(), expected);
         assert_eq!(admit(&admission, "slow").unwrap_err(), Pool::Rate);
         assert_eq!(admit(&admission, "other").unwrap().not_before, None);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(fill(&admission, "slow").len(), 1, "a refused append must cost nothing");
+        assert_eq!(
+            fill(&admission, "slow").len(),
+            1,
+            "a refused append must cost nothing"
+        );
     }
 
     #[test]
@@ -466,13 +543,24 @@ mod tests {
     fn filling_wal_refuses_the_tenant_that_filled_it() {
         let admission = Admission::new(0, Arc::default());
         let charge = |tenant: &str, bytes, used| {
-            admission.charge_wal(&Tenant::named(tenant), bytes, usage(used)).ok()
+            admission
+                .charge_wal(&Tenant::named(tenant), bytes, usage(used))
+                .ok()
         };
         assert_eq!(charge("loud", 1_000, 740), Some(120));
-        assert_eq!([860, 861].map(|used| charge("loud", 1_000, used)), [Some(0), None]);
+        assert_eq!(
+            [860, 861].map(|used| charge("loud", 1_000, used)),
+            [Some(0), None]
+        );
         assert_eq!(charge("quiet", 1, 861), Some(29));
-        assert_eq!(admission.refused_by_wal(usage(861)), BTreeSet::from([Tenant::named("loud")]));
-        assert!(charge("loud", 0, 800).is_some(), "a purge must free the share");
+        assert_eq!(
+            admission.refused_by_wal(usage(861)),
+            BTreeSet::from([Tenant::named("loud")])
+        );
+        assert!(
+            charge("loud", 0, 800).is_some(),
+            "a purge must free the share"
+        );
         assert_eq!(charge("loud", 0, 700), Some(200));
         assert_eq!(admission.shares(usage(700)), []);
     }
@@ -491,7 +579,10 @@ mod tests {
         let stored_len = frame(numbers.as_bytes()).bytes().len();
         assert_eq!(charged(frame(numbers.as_bytes())), stored_len);
         assert_eq!(charged(frame(&[0; 16_000])), 2_000);
-        assert_eq!(charged(StoredRecords::Plain(vec![0; 16_000].into())), 16_000);
+        assert_eq!(
+            charged(StoredRecords::Plain(vec![0; 16_000].into())),
+            16_000
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -84,17 +84,32 @@ impl AppendReply {
     #[must_use]
     pub fn new(session: SessionStream, permit: Permit) -> (Self, oneshot::Receiver<AppendResult>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { session, sender, permit, condition: None, proposed: None }, receiver)
+        (
+            Self {
+                session,
+                sender,
+                permit,
+                condition: None,
+                proposed: None,
+            },
+            receiver,
+        )
     }
 
     /// Makes the append conditional. Later appends may overtake it, so its session must hold back
     /// those to the same stream.
     pub(crate) fn with_condition(self, condition: Option<Condition>) -> Self {
-        Self { condition: condition.map(Box::new), ..self }
+        Self {
+            condition: condition.map(Box::new),
+            ..self
+        }
     }
 
     fn send(self, result: AppendResult) {
-        if !matches!(result, Ok(AppendOutcome::Appended(_) | AppendOutcome::Duplicate(_))) {
+        if !matches!(
+            result,
+            Ok(AppendOutcome::Appended(_) | AppendOutcome::Duplicate(_))
+        ) {
             self.session.mark_broken();
         }
         drop(self.permit);
@@ -214,7 +229,11 @@ struct CommandReply {
 impl CommandReply {
     /// Returns the reply for a command whose result is not needed.
     fn ignored() -> Self {
-        Self { sender: oneshot::channel().0, outlasts_lease: false, _slot: None }
+        Self {
+            sender: oneshot::channel().0,
+            outlasts_lease: false,
+            _slot: None,
+        }
     }
 
     fn send(self, result: CommandResult) {
@@ -297,8 +316,15 @@ impl AppenderHandle {
         slot: Option<OwnedSemaphorePermit>,
     ) -> CommandResult {
         let (sender, result) = oneshot::channel();
-        let reply = CommandReply { sender, outlasts_lease, _slot: slot };
-        let queued = self.commands.send(AppenderRequest::Command(command, reply)).await;
+        let reply = CommandReply {
+            sender,
+            outlasts_lease,
+            _slot: slot,
+        };
+        let queued = self
+            .commands
+            .send(AppenderRequest::Command(command, reply))
+            .await;
         queued.map_err(|_| AppenderFailure::NotLeader)?;
         result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
@@ -328,7 +354,9 @@ impl AppenderHandle {
     /// is not serving as leader.
     #[must_use]
     pub fn running_ms(&self) -> Option<u64> {
-        self.time.borrow().map(|time| time.running_ms(Instant::now()))
+        self.time
+            .borrow()
+            .map(|time| time.running_ms(Instant::now()))
     }
 
     /// Returns the current period of leadership, or `None` if this replica is not serving as
@@ -356,7 +384,10 @@ impl AppenderHandle {
 
     /// Waits while the lease of the leader of `term` has lapsed. Fails once that term has ended.
     pub(crate) async fn wait_for_lease(&self, term: &Leadership) -> Result<(), AppenderFailure> {
-        let serving = term.ended.run_until_cancelled(self.wait_for_leadership()).await;
+        let serving = term
+            .ended
+            .run_until_cancelled(self.wait_for_leadership())
+            .await;
         if serving.is_some() && !term.ended.is_cancelled() {
             Ok(())
         } else {
@@ -367,13 +398,20 @@ impl AppenderHandle {
     /// Pauses proposals until `node_id` has the whole log, and then asks it to start an election.
     pub(super) async fn transfer_leadership(&self, node_id: u64) -> Result<(), TransferError> {
         let (reply, result) = oneshot::channel();
-        self.transfers.send((node_id, reply)).await.map_err(|_| TransferError::NotLeader)?;
+        self.transfers
+            .send((node_id, reply))
+            .await
+            .map_err(|_| TransferError::NotLeader)?;
         result.await.unwrap_or(Err(TransferError::NotLeader))
     }
 }
 
 async fn wait_for_some(mut leadership: watch::Receiver<Option<Leadership>>) -> Leadership {
-    let current = leadership.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+    let current = leadership
+        .wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|it| it.clone());
     match current {
         Some(current) => current,
         None => std::future::pending().await,
@@ -435,7 +473,9 @@ struct InFlightEntry {
 
 impl InFlightEntry {
     fn fail(&mut self, failure: AppenderFailure) {
-        self.replies.drain(..).for_each(|reply| reply.send(Err(failure)));
+        self.replies
+            .drain(..)
+            .for_each(|reply| reply.send(Err(failure)));
         if let Some(reply) = self.command_reply.take() {
             reply.send(Err(failure));
         }
@@ -452,7 +492,10 @@ impl Appender {
         space: watch::Receiver<wal::AvailableSpace>,
         metrics: Arc<Metrics>,
     ) -> (Self, AppenderHandle) {
-        #[expect(clippy::disallowed_methods, reason = "each append holds an admission permit")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "each append holds an admission permit"
+        )]
         let (append_sender, appends) = mpsc::unbounded_channel();
         let (command_sender, commands) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let (transfer_sender, transfers) = mpsc::channel(1);
@@ -567,7 +610,9 @@ impl Appender {
             self.drain().await;
             self.consensus.caught_up(node_id).await;
         };
-        timeout(limit, caught_up).await.map_err(|_| TransferError::NoSuccessor)?;
+        timeout(limit, caught_up)
+            .await
+            .map_err(|_| TransferError::NoSuccessor)?;
         tracing::info!(replica = node_id, "transferring leadership");
         self.consensus.start_transfer(term, node_id).await;
         self.follow_leadership();
@@ -579,7 +624,9 @@ impl Appender {
         if self.carried_over.is_some() || self.term.is_some_and(|term| term.draining) {
             return Capacity::NONE;
         }
-        self.term.map_or(Capacity::ALL, |_| self.gate.capacity(self.backlog.is_shared()))
+        self.term.map_or(Capacity::ALL, |_| {
+            self.gate.capacity(self.backlog.is_shared())
+        })
     }
 
     /// Starts serving a term once one of its entries is applied locally, and stops while the lease
@@ -601,14 +648,21 @@ impl Appender {
         if led_term.is_some_and(|term| term != status.term) {
             self.end_term();
         }
-        let Some((term, applied)) = serving_term.zip(applied) else { return };
-        let (log_ms, running_ms) = self.view.read(|state, _| (state.time_ms(), state.running_ms()));
+        let Some((term, applied)) = serving_term.zip(applied) else {
+            return;
+        };
+        let (log_ms, running_ms) = self
+            .view
+            .read(|state, _| (state.time_ms(), state.running_ms()));
         let resumed_ms = running_ms.max(self.lapsed_ms);
         let time = LogTime::start(log_ms, resumed_ms, self.consensus.wall_ms(), Instant::now());
         self.resume(term, running_ms);
         self.time.send_replace(Some(time));
-        let start =
-            || Leadership { term, applied_index: applied.index, ended: CancellationToken::new() };
+        let start = || Leadership {
+            term,
+            applied_index: applied.index,
+            ended: CancellationToken::new(),
+        };
         if led_term != Some(term) {
             self.led_term.send_replace(Some(start()));
         }
@@ -618,10 +672,17 @@ impl Appender {
 
     /// Continues a term from the applied state, as soon as no entry is in flight.
     fn resume(&mut self, term: u64, saved_ms: u64) {
-        let (last_number, is_bootstrapped) =
-            self.view.read(|state, _| (state.last_number(term), state.cluster_id().is_some()));
+        let (last_number, is_bootstrapped) = self
+            .view
+            .read(|state, _| (state.last_number(term), state.cluster_id().is_some()));
         let (next_number, draining) = (last_number + 1, !self.in_flight.is_empty());
-        self.term = Some(LeaderTerm { term, next_number, saved_ms, draining, is_bootstrapped });
+        self.term = Some(LeaderTerm {
+            term,
+            next_number,
+            saved_ms,
+            draining,
+            is_bootstrapped,
+        });
         self.gate.reset();
         self.reset_conditions();
     }
@@ -640,7 +701,11 @@ impl Appender {
             self.lapsed_ms = time.running_ms(Instant::now());
         }
         for entry in &mut self.in_flight {
-            if !entry.command_reply.as_ref().is_some_and(|reply| reply.outlasts_lease) {
+            if !entry
+                .command_reply
+                .as_ref()
+                .is_some_and(|reply| reply.outlasts_lease)
+            {
                 entry.fail(AppenderFailure::Unknown);
             }
         }
@@ -656,7 +721,9 @@ impl Appender {
         if let Some(term) = self.led_term.send_replace(None) {
             term.ended.cancel();
         }
-        self.in_flight.iter_mut().for_each(|entry| entry.fail(AppenderFailure::Unknown));
+        self.in_flight
+            .iter_mut()
+            .for_each(|entry| entry.fail(AppenderFailure::Unknown));
     }
 
     /// Proposes entries until the queue is empty or the next entry must wait. An entry holds as many
@@ -689,7 +756,9 @@ impl Appender {
                     }
                     (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
                         let accepted = self.accept(append, reply, appends.is_empty(), usage);
-                        let Some((append, reply)) = accepted else { continue };
+                        let Some((append, reply)) = accepted else {
+                            continue;
+                        };
                         data_len += append.plain_len();
                         appends.push(append);
                         replies.push(reply);
@@ -724,12 +793,22 @@ impl Appender {
                 self.gate.record_command(stamp.number, payload.len());
             } else {
                 let tenants = replies.iter().map(|reply| &reply.permit.tenant);
-                self.gate.record_appends(stamp.number, payload.len(), capacity, tenants);
+                self.gate
+                    .record_appends(stamp.number, payload.len(), capacity, tenants);
             }
             let (next_number, saved_ms) = (stamp.number + 1, stamp.running_ms);
-            self.term = Some(LeaderTerm { next_number, saved_ms, is_bootstrapped: true, ..term });
+            self.term = Some(LeaderTerm {
+                next_number,
+                saved_ms,
+                is_bootstrapped: true,
+                ..term
+            });
             let proposal = self.consensus.propose(payload).await;
-            self.in_flight.push_back(InFlightEntry { proposal, replies, command_reply });
+            self.in_flight.push_back(InFlightEntry {
+                proposal,
+                replies,
+                command_reply,
+            });
         }
     }
 
@@ -763,15 +842,27 @@ impl Appender {
     }
 
     fn check_condition(&mut self, append: &Append, reply: &mut AppendReply) -> Verdict {
-        let Some(condition) = &mut reply.condition else { return Verdict::Passed };
-        let end = self.view.read(|state, _| state.stream(append.stream_id).map(|it| it.next));
+        let Some(condition) = &mut reply.condition else {
+            return Verdict::Passed;
+        };
+        let end = self
+            .view
+            .read(|state, _| state.stream(append.stream_id).map(|it| it.next));
         // State refuses an append to a deleted stream.
-        let Some(end) = end else { return Verdict::Passed };
-        let verdict = self.conditions.check(condition, &reply.permit.tenant, end, Instant::now());
+        let Some(end) = end else {
+            return Verdict::Passed;
+        };
+        let verdict = self
+            .conditions
+            .check(condition, &reply.permit.tenant, end, Instant::now());
         let result = match verdict {
             Verdict::Passed => ConditionResult::Passed,
-            Verdict::Refused { is_certain: true, .. } => ConditionResult::Changed,
-            Verdict::Refused { is_certain: false, .. } => ConditionResult::Unknown,
+            Verdict::Refused {
+                is_certain: true, ..
+            } => ConditionResult::Changed,
+            Verdict::Refused {
+                is_certain: false, ..
+            } => ConditionResult::Unknown,
             Verdict::Wait { .. } | Verdict::Undecided => return verdict,
         };
         self.metrics.key_condition_checks.inc(result);
@@ -781,7 +872,9 @@ impl Appender {
     /// Updates the tables of keys with an applied entry, and unblocks the appends that waited for it.
     fn complete_conditions(&mut self, replies: &[AppendReply], applied: &ApplyResult) {
         for (reply, outcome) in replies.iter().zip(&applied.outcomes) {
-            let Some(proposed) = reply.proposed else { continue };
+            let Some(proposed) = reply.proposed else {
+                continue;
+            };
             let written = if let AppendOutcome::Appended(position) = outcome {
                 Some(position.first..position.next)
             } else {
@@ -808,12 +901,19 @@ impl Appender {
         let now = Instant::now();
         let time = self.resync_clock(now)?;
         let (time_ms, running_ms) = (time.log_ms(now), time.running_ms(now));
-        Some(Stamp { term: term.term, number: term.next_number, time_ms, running_ms })
+        Some(Stamp {
+            term: term.term,
+            number: term.next_number,
+            time_ms,
+            running_ms,
+        })
     }
 
     /// Builds the command that records the cluster id.
     fn bootstrap(&self) -> (Command, CommandReply) {
-        let command = Command::Bootstrap(Bootstrap { cluster_id: self.cluster_id.to_vec().into() });
+        let command = Command::Bootstrap(Bootstrap {
+            cluster_id: self.cluster_id.to_vec().into(),
+        });
         // If the entry is dropped, it is built again.
         (command, CommandReply::ignored())
     }
@@ -832,14 +932,21 @@ impl Appender {
     /// Schedules a time-only entry ahead of queued work if the newest entry is old and
     /// the log has space for appends. Returns whether it was scheduled.
     fn save_time(&mut self) -> bool {
-        let (Some(term), Some(time)) = (self.term, *self.time.borrow()) else { return false };
-        let unsaved_ms = time.running_ms(Instant::now()).saturating_sub(term.saved_ms);
+        let (Some(term), Some(time)) = (self.term, *self.time.borrow()) else {
+            return false;
+        };
+        let unsaved_ms = time
+            .running_ms(Instant::now())
+            .saturating_sub(term.saved_ms);
         let is_due = Duration::from_millis(unsaved_ms) >= SAVE_TIME_AT_STOP_AFTER
             && self.carried_over.is_none()
             && self.gate.fits_append(0) == CapacityCheck::Fits;
         if is_due {
             let reply = CommandReply::ignored();
-            self.carried_over = Some(AppenderRequest::Command(Command::SetTime(SetTime {}), reply));
+            self.carried_over = Some(AppenderRequest::Command(
+                Command::SetTime(SetTime {}),
+                reply,
+            ));
         }
         is_due
     }
@@ -876,15 +983,30 @@ impl Appender {
         // A command needs an entry of its own.
         capacity.commands &= op_count == 0;
         let bytes_max = SMALL_ENTRY_BYTES.saturating_sub(entry::batch_len(op_count, data_len));
-        let small = SmallAppends { bytes_max, unflushed: &self.gate.tenants };
-        self.carried_over.take().or_else(|| self.backlog.pop(capacity, small, usage))
+        let small = SmallAppends {
+            bytes_max,
+            unflushed: &self.gate.tenants,
+        };
+        self.carried_over
+            .take()
+            .or_else(|| self.backlog.pop(capacity, small, usage))
     }
 
     fn refuse_queued(&mut self) {
         let waiting = iter::from_fn(|| self.backlog.pop_any());
-        let queued =
-            iter::from_fn(|| self.appends.try_recv().or_else(|_| self.commands.try_recv()).ok());
-        for work in self.carried_over.take().into_iter().chain(waiting).chain(queued) {
+        let queued = iter::from_fn(|| {
+            self.appends
+                .try_recv()
+                .or_else(|_| self.commands.try_recv())
+                .ok()
+        });
+        for work in self
+            .carried_over
+            .take()
+            .into_iter()
+            .chain(waiting)
+            .chain(queued)
+        {
             work.refuse(AppenderFailure::NotLeader);
         }
     }
@@ -907,12 +1029,18 @@ impl Appender {
                 (self.gate.fits_command(command), op_count == 0)
             }
         };
-        if in_log == CapacityCheck::Fits && !fits_entry { CapacityCheck::FitsLater } else { in_log }
+        if in_log == CapacityCheck::Fits && !fits_entry {
+            CapacityCheck::FitsLater
+        } else {
+            in_log
+        }
     }
 
     /// Delivers the result of the oldest entry in flight to its waiters.
     fn complete(&mut self, result: EntryResult) {
-        let Some(mut entry) = self.in_flight.pop_front() else { return };
+        let Some(mut entry) = self.in_flight.pop_front() else {
+            return;
+        };
         if let Some(term) = &mut self.term {
             let is_accepted = result.as_ref().is_ok_and(|(_, applied)| !applied.voided);
             term.draining |= !is_accepted;
@@ -935,7 +1063,10 @@ impl Appender {
             Err(ProposeError::NotProposed) => entry.fail(AppenderFailure::NotLeader),
             Err(ProposeError::Unknown) => entry.fail(AppenderFailure::Unknown),
         }
-        if let Some(term) = self.term.filter(|term| term.draining && self.in_flight.is_empty()) {
+        if let Some(term) = self
+            .term
+            .filter(|term| term.draining && self.in_flight.is_empty())
+        {
             self.resume(term.term, term.saved_ms);
         }
     }

@@ -75,7 +75,11 @@ pub enum Error {
 
     /// A disk operation failed. Fix the volume and restart.
     #[error("{action} {path}")]
-    Io { action: &'static str, path: &'static str, source: io::Error },
+    Io {
+        action: &'static str,
+        path: &'static str,
+        source: io::Error,
+    },
 
     /// The volume is too small for a new log. No files are left on it.
     #[error(
@@ -133,13 +137,18 @@ impl DataDir {
             if source.kind() == io::ErrorKind::WouldBlock {
                 return Error::Locked;
             }
-            Error::Io { action: "lock", path: "the data directory", source }
+            Error::Io {
+                action: "lock",
+                path: "the data directory",
+                source,
+            }
         })?;
         let contents = match read(disk.as_ref())? {
             Some(bytes) => {
                 let identity = decode_identity(&bytes)?;
                 // A previous process may have been killed before it synced the rename.
-                disk.sync_dir("").map_err(io_error("sync", "the data directory"))?;
+                disk.sync_dir("")
+                    .map_err(io_error("sync", "the data directory"))?;
                 DataDirState::Member(identity)
             }
             None if has_used_log(disk.as_ref())? => {
@@ -147,7 +156,11 @@ impl DataDir {
             }
             None => DataDirState::Empty,
         };
-        Ok(Self { disk, contents, lock })
+        Ok(Self {
+            disk,
+            contents,
+            lock,
+        })
     }
 
     /// Returns the state of the directory.
@@ -189,7 +202,9 @@ impl DataDir {
             if (identity.cluster_id, identity.node_id) == (cluster_id, node_id) {
                 return Ok(identity);
             }
-            return Err(Error::NodeMismatch { node_id: identity.node_id });
+            return Err(Error::NodeMismatch {
+                node_id: identity.node_id,
+            });
         }
         let identity = WalIdentity::generate(cluster_id, node_id, entropy);
         let disk = self.disk.as_ref();
@@ -218,7 +233,9 @@ impl DataDir {
             return Err(Error::NodeMismatch { node_id });
         }
         let disk = self.disk.as_ref();
-        create_log(disk, config, || wal::create_after(disk, config, identity, covers))?;
+        create_log(disk, config, || {
+            wal::create_after(disk, config, identity, covers)
+        })?;
         write_checkpoint(disk).map_err(io_error("write", "checkpoint"))?;
         retain_checkpoints(disk, &[covers.index]).map_err(io_error("remove", "checkpoint"))
     }
@@ -262,18 +279,30 @@ pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalIdentity, Error> {
     if crc != crc32c(checked).to_le_bytes() {
         return Err(DAMAGED_ERROR);
     }
-    let mut fields = checked.strip_prefix(MAGIC.as_slice()).ok_or(DAMAGED_ERROR)?;
+    let mut fields = checked
+        .strip_prefix(MAGIC.as_slice())
+        .ok_or(DAMAGED_ERROR)?;
     let version = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
     let zero = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
     if version != VERSION || zero != 0 {
         return Err(Error::Unsupported { version });
     }
-    let mut identity =
-        WalIdentity { cluster_id: [0; 16], node_id: 0, disk_id: [0; 16], wal_id: [0; 16] };
-    fields.try_copy_to_slice(&mut identity.cluster_id).map_err(|_| DAMAGED_ERROR)?;
+    let mut identity = WalIdentity {
+        cluster_id: [0; 16],
+        node_id: 0,
+        disk_id: [0; 16],
+        wal_id: [0; 16],
+    };
+    fields
+        .try_copy_to_slice(&mut identity.cluster_id)
+        .map_err(|_| DAMAGED_ERROR)?;
     identity.node_id = fields.try_get_u64_le().map_err(|_| DAMAGED_ERROR)?;
-    fields.try_copy_to_slice(&mut identity.disk_id).map_err(|_| DAMAGED_ERROR)?;
-    fields.try_copy_to_slice(&mut identity.wal_id).map_err(|_| DAMAGED_ERROR)?;
+    fields
+        .try_copy_to_slice(&mut identity.disk_id)
+        .map_err(|_| DAMAGED_ERROR)?;
+    fields
+        .try_copy_to_slice(&mut identity.wal_id)
+        .map_err(|_| DAMAGED_ERROR)?;
     Ok(identity)
 }
 
@@ -298,9 +327,9 @@ pub(crate) fn read_fence(disk: &dyn Disk) -> Result<Option<Fence>, Error> {
     match intact.map(|(_, encoded)| decode::<Fence>(encoded)) {
         Some(Ok(fence)) => Ok(Some(fence)),
         Some(Err(DecodeError::Unknown)) => Err(Error::UnknownField { path: FENCE_FILE }),
-        Some(Err(DecodeError::Malformed(_))) | None => {
-            Err(Error::Quarantined { what: "damaged in its file `fence`" })
-        }
+        Some(Err(DecodeError::Malformed(_))) | None => Err(Error::Quarantined {
+            what: "damaged in its file `fence`",
+        }),
     }
 }
 
@@ -327,10 +356,19 @@ pub(crate) fn write_fence(disk: &dyn Disk, fence: Option<&Fence>) -> io::Result<
 ///
 /// Returns [`Error::NoSpace`]. A volume that does not report its size passes the check.
 pub fn check_free_space(volume: Option<Volume>, config: &wal::Config) -> Result<(), Error> {
-    let Some(Volume { total_bytes, free_bytes }) = volume else { return Ok(()) };
+    let Some(Volume {
+        total_bytes,
+        free_bytes,
+    }) = volume
+    else {
+        return Ok(());
+    };
     let needed_bytes = config.new_log_bytes();
     if total_bytes > 0 && free_bytes < needed_bytes {
-        return Err(Error::NoSpace { needed_bytes, free_bytes });
+        return Err(Error::NoSpace {
+            needed_bytes,
+            free_bytes,
+        });
     }
     Ok(())
 }
@@ -348,12 +386,20 @@ pub fn retain_checkpoints(disk: &dyn Disk, retained: &[u64]) -> io::Result<()> {
     let mut removed = false;
     for name in names {
         let is_ours = name.ends_with(".ckpt") || name.ends_with(".ckpt.tmp");
-        if is_ours && !retained.iter().any(|index| name == checkpoint_file_name(*index)) {
+        if is_ours
+            && !retained
+                .iter()
+                .any(|index| name == checkpoint_file_name(*index))
+        {
             disk.remove(&format!("{CHECKPOINT_DIR}/{name}"))?;
             removed = true;
         }
     }
-    if removed { disk.sync_dir(CHECKPOINT_DIR) } else { Ok(()) }
+    if removed {
+        disk.sync_dir(CHECKPOINT_DIR)
+    } else {
+        Ok(())
+    }
 }
 
 pub(crate) fn checkpoint_file_name(index: u64) -> String {
@@ -381,7 +427,9 @@ fn read(disk: &dyn Disk) -> Result<Option<Vec<u8>>, Error> {
     };
     // Read one extra byte to detect an overlong file.
     let mut bytes = vec![0; IDENTITY_LEN + 1];
-    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", IDENTITY_FILE))?;
+    let read = file
+        .read_at(&mut bytes, 0)
+        .map_err(io_error("read", IDENTITY_FILE))?;
     bytes.truncate(read);
     Ok(Some(bytes))
 }
@@ -396,7 +444,11 @@ fn has_used_log(disk: &dyn Disk) -> Result<bool, Error> {
 }
 
 fn io_error(action: &'static str, path: &'static str) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Io { action, path, source }
+    move |source| Error::Io {
+        action,
+        path,
+        source,
+    }
 }
 
 #[cfg(test)]
@@ -437,8 +489,15 @@ mod tests {
         assert_eq!((identity.cluster_id, identity.node_id), (CLUSTER, 3));
         assert_ne!(identity.disk_id, identity.wal_id);
         let disk = disk.after_power_cut(|_| false);
-        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
-        assert_eq!(bootstrap(&disk).unwrap(), identity, "bootstrap must be idempotent");
+        assert_eq!(
+            open(&disk).unwrap().contents(),
+            DataDirState::Member(identity)
+        );
+        assert_eq!(
+            bootstrap(&disk).unwrap(),
+            identity,
+            "bootstrap must be idempotent"
+        );
         wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
     }
 
@@ -450,10 +509,16 @@ mod tests {
         for (cluster_id, node_id) in [([8; 16], 3), (CLUSTER, 4)] {
             let mut dir = open(&disk).unwrap();
             let refused = dir.bootstrap(cluster_id, node_id, &SeededEntropy::new(2), &config());
-            assert!(matches!(refused, Err(Error::NodeMismatch { node_id: 3 })), "{refused:?}");
+            assert!(
+                matches!(refused, Err(Error::NodeMismatch { node_id: 3 })),
+                "{refused:?}"
+            );
         }
         assert_eq!(disk.contents("identity").unwrap(), before);
-        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
+        assert_eq!(
+            open(&disk).unwrap().contents(),
+            DataDirState::Member(identity)
+        );
     }
 
     #[test]
@@ -474,7 +539,11 @@ mod tests {
             let disk = SimDisk::new();
             disk.crash_at(crash_at);
             let result = bootstrap(&disk);
-            assert_eq!(result.is_ok(), crash_at == reference.operations(), "crash at {crash_at}");
+            assert_eq!(
+                result.is_ok(),
+                crash_at == reference.operations(),
+                "crash at {crash_at}"
+            );
             let pending = disk.pending();
             for mask in 0..1u32 << pending {
                 let disk = disk.after_power_cut(|piece| mask >> piece & 1 == 1);
@@ -503,15 +572,28 @@ mod tests {
             membership_index: u64::MAX,
             ..stored::State::default()
         });
-        let image = StateImage { state: state.unwrap(), ..StateImage::default() };
-        let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
+        let image = StateImage {
+            state: state.unwrap(),
+            ..StateImage::default()
+        };
+        let base = wal::CheckpointBase {
+            covers,
+            flushed_lsn: 0,
+            terms: Vec::new(),
+        };
         let write = |disk: &dyn Disk| Checkpoint { image, base }.write(disk, &CLUSTER);
         dir.restore(identity, covers, &config(), write).unwrap();
     }
 
     #[test]
     fn restored_log_continues_after_the_checkpoint() {
-        let (disk, covers) = (SimDisk::new(), LogId { term: 7, index: 1 << 40 });
+        let (disk, covers) = (
+            SimDisk::new(),
+            LogId {
+                term: 7,
+                index: 1 << 40,
+            },
+        );
         let mut dir = open(&disk).unwrap();
         let identity = WalIdentity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         // The first iteration simulates an interrupted recovery.
@@ -521,9 +603,19 @@ mod tests {
         dir.write_identity(identity).unwrap();
         drop(dir);
         let disk = disk.after_power_cut(|_| false);
-        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
+        assert_eq!(
+            open(&disk).unwrap().contents(),
+            DataDirState::Member(identity)
+        );
         let found = checkpoint::find(&disk, &CLUSTER).unwrap();
-        assert_eq!(found.on_disk.iter().map(|info| info.index).collect::<Vec<_>>(), [covers.index]);
+        assert_eq!(
+            found
+                .on_disk
+                .iter()
+                .map(|info| info.index)
+                .collect::<Vec<_>>(),
+            [covers.index]
+        );
         let base = found.newest.unwrap().base;
         let (wal, opened, _driver) =
             wal::Wal::open_driven(Arc::new(disk), config(), &identity, Some(&base)).unwrap();
@@ -532,9 +624,18 @@ mod tests {
             (Some(covers), Some(covers), None)
         );
         assert_eq!(opened.opened_at, Some(covers.index));
-        assert_eq!(opened.vote.map(|vote| (vote.term, vote.committed)), Some((covers.term, false)));
-        let next = LogId { term: 8, index: covers.index + 1 };
-        let entry = wal::LogEntry { id: next, payload: bytes::Bytes::from_static(b"next") };
+        assert_eq!(
+            opened.vote.map(|vote| (vote.term, vote.committed)),
+            Some((covers.term, false))
+        );
+        let next = LogId {
+            term: 8,
+            index: covers.index + 1,
+        };
+        let entry = wal::LogEntry {
+            id: next,
+            payload: bytes::Bytes::from_static(b"next"),
+        };
         wal.append(vec![entry], Box::new(|_| ())).unwrap();
     }
 
@@ -555,11 +656,21 @@ mod tests {
         let disk = SimDisk::new();
         disk.set_capacity(Some(12 << 10));
         let refused = bootstrap(&disk);
-        let expected: Result<WalIdentity, _> =
-            Err(Error::NoSpace { needed_bytes: 48 << 10, free_bytes: 12 << 10 });
-        assert_eq!(format!("{refused:?}"), format!("{expected:?}"), "{expected:?}");
+        let expected: Result<WalIdentity, _> = Err(Error::NoSpace {
+            needed_bytes: 48 << 10,
+            free_bytes: 12 << 10,
+        });
+        assert_eq!(
+            format!("{refused:?}"),
+            format!("{expected:?}"),
+            "{expected:?}"
+        );
         assert_eq!(disk.list("wal").unwrap(), Vec::<String>::new());
-        let error = Error::NoSpace { needed_bytes: 64 << 20, free_bytes: 60 << 20 }.to_string();
+        let error = Error::NoSpace {
+            needed_bytes: 64 << 20,
+            free_bytes: 60 << 20,
+        }
+        .to_string();
         assert!(
             error.starts_with("not enough space: the log needs 64 MiB, but 60 MiB are free;"),
             "{error}"
@@ -571,7 +682,10 @@ mod tests {
     #[test]
     fn new_log_needs_space_for_its_spares() {
         let needed = |total_bytes: u64, free_bytes: u64| {
-            let volume = Some(Volume { total_bytes, free_bytes });
+            let volume = Some(Volume {
+                total_bytes,
+                free_bytes,
+            });
             match check_free_space(volume, &wal::Config::new(wal::default_bytes_max(volume), 0)) {
                 Ok(()) => None,
                 Err(Error::NoSpace { needed_bytes, .. }) => Some(needed_bytes >> 20),
@@ -580,7 +694,11 @@ mod tests {
         };
         assert_eq!(needed(400 << 20, 100 << 20), Some(192));
         assert_eq!(needed(400 << 20, 192 << 20), None);
-        assert_eq!(needed(100 << 20, 100 << 20), Some(128), "the budget allows two files");
+        assert_eq!(
+            needed(100 << 20, 100 << 20),
+            Some(128),
+            "the budget allows two files"
+        );
     }
 
     #[test]
@@ -589,15 +707,20 @@ mod tests {
         bootstrap(&disk).unwrap();
         for bit in 0..IDENTITY_LEN * 8 {
             let disk = disk.after_kill();
-            disk.damage("identity", |bytes| bytes[bit / 8] ^= 1 << (bit % 8)).unwrap();
+            disk.damage("identity", |bytes| bytes[bit / 8] ^= 1 << (bit % 8))
+                .unwrap();
             let refused = open(&disk).map(|dir| dir.contents());
             let is_detected = matches!(refused, Err(Error::Quarantined { what: "damaged" }));
             assert!(is_detected, "bit {bit}: {refused:?}");
         }
         for len in [0, IDENTITY_LEN - 1, IDENTITY_LEN + 1] {
             let disk = disk.after_kill();
-            disk.damage("identity", |bytes| bytes.resize(len, 0)).unwrap();
-            assert!(matches!(open(&disk), Err(Error::Quarantined { .. })), "{len} bytes");
+            disk.damage("identity", |bytes| bytes.resize(len, 0))
+                .unwrap();
+            assert!(
+                matches!(open(&disk), Err(Error::Quarantined { .. })),
+                "{len} bytes"
+            );
         }
     }
 
@@ -626,15 +749,26 @@ mod tests {
         let identity = bootstrap(&disk).unwrap();
         let lost = disk.after_kill();
         lost.lose("identity").unwrap();
-        assert_eq!(open(&lost).unwrap().contents(), DataDirState::Empty, "the log was never used");
+        assert_eq!(
+            open(&lost).unwrap().contents(),
+            DataDirState::Empty,
+            "the log was never used"
+        );
 
         let (wal, _, mut driver) =
             wal::Wal::open_driven(Arc::new(disk.clone()), config(), &identity, None).unwrap();
-        let vote = wal::Vote { term: 1, node_id: 3, committed: false };
+        let vote = wal::Vote {
+            term: 1,
+            node_id: 3,
+            committed: false,
+        };
         wal.save_vote(vote, Box::new(|_| ())).unwrap();
         driver.turn(std::time::Duration::ZERO);
         disk.lose("identity").unwrap();
-        assert!(matches!(open(&disk), Err(Error::Quarantined { what: "missing" })));
+        assert!(matches!(
+            open(&disk),
+            Err(Error::Quarantined { what: "missing" })
+        ));
     }
 
     #[test]
@@ -649,11 +783,17 @@ mod tests {
             let disk = SimDisk::new();
             disk.fail_at(at, io::ErrorKind::Other);
             let failed = bootstrap(&disk);
-            assert!(matches!(failed, Err(Error::Io { .. })), "{operation:?}: {failed:?}");
+            assert!(
+                matches!(failed, Err(Error::Io { .. })),
+                "{operation:?}: {failed:?}"
+            );
             let disk = disk.after_kill();
             let identity = bootstrap(&disk).unwrap();
             let disk = disk.after_power_cut(|_| false);
-            assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
+            assert_eq!(
+                open(&disk).unwrap().contents(),
+                DataDirState::Member(identity)
+            );
             wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
         }
     }

@@ -70,7 +70,9 @@ pub async fn transfer(
     let mut successors = successors.into_iter();
     let term = consensus.leader_term().ok_or(TransferError::NotLeader)?;
     let first = loop {
-        let next = successors.next().filter(|id| target.is_none_or(|target| target == *id));
+        let next = successors
+            .next()
+            .filter(|id| target.is_none_or(|target| target == *id));
         let node_id = next.ok_or(TransferError::NoSuccessor)?;
         let started = appender.transfer_leadership(node_id).await;
         if started != Err(TransferError::NoSuccessor) {
@@ -83,7 +85,11 @@ pub async fn transfer(
         if consensus.wait_for_next_term(term).await {
             break;
         }
-        tracing::warn!(replica = last, next = node_id, "a follower did not take over; retrying");
+        tracing::warn!(
+            replica = last,
+            next = node_id,
+            "a follower did not take over; retrying"
+        );
         consensus.start_transfer(term, node_id).await;
         last = node_id;
     }
@@ -103,7 +109,11 @@ async fn check_successors(consensus: &Consensus) -> Vec<u64> {
         checks.push(consensus.voters_reached_by(peer.node_id));
     }
     let reached = join_all(checks).await;
-    order_successors(consensus.node_id(), &members, peers.into_iter().zip(reached).collect())
+    order_successors(
+        consensus.node_id(),
+        &members,
+        peers.into_iter().zip(reached).collect(),
+    )
 }
 
 /// Returns the followers that have reached a majority, best first. One that needs the leader for its
@@ -115,7 +125,10 @@ fn order_successors(
 ) -> Vec<u64> {
     checked.retain(|(_, reached)| members.is_quorum(|id| reached.contains(&id)));
     checked.sort_by_key(|(peer, reached)| {
-        (members.is_quorum(|id| id != own_id && reached.contains(&id)), rank(peer))
+        (
+            members.is_quorum(|id| id != own_id && reached.contains(&id)),
+            rank(peer),
+        )
     });
     checked.iter().rev().map(|(peer, _)| peer.node_id).collect()
 }
@@ -127,23 +140,36 @@ fn order_successors(
 /// Returns what is wrong with `target`, or else with the best follower.
 pub(crate) fn check_fitness(consensus: &Consensus, target: Option<u64>) -> Result<(), String> {
     let peers = consensus.peers();
-    let named = |id| peers.iter().find(|peer| peer.node_id == id && peer.is_voter);
-    let Some(peer) = target.map_or_else(|| successor(&peers), named) else { return Ok(()) };
+    let named = |id| {
+        peers
+            .iter()
+            .find(|peer| peer.node_id == id && peer.is_voter)
+    };
+    let Some(peer) = target.map_or_else(|| successor(&peers), named) else {
+        return Ok(());
+    };
     let is_worse = severity(&peer.report.faults) > severity(&consensus.report().faults);
-    match (peer.report.faults.first().filter(|_| is_worse), peer.problem()) {
-        (_, Some(problem)) => {
-            Err(format!("replica {} cannot lead, because it {problem}", peer.node_id))
-        }
-        (Some(fault), None) => {
-            Err(format!("replica {} cannot lead: {}", peer.node_id, fault.message))
-        }
+    match (
+        peer.report.faults.first().filter(|_| is_worse),
+        peer.problem(),
+    ) {
+        (_, Some(problem)) => Err(format!(
+            "replica {} cannot lead, because it {problem}",
+            peer.node_id
+        )),
+        (Some(fault), None) => Err(format!(
+            "replica {} cannot lead: {}",
+            peer.node_id, fault.message
+        )),
         (None, None) => Ok(()),
     }
 }
 
 /// Returns the follower that is best suited to lead.
 pub(crate) fn successor(peers: &[PeerStatus]) -> Option<&PeerStatus> {
-    let usable = peers.iter().filter(|peer| peer.is_voter && peer.is_replicating());
+    let usable = peers
+        .iter()
+        .filter(|peer| peer.is_voter && peer.is_replicating());
     usable.max_by_key(|peer| rank(peer))
 }
 
@@ -151,7 +177,12 @@ pub(crate) fn successor(peers: &[PeerStatus]) -> Option<&PeerStatus> {
 /// fast disk, then the longest log.
 fn rank(peer: &PeerStatus) -> (bool, Reverse<Severity>, bool, Option<u64>) {
     let is_fast = peer.report.flush_ms < millis(SLOW_FLUSH_MIN);
-    (peer.can_acknowledge(), Reverse(severity(&peer.report.faults)), is_fast, peer.matched_index)
+    (
+        peer.can_acknowledge(),
+        Reverse(severity(&peer.report.faults)),
+        is_fast,
+        peer.matched_index,
+    )
 }
 
 /// Returns the voter that should replace a leader whose faults have had this severity since then.
@@ -161,9 +192,9 @@ fn healthier(own: Severity, since: Instant, peers: &[PeerStatus]) -> Option<&Pee
         Severity::CannotAppend => peer.can_acknowledge(),
         // A peer without the store cannot confirm it, and is still the better choice.
         Severity::Misconfigured if !peer.report.faults.is_empty() => true,
-        Severity::Healthy | Severity::CannotShip | Severity::Misconfigured => {
-            peer.store_checked_at.is_some_and(|at| at >= since + STORE_GRACE)
-        }
+        Severity::Healthy | Severity::CannotShip | Severity::Misconfigured => peer
+            .store_checked_at
+            .is_some_and(|at| at >= since + STORE_GRACE),
     };
     is_better.then_some(peer)
 }
@@ -251,10 +282,12 @@ impl LeadershipMonitor {
             (self.flushed.1.elapsed() >= STALL_THRESHOLD)
                 .then_some("its disk does not complete a sync")
         };
-        self.consensus.set_fault(FaultKind::Disk, fault.map(str::to_owned));
+        self.consensus
+            .set_fault(FaultKind::Disk, fault.map(str::to_owned));
         // Small values are left out, so that the report does not change all the time.
         let flush_ms = millis(self.consensus.flush_time().average()) / 10 * 10;
-        self.consensus.update_report(|report| report.flush_ms = flush_ms);
+        self.consensus
+            .update_report(|report| report.flush_ms = flush_ms);
     }
 
     /// Clears the faults that only a leader can observe, some time after this replica has led.
@@ -264,18 +297,28 @@ impl LeadershipMonitor {
             return self.consensus.set_fault(FaultKind::Replication, None);
         }
         let kinds = [FaultKind::Replication, FaultKind::Upload];
-        if !self.consensus.report().faults.iter().any(|fault| kinds.contains(&fault.kind())) {
+        if !self
+            .consensus
+            .report()
+            .faults
+            .iter()
+            .any(|fault| kinds.contains(&fault.kind()))
+        {
             return;
         }
         if *self.penalty_ends_at.get_or_insert(Instant::now() + PENALTY) <= Instant::now() {
             self.penalty_ends_at = None;
-            kinds.into_iter().for_each(|kind| self.consensus.set_fault(kind, None));
+            kinds
+                .into_iter()
+                .for_each(|kind| self.consensus.set_fault(kind, None));
         }
     }
 
     /// Returns whether this replica has tried to hand over.
     async fn hand_over_if_due(&mut self) -> bool {
-        let Some(term) = self.consensus.elected_term() else { return false };
+        let Some(term) = self.consensus.elected_term() else {
+            return false;
+        };
         let peers = self.consensus.peers();
         if self.consensus.leader_term().is_none() {
             return self.step_down_if_stalled(term, &peers).await;
@@ -287,21 +330,35 @@ impl LeadershipMonitor {
         }
         let (own, since) = self.severity;
         let is_lowered = self.consensus.budget_usage().is_lowered;
-        let usage = WalUsage { is_lowered, ..self.wal.usage() };
+        let usage = WalUsage {
+            is_lowered,
+            ..self.wal.usage()
+        };
         let (peer, reason) = match healthier(own, since, &peers) {
             Some(peer) => {
                 let faults = self.consensus.report().faults.into_iter();
-                (peer, faults.map(|fault| fault.message).collect::<Vec<_>>().join("; "))
+                (
+                    peer,
+                    faults
+                        .map(|fault| fault.message)
+                        .collect::<Vec<_>>()
+                        .join("; "),
+                )
             }
-            None if let Some(peer) = roomier(own, usage, &peers) => {
-                (peer, "its log is filling up, and a follower has a larger budget".to_owned())
-            }
+            None if let Some(peer) = roomier(own, usage, &peers) => (
+                peer,
+                "its log is filling up, and a follower has a larger budget".to_owned(),
+            ),
             None => match self.faster(&peers) {
                 Some(peer) => (peer, "its disk is much slower than a follower's".to_owned()),
                 None => return false,
             },
         };
-        tracing::warn!(reason, replica = peer.node_id, "this replica is handing over leadership");
+        tracing::warn!(
+            reason,
+            replica = peer.node_id,
+            "this replica is handing over leadership"
+        );
         if let Err(error) = transfer(&self.consensus, &self.appender, Some(peer.node_id)).await {
             tracing::warn!(%error, "the leadership transfer failed");
         }
@@ -327,16 +384,26 @@ impl LeadershipMonitor {
                 && !peer.report.fenced
                 && severity(&peer.report.faults) < Severity::CannotAppend
         };
-        let can_vote = |id| peers.iter().any(|peer| peer.node_id == id && peer.is_reachable);
-        let stalled = peers.iter().filter(is_candidate).filter(|peer| peer.is_stalled);
-        let Some(peer) = stalled.max_by_key(|peer| peer.matched_index) else { return false };
+        let can_vote = |id| {
+            peers
+                .iter()
+                .any(|peer| peer.node_id == id && peer.is_reachable)
+        };
+        let stalled = peers
+            .iter()
+            .filter(is_candidate)
+            .filter(|peer| peer.is_stalled);
+        let Some(peer) = stalled.max_by_key(|peer| peer.matched_index) else {
+            return false;
+        };
         // This replica has the longest log, so the others must win an election without its vote.
         if !self.consensus.members().is_quorum(can_vote) {
             return false;
         }
         let fault = "as the leader, its heartbeats reached the other replicas but its entries did \
                      not; check the network for a lower MTU or packet loss";
-        self.consensus.set_fault(FaultKind::Replication, Some(fault.to_owned()));
+        self.consensus
+            .set_fault(FaultKind::Replication, Some(fault.to_owned()));
         self.consensus.start_transfer(term, peer.node_id).await;
         true
     }
@@ -352,9 +419,14 @@ mod tests {
     use crate::log::raft::members::tests::members;
 
     fn voter(node_id: u64, faults: &[FaultKind], store_checked_at: Instant) -> PeerStatus {
-        let fault = |kind: &FaultKind| ReplicaFault { kind: (*kind).into(), ..Default::default() };
-        let report =
-            ReplicaReport { faults: faults.iter().map(fault).collect(), ..Default::default() };
+        let fault = |kind: &FaultKind| ReplicaFault {
+            kind: (*kind).into(),
+            ..Default::default()
+        };
+        let report = ReplicaReport {
+            faults: faults.iter().map(fault).collect(),
+            ..Default::default()
+        };
         PeerStatus {
             node_id,
             is_voter: true,
@@ -376,14 +448,28 @@ mod tests {
         let since = Instant::now();
         let chosen = |own, peers: &[PeerStatus]| healthier(own, since, peers).map(|it| it.node_id);
         let with = |node_id, faults| voter(node_id, faults, since + STORE_GRACE);
-        let (no_store, no_key) =
-            (with(2, &[FaultKind::StoreUnreachable]), with(3, &[FaultKind::Keys]));
+        let (no_store, no_key) = (
+            with(2, &[FaultKind::StoreUnreachable]),
+            with(3, &[FaultKind::Keys]),
+        );
         assert_eq!(chosen(Severity::Healthy, &[with(4, &[])]), None);
-        assert_eq!(chosen(Severity::CannotShip, &[no_store.clone(), with(4, &[])]), Some(4));
-        assert_eq!(chosen(Severity::CannotShip, &[no_store.clone(), no_key.clone()]), None);
-        assert_eq!(chosen(Severity::Misconfigured, &[no_store, no_key.clone()]), Some(2));
+        assert_eq!(
+            chosen(Severity::CannotShip, &[no_store.clone(), with(4, &[])]),
+            Some(4)
+        );
+        assert_eq!(
+            chosen(Severity::CannotShip, &[no_store.clone(), no_key.clone()]),
+            None
+        );
+        assert_eq!(
+            chosen(Severity::Misconfigured, &[no_store, no_key.clone()]),
+            Some(2)
+        );
         assert_eq!(chosen(Severity::CannotAppend, &[no_key]), Some(3));
-        let learner = PeerStatus { is_voter: false, ..with(4, &[]) };
+        let learner = PeerStatus {
+            is_voter: false,
+            ..with(4, &[])
+        };
         assert_eq!(chosen(Severity::CannotAppend, &[learner]), None);
     }
 
@@ -391,7 +477,10 @@ mod tests {
     fn successor_must_reach_a_majority_and_best_without_the_leader() {
         let order = |by_healthy: &[u64], by_faulty: &[u64]| {
             let healthy = (voter(2, &[], Instant::now()), by_healthy.to_vec());
-            let faulty = (voter(3, &[FaultKind::Upload], Instant::now()), by_faulty.to_vec());
+            let faulty = (
+                voter(3, &[FaultKind::Upload], Instant::now()),
+                by_faulty.to_vec(),
+            );
             order_successors(1, &members(&[], &[1, 2, 3]), vec![healthy, faulty])
         };
         assert_eq!(order(&[1, 2, 3], &[1, 2, 3]), [2, 3]);
@@ -403,11 +492,21 @@ mod tests {
     #[test]
     fn faster_and_roomier_voters_do_not_take_turns() {
         let (own, large) = (Severity::Healthy, voter(2, &[], Instant::now()));
-        for (used_bytes, is_lowered, expected) in
-            [(7, true, (true, false)), (8, true, (false, true)), (8, false, (false, false))]
-        {
-            let usage = WalUsage { used_bytes, max_bytes: 10, is_disk_full: false, is_lowered };
-            let small = PeerStatus { usage: Some(usage), ..large.clone() };
+        for (used_bytes, is_lowered, expected) in [
+            (7, true, (true, false)),
+            (8, true, (false, true)),
+            (8, false, (false, false)),
+        ] {
+            let usage = WalUsage {
+                used_bytes,
+                max_bytes: 10,
+                is_disk_full: false,
+                is_lowered,
+            };
+            let small = PeerStatus {
+                usage: Some(usage),
+                ..large.clone()
+            };
             let to_small = with_faster_disk(own, millis(SLOW_FLUSH_MIN), &[small]).is_some();
             let to_large = roomier(own, usage, std::slice::from_ref(&large)).is_some();
             assert_eq!((to_small, to_large), expected);

@@ -38,7 +38,11 @@ pub enum Error {
     Log { index: u64, source: wal::ReadError },
     /// The entry does not match the live index, so one of them is corrupt.
     #[error("log index {index} does not contain the batch at offset {offset}")]
-    Entry { index: u64, offset: Offset, source: entry::Error },
+    Entry {
+        index: u64,
+        offset: Offset,
+        source: entry::Error,
+    },
 }
 
 /// Reads whole batches, starting with the one that contains `from`. Returns at least one batch, and
@@ -141,7 +145,9 @@ async fn read_log(
     locations: Vec<LiveBatch>,
     priority: Option<Priority>,
 ) -> Result<Vec<StoredBatch>, Error> {
-    let Some(first) = locations.first().copied() else { return Ok(Vec::new()) };
+    let Some(first) = locations.first().copied() else {
+        return Ok(Vec::new());
+    };
     let (wal, threads) = (wal.clone(), wal.threads());
     let read = move || -> Result<Vec<StoredBatch>, Error> {
         let (mut batches, mut read_bytes) = (Vec::with_capacity(locations.len()), 0);
@@ -151,8 +157,11 @@ async fn read_log(
                 std::thread::yield_now();
             }
             let found = read_entry(&wal, stream_id, index, locations)?;
-            read_bytes +=
-                found.iter().map(|it| it.records.bytes().len()).sum::<usize>().max(READ_BYTES_MIN);
+            read_bytes += found
+                .iter()
+                .map(|it| it.records.bytes().len())
+                .sum::<usize>()
+                .max(READ_BYTES_MIN);
             batches.extend(found);
         }
         Ok(batches)
@@ -163,19 +172,24 @@ async fn read_log(
     };
     match result {
         // Shipping and deletion always remove the first live batch of a stream first.
-        Ok(Err(Error::Log { source: wal::ReadError::Moved { .. }, .. }))
-            if !is_live(view, stream_id, first) =>
-        {
-            Err(Error::Moved)
-        }
+        Ok(Err(Error::Log {
+            source: wal::ReadError::Moved { .. },
+            ..
+        })) if !is_live(view, stream_id, first) => Err(Error::Moved),
         // A live batch that is missing from the log is an error. Reporting it as moved would make
         // the caller retry forever.
         Ok(read) => read,
         // A blocking task is cancelled only when the process is exiting.
         Err(error) => {
             let source = io::Error::other(error);
-            let source = wal::ReadError::Io { path: "wal".to_owned(), source };
-            Err(Error::Log { index: first.index, source })
+            let source = wal::ReadError::Io {
+                path: "wal".to_owned(),
+                source,
+            };
+            Err(Error::Log {
+                index: first.index,
+                source,
+            })
         }
     }
 }
@@ -215,7 +229,10 @@ fn read_entry(
         let entry = wal.entries(index..index + 1, None).map_err(failed)?.pop();
         entry.ok_or_else(|| failed(wal::ReadError::Moved { index }))?
     };
-    locations.iter().map(|location| compact_batch(&entry.payload, *location)).collect()
+    locations
+        .iter()
+        .map(|location| compact_batch(&entry.payload, *location))
+        .collect()
 }
 
 /// Reads batches from a segment without the rest of their entry. Returns `None` unless each op
@@ -232,7 +249,11 @@ fn read_parts(
         let ops = run.first()?.op..run.last()?.op + 1;
         let appends = read_appends(&entry.head, entry.payload_len, ops, |part| entry.read(part))?;
         for (stored, location) in appends.into_iter().zip(run) {
-            let found = (stored.op.stream_id, stored.op.record_count, stored.op.records_len);
+            let found = (
+                stored.op.stream_id,
+                stored.op.record_count,
+                stored.op.records_len,
+            );
             if found != (stream_id, location.record_count, location.len_bytes) {
                 return None;
             }
@@ -293,7 +314,10 @@ mod tests {
     use super::*;
 
     fn batch_of(value_bytes: usize) -> Bytes {
-        let record = pb::Record { value: vec![0; value_bytes].into(), ..pb::Record::default() };
+        let record = pb::Record {
+            value: vec![0; value_bytes].into(),
+            ..pb::Record::default()
+        };
         let records = Records::encode(&[record]).unwrap();
         Batch::new(Offset::START, 1, &records).encode()
     }
@@ -318,14 +342,21 @@ mod tests {
                 select_batches(endless_batches(value_bytes), Offset::new(u64::MAX), 1 << 20);
             let batches = vec![batch_of(value_bytes); locations.len()];
             let encoded_len = pb::ReadBatches { batches }.encoded_len();
-            assert!((900_000..=1 << 20).contains(&encoded_len), "{value_bytes}: {encoded_len}");
+            assert!(
+                (900_000..=1 << 20).contains(&encoded_len),
+                "{value_bytes}: {encoded_len}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn live_batch_missing_from_the_log_is_an_error() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
-        let view = View::new(StateImage { state, live, ..StateImage::default() });
+        let view = View::new(StateImage {
+            state,
+            live,
+            ..StateImage::default()
+        });
         let (wal, _driver) = fixture::empty();
         let read = read(&view, &wal, id(ORDERS), Offset::START, Offset::new(1), 1).await;
         assert!(matches!(read, Err(Error::Log { .. })), "{read:?}");
@@ -334,10 +365,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn range_is_read_in_the_background_if_it_is_live() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
-        let view = View::new(StateImage { state, live, ..StateImage::default() });
+        let view = View::new(StateImage {
+            state,
+            live,
+            ..StateImage::default()
+        });
         let (wal, _driver) = fixture::empty();
         let read = |end| {
-            read_range(&view, &wal, id(ORDERS), Offset::START, Offset::new(end), Priority::Low)
+            read_range(
+                &view,
+                &wal,
+                id(ORDERS),
+                Offset::START,
+                Offset::new(end),
+                Priority::Low,
+            )
         };
         let results = (read(1).now_or_never(), read(100).await);
         assert!(matches!(results, (None, Err(Error::Moved))), "{results:?}");
@@ -346,7 +388,10 @@ mod tests {
     #[test]
     fn small_batch_does_not_pin_its_entry() {
         let appends = [100, 10_000].map(|value_bytes| {
-            let record = pb::Record { value: vec![0; value_bytes].into(), ..pb::Record::default() };
+            let record = pb::Record {
+                value: vec![0; value_bytes].into(),
+                ..pb::Record::default()
+            };
             let records = Records::encode(&[record]).unwrap();
             let stream_id = id(ORDERS);
             Append {
@@ -362,7 +407,10 @@ mod tests {
         let location = endless_batches(100).next().unwrap();
         let small = compact_batch(&payload, location).unwrap();
         assert!(payload.is_unique(), "a small batch must be copied");
-        assert_eq!(small.records.plain_len(), usize::try_from(location.len_bytes).unwrap());
+        assert_eq!(
+            small.records.plain_len(),
+            usize::try_from(location.len_bytes).unwrap()
+        );
         let large = compact_batch(&payload, LiveBatch { op: 1, ..location }).unwrap();
         assert!(!payload.is_unique(), "a large batch must not be copied");
         drop(large);
@@ -417,8 +465,9 @@ mod tests {
                     let value = format!("{number:-<width$}", width = load.record_bytes);
                     let records = Records::from_values(vec![value; load.records_per_append]);
                     let (place, records) = (number % load.streams, records.unwrap());
-                    let base =
-                        streams[place].last().map_or(Offset::START, StoredBatch::next_offset);
+                    let base = streams[place]
+                        .last()
+                        .map_or(Offset::START, StoredBatch::next_offset);
                     streams[place].push(Batch::new(base, log.time_ms, &records).into());
                     Append {
                         stream_id: id(place as u64 + 1),
@@ -432,13 +481,24 @@ mod tests {
                 let appends: Vec<Append> = appends.collect();
                 let (at, payload) = (log.next_id(), encode_appends(log.next_stamp(), appends));
                 log.apply(&Entry::decode(&payload).unwrap());
-                wal.append(vec![wal::LogEntry { id: at, payload }], Box::new(drop)).unwrap();
+                wal.append(vec![wal::LogEntry { id: at, payload }], Box::new(drop))
+                    .unwrap();
                 driver.turn(Duration::ZERO);
                 wal.save_committed(at).unwrap();
             }
             let TestLog { state, live, .. } = log;
-            let view = View::new(StateImage { state, live, ..StateImage::default() });
-            Self { disk, wal, view, streams, _driver: driver }
+            let view = View::new(StateImage {
+                state,
+                live,
+                ..StateImage::default()
+            });
+            Self {
+                disk,
+                wal,
+                view,
+                streams,
+                _driver: driver,
+            }
         }
 
         /// Returns three entries, each with one append to each of three streams. The cache holds
@@ -464,7 +524,15 @@ mod tests {
         async fn read_chunk(&self, place: usize) -> Result<Vec<StoredBatch>, Error> {
             let stream_id = id(place as u64 + 1);
             let end = self.streams[place].last().unwrap().next_offset();
-            read_range(&self.view, &self.wal, stream_id, Offset::START, end, Priority::Low).await
+            read_range(
+                &self.view,
+                &self.wal,
+                stream_id,
+                Offset::START,
+                end,
+                Priority::Low,
+            )
+            .await
         }
 
         /// Reads a whole stream as a reader does that has fallen behind.
@@ -473,7 +541,9 @@ mod tests {
             let end = self.streams[place].last().unwrap().next_offset();
             let mut batches: Vec<StoredBatch> = Vec::new();
             loop {
-                let from = batches.last().map_or(Offset::START, StoredBatch::next_offset);
+                let from = batches
+                    .last()
+                    .map_or(Offset::START, StoredBatch::next_offset);
                 if from == end {
                     return Ok(batches);
                 }
@@ -483,11 +553,18 @@ mod tests {
 
         /// Asserts that a read failed, and that the log has reported the block in this page.
         fn assert_damaged(&self, result: &Result<Vec<StoredBatch>, Error>, page: usize) {
-            let Err(Error::Log { source: wal::ReadError::Damaged { lsn }, .. }) = result else {
+            let Err(Error::Log {
+                source: wal::ReadError::Damaged { lsn },
+                ..
+            }) = result
+            else {
                 panic!("the damage was not found: {result:?}");
             };
             let expected = (page * PAGE) as u64;
-            assert_eq!((*lsn, self.wal.damaged().now_or_never()), (expected, Some(expected)));
+            assert_eq!(
+                (*lsn, self.wal.damaged().now_or_never()),
+                (expected, Some(expected))
+            );
         }
     }
 
@@ -526,7 +603,10 @@ mod tests {
                 let (reads, appends) = (log.disk.take_reads(), entries * appends_per_entry);
                 let percent = reads.bytes * 100 / (appends * records_per_append * 1024);
                 assert!((100..=130).contains(&percent), "{percent}% for {load:?}");
-                assert!(reads.calls * 100 <= calls_max * appends, "{reads:?} for {load:?}");
+                assert!(
+                    reads.calls * 100 <= calls_max * appends,
+                    "{reads:?} for {load:?}"
+                );
             }
         }
     }
@@ -544,7 +624,9 @@ mod tests {
                 if knows_positions {
                     log.read_chunk(0).await.unwrap();
                 }
-                log.disk.damage(FIRST_SEGMENT, |bytes| bytes[at] ^= 1 << (at % 8)).unwrap();
+                log.disk
+                    .damage(FIRST_SEGMENT, |bytes| bytes[at] ^= 1 << (at % 8))
+                    .unwrap();
                 for result in [log.read_chunk(1).await, log.read_lagging(1).await] {
                     match &result {
                         Ok(found) if !is_own_record => assert_eq!(found, own, "byte {at}"),
@@ -564,7 +646,9 @@ mod tests {
         for (from, to) in [other_streams_row, next_block] {
             let log = InterleavedLog::small();
             log.read_chunk(1).await.unwrap();
-            log.disk.damage(FIRST_SEGMENT, |bytes| bytes.copy_within(from, to)).unwrap();
+            log.disk
+                .damage(FIRST_SEGMENT, |bytes| bytes.copy_within(from, to))
+                .unwrap();
             log.assert_damaged(&log.read_chunk(1).await, 2);
         }
     }

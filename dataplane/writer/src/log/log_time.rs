@@ -38,7 +38,12 @@ impl LogTime {
             tracing::info!(wall_ms, log_ms, "advancing log time to the wall clock");
         }
         warn_if_ahead(log_ms, wall_ms);
-        Self { sampled_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
+        Self {
+            sampled_at: now,
+            log_ms: log_ms.max(wall_ms),
+            wall_ms,
+            running_ms,
+        }
     }
 
     /// Returns the log time in milliseconds since the Unix epoch.
@@ -63,11 +68,20 @@ impl LogTime {
         }
         let (log_ms, wall_ms) = (self.log_ms(now), wall_ms());
         if is_far_ahead(wall_ms, log_ms) {
-            tracing::warn!(wall_ms, log_ms, "the wall clock jumped forward; advancing log time");
+            tracing::warn!(
+                wall_ms,
+                log_ms,
+                "the wall clock jumped forward; advancing log time"
+            );
         }
         warn_if_ahead(log_ms, wall_ms);
         let running_ms = self.running_ms(now);
-        Self { sampled_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
+        Self {
+            sampled_at: now,
+            log_ms: log_ms.max(wall_ms),
+            wall_ms,
+            running_ms,
+        }
     }
 
     fn elapsed_ms(&self, now: Instant) -> u64 {
@@ -104,7 +118,10 @@ mod tests {
         let time = LogTime::start(0, 70, 5_000, start);
         assert_eq!((time.log_ms(start), time.running_ms(start)), (5_000, 70));
         let later = start + MINUTE;
-        assert_eq!((time.log_ms(later), time.running_ms(later)), (65_000, 60_070));
+        assert_eq!(
+            (time.log_ms(later), time.running_ms(later)),
+            (65_000, 60_070)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -133,7 +150,10 @@ mod tests {
         let start = Instant::now();
         let time = LogTime::start(0, 0, 1_000, start);
         let early = start + RESYNC_INTERVAL - Duration::from_millis(1);
-        assert_eq!(time.resync(early, || panic!("the wall clock was read too early")), time);
+        assert_eq!(
+            time.resync(early, || panic!("the wall clock was read too early")),
+            time
+        );
         let due = start + RESYNC_INTERVAL;
         assert_eq!(time.resync(due, || 0).log_ms(due), 601_000);
         assert_eq!(time.resync(due, || 700_000).log_ms(due), 700_000);

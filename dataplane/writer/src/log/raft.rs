@@ -102,7 +102,11 @@ impl RaftTiming {
     /// Derives the timers from the shortest election timeout.
     #[must_use]
     pub fn new(election_min: Duration) -> Self {
-        Self { heartbeat: election_min / 5, election_min, election_max: election_min * 2 }
+        Self {
+            heartbeat: election_min / 5,
+            election_min,
+            election_max: election_min * 2,
+        }
     }
 }
 
@@ -192,12 +196,32 @@ pub fn prepare() {
 ///
 /// Fails if the log cannot be read or the timings are inconsistent.
 pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Consensus, Error> {
-    let RaftParts { identity, port, wal, view, timing, installs, is_read_only, .. } = parts;
-    let config = config(timing, port.is_some()).validate().map_err(other_error)?;
+    let RaftParts {
+        identity,
+        port,
+        wal,
+        view,
+        timing,
+        installs,
+        is_read_only,
+        ..
+    } = parts;
+    let config = config(timing, port.is_some())
+        .validate()
+        .map_err(other_error)?;
     // The monitor decides when this replica may campaign.
-    let config = Arc::new(openraft::Config { enable_elect: false, ..config });
+    let config = Arc::new(openraft::Config {
+        enable_elect: false,
+        ..config
+    });
     let feature_level_max = parts.report.feature_level_max;
-    let peers = Peers::new(&identity, parts.seed, parts.clock, wal.clone(), Arc::clone(&view));
+    let peers = Peers::new(
+        &identity,
+        parts.seed,
+        parts.clock,
+        wal.clone(),
+        Arc::clone(&view),
+    );
     let peers = Arc::new(peers);
     peers.update_report(|report| *report = parts.report);
     peers.set_fence(parts.fence);
@@ -221,26 +245,51 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
         leader_outage: Mutex::default(),
     });
     let unsupported = Arc::clone(&shared.unsupported);
-    let machine = StateMachine { view, installs: installs.clone(), feature_level_max, unsupported };
+    let machine = StateMachine {
+        view,
+        installs: installs.clone(),
+        feature_level_max,
+        unsupported,
+    };
     let node = Raft::new(identity.node_id, config, clients, log, machine);
     let starting = async move {
         let raft = Box::pin(DeterministicRng::<TokioRuntime>::scope(parts.seed, node)).await;
         let raft = raft.map_err(|error| shared.error(&error))?;
-        let consensus = Consensus { raft, flushed, shared };
-        consensus.initialize(parts.is_founder).await.map(|()| consensus)
+        let consensus = Consensus {
+            raft,
+            flushed,
+            shared,
+        };
+        consensus
+            .initialize(parts.is_founder)
+            .await
+            .map(|()| consensus)
     };
     let consensus = thread.run(starting).await?;
     // These tasks stop with the thread.
     drop(thread.spawn(consensus.clone().monitor()));
-    if let Some(RaftPort { accept, identity, .. }) = port {
+    if let Some(RaftPort {
+        accept, identity, ..
+    }) = port
+    {
         drop(thread.spawn(consensus.clone().ping_while_leaderless()));
         drop(thread.spawn(consensus.clone().keep_connections()));
         drop(thread.spawn(consensus.clone().confirm_address()));
-        let installer =
-            Installer { requests: installs, wal: wal.clone(), in_progress: Arc::default() };
+        let installer = Installer {
+            requests: installs,
+            wal: wal.clone(),
+            in_progress: Arc::default(),
+        };
         let (raft, clients) = (consensus.raft.clone(), consensus.shared.clients.clone());
-        let service =
-            RaftService { raft, peers, clients, wal, installer, feature_level_max, timing };
+        let service = RaftService {
+            raft,
+            peers,
+            clients,
+            wal,
+            installer,
+            feature_level_max,
+            timing,
+        };
         drop(thread.spawn(service::serve(service, accept, identity, thread.stopping())));
     }
     Ok(consensus)
@@ -281,7 +330,10 @@ fn other_error<E: std::fmt::Display>(error: E) -> Error {
 impl SharedStatus {
     /// Converts the error with which openraft has stopped.
     fn error(&self, error: &impl std::fmt::Display) -> Error {
-        self.unsupported.get().cloned().map_or_else(|| other_error(error), Error::Unsupported)
+        self.unsupported
+            .get()
+            .cloned()
+            .map_or_else(|| other_error(error), Error::Unsupported)
     }
 }
 
@@ -289,8 +341,11 @@ impl Consensus {
     /// Writes the first membership if this replica founds the cluster, and loads the members.
     async fn initialize(&self, is_founder: bool) -> Result<(), Error> {
         let (raft, own) = (&self.raft, &self.shared.peers.own);
-        let node =
-            stored::Node { id: own.node_id, disk_id: own.disk_id.clone(), ..Default::default() };
+        let node = stored::Node {
+            id: own.node_id,
+            disk_id: own.disk_id.clone(),
+            ..Default::default()
+        };
         let is_new = is_founder
             && match raft.initialize(types::nodes(vec![node])).await {
                 Ok(()) => true,
@@ -303,7 +358,10 @@ impl Consensus {
         // The only voter need not wait for the election timeout.
         let is_only_voter = self.members().is_quorum(|id| id == own.node_id);
         if is_only_voter && !is_new && !self.shared.is_read_only && !self.shared.peers.is_barred() {
-            raft.trigger().elect(true).await.map_err(|error| self.shared.error(&error))?;
+            raft.trigger()
+                .elect(true)
+                .await
+                .map_err(|error| self.shared.error(&error))?;
         }
         Ok(())
     }
@@ -367,12 +425,18 @@ impl Consensus {
     /// are none if it would not receive a transfer, or would refuse it.
     pub(crate) async fn voters_reached_by(&self, node_id: u64) -> Vec<u64> {
         let members = self.members();
-        let Some(node) = members.nodes.get(&node_id) else { return Vec::new() };
+        let Some(node) = members.nodes.get(&node_id) else {
+            return Vec::new();
+        };
         let limit = self.shared.timing.election_max;
-        self.shared.clients.check_successor(node, limit).await.unwrap_or_else(|error| {
-            tracing::warn!(replica = node_id, error, "a follower cannot take over");
-            Vec::new()
-        })
+        self.shared
+            .clients
+            .check_successor(node, limit)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::warn!(replica = node_id, error, "a follower cannot take over");
+                Vec::new()
+            })
     }
 
     /// Waits until the follower has flushed the leader's whole log. Never returns if Raft stops.
@@ -381,7 +445,10 @@ impl Consensus {
         loop {
             let is_caught_up = {
                 let metrics = metrics.borrow_watched();
-                let matched = metrics.replication.as_ref().and_then(|all| all.get(&node_id));
+                let matched = metrics
+                    .replication
+                    .as_ref()
+                    .and_then(|all| all.get(&node_id));
                 matched == Some(&metrics.last_log)
             };
             if is_caught_up {
@@ -411,9 +478,15 @@ impl Consensus {
     pub(crate) async fn wait_for_next_term(&self, term: u64) -> bool {
         let mut status = self.watch_status();
         let ended = status.wait_for(|status| status.term > term);
-        let has_ended = timeout(self.shared.timing.election_min, ended).await.is_ok();
+        let has_ended = timeout(self.shared.timing.election_min, ended)
+            .await
+            .is_ok();
         // The status shows a term only once this replica's disk has stored it.
-        let led = self.shared.peers.last_leader().and_then(|leader| leader.led);
+        let led = self
+            .shared
+            .peers
+            .last_leader()
+            .and_then(|leader| leader.led);
         has_ended || led.is_some_and(|(led_term, _)| led_term > term)
     }
 
@@ -421,7 +494,11 @@ impl Consensus {
     pub(crate) async fn next_leader(&self, term: u64) -> Option<u64> {
         let mut status = self.watch_status();
         let elected = status.wait_for(|status| status.term > term && status.leader.is_some());
-        timeout(self.shared.timing.election_max * 2, elected).await.ok()?.ok()?.leader
+        timeout(self.shared.timing.election_max * 2, elected)
+            .await
+            .ok()?
+            .ok()?
+            .leader
     }
 
     /// Requests a purge of the entries up to `upto`, which a published snapshot must cover. The
@@ -431,7 +508,10 @@ impl Consensus {
         let known = {
             let metrics = self.raft.data_metrics();
             let metrics = metrics.borrow_watched();
-            metrics.snapshot.as_ref().map(|snapshot| wal_log_id(snapshot).index)
+            metrics
+                .snapshot
+                .as_ref()
+                .map(|snapshot| wal_log_id(snapshot).index)
         };
         let trigger = self.raft.trigger();
         let triggered = if known.is_some_and(|known| known >= upto) {
@@ -446,7 +526,10 @@ impl Consensus {
     }
 
     /// Stops Raft and waits for its tasks.
-    #[expect(clippy::disallowed_methods, reason = "the task ends with the Raft thread")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the task ends with the Raft thread"
+    )]
     pub async fn shutdown(&self) {
         // If this future of openraft is dropped, every later call panics, so it gets its own task.
         let raft = self.raft.clone();

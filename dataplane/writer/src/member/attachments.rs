@@ -112,7 +112,10 @@ impl PodLoads {
         let pusher = pushers.get(&id)?;
         // Pods in different namespaces can have the same name.
         let is_same_pod = |other: u64| {
-            other != id && pushers.get(&other).is_some_and(|it| it.caller == pusher.caller)
+            other != id
+                && pushers
+                    .get(&other)
+                    .is_some_and(|it| it.caller == pusher.caller)
         };
         let loads = self.0.get(&pusher.hello.pod).into_iter().flatten();
         Some(Candidate {
@@ -121,7 +124,10 @@ impl PodLoads {
             last_message_at: pusher.last_message_at,
             health: pusher.health,
             reports: &pusher.reports,
-            load_elsewhere: loads.filter(|(id, _)| is_same_pod(**id)).map(|(_, load)| load).sum(),
+            load_elsewhere: loads
+                .filter(|(id, _)| is_same_pod(**id))
+                .map(|(_, load)| load)
+                .sum(),
         })
     }
 }
@@ -169,8 +175,11 @@ pub(crate) type DepartedPositions = BTreeMap<String, (pb::Position, Instant)>;
 
 impl PusherRegistry {
     fn add_departed(&mut self, pusher: &Pusher) {
-        let all =
-            Arc::make_mut(self.departed.entry(pusher.hello.subscription.clone()).or_default());
+        let all = Arc::make_mut(
+            self.departed
+                .entry(pusher.hello.subscription.clone())
+                .or_default(),
+        );
         all.retain(|_, (_, at)| at.elapsed() <= VANISHED_FOR);
         for (cursor, report) in &*pusher.reports {
             let Some(new) = report.accepted else { continue };
@@ -185,14 +194,27 @@ impl PusherRegistry {
 
     /// Remembers the Pod of a call that has broken, unless it has already attached again.
     fn add_vanished(&mut self, pusher: Pusher) {
-        let Pusher { caller, hello: pb::AttachHello { subscription, pod, .. }, uid, .. } = pusher;
-        let calls = self.subscriptions.get(&subscription).map(|group| group.calls.keys());
-        let is_outlived =
-            self.subscriptions.get(&subscription).is_some_and(|it| !it.calls.is_empty());
-        let is_attached =
-            calls.into_iter().flatten().filter_map(|id| self.pushers.get(id)).any(|other| {
-                other.hello.pod == pod && other.caller.identity() == caller.identity()
-            });
+        let Pusher {
+            caller,
+            hello: pb::AttachHello {
+                subscription, pod, ..
+            },
+            uid,
+            ..
+        } = pusher;
+        let calls = self
+            .subscriptions
+            .get(&subscription)
+            .map(|group| group.calls.keys());
+        let is_outlived = self
+            .subscriptions
+            .get(&subscription)
+            .is_some_and(|it| !it.calls.is_empty());
+        let is_attached = calls
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.pushers.get(id))
+            .any(|other| other.hello.pod == pod && other.caller.identity() == caller.identity());
         // A Pod without a name could not be recognised when it comes back.
         if is_attached || pod.is_empty() || self.leadership.is_none() {
             return;
@@ -201,7 +223,13 @@ impl PusherRegistry {
         if all.len() >= PUSHERS_PER_SUBSCRIPTION_MAX {
             all.remove(0);
         }
-        all.push(VanishedPod { name: pod, caller, uid, at: Instant::now(), is_outlived });
+        all.push(VanishedPod {
+            name: pod,
+            caller,
+            uid,
+            at: Instant::now(),
+            is_outlived,
+        });
     }
 }
 
@@ -217,21 +245,33 @@ pub(crate) struct FinalReports {
 impl FinalReports {
     fn add(&mut self, pusher: &Pusher) {
         if self.uid != pusher.uid {
-            *self = Self { uid: pusher.uid.clone(), streams: BTreeMap::new() };
+            *self = Self {
+                uid: pusher.uid.clone(),
+                streams: BTreeMap::new(),
+            };
         }
         let caller = Arc::new(pusher.caller.clone());
-        for (stream, report) in pusher.reports.iter().filter(|(_, it)| it.accepted.is_some()) {
-            let mut report =
-                pb::StreamReport { stream: String::new(), message: String::new(), ..*report };
+        for (stream, report) in pusher
+            .reports
+            .iter()
+            .filter(|(_, it)| it.accepted.is_some())
+        {
+            let mut report = pb::StreamReport {
+                stream: String::new(),
+                message: String::new(),
+                ..*report
+            };
             if let Some((_, earlier)) = self.streams.get(stream) {
                 report.parked_records = report.parked_records.max(earlier.parked_records);
                 report.parked_time_ms = report.parked_time_ms.max(earlier.parked_time_ms);
             }
-            self.streams.insert(stream.clone(), (Arc::clone(&caller), report));
+            self.streams
+                .insert(stream.clone(), (Arc::clone(&caller), report));
         }
         // There can only be more if the subscription has changed its streams or shards.
         if self.streams.len() > SUBSCRIPTION_STREAMS_MAX {
-            self.streams.retain(|stream, _| pusher.reports.contains_key(stream));
+            self.streams
+                .retain(|stream, _| pusher.reports.contains_key(stream));
         }
     }
 }
@@ -273,7 +313,13 @@ impl Attachments {
         claims.shrink_to_fit();
         let now = Instant::now();
         let mut registry = self.0.lock();
-        let PusherRegistry { pushers, next_id, subscriptions, vanished, .. } = &mut *registry;
+        let PusherRegistry {
+            pushers,
+            next_id,
+            subscriptions,
+            vanished,
+            ..
+        } = &mut *registry;
         // Drop subscriptions that have no pushers and whose leases have expired.
         subscriptions
             .retain(|_, group| !group.calls.is_empty() || group.leases.next_expiry(now).is_some());
@@ -290,15 +336,33 @@ impl Attachments {
         let id = *next_id;
         *next_id += 1;
         let (sender, changes) = watch::channel(());
-        group.calls.insert(id, AttachedCall { changes: sender, claims });
+        group.calls.insert(
+            id,
+            AttachedCall {
+                changes: sender,
+                claims,
+            },
+        );
         group.leases.take_over(&hello.pod, id, now);
         let (subscription, health) = (hello.subscription.clone(), ApplicationHealth::Unspecified);
         let (uid, reports) = (String::new(), Arc::default());
         let append_error = String::new();
-        let pusher =
-            Pusher { caller, hello, uid, reports, health, append_error, last_message_at: now };
+        let pusher = Pusher {
+            caller,
+            hello,
+            uid,
+            reports,
+            health,
+            append_error,
+            last_message_at: now,
+        };
         pushers.insert(id, pusher);
-        Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
+        Ok(AttachGuard {
+            attachments: self.clone(),
+            subscription,
+            id,
+            changes,
+        })
     }
 
     /// Returns the currently attached pushers.
@@ -310,11 +374,17 @@ impl Attachments {
     /// Returns the attached pushers, oldest first, and the final reports of each subscription.
     pub(crate) fn by_subscription(
         &self,
-    ) -> (BTreeMap<String, Vec<Pusher>>, BTreeMap<String, Arc<FinalReports>>) {
+    ) -> (
+        BTreeMap<String, Vec<Pusher>>,
+        BTreeMap<String, Arc<FinalReports>>,
+    ) {
         let registry = self.0.lock();
         let mut pushers: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for pusher in registry.pushers.values() {
-            pushers.entry(pusher.hello.subscription.clone()).or_default().push(pusher.clone());
+            pushers
+                .entry(pusher.hello.subscription.clone())
+                .or_default()
+                .push(pusher.clone());
         }
         (pushers, registry.final_reports.clone())
     }
@@ -330,7 +400,10 @@ impl Attachments {
         vanished
             .iter()
             .filter_map(|(name, all)| {
-                Some((name.clone(), all.iter().max_by_key(|it| it.is_outlived)?.clone()))
+                Some((
+                    name.clone(),
+                    all.iter().max_by_key(|it| it.is_outlived)?.clone(),
+                ))
             })
             .collect()
     }
@@ -346,7 +419,10 @@ impl Attachments {
     pub(crate) fn forget_final_reports(&self, done: &BTreeMap<String, Arc<FinalReports>>) {
         let is_done =
             |name: &String, it: &_| done.get(name).is_some_and(|done| Arc::ptr_eq(done, it));
-        self.0.lock().final_reports.retain(|name, it| !is_done(name, it));
+        self.0
+            .lock()
+            .final_reports
+            .retain(|name, it| !is_done(name, it));
     }
 
     /// Sets the term in which this replica is the leader, if any. A change clears all leases.
@@ -383,12 +459,16 @@ impl AttachGuard {
     /// Stores the pusher's reports for some of its streams.
     pub fn report(&self, report: pb::AttachReport) {
         let mut registry = self.attachments.0.lock();
-        let Some(pusher) = registry.pushers.get_mut(&self.id) else { return };
+        let Some(pusher) = registry.pushers.get_mut(&self.id) else {
+            return;
+        };
         pusher.last_message_at = Instant::now();
         pusher.health = report.health();
         truncate(&report.append_error, MESSAGE_BYTES_MAX).clone_into(&mut pusher.append_error);
         for mut stream in report.streams {
-            stream.message.truncate(stream.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+            stream
+                .message
+                .truncate(stream.message.floor_char_boundary(MESSAGE_BYTES_MAX));
             if stream.stream.len() > STREAM_NAME_BYTES_MAX {
                 continue;
             }
@@ -409,14 +489,26 @@ impl AttachGuard {
 
     /// Returns the final reports of the subscription's earlier pushers that are not in the log yet.
     pub(crate) fn final_reports(&self) -> Option<Arc<FinalReports>> {
-        self.attachments.0.lock().final_reports.get(&self.subscription).cloned()
+        self.attachments
+            .0
+            .lock()
+            .final_reports
+            .get(&self.subscription)
+            .cloned()
     }
 
     /// Returns the encoded size of the stored reports.
     pub(crate) fn reports_bytes(&self) -> usize {
         let registry = self.attachments.0.lock();
-        let reports = registry.pushers.get(&self.id).map(|pusher| pusher.reports.values());
-        reports.into_iter().flatten().map(pb::StreamReport::encoded_len).sum()
+        let reports = registry
+            .pushers
+            .get(&self.id)
+            .map(|pusher| pusher.reports.values());
+        reports
+            .into_iter()
+            .flatten()
+            .map(pb::StreamReport::encoded_len)
+            .sum()
     }
 
     /// Removes the reports of cursors that are no longer assigned, which would otherwise go stale.
@@ -434,7 +526,13 @@ impl AttachGuard {
     /// Updates the leases of an Exclusive subscription, and returns those of this pusher.
     pub(crate) fn leases(&self, subscription: &stored::Subscription) -> LeaseStatus {
         let (status, moves) = self.update_leases(subscription);
-        for Move { stream, from, to, reason } in moves {
+        for Move {
+            stream,
+            from,
+            to,
+            reason,
+        } in moves
+        {
             let subscription = self.subscription.as_str();
             tracing::info!(
                 subscription, %stream,
@@ -447,11 +545,23 @@ impl AttachGuard {
     fn update_leases(&self, subscription: &stored::Subscription) -> (LeaseStatus, Vec<Move>) {
         let mut registry = self.attachments.0.lock();
         let now = Instant::now();
-        let PusherRegistry { pushers, subscriptions, pod_loads, leadership, .. } = &mut *registry;
+        let PusherRegistry {
+            pushers,
+            subscriptions,
+            pod_loads,
+            leadership,
+            ..
+        } = &mut *registry;
         let pushers = &*pushers;
         let Some(group) = subscriptions.get_mut(&self.subscription) else {
             let leased = vec![None; subscription.cursors().count()];
-            return (LeaseStatus { leased, recheck_at: None }, Vec::new());
+            return (
+                LeaseStatus {
+                    leased,
+                    recheck_at: None,
+                },
+                Vec::new(),
+            );
         };
         let grants_from = leadership.map(|(_, from)| from);
         let may_grant = grants_from.is_some_and(|from| from <= now);
@@ -464,9 +574,14 @@ impl AttachGuard {
                 call.claims = Vec::new();
             }
         }
-        let candidates: Vec<_> =
-            group.calls.keys().filter_map(|id| pod_loads.candidate(pushers, *id)).collect();
-        let changes = group.leases.update(now, may_grant, subscription, &candidates);
+        let candidates: Vec<_> = group
+            .calls
+            .keys()
+            .filter_map(|id| pod_loads.candidate(pushers, *id))
+            .collect();
+        let changes = group
+            .leases
+            .update(now, may_grant, subscription, &candidates);
         for Candidate { id, pod, .. } in candidates {
             pod_loads.set(pod, id, changes.loads.get(&id).copied().unwrap_or(0));
         }
@@ -474,24 +589,50 @@ impl AttachGuard {
             call.changes.send_replace(());
         }
         let leased = subscription.cursors().map(|(stream, shard)| {
-            let grant = group.leases.held(&cursor_name(stream, shard.to_field()), self.id, now)?;
+            let grant = group
+                .leases
+                .held(&cursor_name(stream, shard.to_field()), self.id, now)?;
             // A claimed stream is only reserved until the previous leader's leases have expired.
-            Some(if may_grant { grant } else { Grant { until: now, ..grant } })
+            Some(if may_grant {
+                grant
+            } else {
+                Grant {
+                    until: now,
+                    ..grant
+                }
+            })
         });
-        let recheck_at =
-            grants_from.filter(|_| !may_grant).or_else(|| group.leases.next_expiry(now));
-        (LeaseStatus { leased: leased.collect(), recheck_at }, changes.moves)
+        let recheck_at = grants_from
+            .filter(|_| !may_grant)
+            .or_else(|| group.leases.next_expiry(now));
+        (
+            LeaseStatus {
+                leased: leased.collect(),
+                recheck_at,
+            },
+            changes.moves,
+        )
     }
 
     /// Clears the leases of a subscription that is not Exclusive.
     pub(crate) fn clear_leases(&self) {
         let mut registry = self.attachments.0.lock();
-        let PusherRegistry { pushers, subscriptions, pod_loads, .. } = &mut *registry;
+        let PusherRegistry {
+            pushers,
+            subscriptions,
+            pod_loads,
+            ..
+        } = &mut *registry;
         if let Some(pusher) = pushers.get(&self.id) {
             pod_loads.set(&pusher.hello.pod, self.id, 0);
         }
-        let Some(group) = subscriptions.get_mut(&self.subscription) else { return };
-        group.calls.entry(self.id).and_modify(|call| call.claims = Vec::new());
+        let Some(group) = subscriptions.get_mut(&self.subscription) else {
+            return;
+        };
+        group
+            .calls
+            .entry(self.id)
+            .and_modify(|call| call.claims = Vec::new());
         if group.leases.clear() {
             group.wake_all();
         }
@@ -500,7 +641,9 @@ impl AttachGuard {
     /// Releases the pusher's leases immediately after a graceful close.
     pub(crate) fn leave(self) {
         let mut registry = self.attachments.0.lock();
-        let Some(group) = registry.subscriptions.get_mut(&self.subscription) else { return };
+        let Some(group) = registry.subscriptions.get_mut(&self.subscription) else {
+            return;
+        };
         // Remove the pusher first, so that it gets no new leases before it is dropped.
         group.calls.remove(&self.id);
         if group.leases.release(self.id, Instant::now()) {
@@ -546,10 +689,15 @@ impl Drop for AttachGuard {
             && !pusher.is_silent(Instant::now())
             && registry.leadership.is_some()
         {
-            let reports = registry.final_reports.entry(self.subscription.clone()).or_default();
+            let reports = registry
+                .final_reports
+                .entry(self.subscription.clone())
+                .or_default();
             Arc::make_mut(reports).add(pusher);
         }
-        let Some(group) = registry.subscriptions.get_mut(&self.subscription) else { return };
+        let Some(group) = registry.subscriptions.get_mut(&self.subscription) else {
+            return;
+        };
         let has_left = group.calls.remove(&self.id).is_none();
         if group.calls.is_empty() && group.leases.next_expiry(Instant::now()).is_none() {
             registry.subscriptions.remove(&self.subscription);
@@ -568,17 +716,29 @@ mod tests {
 
     #[test]
     fn state_of_a_newer_pusher_counts_as_a_failure() {
-        let report = |state| pb::StreamReport { state, ..Default::default() };
-        assert_eq!([0, 99].map(|state| is_failure(&report(state))), [false, true]);
+        let report = |state| pb::StreamReport {
+            state,
+            ..Default::default()
+        };
+        assert_eq!(
+            [0, 99].map(|state| is_failure(&report(state))),
+            [false, true]
+        );
     }
 
     #[test]
     fn long_message_is_truncated_at_a_char_boundary() {
         let attachments = Attachments::default();
-        let attached = attachments.attach(pb::AttachHello::default(), Caller::Local).unwrap();
+        let attached = attachments
+            .attach(pb::AttachHello::default(), Caller::Local)
+            .unwrap();
         let message = format!("x{}", "ä".repeat(MESSAGE_BYTES_MAX));
         let append_error = message.clone();
-        let report = pb::StreamReport { stream: "s".into(), message, ..Default::default() };
+        let report = pb::StreamReport {
+            stream: "s".into(),
+            message,
+            ..Default::default()
+        };
         attached.report(pb::AttachReport {
             streams: vec![report],
             append_error,
@@ -586,21 +746,44 @@ mod tests {
         });
         let kept = &attachments.pushers()[0].reports["s"].message;
         assert_eq!(attachments.pushers()[0].append_error, *kept);
-        assert_eq!(*kept, format!("x{}", "ä".repeat((MESSAGE_BYTES_MAX - 1) / 2)));
+        assert_eq!(
+            *kept,
+            format!("x{}", "ä".repeat((MESSAGE_BYTES_MAX - 1) / 2))
+        );
     }
 
     #[test]
     fn pusher_is_listed_while_it_is_attached() {
         let attachments = Attachments::default();
-        let hello = pb::AttachHello { subscription: "s".into(), ..Default::default() };
+        let hello = pb::AttachHello {
+            subscription: "s".into(),
+            ..Default::default()
+        };
         let attached = attachments.attach(hello.clone(), Caller::Local).unwrap();
-        let report = pb::StreamReport { stream: "orders".into(), ..Default::default() };
-        attached.report(pb::AttachReport { streams: vec![report.clone()], ..Default::default() });
-        let (uid, reports) = (String::new(), Arc::new([("orders".to_owned(), report)].into()));
+        let report = pb::StreamReport {
+            stream: "orders".into(),
+            ..Default::default()
+        };
+        attached.report(pb::AttachReport {
+            streams: vec![report.clone()],
+            ..Default::default()
+        });
+        let (uid, reports) = (
+            String::new(),
+            Arc::new([("orders".to_owned(), report)].into()),
+        );
         let last_message_at = attachments.pushers()[0].last_message_at;
         let (caller, health, append_error) =
             (Caller::Local, ApplicationHealth::Unspecified, String::new());
-        let pusher = Pusher { caller, hello, uid, reports, health, append_error, last_message_at };
+        let pusher = Pusher {
+            caller,
+            hello,
+            uid,
+            reports,
+            health,
+            append_error,
+            last_message_at,
+        };
         assert_eq!(attachments.pushers(), [pusher]);
         drop(attached);
         assert_eq!(attachments.pushers(), []);
@@ -611,11 +794,15 @@ mod tests {
         let attachments = Attachments::default();
         let attach = |subscription: &str| {
             let subscription = subscription.to_owned();
-            let hello = pb::AttachHello { subscription, ..Default::default() };
+            let hello = pb::AttachHello {
+                subscription,
+                ..Default::default()
+            };
             attachments.attach(hello, Caller::Local)
         };
-        let mut all: Vec<AttachGuard> =
-            (0..PUSHERS_PER_SUBSCRIPTION_MAX).map(|_| attach("s").unwrap()).collect();
+        let mut all: Vec<AttachGuard> = (0..PUSHERS_PER_SUBSCRIPTION_MAX)
+            .map(|_| attach("s").unwrap())
+            .collect();
         assert_eq!(attach("s").map(drop), Err(TooManyPushers));
         assert_eq!(attach("another").map(drop), Ok(()));
         assert_eq!(attachments.pushers().len(), PUSHERS_PER_SUBSCRIPTION_MAX);
@@ -633,7 +820,11 @@ mod tests {
 
     fn attach_exclusive(attachments: &Attachments, pod: &str) -> AttachGuard {
         let (subscription, pod) = ("s".to_owned(), pod.to_owned());
-        let hello = pb::AttachHello { subscription, pod, ..Default::default() };
+        let hello = pb::AttachHello {
+            subscription,
+            pod,
+            ..Default::default()
+        };
         attachments.attach(hello, Caller::Local).unwrap()
     }
 
@@ -659,7 +850,10 @@ mod tests {
         for number in 0..=PUSHERS_PER_SUBSCRIPTION_MAX {
             drop(attach(&number.to_string()));
         }
-        assert_eq!(attachments.0.lock().vanished["s"].len(), PUSHERS_PER_SUBSCRIPTION_MAX);
+        assert_eq!(
+            attachments.0.lock().vanished["s"].len(),
+            PUSHERS_PER_SUBSCRIPTION_MAX
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -668,21 +862,44 @@ mod tests {
         attachments.set_leader_term(Some(1));
         let attach = |pod: &str, offset: u64| {
             let attached = attach_exclusive(&attachments, pod);
-            let accepted = Some(pb::Position { stream_id: 7, epoch: 0, offset });
-            let report = pb::StreamReport { stream: "a".into(), accepted, ..Default::default() };
-            attached.report(pb::AttachReport { streams: vec![report], ..Default::default() });
+            let accepted = Some(pb::Position {
+                stream_id: 7,
+                epoch: 0,
+                offset,
+            });
+            let report = pb::StreamReport {
+                stream: "a".into(),
+                accepted,
+                ..Default::default()
+            };
+            attached.report(pb::AttachReport {
+                streams: vec![report],
+                ..Default::default()
+            });
             attached
         };
         let outlived = || {
-            attachments.vanished_pods().remove("s").filter(|it| it.is_outlived).map(|it| it.name)
+            attachments
+                .vanished_pods()
+                .remove("s")
+                .filter(|it| it.is_outlived)
+                .map(|it| it.name)
         };
-        let furthest = || attachments.departed_positions().get("s").map(|it| it["a"].0.offset);
+        let furthest = || {
+            attachments
+                .departed_positions()
+                .get("s")
+                .map(|it| it["a"].0.offset)
+        };
         drop(attach("halted", 1));
         assert_eq!((outlived(), furthest()), (None, Some(1)));
         attach("healthy", 3).leave();
         drop(attach("last", 2));
         advance(VANISHED_FOR).await;
-        assert_eq!((outlived().as_deref(), furthest()), (Some("halted"), Some(3)));
+        assert_eq!(
+            (outlived().as_deref(), furthest()),
+            (Some("halted"), Some(3))
+        );
         advance(Duration::from_millis(1)).await;
         assert_eq!((outlived(), furthest()), (None, None));
     }
@@ -704,15 +921,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_leader_grants_no_leases_for_three_seconds() {
         let attachments = Attachments::default();
-        let (one, other) =
-            (attach_exclusive(&attachments, "1"), attach_exclusive(&attachments, "2"));
+        let (one, other) = (
+            attach_exclusive(&attachments, "1"),
+            attach_exclusive(&attachments, "2"),
+        );
         assert_eq!(
             one.leases(&subscription("a")),
-            LeaseStatus { leased: vec![None], recheck_at: None }
+            LeaseStatus {
+                leased: vec![None],
+                recheck_at: None
+            }
         );
         attachments.set_leader_term(Some(1));
         let from = Instant::now() + LEASE_DURATION;
-        let nothing = LeaseStatus { leased: vec![None], recheck_at: Some(from) };
+        let nothing = LeaseStatus {
+            leased: vec![None],
+            recheck_at: Some(from),
+        };
         assert_eq!(one.leases(&subscription("a")), nothing);
         advance(LEASE_DURATION - Duration::from_millis(1)).await;
         heartbeat(&[&one, &other]);
@@ -734,15 +959,20 @@ mod tests {
         let attachments = Attachments::default();
         attachments.set_leader_term(Some(1));
         advance(LEASE_DURATION).await;
-        let (one, other) =
-            (attach_exclusive(&attachments, "1"), attach_exclusive(&attachments, "2"));
+        let (one, other) = (
+            attach_exclusive(&attachments, "1"),
+            attach_exclusive(&attachments, "2"),
+        );
         let mut changes = other.changes();
         one.leases(&subscription("ab"));
         assert_eq!(leased([&one, &other]), [[true, false], [false, true]]);
         changes.mark_unchanged();
         heartbeat(&[&one]);
         assert_eq!(leased([&one, &other]), [[true, false], [false, true]]);
-        assert!(!changes.has_changed().unwrap(), "a renewal must not signal a change");
+        assert!(
+            !changes.has_changed().unwrap(),
+            "a renewal must not signal a change"
+        );
         one.leave();
         assert!(changes.has_changed().unwrap());
         assert_eq!(leased([&other]), [[true; 2]]);
@@ -777,7 +1007,10 @@ mod tests {
         drop(other);
         assert_eq!(attachments.0.lock().subscriptions.len(), 1);
         advance(LEASE_DURATION).await;
-        attachments.attach(pb::AttachHello::default(), Caller::Local).map(drop).unwrap();
+        attachments
+            .attach(pb::AttachHello::default(), Caller::Local)
+            .map(drop)
+            .unwrap();
         assert_eq!(attachments.0.lock().subscriptions.len(), 0);
     }
 
@@ -791,22 +1024,40 @@ mod tests {
         let other = attach_exclusive(&attachments, "2");
         assert_eq!(leased([&other]), [[false; 2]]);
         one.clear_leases();
-        assert_eq!(leased([&other]), [[false, true]], "the streams must be reassigned");
+        assert_eq!(
+            leased([&other]),
+            [[false, true]],
+            "the streams must be reassigned"
+        );
     }
 
     /// Returns a subscription with one stream for each character.
     fn subscription(streams: &str) -> stored::Subscription {
         let streams = streams.chars().map(String::from).collect();
-        stored::Subscription { streams, ..Default::default() }
+        stored::Subscription {
+            streams,
+            ..Default::default()
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn claimed_stream_is_reserved_until_leases_are_granted() {
         let attachments = Attachments::default();
         let one = attach_exclusive(&attachments, "1");
-        let failovers = Some(pb::Failovers { count: 1, failed_next_offset: 7 });
-        let leases = vec![pb::LeaseClaim { stream: "a".into(), failovers, shard: None }];
-        let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
+        let failovers = Some(pb::Failovers {
+            count: 1,
+            failed_next_offset: 7,
+        });
+        let leases = vec![pb::LeaseClaim {
+            stream: "a".into(),
+            failovers,
+            shard: None,
+        }];
+        let hello = pb::AttachHello {
+            subscription: "s".into(),
+            leases,
+            ..Default::default()
+        };
         let other = attachments.attach(hello, Caller::Local).unwrap();
         attachments.set_leader_term(Some(1));
         let leased = |pusher: &AttachGuard| pusher.leases(&subscription("a")).leased;
@@ -814,7 +1065,13 @@ mod tests {
             advance(LEASE_DURATION / 3).await;
             heartbeat(&[&one, &other]);
             assert_eq!(leased(&one), [None]);
-            assert_eq!(leased(&other), [Some(Grant { until: Instant::now() + left, failovers })]);
+            assert_eq!(
+                leased(&other),
+                [Some(Grant {
+                    until: Instant::now() + left,
+                    failovers
+                })]
+            );
         }
     }
 
@@ -828,14 +1085,29 @@ mod tests {
         for (pod, expected) in [(0, [12, 0, 0]), (1, [6, 6, 0]), (2, [4, 4, 4])] {
             for number in 0..12 {
                 let (subscription, name) = (format!("s{number}"), format!("pod-{pod}"));
-                let hello = pb::AttachHello { subscription, pod: name, ..Default::default() };
-                all.push((pod, attachments.attach(hello, Caller::Local).unwrap(), false));
+                let hello = pb::AttachHello {
+                    subscription,
+                    pod: name,
+                    ..Default::default()
+                };
+                all.push((
+                    pod,
+                    attachments.attach(hello, Caller::Local).unwrap(),
+                    false,
+                ));
             }
             for _ in 0..10 {
                 advance(LEASE_DURATION / 3).await;
                 for (_, pusher, holds) in &mut all {
-                    let state = if *holds { PushState::Waiting } else { PushState::Standby };
-                    let mut report = pb::StreamReport { stream: "a".into(), ..Default::default() };
+                    let state = if *holds {
+                        PushState::Waiting
+                    } else {
+                        PushState::Standby
+                    };
+                    let mut report = pb::StreamReport {
+                        stream: "a".into(),
+                        ..Default::default()
+                    };
                     report.set_state(state);
                     let health = ApplicationHealth::Healthy.into();
                     pusher.report(pb::AttachReport {
@@ -848,7 +1120,11 @@ mod tests {
                     *holds = is_leased;
                 }
             }
-            let load = |of: u8| all.iter().filter(|(pod, _, holds)| *pod == of && *holds).count();
+            let load = |of: u8| {
+                all.iter()
+                    .filter(|(pod, _, holds)| *pod == of && *holds)
+                    .count()
+            };
             assert_eq!([0, 1, 2].map(load), expected);
         }
         assert!(grants <= 12 + 6 + 6, "{grants} grants");
@@ -865,10 +1141,17 @@ mod tests {
             failovers: None,
         };
         let leases = [(0, 2), (2, 4), (7, 4)].map(claim).into();
-        let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
+        let hello = pb::AttachHello {
+            subscription: "s".into(),
+            leases,
+            ..Default::default()
+        };
         let pusher = attachments.attach(hello, Caller::Local).unwrap();
         attachments.set_leader_term(Some(1));
-        let status = pusher.leases(&stored::Subscription { shards: 4, ..subscription("a") });
+        let status = pusher.leases(&stored::Subscription {
+            shards: 4,
+            ..subscription("a")
+        });
         let leased: Vec<_> = status.leased.iter().map(Option::is_some).collect();
         assert_eq!(leased, [false, false, true, false]);
     }

@@ -40,14 +40,24 @@ impl Member {
             if exhausted.contains_key(&owner.cloned()) || !is_needed(&state) {
                 break;
             }
-            let IdleProducers { producers, next_idle_ms } =
-                state.idle_producers(owner, EVICTED_PRODUCERS_MAX);
+            let IdleProducers {
+                producers,
+                next_idle_ms,
+            } = state.idle_producers(owner, EVICTED_PRODUCERS_MAX);
             drop(state);
             if !producers.is_empty() {
-                let command = RemoveProducers { producers, only_idle: true };
-                let result = self.appender.command(Command::RemoveProducers(command)).await;
+                let command = RemoveProducers {
+                    producers,
+                    only_idle: true,
+                };
+                let result = self
+                    .appender
+                    .command(Command::RemoveProducers(command))
+                    .await;
                 let (_, applied) = result.map_err(|failure| self.refusal(failure))?;
-                applied.command_result().map_err(|refused| control_refusal(&refused))?;
+                applied
+                    .command_result()
+                    .map_err(|refused| control_refusal(&refused))?;
                 tracing::debug!(?owner, outcome = ?applied.control, "evicted idle producers");
             }
             exhausted.insert(owner.cloned(), next_idle_ms);

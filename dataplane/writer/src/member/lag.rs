@@ -105,7 +105,10 @@ impl LagSnapshot {
 
     /// Returns the totals of all subscriptions, without their streams.
     pub(crate) fn totals(&self) -> Vec<pb::SubscriptionStats> {
-        self.state.subscriptions("").map(|it| self.of(it).stats(0, false)).collect()
+        self.state
+            .subscriptions("")
+            .map(|it| self.of(it).stats(0, false))
+            .collect()
     }
 
     /// Returns one page of `Admin.ListSubscriptionStats`. It lets other tasks run in between.
@@ -137,20 +140,40 @@ impl LagSnapshot {
     fn of<'a>(&'a self, subscription: &'a Subscription) -> SubscriptionLag<'a> {
         let uid = uid(subscription);
         let mut pods = BTreeSet::new();
-        let pushers = self.pushers.get(&subscription.name).into_iter().flatten().rev();
+        let pushers = self
+            .pushers
+            .get(&subscription.name)
+            .into_iter()
+            .flatten()
+            .rev();
         let pushers = pushers.filter(|it| it.uid == uid).filter(|it| {
             it.hello.pod.is_empty() || pods.insert((it.caller.identity(), it.hello.pod.as_str()))
         });
-        let final_reports = self.final_reports.get(&subscription.name).filter(|it| it.uid == uid);
+        let final_reports = self
+            .final_reports
+            .get(&subscription.name)
+            .filter(|it| it.uid == uid);
         let (pushers, final_reports) = (pushers.collect(), final_reports.map(Arc::as_ref));
-        SubscriptionLag { snapshot: self, subscription, pushers, final_reports }
+        SubscriptionLag {
+            snapshot: self,
+            subscription,
+            pushers,
+            final_reports,
+        }
     }
 }
 
 impl<'a> SubscriptionLag<'a> {
     /// Sums up all streams and pushers, and then lists the worst `streams_max` entries.
     fn stats(&self, streams_max: usize, per_pusher: bool) -> pb::SubscriptionStats {
-        let Subscription { name, object, paused, streams, shards, .. } = self.subscription;
+        let Subscription {
+            name,
+            object,
+            paused,
+            streams,
+            shards,
+            ..
+        } = self.subscription;
         let mut stats = pb::SubscriptionStats {
             name: name.clone(),
             object: object.clone().map(|it| pb::ObjectRef {
@@ -172,12 +195,18 @@ impl<'a> SubscriptionLag<'a> {
             let (stream, mut totals) = (self.stream(name), StreamTotals::CAUGHT_UP);
             for shard in self.subscription.shard_count().shards() {
                 let mut all = self.progress(name, stream, shard);
-                all.iter().filter(|it| !it.is_standby).for_each(|it| totals.include(it));
+                all.iter()
+                    .filter(|it| !it.is_standby)
+                    .for_each(|it| totals.include(it));
                 let (records, time_ms) = stream.map_or((0, 0), |it| self.parked(it, shard));
                 stats.parked_records = stats.parked_records.saturating_add(records);
                 stats.parked_time_ms = stats.parked_time_ms.max(time_ms);
                 if !per_pusher {
-                    all = all.into_iter().min_by_key(Progress::rank).into_iter().collect();
+                    all = all
+                        .into_iter()
+                        .min_by_key(Progress::rank)
+                        .into_iter()
+                        .collect();
                 }
                 entries += all.len();
                 worst.append(&mut all);
@@ -233,7 +262,10 @@ impl<'a> SubscriptionLag<'a> {
             lag: backlog.as_ref().and_then(|backlog| backlog.lag(&position)),
             ..unknown
         };
-        let fallback = match (stream.and_then(|it| self.last_position(it, shard)), &backlog) {
+        let fallback = match (
+            stream.and_then(|it| self.last_position(it, shard)),
+            &backlog,
+        ) {
             (Some(position), _) => at(position, PositionSource::Remembered),
             (None, Some(backlog)) if self.starts_at_first(backlog.stream) => Progress {
                 source: PositionSource::Start,
@@ -250,8 +282,13 @@ impl<'a> SubscriptionLag<'a> {
                 Some(position) => at(position, PositionSource::Reported),
                 None => fallback,
             };
-            Progress { pusher: report.and(Some(*pusher)), report, is_standby, ..progress }
-                .check_report(pusher.is_silent(self.snapshot.now))
+            Progress {
+                pusher: report.and(Some(*pusher)),
+                report,
+                is_standby,
+                ..progress
+            }
+            .check_report(pusher.is_silent(self.snapshot.now))
         };
         let mut all: Vec<_> = self.pushers.iter().map(of_pusher).collect();
         all.retain(|it| it.report.is_some() || !it.is_standby);
@@ -280,11 +317,13 @@ impl<'a> SubscriptionLag<'a> {
         let counts = (0..=shard.count().get().ilog2()).flat_map(|bits| ShardCount::new(1 << bits));
         let cursors =
             counts.map(|it| cursor_name(stream.name.as_str(), shard.ancestor(it).to_field()));
-        let current = cursors.filter_map(|cursor| all.get(&cursor)).filter(|(position, at)| {
-            self.subscription.mode() != DeliveryMode::Exclusive
-                && position.stream_id == stream.id.get()
-                && self.snapshot.now.saturating_duration_since(*at) <= VANISHED_FOR
-        });
+        let current = cursors
+            .filter_map(|cursor| all.get(&cursor))
+            .filter(|(position, at)| {
+                self.subscription.mode() != DeliveryMode::Exclusive
+                    && position.stream_id == stream.id.get()
+                    && self.snapshot.now.saturating_duration_since(*at) <= VANISHED_FOR
+            });
         current.map(|(position, _)| position.offset).max()
     }
 
@@ -304,9 +343,15 @@ impl<'a> SubscriptionLag<'a> {
         let last = self.last_position(stream, shard).unwrap_or_default();
         let cursor = cursor_name(stream.name.as_str(), shard.to_field());
         let reports = self.pushers.iter().filter_map(|it| it.reports.get(&cursor));
-        reports.fold((last.parked_records, last.parked_time_ms), |(records, time_ms), report| {
-            (records.max(report.parked_records), time_ms.max(report.parked_time_ms))
-        })
+        reports.fold(
+            (last.parked_records, last.parked_time_ms),
+            |(records, time_ms), report| {
+                (
+                    records.max(report.parked_records),
+                    time_ms.max(report.parked_time_ms),
+                )
+            },
+        )
     }
 
     /// Returns the positions that differ from the remembered ones.
@@ -334,7 +379,10 @@ impl<'a> SubscriptionLag<'a> {
     fn stream(&self, name: &str) -> Option<&'a Stream> {
         let stream = self.snapshot.state.stream_by_name(&name.parse().ok()?)?;
         let is_readable = subscription_may_read(self.subscription, stream)
-            || self.pushers.iter().any(|pusher| self.may_read(&pusher.caller, stream));
+            || self
+                .pushers
+                .iter()
+                .any(|pusher| self.may_read(&pusher.caller, stream));
         is_readable.then_some(&**stream)
     }
 
@@ -343,7 +391,10 @@ impl<'a> SubscriptionLag<'a> {
     }
 
     fn backlog(&self, stream: &'a Stream, shard: Shard) -> Backlog<'a> {
-        let remembered = self.snapshot.state.position(&self.subscription.name, stream.id, shard);
+        let remembered = self
+            .snapshot
+            .state
+            .position(&self.subscription.name, stream.id, shard);
         Backlog::new(self.snapshot, stream, remembered)
     }
 
@@ -358,7 +409,13 @@ impl<'a> SubscriptionLag<'a> {
     }
 
     fn last_position(&self, stream: &Stream, shard: Shard) -> Option<RememberedPosition> {
-        last_position(&self.snapshot.state, self.subscription, self.final_reports, stream, shard)
+        last_position(
+            &self.snapshot.state,
+            self.subscription,
+            self.final_reports,
+            stream,
+            shard,
+        )
     }
 
     /// In an Exclusive subscription, only the holder of the lease reports on a stream's progress.
@@ -387,10 +444,15 @@ pub(crate) fn last_position(
     stream: &Stream,
     shard: Shard,
 ) -> Option<RememberedPosition> {
-    let logged = state.position(&subscription.name, stream.id, shard).copied();
+    let logged = state
+        .position(&subscription.name, stream.id, shard)
+        .copied();
     let last = final_reports
         .filter(|it| it.uid == uid(subscription))
-        .and_then(|it| it.streams.get(&cursor_name(stream.name.as_str(), shard.to_field())))
+        .and_then(|it| {
+            it.streams
+                .get(&cursor_name(stream.name.as_str(), shard.to_field()))
+        })
         .filter(|(caller, _)| {
             caller.access(Permission::Read, stream, state) == AccessDecision::Allowed
         })
@@ -406,7 +468,10 @@ pub(crate) fn last_position(
 
 /// Returns the uid of the object that declares the subscription.
 pub(crate) fn uid(subscription: &Subscription) -> &str {
-    subscription.object.as_ref().map_or("", |object| &object.uid)
+    subscription
+        .object
+        .as_ref()
+        .map_or("", |object| &object.uid)
 }
 
 fn position_in(report: &pb::StreamReport, stream: &Stream) -> Option<RememberedPosition> {
@@ -447,7 +512,9 @@ impl StreamTotals {
         let lag = progress.lag;
         self.lag_records = larger(self.lag_records, lag.map(|it| it.records));
         self.lag_ms = larger(self.lag_ms, lag.and_then(|it| it.age_ms));
-        self.expiring_records = self.expiring_records.max(lag.map_or(0, |it| it.expiring_records));
+        self.expiring_records = self
+            .expiring_records
+            .max(lag.map_or(0, |it| it.expiring_records));
         self.is_halted |= progress.is_halted();
         self.is_retrying |= progress.is_retrying();
         self.is_stale |= progress.source != PositionSource::Reported;
@@ -478,7 +545,9 @@ fn keep_worst(all: &mut Vec<Progress<'_>>, len: usize) {
 impl Progress<'_> {
     /// Marks the report as outdated if its pusher is silent, or if the stream contradicts it.
     fn check_report(mut self, is_silent: bool) -> Self {
-        let is_waiting = self.report.is_some_and(|it| it.state() == PushState::Waiting);
+        let is_waiting = self
+            .report
+            .is_some_and(|it| it.state() == PushState::Waiting);
         let age_ms = self.lag.and_then(|lag| lag.age_ms);
         if is_silent {
             self.outdated_because = Some("the pusher has stopped reporting; see its log");
@@ -493,7 +562,8 @@ impl Progress<'_> {
     }
 
     fn is_retrying(&self) -> bool {
-        self.report.is_some_and(|it| it.state() == PushState::Retrying)
+        self.report
+            .is_some_and(|it| it.state() == PushState::Retrying)
     }
 
     fn is_halted(&self) -> bool {
@@ -517,7 +587,9 @@ impl Progress<'_> {
             cause.clone_into(&mut report.message);
         }
         if report.state() == PushState::Standby
-            && self.pusher.is_some_and(|pusher| pusher.health == pb::ApplicationHealth::Down)
+            && self
+                .pusher
+                .is_some_and(|pusher| pusher.health == pb::ApplicationHealth::Down)
         {
             "the application is down, so it cannot take over; see the pusher's log"
                 .clone_into(&mut report.message);
@@ -526,8 +598,17 @@ impl Progress<'_> {
             (self.stream.to_owned(), self.shard.to_field(), self.accepted);
         let hello = self.pusher.map(|pusher| &pusher.hello);
         pb::StreamProgress {
-            report: Some(pb::StreamReport { stream, shard, accepted, ..report }),
-            pod: hello.map(|it| it.pod.as_str()).or(self.vanished_pod).unwrap_or_default().into(),
+            report: Some(pb::StreamReport {
+                stream,
+                shard,
+                accepted,
+                ..report
+            }),
+            pod: hello
+                .map(|it| it.pod.as_str())
+                .or(self.vanished_pod)
+                .unwrap_or_default()
+                .into(),
             version: hello.map(|it| it.version.clone()).unwrap_or_default(),
             source: self.source.into(),
             next_offset: self.next_offset,

@@ -31,7 +31,10 @@ impl Member {
         };
         self.check_serving()?;
         // Give each call its own token, so that calls do not contend for the lock of a shared one.
-        Ok(Leadership { ended: leadership.ended.child_token(), ..leadership })
+        Ok(Leadership {
+            ended: leadership.ended.child_token(),
+            ..leadership
+        })
     }
 
     /// Checks, without waiting, that this replica leads and would serve a call.
@@ -54,13 +57,19 @@ impl Member {
     /// Refuses if this replica is fenced, removed or read-only.
     pub(crate) fn check_fence(&self) -> Result<(), Refusal> {
         if self.is_read_only {
-            return Err(refusals::bad_request("this replica was started with --read-only"));
+            return Err(refusals::bad_request(
+                "this replica was started with --read-only",
+            ));
         }
-        let fenced =
-            self.consensus.fence().map(|it| format!("this Writer is fenced: {}", it.reason));
+        let fenced = self
+            .consensus
+            .fence()
+            .map(|it| format!("this Writer is fenced: {}", it.reason));
         // Another replica may serve the call, or a new Writer at the same address.
         let message = fenced.or_else(|| self.consensus.removal());
-        message.map_or(Ok(()), |message| Err(Refusal::new(Reason::Unavailable, message)))
+        message.map_or(Ok(()), |message| {
+            Err(Refusal::new(Reason::Unavailable, message))
+        })
     }
 
     /// Returns whether this replica may serve committed records while there is no leader. One that
@@ -82,7 +91,11 @@ impl Member {
     /// Works like [`Member::ensure_leader`], for calls that a read-only replica serves too.
     pub(crate) async fn ensure_readable(&self) -> Result<Leadership, Refusal> {
         if self.is_read_only {
-            return Ok(Leadership { term: 0, applied_index: 0, ended: CancellationToken::new() });
+            return Ok(Leadership {
+                term: 0,
+                applied_index: 0,
+                ended: CancellationToken::new(),
+            });
         }
         self.ensure_leader().await
     }
@@ -92,7 +105,9 @@ impl Member {
         self.consensus.leader_term()?;
         // A new leader serves once it has applied the first entry of its term.
         let limit = self.consensus.timing().election_max;
-        timeout(limit, self.appender.wait_for_leadership()).await.ok()
+        timeout(limit, self.appender.wait_for_leadership())
+            .await
+            .ok()
     }
 
     /// Works like [`Member::leadership`], and also waits for a read barrier, so that subsequent
@@ -106,7 +121,11 @@ impl Member {
     /// Confirms with a majority that no other replica has led since `leadership` started.
     pub(crate) async fn confirm(&self, leadership: &Leadership) -> Result<(), Refusal> {
         let is_leader = self.consensus.read_barrier().await.is_ok();
-        if is_leader && !leadership.ended.is_cancelled() { Ok(()) } else { Err(self.not_leader()) }
+        if is_leader && !leadership.ended.is_cancelled() {
+            Ok(())
+        } else {
+            Err(self.not_leader())
+        }
     }
 
     /// Waits until leadership ends or the replica shuts down, and returns the refusal with which a
@@ -174,7 +193,13 @@ impl Member {
 /// followers count as unreachable, so it applies a shorter limit. Only a leader knows
 /// `matched_index`.
 fn problem(peer: &PeerStatus, timing: RaftTiming) -> Option<&'static str> {
-    let is_late = peer.last_contact.is_none_or(|age| age >= timing.election_min);
+    let is_late = peer
+        .last_contact
+        .is_none_or(|age| age >= timing.election_min);
     let is_reachable = peer.is_reachable && !(peer.matched_index.is_some() && is_late);
-    PeerStatus { is_reachable, ..peer.clone() }.problem()
+    PeerStatus {
+        is_reachable,
+        ..peer.clone()
+    }
+    .problem()
 }

@@ -148,7 +148,10 @@ impl Probation {
             Some(ended) => (ended.length * PROBATION_FACTOR).min(PROBATION_MAX),
             None => PROBATION_MIN,
         };
-        Self { length, until: now + length }
+        Self {
+            length,
+            until: now + length,
+        }
     }
 }
 
@@ -189,7 +192,8 @@ impl Lease {
 
     /// Returns the pusher that has the stream once a move is complete.
     fn owner(&self) -> u64 {
-        self.revocation.map_or(self.holder, |revocation| revocation.to)
+        self.revocation
+            .map_or(self.holder, |revocation| revocation.to)
     }
 
     fn is_held(&self, now: Instant) -> bool {
@@ -208,7 +212,8 @@ impl Lease {
                 self.is_unproven &=
                     *self.first_offset.get_or_insert(accepted.offset) == accepted.offset;
             }
-            self.failovers.take_if(|it| report.is_some_and(|report| has_recovered(report, *it)));
+            self.failovers
+                .take_if(|it| report.is_some_and(|report| has_recovered(report, *it)));
         } else if report
             .is_some_and(|it| [PushState::Standby, PushState::Paused].contains(&it.state()))
         {
@@ -244,7 +249,9 @@ fn stream_of(cursor: &str) -> &str {
 /// Returns whether the records that failed before a failover have turned out to be harmless.
 fn has_recovered(report: &pb::StreamReport, failovers: pb::Failovers) -> bool {
     [PushState::Waiting, PushState::HaltedRejected].contains(&report.state())
-        || report.accepted.is_some_and(|accepted| accepted.offset >= failovers.failed_next_offset)
+        || report
+            .accepted
+            .is_some_and(|accepted| accepted.offset >= failovers.failed_next_offset)
 }
 
 /// Returns whether a stream can move for balance. A halted or failing stream would not work any
@@ -306,8 +313,9 @@ impl LeaseTable {
         subscription: &stored::Subscription,
         candidates: &[Candidate<'_>],
     ) -> Changes {
-        let cursors =
-            subscription.cursors().map(|(stream, shard)| cursor_name(stream, shard.to_field()));
+        let cursors = subscription
+            .cursors()
+            .map(|(stream, shard)| cursor_name(stream, shard.to_field()));
         let cursors: BTreeSet<String> = cursors.collect();
         self.leases.retain(|cursor, _| cursors.contains(cursor));
         self.renew(now, subscription, candidates);
@@ -320,7 +328,10 @@ impl LeaseTable {
                 self.balance(now, &mut workloads, &mut changes);
             }
         }
-        changes.loads = workloads.iter().map(|(id, workload)| (*id, workload.load)).collect();
+        changes.loads = workloads
+            .iter()
+            .map(|(id, workload)| (*id, workload.load))
+            .collect();
         changes
     }
 
@@ -332,7 +343,11 @@ impl LeaseTable {
     ) {
         let token = self.retry_token.replace(subscription.retry_token.clone());
         let is_retried = token.is_some_and(|token| token != subscription.retry_token);
-        if self.updated_at.replace(now).is_some_and(|before| now > before + UPDATE_GAP_MAX) {
+        if self
+            .updated_at
+            .replace(now)
+            .is_some_and(|before| now > before + UPDATE_GAP_MAX)
+        {
             self.resumed_at = Some(now);
         }
         let find = |id: u64| candidates.get(candidates.binary_search_by_key(&id, |it| it.id).ok()?);
@@ -346,7 +361,9 @@ impl LeaseTable {
             }
         }
         self.probations.retain(|id, probation| {
-            let Some(pusher) = find(*id) else { return false };
+            let Some(pusher) = find(*id) else {
+                return false;
+            };
             if pusher.health == ApplicationHealth::Down && now < probation.until {
                 probation.until = now + probation.length;
             }
@@ -356,8 +373,14 @@ impl LeaseTable {
 
     fn workloads<'a>(&self, now: Instant, candidates: &[Candidate<'a>]) -> Workloads<'a> {
         let mut workloads = Workloads::new();
-        for &pusher in candidates.iter().filter(|it| now < it.last_message_at + LEASE_DURATION) {
-            let is_on_probation = self.probations.get(&pusher.id).is_some_and(|it| now < it.until);
+        for &pusher in candidates
+            .iter()
+            .filter(|it| now < it.last_message_at + LEASE_DURATION)
+        {
+            let is_on_probation = self
+                .probations
+                .get(&pusher.id)
+                .is_some_and(|it| now < it.until);
             let workload = Workload {
                 pusher,
                 load: 0,
@@ -369,7 +392,9 @@ impl LeaseTable {
             workloads.insert(pusher.id, workload);
         }
         for (stream, lease) in &self.leases {
-            let Some(workload) = workloads.get_mut(&lease.owner()) else { continue };
+            let Some(workload) = workloads.get_mut(&lease.owner()) else {
+                continue;
+            };
             let report = workload.pusher.reports.get(stream);
             workload.load += 1;
             workload.movable += usize::from(is_movable(lease, report, now));
@@ -400,7 +425,9 @@ impl LeaseTable {
             let pusher = if let Some(planned) = planned.filter(|it| it.is_healthy()) {
                 planned.pusher
             } else {
-                let Some(best) = workloads.values_mut().min_by_key(|it| it.rank()) else { return };
+                let Some(best) = workloads.values_mut().min_by_key(|it| it.rank()) else {
+                    return;
+                };
                 best.load += 1;
                 best.pusher
             };
@@ -424,7 +451,9 @@ impl LeaseTable {
     /// Revokes the leases of pushers whose application fails, if another one is healthy.
     fn fail_over(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
         for (stream, lease) in &mut self.leases {
-            let Some(holder) = workloads.get(&lease.holder).map(|it| it.pusher) else { continue };
+            let Some(holder) = workloads.get(&lease.holder).map(|it| it.pusher) else {
+                continue;
+            };
             let count = lease.failovers.map_or(0, |it| it.count).saturating_add(1);
             let failure = lease.failure(&holder, holder.reports.get(stream));
             let Some(mut reason) = failure.filter(|_| lease.is_held(now) && count <= FAILOVERS_MAX)
@@ -437,23 +466,34 @@ impl LeaseTable {
             let targets = workloads.values_mut().filter(|it| {
                 it.is_healthy() && it.pusher.id != holder.id && !(is_last && it.is_on_trial)
             });
-            let Some(target) = targets.min_by_key(|it| it.rank()) else { continue };
+            let Some(target) = targets.min_by_key(|it| it.rank()) else {
+                continue;
+            };
             // Without a position, the holder has pushed no record that could be the cause.
             if let Some(report) = holder.reports.get(stream)
                 && let Some(accepted) = report.accepted
             {
                 // Between two records of a shard, there is about one of each other shard.
                 let spacing = report.shard.map_or(1, |shard| u64::from(shard.count));
-                let last = report.push_records.saturating_sub(1).saturating_mul(spacing);
+                let last = report
+                    .push_records
+                    .saturating_sub(1)
+                    .saturating_mul(spacing);
                 let failed_next_offset = accepted.offset.saturating_add(last).saturating_add(1);
-                lease.failovers = Some(pb::Failovers { count, failed_next_offset });
+                lease.failovers = Some(pb::Failovers {
+                    count,
+                    failed_next_offset,
+                });
                 if is_last {
                     reason = MoveReason::LastFailover;
                 }
             }
             target.load += 1;
             target.is_on_trial |= lease.failovers.is_some();
-            lease.revocation = Some(Revocation { to: target.pusher.id, reason });
+            lease.revocation = Some(Revocation {
+                to: target.pusher.id,
+                reason,
+            });
             changes.pushers.insert(holder.id);
             if let Some(workload) = workloads.get_mut(&holder.id) {
                 workload.load = workload.load.saturating_sub(1);
@@ -469,10 +509,17 @@ impl LeaseTable {
     /// Each move makes the loads in this subscription more even, or keeps them as even and makes
     /// the total loads of the pods more even. Therefore the moves come to an end.
     fn balance(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
-        if self.balanced_at.is_some_and(|at| now < at + BALANCE_INTERVAL) {
+        if self
+            .balanced_at
+            .is_some_and(|at| now < at + BALANCE_INTERVAL)
+        {
             return;
         }
-        let moving = self.leases.values().filter(|lease| lease.revocation.is_some()).count();
+        let moving = self
+            .leases
+            .values()
+            .filter(|lease| lease.revocation.is_some())
+            .count();
         for _ in moving..BALANCE_MOVES_MAX {
             let sources = workloads.values().filter(|it| it.movable > 0);
             let source = sources.max_by_key(|it| (it.load, it.pusher.load_elsewhere));
@@ -487,8 +534,13 @@ impl LeaseTable {
                 return;
             }
             let found = self.next_to_move(&from, to.id, now);
-            let Some(lease) = found.and_then(|cursor| self.leases.get_mut(&cursor)) else { return };
-            lease.revocation = Some(Revocation { to: to.id, reason: MoveReason::Balance });
+            let Some(lease) = found.and_then(|cursor| self.leases.get_mut(&cursor)) else {
+                return;
+            };
+            lease.revocation = Some(Revocation {
+                to: to.id,
+                reason: MoveReason::Balance,
+            });
             self.balanced_at = Some(now);
             changes.pushers.insert(from.id);
             workloads.entry(to.id).and_modify(|it| it.load += 1);
@@ -524,7 +576,9 @@ impl LeaseTable {
     ) {
         for claim in claims {
             let lease = || Lease::new(pusher, claim.failovers, now);
-            self.leases.entry(cursor_name(&claim.stream, claim.shard)).or_insert_with(lease);
+            self.leases
+                .entry(cursor_name(&claim.stream, claim.shard))
+                .or_insert_with(lease);
         }
     }
 
@@ -543,7 +597,11 @@ impl LeaseTable {
     /// Ends all leases of a pusher that has left, and returns whether there were any.
     pub(super) fn release(&mut self, holder: u64, now: Instant) -> bool {
         let mut has_released = false;
-        for lease in self.leases.values_mut().filter(|lease| lease.holder == holder) {
+        for lease in self
+            .leases
+            .values_mut()
+            .filter(|lease| lease.holder == holder)
+        {
             lease.until = now;
             has_released = true;
         }
@@ -557,12 +615,22 @@ impl LeaseTable {
 
     /// Returns the stream's lease if the pusher `by` holds it.
     pub(super) fn held(&self, stream: &str, by: u64, now: Instant) -> Option<Grant> {
-        let lease = self.leases.get(stream).filter(|it| it.holder == by && it.is_held(now))?;
-        Some(Grant { until: lease.until, failovers: lease.failovers })
+        let lease = self
+            .leases
+            .get(stream)
+            .filter(|it| it.holder == by && it.is_held(now))?;
+        Some(Grant {
+            until: lease.until,
+            failovers: lease.failovers,
+        })
     }
 
     /// Returns when the next lease expires.
     pub(super) fn next_expiry(&self, now: Instant) -> Option<Instant> {
-        self.leases.values().map(|lease| lease.until).filter(|until| now < *until).min()
+        self.leases
+            .values()
+            .map(|lease| lease.until)
+            .filter(|until| now < *until)
+            .min()
     }
 }

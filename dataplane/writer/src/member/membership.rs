@@ -32,7 +32,11 @@ impl Member {
         }
         cluster.check_learner(&node)?;
         let report = self.ping(&node).await?;
-        rules::check_level(node.id, report.feature_level_max, cluster.state.feature_level())?;
+        rules::check_level(
+            node.id,
+            report.feature_level_max,
+            cluster.state.feature_level(),
+        )?;
         let mut next = (*cluster.members).clone();
         next.nodes.insert(node.id, node);
         self.commit_members(&next).await
@@ -61,7 +65,10 @@ impl Member {
         cluster.check_address(&node)?;
         self.ping(&node).await?;
         self.check_space()?;
-        let changed = self.consensus.commit_addresses(&cluster.members, node).await;
+        let changed = self
+            .consensus
+            .commit_addresses(&cluster.members, node)
+            .await;
         changed.map_err(|error| self.change_refusal(&error))
     }
 
@@ -84,7 +91,12 @@ impl Member {
         cluster.check_voters(&voters)?;
         self.claim_if_alone(&voters).await?;
         let outgoing = cluster.members.voters.clone();
-        self.commit_members(&Members { voters, outgoing, ..(*cluster.members).clone() }).await?;
+        self.commit_members(&Members {
+            voters,
+            outgoing,
+            ..(*cluster.members).clone()
+        })
+        .await?;
         self.complete_change().await
     }
 
@@ -103,21 +115,36 @@ impl Member {
     pub(crate) async fn set_feature_level(&self, level: u32) -> Result<(), Refusal> {
         let mut cluster = self.cluster_view()?;
         if level > cluster.state.feature_level() {
-            rules::check_level(self.node_id, self.consensus.report().feature_level_max, level)?;
+            rules::check_level(
+                self.node_id,
+                self.consensus.report().feature_level_max,
+                level,
+            )?;
             self.ping_peers(&mut cluster).await;
             cluster.check_members_support(level)?;
         }
-        self.command(Command::SetFeatureLevel(stored::SetFeatureLevel { level })).await.map(drop)
+        self.command(Command::SetFeatureLevel(stored::SetFeatureLevel { level }))
+            .await
+            .map(drop)
     }
 
     /// Returns what the rules decide on, unless another change is under way.
     fn cluster_view(&self) -> Result<ClusterView, Refusal> {
-        let (members, state) = (self.consensus.members(), self.view.read(|state, _| state.clone()));
+        let (members, state) = (
+            self.consensus.members(),
+            self.view.read(|state, _| state.clone()),
+        );
         if members.is_joint() || members.id != state.membership().map(|(id, _)| id) {
             return Err(wait("another change of the members is under way; retry"));
         }
         let (own_faults, peers) = (self.consensus.report().faults, self.consensus.peers());
-        Ok(ClusterView { own_id: self.node_id, own_faults, members, peers, state })
+        Ok(ClusterView {
+            own_id: self.node_id,
+            own_faults,
+            members,
+            peers,
+            state,
+        })
     }
 
     async fn ping(&self, node: &Node) -> Result<Arc<ReplicaReport>, Refusal> {
@@ -133,7 +160,11 @@ impl Member {
     async fn ping_peers(&self, cluster: &mut ClusterView) {
         let ClusterView { members, peers, .. } = cluster;
         let ping = async |peer: &mut PeerStatus| {
-            let Some(node) = members.nodes.get(&peer.node_id).filter(|_| peer.is_reachable) else {
+            let Some(node) = members
+                .nodes
+                .get(&peer.node_id)
+                .filter(|_| peer.is_reachable)
+            else {
                 return;
             };
             match self.consensus.ping(node).await {
@@ -152,12 +183,19 @@ impl Member {
         }
         let period = self.shipper.period().ok_or_else(|| self.not_leader())?;
         // The claim would wait for a lapsed lease, but a call ends with it.
-        let leadership = self.appender.leadership().ok_or_else(|| self.not_leader())?;
-        let claimed = leadership.ended.run_until_cancelled(period.ownership.claim()).await;
+        let leadership = self
+            .appender
+            .leadership()
+            .ok_or_else(|| self.not_leader())?;
+        let claimed = leadership
+            .ended
+            .run_until_cancelled(period.ownership.claim())
+            .await;
         claimed.ok_or_else(|| self.not_leader())?.map_err(|error| {
             let causes = error_chain(&error);
-            let refusal =
-                wait(format!("the last replica must first use the object store: {causes}"));
+            let refusal = wait(format!(
+                "the last replica must first use the object store: {causes}"
+            ));
             // A challenge ends by itself, so the caller should not count it as a problem.
             if matches!(error, ownership::Error::Challenged) {
                 refusal.with_retry_after_ms(CHALLENGE_RETRY_AFTER_MS)
@@ -170,23 +208,35 @@ impl Member {
     /// Refuses while the log is full, because the entry would bypass the checks of the appender.
     fn check_space(&self) -> Result<(), Refusal> {
         let usage = self.wal.usage();
-        if usage.refuses_appends() { Err(self.wal_full(usage)) } else { Ok(()) }
+        if usage.refuses_appends() {
+            Err(self.wal_full(usage))
+        } else {
+            Ok(())
+        }
     }
 
     async fn commit_members(&self, next: &Members) -> Result<(), Refusal> {
         self.check_space()?;
-        self.consensus.commit_members(next).await.map_err(|error| self.change_refusal(&error))?;
-        let learners: Vec<u64> =
-            next.nodes.keys().copied().filter(|id| !next.is_voter(*id)).collect();
+        self.consensus
+            .commit_members(next)
+            .await
+            .map_err(|error| self.change_refusal(&error))?;
+        let learners: Vec<u64> = next
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| !next.is_voter(*id))
+            .collect();
         tracing::info!(voters = ?next.voters, ?learners, "changed the members");
         Ok(())
     }
 
     fn change_refusal(&self, error: &ChangeError) -> Refusal {
         match error {
-            ChangeError::NotLeader => {
-                Refusal { effect: Effect::Unknown.into(), ..self.not_leader() }
-            }
+            ChangeError::NotLeader => Refusal {
+                effect: Effect::Unknown.into(),
+                ..self.not_leader()
+            },
             ChangeError::Concurrent => Refusal::new(
                 Reason::Unavailable,
                 "the members have changed since they were read; retry",

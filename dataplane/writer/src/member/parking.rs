@@ -74,7 +74,10 @@ pub(crate) fn refusals(
         if source.closed && found.readers != 0 {
             return Err(ParkingRefusal::ExtraReader);
         }
-        Ok((source, found.readers & !found.covered_by(&source.permissions.readers)))
+        Ok((
+            source,
+            found.readers & !found.covered_by(&source.permissions.readers),
+        ))
     });
     let mut extra_readers: Vec<_> = extra_readers.collect();
     if let Ok(found) = &found {
@@ -108,14 +111,19 @@ struct ParkingTarget<'a> {
 
 impl<'a> ParkingTarget<'a> {
     fn find(state: &'a State, caller: &Caller, name: &str) -> Result<Self, ParkingRefusal> {
-        let stream = name.parse().ok().and_then(|name| state.stream_by_name(&name));
+        let stream = name
+            .parse()
+            .ok()
+            .and_then(|name| state.stream_by_name(&name));
         let stream = stream
             .filter(|it| caller.access(Permission::Append, it, state) == AccessDecision::Allowed)
             .ok_or(ParkingRefusal::TargetNotFound)?;
         if stream.closed {
             return Err(ParkingRefusal::TargetClosed);
         }
-        let subscriptions = state.subscriptions_beside(name).filter(|it| has_stream(it, stream));
+        let subscriptions = state
+            .subscriptions_beside(name)
+            .filter(|it| has_stream(it, stream));
         let subscribers = subscriptions.flat_map(|it| &it.service_accounts);
         let mut readers = BTreeSet::new();
         for reader in stream.permissions.readers.iter().chain(subscribers) {
@@ -124,12 +132,19 @@ impl<'a> ParkingTarget<'a> {
                 return Err(ParkingRefusal::TooManyReaders);
             }
         }
-        let mut target = Self { stream, readers: 0, by_grantee: BTreeMap::new() };
+        let mut target = Self {
+            stream,
+            readers: 0,
+            by_grantee: BTreeMap::new(),
+        };
         for (number, reader) in readers.into_iter().enumerate() {
             let bit: ReaderSet = 1 << number;
             target.readers |= bit;
             // A wildcard is not an identity, so only the same wildcard covers it.
-            let wildcard = reader.parse().ok().and_then(|it| Grantee::service_accounts_of(&it));
+            let wildcard = reader
+                .parse()
+                .ok()
+                .and_then(|it| Grantee::service_accounts_of(&it));
             for grantee in wildcard.into_iter().chain([reader.clone()]) {
                 *target.by_grantee.entry(grantee).or_default() |= bit;
             }
@@ -139,13 +154,18 @@ impl<'a> ParkingTarget<'a> {
 
     /// Returns the readers that a permission list covers.
     fn covered_by(&self, grantees: &[String]) -> ReaderSet {
-        let covered = grantees.iter().filter_map(|grantee| self.by_grantee.get(grantee));
+        let covered = grantees
+            .iter()
+            .filter_map(|grantee| self.by_grantee.get(grantee));
         covered.fold(0, |all, readers| all | readers)
     }
 }
 
 fn has_stream(subscription: &Subscription, stream: &Stream) -> bool {
-    subscription.streams.binary_search_by(|name| name.as_str().cmp(stream.name.as_str())).is_ok()
+    subscription
+        .streams
+        .binary_search_by(|name| name.as_str().cmp(stream.name.as_str()))
+        .is_ok()
 }
 
 #[cfg(test)]
@@ -170,11 +190,19 @@ mod tests {
     }
 
     fn add_stream(log: &mut TestLog, name: &str, id: u64, appenders: &[&str], readers: &[&str]) {
-        let Command::CreateStream(mut command) = create(name, id) else { panic!("not a creation") };
+        let Command::CreateStream(mut command) = create(name, id) else {
+            panic!("not a creation")
+        };
         let (appenders, readers) = (texts(appenders), texts(readers));
-        command.permissions =
-            Some(stored::StreamPermissions { appenders, readers, managers: vec![] });
-        assert_eq!(log.command(Command::CreateStream(command)), ControlOutcome::Created);
+        command.permissions = Some(stored::StreamPermissions {
+            appenders,
+            readers,
+            managers: vec![],
+        });
+        assert_eq!(
+            log.command(Command::CreateStream(command)),
+            ControlOutcome::Created
+        );
     }
 
     fn subscribe(log: &mut TestLog, name: &str, stream: &str, accounts: &[&str]) {
@@ -184,9 +212,18 @@ mod tests {
             service_accounts: texts(accounts),
             ..Default::default()
         };
-        let subscription = Some(Subscription { object: object(1), ..put.content() });
-        let put = stored::PutSubscription { subscription, expected: None };
-        assert_eq!(log.command(Command::PutSubscription(put)), ControlOutcome::SubscriptionPut);
+        let subscription = Some(Subscription {
+            object: object(1),
+            ..put.content()
+        });
+        let put = stored::PutSubscription {
+            subscription,
+            expected: None,
+        };
+        assert_eq!(
+            log.command(Command::PutSubscription(put)),
+            ControlOutcome::SubscriptionPut
+        );
     }
 
     /// Returns a log with the source `a/in` and the target `a/out`, which have these readers.
@@ -198,11 +235,17 @@ mod tests {
     }
 
     fn pusher() -> Caller {
-        Caller::Authenticated { identity: PUSHER.parse().unwrap(), namespace_uid: None }
+        Caller::Authenticated {
+            identity: PUSHER.parse().unwrap(),
+            namespace_uid: None,
+        }
     }
 
     fn check(log: &TestLog, caller: &Caller, target: &str) -> Option<ParkingRefusal> {
-        let source = log.state.stream_by_name(&"a/in".parse().unwrap()).map(|it| &**it);
+        let source = log
+            .state
+            .stream_by_name(&"a/in".parse().unwrap())
+            .map(|it| &**it);
         refusals(&log.state, caller, target, &[source])[0]
     }
 
@@ -214,32 +257,55 @@ mod tests {
         let identities = [X, Y, "spiffe://td/ns/a/sa/z", "spiffe://td/ns/b/sa/x"];
         // A grantee is a reader, or has a subscription in this namespace.
         let ways = [None, Some("a"), Some("a-b")];
-        let grants: Vec<_> = grantees.iter().flat_map(|it| ways.map(|way| (*it, way))).collect();
+        let grants: Vec<_> = grantees
+            .iter()
+            .flat_map(|it| ways.map(|way| (*it, way)))
+            .collect();
         let pairs: Vec<_> = (0..grants.len())
             .flat_map(|first| (first..grants.len()).map(move |second| (first, second)))
             .map(|(first, second)| [grants[first], grants[second]])
             .collect();
         let direct = |pair: &[(&'static str, Option<&str>)]| -> Vec<&str> {
-            pair.iter().filter(|(_, way)| way.is_none()).map(|(grantee, _)| *grantee).collect()
+            pair.iter()
+                .filter(|(_, way)| way.is_none())
+                .map(|(grantee, _)| *grantee)
+                .collect()
         };
         let mut allowed = 0;
         for (of_source, of_target) in pairs.iter().flat_map(|a| pairs.iter().map(move |b| (a, b))) {
             let mut log = with_readers(&direct(of_source), &direct(of_target));
-            let all = of_source.iter().chain(of_target).zip(["a/in", "a/in", "a/out", "a/out"]);
+            let all = of_source
+                .iter()
+                .chain(of_target)
+                .zip(["a/in", "a/in", "a/out", "a/out"]);
             for (number, ((grantee, way), stream)) in all.enumerate() {
                 if let Some(namespace) = way {
-                    subscribe(&mut log, &format!("{namespace}/{number}"), stream, &[grantee]);
+                    subscribe(
+                        &mut log,
+                        &format!("{namespace}/{number}"),
+                        stream,
+                        &[grantee],
+                    );
                 }
             }
             let reads = |identity: &str, stream: &str| {
                 let identity = identity.parse().unwrap();
-                let caller = Caller::Authenticated { identity, namespace_uid: None };
+                let caller = Caller::Authenticated {
+                    identity,
+                    namespace_uid: None,
+                };
                 let stream = log.state.stream_by_name(&stream.parse().unwrap()).unwrap();
                 caller.access(Permission::Read, stream, &log.state) == AccessDecision::Allowed
             };
-            let leaks = identities.iter().any(|it| reads(it, "a/out") && !reads(it, "a/in"));
+            let leaks = identities
+                .iter()
+                .any(|it| reads(it, "a/out") && !reads(it, "a/in"));
             let refusal = check(&log, &pusher(), "a/out");
-            assert_eq!(refusal, leaks.then_some(ExtraReader), "{of_source:?} {of_target:?}");
+            assert_eq!(
+                refusal,
+                leaks.then_some(ExtraReader),
+                "{of_source:?} {of_target:?}"
+            );
             allowed += usize::from(!leaks);
         }
         assert!(allowed > 0 && allowed < pairs.len().pow(2), "{allowed}");
@@ -254,12 +320,30 @@ mod tests {
         add_stream(&mut log, "a/closed", 6, &[], &[X]);
         log.command(set_closed(6, true));
         subscribe(&mut log, "a/", "a/subscribed", &[X]);
-        let sources = ["a/in", "a/private", "a/subscribed", "b/other", "a/closed", "a/none"]
-            .map(|name| log.state.stream_by_name(&name.parse().unwrap()).map(|it| &**it));
+        let sources = [
+            "a/in",
+            "a/private",
+            "a/subscribed",
+            "b/other",
+            "a/closed",
+            "a/none",
+        ]
+        .map(|name| {
+            log.state
+                .stream_by_name(&name.parse().unwrap())
+                .map(|it| &**it)
+        });
         let extra = Some(ExtraReader);
         assert_eq!(
             refusals(&log.state, &Caller::Local, "a/out", &sources),
-            [None, extra, None, Some(OtherNamespace), extra, Some(SourceNotFound)]
+            [
+                None,
+                extra,
+                None,
+                Some(OtherNamespace),
+                extra,
+                Some(SourceNotFound)
+            ]
         );
     }
 
@@ -269,7 +353,10 @@ mod tests {
         add_stream(&mut log, "in", 1, &[], &[]);
         add_stream(&mut log, "out", 2, &[PUSHER], &[]);
         let check = |log: &TestLog| {
-            let source = log.state.stream_by_name(&"in".parse().unwrap()).map(|it| &**it);
+            let source = log
+                .state
+                .stream_by_name(&"in".parse().unwrap())
+                .map(|it| &**it);
             refusals(&log.state, &pusher(), "out", &[source])[0]
         };
         subscribe(&mut log, "s", "out", &[X]);
@@ -286,7 +373,9 @@ mod tests {
         add_stream(&mut log, "a/closed", 4, &[PUSHER], &[]);
         add_stream(&mut log, "b/hidden", 5, &[X], &[]);
         log.command(set_closed(4, true));
-        let targets = ["a/out", "a/none", "a/hidden", "a/closed", "b/none", "b/hidden"];
+        let targets = [
+            "a/out", "a/none", "a/hidden", "a/closed", "b/none", "b/hidden",
+        ];
         let (missing, other) = (Some(TargetNotFound), Some(OtherNamespace));
         assert_eq!(
             targets.map(|target| check(&log, &pusher(), target)),
@@ -309,7 +398,9 @@ mod tests {
 
     #[test]
     fn readers_of_the_target_are_limited() {
-        let readers: Vec<_> = (0..PARKING_READERS_MAX).map(|it| format!("{X}{it:03}")).collect();
+        let readers: Vec<_> = (0..PARKING_READERS_MAX)
+            .map(|it| format!("{X}{it:03}"))
+            .collect();
         let readers: Vec<_> = readers.iter().map(String::as_str).collect();
         let but_last = with_readers(&readers[..PARKING_READERS_MAX - 1], &readers);
         assert_eq!(check(&but_last, &pusher(), "a/out"), Some(ExtraReader));

@@ -72,12 +72,22 @@ impl Caller {
     /// Fails if the connection has no peer information, so that nothing is allowed.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Refusal> {
         match request.extensions().get::<Peer>() {
-            Some(Peer { identity: Some(identity), namespace_uid, .. }) => {
+            Some(Peer {
+                identity: Some(identity),
+                namespace_uid,
+                ..
+            }) => {
                 let (identity, namespace_uid) = (identity.clone(), namespace_uid.clone());
-                Ok(Self::Authenticated { identity, namespace_uid })
+                Ok(Self::Authenticated {
+                    identity,
+                    namespace_uid,
+                })
             }
             Some(Peer { identity: None, .. }) => Ok(Self::Local),
-            None => Err(Refusal::new(Reason::Internal, "the connection has no peer information")),
+            None => Err(Refusal::new(
+                Reason::Internal,
+                "the connection has no peer information",
+            )),
         }
     }
 
@@ -113,7 +123,9 @@ impl Caller {
     /// Returns whether the caller has any permission on the stream.
     #[must_use]
     pub fn can_see(&self, stream: &Stream, state: &State) -> bool {
-        PERMISSIONS.into_iter().any(|permission| self.has_permission(permission, stream, state))
+        PERMISSIONS
+            .into_iter()
+            .any(|permission| self.has_permission(permission, stream, state))
     }
 
     /// Returns whether the caller may attach to the subscription.
@@ -136,7 +148,13 @@ impl Caller {
     /// namespace uid in `object`, whose name is `namespace/name`. A certificate outlives its
     /// namespace by up to a day, and must not grant access to the new owner's data.
     fn is_from_deleted_namespace(&self, name: &str, object: &ObjectRef) -> bool {
-        let Self::Authenticated { identity, namespace_uid: Some(uid) } = self else { return false };
+        let Self::Authenticated {
+            identity,
+            namespace_uid: Some(uid),
+        } = self
+        else {
+            return false;
+        };
         let namespace = name.split_once('/').map(|(namespace, _)| namespace);
         namespace.is_some()
             && namespace == identity.service_account_namespace()
@@ -228,28 +246,42 @@ impl Caller {
 /// subscription's owner may see its offsets. Only an administrator can declare a subscription
 /// without a namespace.
 pub(crate) fn subscription_may_read(subscription: &Subscription, stream: &Stream) -> bool {
-    let Some((namespace, _)) = subscription.name.split_once('/') else { return true };
+    let Some((namespace, _)) = subscription.name.split_once('/') else {
+        return true;
+    };
     if stream.closed {
         return false;
     }
-    if stream.name.as_str().split_once('/').is_some_and(|(own, _)| own == namespace) {
-        let uid = subscription.object.as_ref().map_or("", |object| &object.namespace_uid);
+    if stream
+        .name
+        .as_str()
+        .split_once('/')
+        .is_some_and(|(own, _)| own == namespace)
+    {
+        let uid = subscription
+            .object
+            .as_ref()
+            .map_or("", |object| &object.namespace_uid);
         let stream_uid = &stream.object.namespace_uid;
         return uid.is_empty() || stream_uid.is_empty() || uid == stream_uid;
     }
     // The accounts are sorted, and a wildcard only stands for the last segment.
     let accounts = &subscription.service_accounts;
-    stream.permissions.readers.iter().any(|reader| match reader.rsplit_once('/') {
-        Some((parent, "*")) => {
-            let prefix = format!("{parent}/");
-            let first = accounts.get(accounts.partition_point(|it| *it < prefix));
-            first.is_some_and(|it| it.starts_with(&prefix))
-        }
-        Some((parent, _)) => [reader, &format!("{parent}/*")]
-            .into_iter()
-            .any(|it| accounts.binary_search(it).is_ok()),
-        None => false,
-    })
+    stream
+        .permissions
+        .readers
+        .iter()
+        .any(|reader| match reader.rsplit_once('/') {
+            Some((parent, "*")) => {
+                let prefix = format!("{parent}/");
+                let first = accounts.get(accounts.partition_point(|it| *it < prefix));
+                first.is_some_and(|it| it.starts_with(&prefix))
+            }
+            Some((parent, _)) => [reader, &format!("{parent}/*")]
+                .into_iter()
+                .any(|it| accounts.binary_search(it).is_ok()),
+            None => false,
+        })
 }
 
 impl fmt::Display for Permission {
@@ -328,7 +360,11 @@ mod tests {
         assert_eq!(call_with_term(&fence, 6), Ok(()));
         assert_eq!(call_with_term(&fence, 5), Err(Reason::StaleTerm));
         assert_eq!(call_with_term(&fence, 6), Ok(()));
-        assert_eq!(fence.check(&MetadataMap::new()), Ok(()), "a call without a term must pass");
+        assert_eq!(
+            fence.check(&MetadataMap::new()),
+            Ok(()),
+            "a call without a term must pass"
+        );
     }
 
     #[test]
@@ -336,7 +372,10 @@ mod tests {
         let fence = OperatorFence::default();
         let mut metadata = MetadataMap::new();
         metadata.insert("pyramid-operator-term", "later".parse().unwrap());
-        assert_eq!(fence.check(&metadata).map_err(|one| one.reason()), Err(Reason::Invalid));
+        assert_eq!(
+            fence.check(&metadata).map_err(|one| one.reason()),
+            Err(Reason::Invalid)
+        );
         assert_eq!(call_with_term(&fence, 0), Ok(()));
     }
 
@@ -344,17 +383,30 @@ mod tests {
 
     fn all_permissions() -> StreamPermissions {
         let list = || vec![WEB_IDENTITY.to_owned()];
-        StreamPermissions { appenders: list(), readers: list(), managers: list() }
+        StreamPermissions {
+            appenders: list(),
+            readers: list(),
+            managers: list(),
+        }
     }
 
     fn authenticated(identity: &str) -> Caller {
-        Caller::Authenticated { identity: identity.parse().unwrap(), namespace_uid: None }
+        Caller::Authenticated {
+            identity: identity.parse().unwrap(),
+            namespace_uid: None,
+        }
     }
 
     /// Returns a state with the streams `a` and `b`, these permissions on `a`, and these
     /// subscriptions.
     fn state(permissions: StreamPermissions, subscriptions: Vec<Subscription>) -> State {
-        let object = || Some(ObjectRef { uid: "u".into(), generation: 1, ..Default::default() });
+        let object = || {
+            Some(ObjectRef {
+                uid: "u".into(),
+                generation: 1,
+                ..Default::default()
+            })
+        };
         let create = |name: &str, stream_id, permissions| {
             let wrapped = vec![0; pyramid_state::WRAPPED_KEY_LEN].into();
             Command::CreateStream(stored::CreateStream {
@@ -362,7 +414,10 @@ mod tests {
                 name: name.into(),
                 stream_id,
                 permissions: Some(permissions),
-                wrapped_key: Some(stored::WrappedKey { wrapped, ..Default::default() }),
+                wrapped_key: Some(stored::WrappedKey {
+                    wrapped,
+                    ..Default::default()
+                }),
                 ..Default::default()
             })
         };
@@ -373,16 +428,35 @@ mod tests {
             create("b", 2, StreamPermissions::default()),
         ];
         commands.extend(subscriptions.into_iter().map(|one| {
-            let subscription = Some(Subscription { object: object(), ..one });
-            Command::PutSubscription(stored::PutSubscription { subscription, expected: None })
+            let subscription = Some(Subscription {
+                object: object(),
+                ..one
+            });
+            Command::PutSubscription(stored::PutSubscription {
+                subscription,
+                expected: None,
+            })
         }));
         let mut state = State::default();
         for (number, command) in (1..).zip(commands) {
-            let stamp = Stamp { term: 1, number, time_ms: 1, running_ms: 1 };
-            let applied =
-                state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
+            let stamp = Stamp {
+                term: 1,
+                number,
+                time_ms: 1,
+                running_ms: 1,
+            };
+            let applied = state.apply(
+                LogId {
+                    term: 1,
+                    index: number,
+                },
+                &Entry::Control { stamp, command },
+            );
             let outcome = applied.control.unwrap();
-            assert!(!matches!(outcome, pyramid_state::ControlOutcome::Refused(_)), "{outcome:?}");
+            assert!(
+                !matches!(outcome, pyramid_state::ControlOutcome::Refused(_)),
+                "{outcome:?}"
+            );
         }
         state
     }
@@ -409,27 +483,61 @@ mod tests {
     fn permissions_are_independent_and_none_hides_the_stream() {
         use AccessDecision::{Allowed, Denied, Hidden};
 
-        let list = || vec!["spiffe://td/ns/other/sa/x".to_owned(), WEB_IDENTITY.to_owned()];
+        let list = || {
+            vec![
+                "spiffe://td/ns/other/sa/x".to_owned(),
+                WEB_IDENTITY.to_owned(),
+            ]
+        };
         let permissions = |appends: bool, reads: bool, manages: bool| StreamPermissions {
             appenders: if appends { list() } else { vec![] },
             readers: if reads { list() } else { vec![] },
             managers: if manages { list() } else { vec![] },
         };
-        let with =
-            |permissions| access(&authenticated(WEB_IDENTITY), &state(permissions, vec![]), "a");
+        let with = |permissions| {
+            access(
+                &authenticated(WEB_IDENTITY),
+                &state(permissions, vec![]),
+                "a",
+            )
+        };
         assert_eq!(with(permissions(false, false, false)), [Hidden; 3]);
-        assert_eq!(with(permissions(true, false, false)), [Allowed, Denied, Denied]);
-        assert_eq!(with(permissions(false, true, false)), [Denied, Allowed, Denied]);
-        assert_eq!(with(permissions(false, false, true)), [Denied, Denied, Allowed]);
+        assert_eq!(
+            with(permissions(true, false, false)),
+            [Allowed, Denied, Denied]
+        );
+        assert_eq!(
+            with(permissions(false, true, false)),
+            [Denied, Allowed, Denied]
+        );
+        assert_eq!(
+            with(permissions(false, false, true)),
+            [Denied, Denied, Allowed]
+        );
         assert_eq!(with(permissions(true, true, true)), [Allowed; 3]);
         let all = state(permissions(true, true, true), vec![]);
-        assert_eq!(access(&authenticated(WEB_IDENTITY), &all, "b"), [Hidden; 3], "another stream");
-        for other in ["spiffe://td/ns/a/sa/webb", "spiffe://td/ns/a/sa/we", "spiffe://td/operator"]
-        {
-            assert_eq!(access(&authenticated(other), &all, "a"), [Hidden; 3], "{other}");
+        assert_eq!(
+            access(&authenticated(WEB_IDENTITY), &all, "b"),
+            [Hidden; 3],
+            "another stream"
+        );
+        for other in [
+            "spiffe://td/ns/a/sa/webb",
+            "spiffe://td/ns/a/sa/we",
+            "spiffe://td/operator",
+        ] {
+            assert_eq!(
+                access(&authenticated(other), &all, "a"),
+                [Hidden; 3],
+                "{other}"
+            );
         }
         assert_eq!(
-            access(&Caller::Local, &state(permissions(false, false, false), vec![]), "a"),
+            access(
+                &Caller::Local,
+                &state(permissions(false, false, false), vec![]),
+                "a"
+            ),
             [Allowed; 3]
         );
     }
@@ -439,11 +547,19 @@ mod tests {
         use AccessDecision::{Allowed, Denied, Hidden};
 
         let other = "spiffe://td/ns/a/sa/other";
-        let subscriptions =
-            vec![subscription("s", &["a"], &[WEB_IDENTITY]), subscription("t", &["b"], &[other])];
+        let subscriptions = vec![
+            subscription("s", &["a"], &[WEB_IDENTITY]),
+            subscription("t", &["b"], &[other]),
+        ];
         let state = state(StreamPermissions::default(), subscriptions);
-        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [Denied, Allowed, Denied]);
-        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "b"), [Hidden; 3]);
+        assert_eq!(
+            access(&authenticated(WEB_IDENTITY), &state, "a"),
+            [Denied, Allowed, Denied]
+        );
+        assert_eq!(
+            access(&authenticated(WEB_IDENTITY), &state, "b"),
+            [Hidden; 3]
+        );
         let attaches =
             |caller: &Caller, name: &str| caller.can_attach(state.subscription(name).unwrap());
         assert_eq!(
@@ -454,7 +570,10 @@ mod tests {
             (true, false)
         );
         assert_eq!(
-            (attaches(&authenticated(other), "s"), attaches(&authenticated(other), "t")),
+            (
+                attaches(&authenticated(other), "s"),
+                attaches(&authenticated(other), "t")
+            ),
             (false, true)
         );
         assert!(attaches(&Caller::Local, "s"));
@@ -465,7 +584,10 @@ mod tests {
         use AccessDecision::{Allowed, Denied, Hidden};
 
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
-        let permissions = StreamPermissions { appenders: every(), ..Default::default() };
+        let permissions = StreamPermissions {
+            appenders: every(),
+            ..Default::default()
+        };
         let subscriptions = vec![subscription("s", &["b"], &["spiffe://td/ns/a/sa/*"])];
         let state = state(permissions, subscriptions);
         let can_attach =
@@ -490,8 +612,16 @@ mod tests {
             "spiffe://td/ns/a/writer/web",
             "spiffe://td/operator",
         ] {
-            assert_eq!(access(&authenticated(outside), &state, "a"), [Hidden; 3], "{outside}");
-            assert_eq!(access(&authenticated(outside), &state, "b"), [Hidden; 3], "{outside}");
+            assert_eq!(
+                access(&authenticated(outside), &state, "a"),
+                [Hidden; 3],
+                "{outside}"
+            );
+            assert_eq!(
+                access(&authenticated(outside), &state, "b"),
+                [Hidden; 3],
+                "{outside}"
+            );
             assert!(!can_attach(outside), "{outside}");
         }
     }
@@ -499,29 +629,60 @@ mod tests {
     #[test]
     fn closed_stream_is_hidden_from_every_identity() {
         let permissions = all_permissions();
-        let mut state = state(permissions, vec![subscription("s", &["a"], &[WEB_IDENTITY])]);
-        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [AccessDecision::Allowed; 3]);
+        let mut state = state(
+            permissions,
+            vec![subscription("s", &["a"], &[WEB_IDENTITY])],
+        );
+        assert_eq!(
+            access(&authenticated(WEB_IDENTITY), &state, "a"),
+            [AccessDecision::Allowed; 3]
+        );
         let number = state.last_number(1) + 1;
-        let stamp = Stamp { term: 1, number, time_ms: 1, running_ms: 1 };
-        let command =
-            Command::SetClosed(stored::SetClosed { stream_id: 1, closed: true, for_good: false });
-        state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
-        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [AccessDecision::Hidden; 3]);
-        assert_eq!(access(&Caller::Local, &state, "a"), [AccessDecision::Allowed; 3]);
+        let stamp = Stamp {
+            term: 1,
+            number,
+            time_ms: 1,
+            running_ms: 1,
+        };
+        let command = Command::SetClosed(stored::SetClosed {
+            stream_id: 1,
+            closed: true,
+            for_good: false,
+        });
+        state.apply(
+            LogId {
+                term: 1,
+                index: number,
+            },
+            &Entry::Control { stamp, command },
+        );
+        assert_eq!(
+            access(&authenticated(WEB_IDENTITY), &state, "a"),
+            [AccessDecision::Hidden; 3]
+        );
+        assert_eq!(
+            access(&Caller::Local, &state, "a"),
+            [AccessDecision::Allowed; 3]
+        );
     }
 
     #[test]
     fn old_certificate_has_no_access_to_a_recreated_namespace() {
         let permissions = all_permissions();
-        let state = state(permissions, vec![subscription("a/s", &["a"], &[WEB_IDENTITY])]);
+        let state = state(
+            permissions,
+            vec![subscription("a/s", &["a"], &[WEB_IDENTITY])],
+        );
         let object = |namespace_uid: &str| ObjectRef {
             namespace_uid: namespace_uid.into(),
             ..ObjectRef::default()
         };
         let access = |certificate: Option<&str>, declared: &str, name: &str| {
             let namespace_uid = certificate.map(Arc::from);
-            let caller =
-                Caller::Authenticated { identity: WEB_IDENTITY.parse().unwrap(), namespace_uid };
+            let caller = Caller::Authenticated {
+                identity: WEB_IDENTITY.parse().unwrap(),
+                namespace_uid,
+            };
             let mut stream = Stream::clone(state.stream_by_name(&"a".parse().unwrap()).unwrap());
             stream.name = name.parse().unwrap();
             stream.object = object(declared);
@@ -530,32 +691,57 @@ mod tests {
             subscription.object = Some(object(declared));
             let access = PERMISSIONS.map(|permission| caller.access(permission, &stream, &state));
             assert!(access.iter().all(|one| *one == access[0]), "{access:?}");
-            assert_eq!(caller.can_attach(&subscription), access[0] == AccessDecision::Allowed);
+            assert_eq!(
+                caller.can_attach(&subscription),
+                access[0] == AccessDecision::Allowed
+            );
             access[0]
         };
-        assert_eq!(access(Some("old"), "new", "a/orders"), AccessDecision::Hidden);
-        assert_eq!(access(Some("new"), "new", "a/orders"), AccessDecision::Allowed);
+        assert_eq!(
+            access(Some("old"), "new", "a/orders"),
+            AccessDecision::Hidden
+        );
+        assert_eq!(
+            access(Some("new"), "new", "a/orders"),
+            AccessDecision::Allowed
+        );
         // Without Kubernetes there are no namespace uids.
         assert_eq!(access(None, "new", "a/orders"), AccessDecision::Allowed);
         assert_eq!(access(Some("old"), "", "a/orders"), AccessDecision::Allowed);
         // A grant from another namespace is by name, so the uid is not compared.
-        assert_eq!(access(Some("old"), "new", "b/orders"), AccessDecision::Allowed);
+        assert_eq!(
+            access(Some("old"), "new", "b/orders"),
+            AccessDecision::Allowed
+        );
     }
 
     #[test]
     fn refusal_names_the_caller_and_the_missing_permission() {
-        let permissions =
-            StreamPermissions { readers: vec![WEB_IDENTITY.into()], ..Default::default() };
+        let permissions = StreamPermissions {
+            readers: vec![WEB_IDENTITY.into()],
+            ..Default::default()
+        };
         let state = state(permissions, vec![]);
         let a = state.stream_by_name(&"a".parse().unwrap()).unwrap();
-        let denied = authenticated(WEB_IDENTITY).check(Permission::Append, a, &state).unwrap_err();
+        let denied = authenticated(WEB_IDENTITY)
+            .check(Permission::Append, a, &state)
+            .unwrap_err();
         let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"";
         assert_eq!(denied, Refusal::new(Reason::Denied, text));
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
-        let hidden = authenticated(WEB_IDENTITY).check(Permission::Append, b, &state).unwrap_err();
+        let hidden = authenticated(WEB_IDENTITY)
+            .check(Permission::Append, b, &state)
+            .unwrap_err();
         assert_eq!(hidden, authenticated(WEB_IDENTITY).stream_not_found("b"));
-        assert!(hidden.message.contains("or spiffe://td/ns/a/sa/web has no permission on it"));
-        assert_eq!(authenticated(WEB_IDENTITY).check(Permission::Read, a, &state), Ok(()));
+        assert!(
+            hidden
+                .message
+                .contains("or spiffe://td/ns/a/sa/web has no permission on it")
+        );
+        assert_eq!(
+            authenticated(WEB_IDENTITY).check(Permission::Read, a, &state),
+            Ok(())
+        );
     }
 
     #[test]
@@ -563,10 +749,15 @@ mod tests {
         let call = |peer: Option<Peer>| {
             let mut request = Request::new(());
             peer.map(|peer| request.extensions_mut().insert(peer));
-            operator_only(request).map(drop).map_err(|status| status.code())
+            operator_only(request)
+                .map(drop)
+                .map_err(|status| status.code())
         };
         let peer = |identity: &str| {
-            Some(Peer { identity: Some(identity.parse().unwrap()), ..Peer::default() })
+            Some(Peer {
+                identity: Some(identity.parse().unwrap()),
+                ..Peer::default()
+            })
         };
         assert_eq!(call(peer("spiffe://td/operator")), Ok(()));
         assert_eq!(call(Some(Peer::default())), Ok(()));
@@ -578,7 +769,11 @@ mod tests {
         ] {
             assert_eq!(call(peer(other)), Err(Code::PermissionDenied), "{other}");
         }
-        assert_eq!(call(None), Err(Code::Internal), "a call without a peer must fail");
+        assert_eq!(
+            call(None),
+            Err(Code::Internal),
+            "a call without a peer must fail"
+        );
     }
 
     #[test]

@@ -18,7 +18,9 @@ pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::Appe
         Ok(appended) => append_response::Result::Appended(appended),
         Err(refusal) => append_response::Result::Refused(refusal),
     };
-    pb::AppendResponse { result: Some(result) }
+    pb::AppendResponse {
+        result: Some(result),
+    }
 }
 
 /// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
@@ -46,9 +48,10 @@ pub(crate) fn append_result(
 pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
     match refused {
         AppendRefusal::Voided => appender_refusal(AppenderFailure::Dropped),
-        AppendRefusal::NoStream => {
-            Refusal::new(Reason::NotFound, "the stream was deleted while the append was in flight")
-        }
+        AppendRefusal::NoStream => Refusal::new(
+            Reason::NotFound,
+            "the stream was deleted while the append was in flight",
+        ),
         AppendRefusal::StaleRevision { .. } => Refusal::new(
             Reason::Dropped,
             "the stream was closed or reopened during this session; start a new session",
@@ -240,7 +243,11 @@ pub(crate) fn no_leader(node_id: u64, problems: &[(&PeerStatus, &str)]) -> Refus
 /// Adapts a `NOT_LEADER` refusal to an entry that was in flight when leadership ended.
 pub(crate) fn with_unknown_effect(not_leader: Refusal) -> Refusal {
     let message = format!("{}; {}", AppenderFailure::Unknown, not_leader.message);
-    Refusal { effect: Effect::Unknown.into(), message, ..not_leader }
+    Refusal {
+        effect: Effect::Unknown.into(),
+        message,
+        ..not_leader
+    }
 }
 
 pub(crate) fn stream_closed() -> Refusal {
@@ -263,7 +270,12 @@ pub(crate) fn attachments_full(full: TooManyPushers) -> Refusal {
 const WAL_RETRY_AFTER_MS: u32 = 1_000;
 
 pub(crate) fn wal_full(usage: WalUsage) -> Refusal {
-    let WalUsage { used_bytes, max_bytes, is_disk_full, .. } = usage;
+    let WalUsage {
+        used_bytes,
+        max_bytes,
+        is_disk_full,
+        ..
+    } = usage;
     let message = if is_disk_full {
         "the disk of the write-ahead log has no space for another segment, so appends and new \
          objects are refused; free space on the volume of --data-dir"
@@ -310,15 +322,18 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
     match refused {
         ControlRefusal::Voided => appender_refusal(AppenderFailure::Dropped),
         ControlRefusal::Invalid { what } => bad_request(*what),
-        ControlRefusal::NotBootstrapped => {
-            Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
-        }
-        ControlRefusal::ClusterMismatch => {
-            Refusal::new(Reason::WrongCluster, "this replica belongs to another cluster")
-        }
-        ControlRefusal::NotFound => {
-            Refusal::new(Reason::NotFound, "no stream or subscription has this name or id")
-        }
+        ControlRefusal::NotBootstrapped => Refusal::new(
+            Reason::Unavailable,
+            "the cluster is not bootstrapped yet; retry",
+        ),
+        ControlRefusal::ClusterMismatch => Refusal::new(
+            Reason::WrongCluster,
+            "this replica belongs to another cluster",
+        ),
+        ControlRefusal::NotFound => Refusal::new(
+            Reason::NotFound,
+            "no stream or subscription has this name or id",
+        ),
         ControlRefusal::NameTaken { stream_id } => Refusal::new(
             Reason::AlreadyExists,
             format!("a stream with this name already exists, with id {stream_id}"),
@@ -326,9 +341,10 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         ControlRefusal::IdUsed => {
             Refusal::new(Reason::Dropped, "the generated id is already in use; retry")
         }
-        ControlRefusal::KekMismatch => {
-            Refusal::new(Reason::Dropped, "the key-encryption key has just changed; retry")
-        }
+        ControlRefusal::KekMismatch => Refusal::new(
+            Reason::Dropped,
+            "the key-encryption key has just changed; retry",
+        ),
         ControlRefusal::StaleGeneration { generation } => Refusal::new(
             Reason::AlreadyExists,
             format!(
@@ -351,9 +367,10 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
              written, then call InitProducer with allow_restart instead of an id to resume",
         ),
         ControlRefusal::TooManyProducers => too_many_producers(),
-        ControlRefusal::NoCursor => {
-            Refusal::new(Reason::NotFound, "the cursor does not exist; give a value to create it")
-        }
+        ControlRefusal::NoCursor => Refusal::new(
+            Reason::NotFound,
+            "the cursor does not exist; give a value to create it",
+        ),
         ControlRefusal::TooManyCursors => cursor_refusal(CursorRefusal::TooMany),
         ControlRefusal::FeatureLevelDowngrade { level } => Refusal::new(
             Reason::Invalid,
@@ -371,9 +388,10 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         | ControlRefusal::IndexChanged
         | ControlRefusal::StreamExists
         | ControlRefusal::StaleSnapshot { .. }
-        | ControlRefusal::IncarnationMismatch => {
-            Refusal::new(Reason::Internal, format!("the command was refused: {refused:?}"))
-        }
+        | ControlRefusal::IncarnationMismatch => Refusal::new(
+            Reason::Internal,
+            format!("the command was refused: {refused:?}"),
+        ),
     }
 }
 
@@ -384,7 +402,10 @@ mod tests {
     #[test]
     fn full_subscription_refusal_is_retryable() {
         let refusal = attachments_full(TooManyPushers);
-        assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
+        assert_eq!(
+            (refusal.reason(), refusal.retry),
+            (Reason::ResourceExhausted, true)
+        );
         assert_eq!(refusal.retry_after_ms, ATTACH_RETRY_AFTER_MS);
     }
 }

@@ -36,7 +36,10 @@ fn without_permissions(member: &Member, mut identities: BTreeSet<SpiffeId>) -> B
     }
     // The search must not hold the lock that blocks apply.
     let state = member.view.read(|state, _| state.clone());
-    let open = state.streams().filter(|stream| !stream.closed).map(|stream| &stream.permissions);
+    let open = state
+        .streams()
+        .filter(|stream| !stream.closed)
+        .map(|stream| &stream.permissions);
     let of_streams = open.flat_map(|it| [&it.appenders, &it.readers, &it.managers]);
     let lists = of_streams.chain(state.subscriptions("").map(|it| &it.service_accounts));
     let grantees: HashSet<&str> = lists.flatten().map(String::as_str).collect();

@@ -32,7 +32,10 @@ pub(crate) struct ReservedId<'a> {
 
 impl StreamIds {
     pub(crate) fn new(random: u64) -> Self {
-        Self(Mutex::new(Counter { next: random, reserved: BTreeSet::new() }))
+        Self(Mutex::new(Counter {
+            next: random,
+            reserved: BTreeSet::new(),
+        }))
     }
 
     /// Reserves the first id that is neither used nor reserved.

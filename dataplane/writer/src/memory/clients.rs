@@ -121,13 +121,20 @@ impl ClientMemory {
         capacities.add(&Pool::Calls, amount(shares.calls));
         capacities.add(&Pool::Reads, amount(shares.reads));
         capacities.add(&Pool::Responses, amount(shares.responses));
-        Arc::new(Self { capacities, quotas, state: Mutex::default() })
+        Arc::new(Self {
+            capacities,
+            quotas,
+            state: Mutex::default(),
+        })
     }
 
     /// Returns how much of a pool all tenants use together, and its capacity.
     #[must_use]
     pub fn used(&self, pool: Pool) -> (usize, usize) {
-        (self.state.lock().pools.get(&pool).map_or(0, Ledger::total), self.capacities.get(&pool))
+        (
+            self.state.lock().pools.get(&pool).map_or(0, Ledger::total),
+            self.capacities.get(&pool),
+        )
     }
 
     /// Returns the shares of all tenants that use one of these pools.
@@ -162,14 +169,18 @@ impl ClientMemory {
     ) -> Result<AcceptedConnection, ShareExhausted> {
         let mut account = self.account(accepted.peer());
         let reserved = account.reserve(Pool::Connections, 1).and_then(|slot| {
-            account.quota =
-                self.quota_in(Pool::Calls, account.quota).raised_by(CONNECTION_EXTRA_PERCENT);
+            account.quota = self
+                .quota_in(Pool::Calls, account.quota)
+                .raised_by(CONNECTION_EXTRA_PERCENT);
             Ok((slot, account.reserve(Pool::Calls, CONNECTION_BYTES)?))
         });
         let reservations = reserved.inspect_err(|error| {
             if self.state.lock().may_log() {
                 let client = &*account.address;
-                tracing::warn!(client, "refused a connection: {error} (logged once a minute)");
+                tracing::warn!(
+                    client,
+                    "refused a connection: {error} (logged once a minute)"
+                );
             }
         })?;
         let closed = account.closed;
@@ -193,19 +204,37 @@ impl ClientMemory {
             }
             None => {
                 let new = || Arc::new(Semaphore::new(STALLED_SESSIONS_MAX));
-                let slots = SessionSlots { stalled: new(), paced: new() };
-                (peer.address.as_str().into(), CancellationToken::new(), slots)
+                let slots = SessionSlots {
+                    stalled: new(),
+                    paced: new(),
+                };
+                (
+                    peer.address.as_str().into(),
+                    CancellationToken::new(),
+                    slots,
+                )
             }
         };
         let (memory, identity) = (Arc::clone(self), peer.identity.clone());
-        MemoryAccount { memory, identity, tenant, quota, address, closed, slots }
+        MemoryAccount {
+            memory,
+            identity,
+            tenant,
+            quota,
+            address,
+            closed,
+            slots,
+        }
     }
 
     /// Returns the identities of the connections on which a call was authorized.
     pub(crate) fn authorized(&self) -> BTreeSet<SpiffeId> {
         let state = self.state.lock();
         let connections = state.tenants.values().flat_map(BTreeMap::values);
-        connections.filter(|it| it.is_authorized).filter_map(|it| it.identity.clone()).collect()
+        connections
+            .filter(|it| it.is_authorized)
+            .filter_map(|it| it.identity.clone())
+            .collect()
     }
 
     /// Closes the connections of an identity.
@@ -238,7 +267,11 @@ impl MemoryAccount {
     ///
     /// Fails without reserving anything if the tenant has used up its share.
     pub fn reserve(&self, pool: Pool, bytes: usize) -> Result<MemoryReservation, ShareExhausted> {
-        let mut reservation = MemoryReservation { account: self.clone(), pool, bytes: 0 };
+        let mut reservation = MemoryReservation {
+            account: self.clone(),
+            pool,
+            bytes: 0,
+        };
         reservation.grow(bytes)?;
         Ok(reservation)
     }
@@ -251,7 +284,11 @@ impl MemoryAccount {
         // The memory of an evicted connection is about to be freed and does not count.
         let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
         state.add(self, pool, bytes);
-        MemoryReservation { account: self.clone(), pool, bytes }
+        MemoryReservation {
+            account: self.clone(),
+            pool,
+            bytes,
+        }
     }
 
     /// Charges a response until the client has consumed it. A response cannot be refused, so above
@@ -282,7 +319,9 @@ impl MemoryAccount {
     #[must_use]
     pub(crate) fn unsent_bytes(&self) -> usize {
         let state = self.memory.state.lock();
-        state.connection(self).map_or(0, |connection| connection.used.get(&Pool::Responses))
+        state
+            .connection(self)
+            .map_or(0, |connection| connection.used.get(&Pool::Responses))
     }
 
     /// Records that a call on this connection was authorized, which protects the connection from
@@ -302,7 +341,9 @@ impl MemoryAccount {
     }
 
     fn share(&self, pool: Pool, used: usize, total: usize) -> Share {
-        self.memory.quota_in(pool, self.quota).share(self.memory.capacities.get(&pool), used, total)
+        self.memory
+            .quota_in(pool, self.quota)
+            .share(self.memory.capacities.get(&pool), used, total)
     }
 }
 
@@ -360,14 +401,24 @@ impl ClientUsage {
             slots: account.slots.clone(),
         });
         connection.used.add(&pool, bytes);
-        self.pools.entry(pool).or_default().add(&account.tenant, bytes);
+        self.pools
+            .entry(pool)
+            .or_default()
+            .add(&account.tenant, bytes);
     }
 
     fn remove(&mut self, account: &MemoryAccount, pool: Pool, bytes: usize) {
-        let Some(connections) = self.tenants.get_mut(&account.tenant) else { return };
-        let Some(connection) = connections.get_mut(&account.address) else { return };
+        let Some(connections) = self.tenants.get_mut(&account.tenant) else {
+            return;
+        };
+        let Some(connection) = connections.get_mut(&account.address) else {
+            return;
+        };
         connection.used.remove(&pool, bytes);
-        self.pools.entry(pool).or_default().remove(&account.tenant, bytes);
+        self.pools
+            .entry(pool)
+            .or_default()
+            .remove(&account.tenant, bytes);
         if connection.used.total() == 0 {
             connections.remove(&account.address);
         }
@@ -434,28 +485,38 @@ impl ClientUsage {
         let capacity = account.memory.capacities.get(&pool);
         let is_authorized = self.is_authorized(&account.tenant);
         let kept = wanted.saturating_mul(RECLAIM_FACTOR);
-        let kept_unauthorized =
-            if is_authorized { capacity / UNAUTHORIZED_KEPT_DIVISOR } else { kept };
+        let kept_unauthorized = if is_authorized {
+            capacity / UNAUTHORIZED_KEPT_DIVISOR
+        } else {
+            kept
+        };
         let may_reclaim = is_authorized || wanted <= capacity / UNAUTHORIZED_RECLAIM_DIVISOR;
         let tenants = self.pools.get(&pool)?.iter();
         let (tenant, _) = tenants
             .filter(|(tenant, used)| *used > kept_unauthorized && !self.is_authorized(tenant))
             .max_by_key(|(_, used)| *used)
             .or_else(|| {
-                self.largest_tenant(pool).filter(|(_, used)| may_reclaim && *used > kept)
+                self.largest_tenant(pool)
+                    .filter(|(_, used)| may_reclaim && *used > kept)
             })?;
         self.largest_connection(tenant, pool, |_| true)
     }
 
     fn is_authorized(&self, tenant: &Tenant) -> bool {
-        self.tenants.get(tenant).is_some_and(|all| all.values().any(|it| it.is_authorized))
+        self.tenants
+            .get(tenant)
+            .is_some_and(|all| all.values().any(|it| it.is_authorized))
     }
 
     /// Chooses the connection to close because the account's tenant has too many unsent responses.
     fn slowest_connection(&self, account: &MemoryAccount) -> Option<(Tenant, Arc<str>)> {
         let pool = Pool::Responses;
         let is_crowded_out = account.is_within_quota(pool, self.share(account, pool).used);
-        let tenant = if is_crowded_out { self.largest_tenant(pool)?.0 } else { &account.tenant };
+        let tenant = if is_crowded_out {
+            self.largest_tenant(pool)?.0
+        } else {
+            &account.tenant
+        };
         self.largest_connection(tenant, pool, |_| true)
     }
 
@@ -469,7 +530,11 @@ impl ClientUsage {
         pool: Pool,
         filter: impl Fn(&ConnectionUsage) -> bool,
     ) -> Option<(Tenant, Arc<str>)> {
-        let connections = self.tenants.get(tenant)?.iter().filter(|&(_, it)| filter(it));
+        let connections = self
+            .tenants
+            .get(tenant)?
+            .iter()
+            .filter(|&(_, it)| filter(it));
         let (address, _) =
             connections.max_by_key(|(_, it)| (it.used.get(&pool), !it.is_authorized))?;
         Some((tenant.clone(), Arc::clone(address)))
@@ -490,7 +555,9 @@ impl ClientUsage {
     }
 
     fn evict(&mut self, tenant: &Tenant, address: &str, exhausted: Pool) {
-        let Some(connection) = self.close(tenant, address) else { return };
+        let Some(connection) = self.close(tenant, address) else {
+            return;
+        };
         if self.may_log() {
             tracing::warn!(
                 %tenant,
@@ -504,7 +571,9 @@ impl ClientUsage {
 
     fn may_log(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = self.logged_at.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL);
+        let is_due = self
+            .logged_at
+            .is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL);
         if is_due {
             self.logged_at = Some(now);
         }
@@ -520,14 +589,26 @@ mod tests {
 
     /// Returns a client memory with this many bytes per pool, and four connections.
     fn memory(bytes: u64, quotas: Quotas) -> Arc<ClientMemory> {
-        let shares =
-            MemoryShares { calls: bytes, reads: bytes, responses: bytes, ..MemoryShares::of(0) };
+        let shares = MemoryShares {
+            calls: bytes,
+            reads: bytes,
+            responses: bytes,
+            ..MemoryShares::of(0)
+        };
         ClientMemory::new(&shares, 4, Arc::new(quotas))
     }
 
     fn peer(namespace: &str, port: u16) -> Peer {
-        let identity = Some(format!("spiffe://td/ns/{namespace}/sa/app").parse().unwrap());
-        Peer { address: format!("10.0.0.1:{port}"), identity, namespace_uid: None }
+        let identity = Some(
+            format!("spiffe://td/ns/{namespace}/sa/app")
+                .parse()
+                .unwrap(),
+        );
+        Peer {
+            address: format!("10.0.0.1:{port}"),
+            identity,
+            namespace_uid: None,
+        }
     }
 
     fn accept(memory: &Arc<ClientMemory>, peer: Peer) -> Result<AcceptedConnection, Pool> {
@@ -540,7 +621,9 @@ mod tests {
     }
 
     fn closed<const N: usize>(accounts: &[MemoryAccount; N]) -> [bool; N] {
-        accounts.each_ref().map(|account| account.closed.is_cancelled())
+        accounts
+            .each_ref()
+            .map(|account| account.closed.is_cancelled())
     }
 
     #[test]
@@ -553,17 +636,31 @@ mod tests {
             .collect();
         let refused = accounts[0].reserve(Pool::Calls, 50).unwrap_err();
         let tenant = Tenant::named("a");
-        assert_eq!(refused, ShareExhausted { pool: Pool::Calls, tenant, amount: 600 });
+        assert_eq!(
+            refused,
+            ShareExhausted {
+                pool: Pool::Calls,
+                tenant,
+                amount: 600
+            }
+        );
         let _more = accounts[0].reserve(Pool::Calls, 49).unwrap();
         assert_eq!(closed(&accounts), [false, false, true, false]);
-        assert!(accounts[2].reserve(Pool::Reads, 1).is_err(), "it is evicted");
+        assert!(
+            accounts[2].reserve(Pool::Reads, 1).is_err(),
+            "it is evicted"
+        );
         accounts[0].mark_authorized();
         accounts[1].mark_authorized();
         accounts[3].mark_authorized();
         assert!(accounts[0].reserve(Pool::Calls, 252).is_err());
         assert_eq!(closed(&accounts), [false, false, true, false]);
         drop(reservations);
-        assert_eq!(used(&memory), [49, 0, 0], "evicted memory must be released only once");
+        assert_eq!(
+            used(&memory),
+            [49, 0, 0],
+            "evicted memory must be released only once"
+        );
     }
 
     /// Reserves memory for a read that is then authorized.
@@ -629,11 +726,20 @@ mod tests {
 
     #[test]
     fn tenant_at_its_quota_evicts_no_other() {
-        let quota = Quota { rate: None, share_percent: Some(1) };
-        let memory = memory(1_000 << 20, Quotas::from_iter([(Some(Tenant::named("b")), quota)]));
+        let quota = Quota {
+            rate: None,
+            share_percent: Some(1),
+        };
+        let memory = memory(
+            1_000 << 20,
+            Quotas::from_iter([(Some(Tenant::named("b")), quota)]),
+        );
         let accounts = ["a", "b"].map(|namespace| memory.account(&peer(namespace, 1)));
         let (large, limit) = (500 << 20, 10 << 20);
-        let _large = (accounts[0].reserve(Pool::Reads, large), accounts[0].track_response(large));
+        let _large = (
+            accounts[0].reserve(Pool::Reads, large),
+            accounts[0].track_response(large),
+        );
         let fits = [limit, limit + 1].map(|it| accounts[1].reserve(Pool::Reads, it).is_ok());
         assert_eq!(fits, [true, false]);
         drop(accounts[1].track_response(limit + 1));
@@ -642,8 +748,14 @@ mod tests {
 
     #[test]
     fn smallest_quota_holds_the_largest_message() {
-        let quota = Quota { rate: None, share_percent: Some(1) };
-        let memory = memory(10 * SHARE_BYTES_MIN as u64, Quotas::from_iter([(None, quota)]));
+        let quota = Quota {
+            rate: None,
+            share_percent: Some(1),
+        };
+        let memory = memory(
+            10 * SHARE_BYTES_MIN as u64,
+            Quotas::from_iter([(None, quota)]),
+        );
         let account = memory.account(&peer("a", 1));
         let _response = account.track_response(SHARE_BYTES_MIN);
         let _request = account.reserve(Pool::Calls, SHARE_BYTES_MIN).unwrap();
@@ -655,9 +767,15 @@ mod tests {
         let memory = memory(100, Quotas::default());
         let accounts = [("a", 1), ("a", 2), ("b", 3)];
         let accounts = accounts.map(|(namespace, port)| memory.account(&peer(namespace, port)));
-        let _slow = [accounts[0].track_response(35), accounts[1].track_response(25)];
+        let _slow = [
+            accounts[0].track_response(35),
+            accounts[1].track_response(25),
+        ];
         drop(accounts[2].track_response(30));
-        assert_eq!(accounts.each_ref().map(MemoryAccount::unsent_bytes), [35, 25, 0]);
+        assert_eq!(
+            accounts.each_ref().map(MemoryAccount::unsent_bytes),
+            [35, 25, 0]
+        );
         let _response = accounts[2].track_response(36);
         assert_eq!(closed(&accounts), [true, false, false]);
         assert_eq!(used(&memory), [0, 0, 61]);
@@ -673,7 +791,10 @@ mod tests {
         let kept = account.track(Pool::Calls, 1);
         assert_eq!(used(&memory), [76, 0, 0]);
         drop(reservation);
-        assert!(account.reserve(Pool::Calls, 75).is_err(), "tracked memory must count");
+        assert!(
+            account.reserve(Pool::Calls, 75).is_err(),
+            "tracked memory must count"
+        );
         drop(kept);
         assert_eq!(used(&memory), [0; 3]);
         assert!(memory.state.lock().tenants.is_empty());
@@ -683,9 +804,15 @@ mod tests {
     async fn connections_are_counted_while_they_are_open() {
         let memory = memory(1 << 20, Quotas::default());
         let open = [1, 2, 3].map(|port| accept(&memory, peer("a", port)).unwrap());
-        assert_eq!(accept(&memory, peer("a", 4)).unwrap_err(), Pool::Connections);
+        assert_eq!(
+            accept(&memory, peer("a", 4)).unwrap_err(),
+            Pool::Connections
+        );
         drop(open);
-        assert_eq!((memory.used(Pool::Connections), used(&memory)), ((0, 4), [0; 3]));
+        assert_eq!(
+            (memory.used(Pool::Connections), used(&memory)),
+            ((0, 4), [0; 3])
+        );
     }
 
     #[tokio::test(start_paused = true)]

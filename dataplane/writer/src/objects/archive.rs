@@ -50,7 +50,9 @@ const SHARED_BYTES_MIN: usize = entry::ENTRY_BYTES_MAX / 4 * 3;
 /// Identifies an entry within its history: its stamp has the leader's clocks in milliseconds.
 pub(crate) type EntryDigest = [u8; 32];
 
-const MALFORMED: entry::Error = entry::Error::Malformed { what: "the archive object is invalid" };
+const MALFORMED: entry::Error = entry::Error::Malformed {
+    what: "the archive object is invalid",
+};
 
 /// The epoch of an object, and the recovery that started it. Two copies of a bucket can each be
 /// recovered into the same epoch.
@@ -62,14 +64,23 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn of(state: &State) -> Self {
-        let id = state.epoch_starts().last().map_or(0, |start| start.history_id);
-        Self { epoch: state.epoch(), id }
+        let id = state
+            .epoch_starts()
+            .last()
+            .map_or(0, |start| start.history_id);
+        Self {
+            epoch: state.epoch(),
+            id,
+        }
     }
 
     /// Returns whether another recovery has started this epoch in `state`. An unknown epoch is no
     /// contradiction, because the first objects of a survivor have entries from before its epoch.
     pub(crate) fn contradicts(self, state: &State) -> bool {
-        state.epoch_starts().iter().any(|it| it.epoch == self.epoch && it.history_id != self.id)
+        state
+            .epoch_starts()
+            .iter()
+            .any(|it| it.epoch == self.epoch && it.history_id != self.id)
     }
 }
 
@@ -109,7 +120,10 @@ impl ArchiveBuilder {
         let head = Bytes::copy_from_slice(head(payload));
         let decoded = Entry::decode_up_to(payload, u32::MAX)?;
         let outcomes = outcomes::encode(&decoded, without_effect);
-        let (ops, cursors, data) = if let Entry::Batch { ops, cursors, data, .. } = decoded {
+        let (ops, cursors, data) = if let Entry::Batch {
+            ops, cursors, data, ..
+        } = decoded
+        {
             (ops, cursors, data)
         } else {
             (Vec::new(), Vec::new(), Bytes::new())
@@ -128,18 +142,36 @@ impl ArchiveBuilder {
                 records = Bytes::copy_from_slice(&records);
             }
             let stream = self.streams.entry(op.stream_id).or_default();
-            let cursor = cursor.map(CursorMove::encode_to_vec).unwrap_or_default().into();
-            stream.kept.push_back(((id.index, position), AppendHead { op, cursor }, records));
+            let cursor = cursor
+                .map(CursorMove::encode_to_vec)
+                .unwrap_or_default()
+                .into();
+            stream
+                .kept
+                .push_back(((id.index, position), AppendHead { op, cursor }, records));
             stream_ids.push(op.stream_id.get());
         }
-        self.entries.push(ArchivedEntry { term: id.term, head, stream_ids, outcomes });
+        self.entries.push(ArchivedEntry {
+            term: id.term,
+            head,
+            stream_ids,
+            outcomes,
+        });
         (self.last, self.len_bytes) = (Some(*id), len_bytes);
         Ok(true)
     }
 
     /// Omits the records that an entry of this object has committed.
-    pub(super) fn omit(&mut self, ChunkCommit { stream_id, live_from }: ChunkCommit) {
-        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+    pub(super) fn omit(
+        &mut self,
+        ChunkCommit {
+            stream_id,
+            live_from,
+        }: ChunkCommit,
+    ) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else {
+            return;
+        };
         let is_shipped = |position| live_from.is_none_or(|live_from| position < live_from);
         while let Some((_, mut head, records)) = stream.kept.pop_front_if(|it| is_shipped(it.0)) {
             self.len_bytes -= records.len();
@@ -160,7 +192,9 @@ impl ArchiveBuilder {
     }
 
     pub(super) fn last_digest(&self) -> Option<EntryDigest> {
-        self.entries.last().map(|entry| digest(entry.term, &entry.head))
+        self.entries
+            .last()
+            .map(|entry| digest(entry.term, &entry.head))
     }
 
     /// Returns the memory in use, which exceeds the length of the content.
@@ -176,7 +210,11 @@ impl ArchiveBuilder {
             append_count: count(it.omitted.len() + it.kept.len()),
             omitted_count: count(it.omitted.len()),
         });
-        let index = ArchiveIndex { entries: self.entries, streams: streams.collect(), ..index };
+        let index = ArchiveIndex {
+            entries: self.entries,
+            streams: streams.collect(),
+            ..index
+        };
         let (mut sections, index) = (Sections::default(), index.encode_to_vec());
         sections.write(&count(index.len()).to_le_bytes());
         sections.write(&index);
@@ -198,12 +236,19 @@ impl ArchiveBuilder {
 /// Returns the part of a payload that the index holds.
 fn head(payload: &Bytes) -> &[u8] {
     let is_batch = EntryKind::of(payload) == Ok(EntryKind::Batch);
-    payload.get(..BATCH_HEADER_LEN).filter(|_| is_batch).unwrap_or(payload)
+    payload
+        .get(..BATCH_HEADER_LEN)
+        .filter(|_| is_batch)
+        .unwrap_or(payload)
 }
 
 /// Returns the digest of an entry. `payload` may be only its head.
 pub(crate) fn digest(term: u64, payload: &Bytes) -> EntryDigest {
-    Sha256::new().chain_update(term.to_le_bytes()).chain_update(head(payload)).finalize().into()
+    Sha256::new()
+        .chain_update(term.to_le_bytes())
+        .chain_update(head(payload))
+        .finalize()
+        .into()
 }
 
 /// The decoded content of an object.
@@ -236,7 +281,11 @@ impl ReplayEntry {
         state: &State,
         applied: &ApplyResult,
     ) -> Result<(), OutcomeMismatch> {
-        outcomes::compare((&self.entry, self.outcomes.as_slice()), (state, applied), None)
+        outcomes::compare(
+            (&self.entry, self.outcomes.as_slice()),
+            (state, applied),
+            None,
+        )
     }
 }
 
@@ -265,14 +314,22 @@ impl Archive {
             return Ok(None);
         }
         let mut appends = BTreeMap::<u64, VecDeque<_>>::new();
-        for ArchivedStream { stream_id, append_count, omitted_count } in streams {
+        for ArchivedStream {
+            stream_id,
+            append_count,
+            omitted_count,
+        } in streams
+        {
             for number in 0..append_count {
                 let op = Op::decode(&take(&mut content, OP_LEN)?)?;
                 let cursor = op.take_cursor(&mut content)?;
                 let records =
                     (number >= omitted_count).then(|| op.take_verified_records(&mut content));
                 let records = records.transpose().map_err(|_| MALFORMED)?;
-                appends.entry(stream_id).or_default().push_back((op, cursor, records));
+                appends
+                    .entry(stream_id)
+                    .or_default()
+                    .push_back((op, cursor, records));
             }
         }
         if !content.is_empty()
@@ -281,34 +338,65 @@ impl Archive {
         {
             return Err(MALFORMED);
         }
-        let entries = (name.first..=name.last).zip(entries).map(|(index, archived)| {
-            let ArchivedEntry { term, head, stream_ids, outcomes } = archived;
-            let (mut ops, mut cursors, mut records) = (Vec::new(), Vec::new(), Vec::new());
-            for id in &stream_ids {
-                let append = appends.get_mut(id).and_then(VecDeque::pop_front);
-                let (op, cursor, kept) = append.ok_or(MALFORMED)?;
-                ops.push(op);
-                cursors.extend(cursor);
-                records.push(kept);
-            }
-            let entry = if EntryKind::of(&head)? == EntryKind::Batch {
-                let stamp = entry::stamp_of(&head).ok_or(MALFORMED)?;
-                Entry::Batch { stamp, ops, cursors, data: Bytes::new() }
-            } else {
-                Entry::decode_up_to(&head, u32::MAX)?
-            };
-            let outcomes = outcomes::decode(&entry, &outcomes).ok_or(MALFORMED)?;
-            Ok(ReplayEntry { id: LogId { term, index }, head, entry, records, outcomes })
-        });
+        let entries = (name.first..=name.last)
+            .zip(entries)
+            .map(|(index, archived)| {
+                let ArchivedEntry {
+                    term,
+                    head,
+                    stream_ids,
+                    outcomes,
+                } = archived;
+                let (mut ops, mut cursors, mut records) = (Vec::new(), Vec::new(), Vec::new());
+                for id in &stream_ids {
+                    let append = appends.get_mut(id).and_then(VecDeque::pop_front);
+                    let (op, cursor, kept) = append.ok_or(MALFORMED)?;
+                    ops.push(op);
+                    cursors.extend(cursor);
+                    records.push(kept);
+                }
+                let entry = if EntryKind::of(&head)? == EntryKind::Batch {
+                    let stamp = entry::stamp_of(&head).ok_or(MALFORMED)?;
+                    Entry::Batch {
+                        stamp,
+                        ops,
+                        cursors,
+                        data: Bytes::new(),
+                    }
+                } else {
+                    Entry::decode_up_to(&head, u32::MAX)?
+                };
+                let outcomes = outcomes::decode(&entry, &outcomes).ok_or(MALFORMED)?;
+                Ok(ReplayEntry {
+                    id: LogId { term, index },
+                    head,
+                    entry,
+                    records,
+                    outcomes,
+                })
+            });
         let entries = entries.collect::<Result<_, _>>()?;
         let previous_digest = previous_digest.as_ref().try_into().ok();
-        let history = History { epoch, id: history_id };
-        Ok(Some(Self { history, entries, previous_digest, interval_ms, unconfirmed_index }))
+        let history = History {
+            epoch,
+            id: history_id,
+        };
+        Ok(Some(Self {
+            history,
+            entries,
+            previous_digest,
+            interval_ms,
+            unconfirmed_index,
+        }))
     }
 }
 
 fn take(content: &mut Bytes, len: usize) -> Result<Bytes, entry::Error> {
-    if len <= content.len() { Ok(content.split_to(len)) } else { Err(MALFORMED) }
+    if len <= content.len() {
+        Ok(content.split_to(len))
+    } else {
+        Err(MALFORMED)
+    }
 }
 
 /// An object in a listing.
@@ -324,7 +412,10 @@ pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, obje
     let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
     while let Some(page) = pages.next().await? {
         found.extend(page.into_iter().filter_map(|object| {
-            Some(ListedArchive { name: chunks.names.parse_archive(&object.key)?, len: object.len })
+            Some(ListedArchive {
+                name: chunks.names.parse_archive(&object.key)?,
+                len: object.len,
+            })
         }));
     }
     Ok(found)
@@ -338,10 +429,18 @@ pub(crate) fn continuing(
     epochs: Range<u32>,
     next: u64,
 ) -> Vec<ListedArchive> {
-    let listed: Vec<_> = listed.iter().filter(|it| epochs.contains(&it.name.epoch)).collect();
+    let listed: Vec<_> = listed
+        .iter()
+        .filter(|it| epochs.contains(&it.name.epoch))
+        .collect();
     let (mut found, mut end) = (Vec::new(), u64::MAX);
     for epoch in listed.chunk_by(|a, b| a.name.epoch == b.name.epoch).rev() {
-        found.extend(epoch.iter().copied().filter(|it| (next..end).contains(&it.name.last)));
+        found.extend(
+            epoch
+                .iter()
+                .copied()
+                .filter(|it| (next..end).contains(&it.name.last)),
+        );
         end = epoch.iter().map(|it| it.name.first).fold(end, u64::min);
     }
     found.sort_by_key(|it: &ListedArchive| (it.name.first, it.name.last));
@@ -350,8 +449,16 @@ pub(crate) fn continuing(
 
 /// Returns the first index from `next` on that the objects of these epochs do not have.
 pub(crate) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: u64) -> u64 {
-    let names = continuing(listed, epochs, next).into_iter().map(|it| it.name);
-    names.fold(next, |next, it| if it.first <= next { next.max(it.last + 1) } else { next })
+    let names = continuing(listed, epochs, next)
+        .into_iter()
+        .map(|it| it.name);
+    names.fold(next, |next, it| {
+        if it.first <= next {
+            next.max(it.last + 1)
+        } else {
+            next
+        }
+    })
 }
 
 #[cfg(test)]
@@ -364,8 +471,20 @@ mod tests {
     use super::*;
 
     fn listed(ranges: &[(u32, u64, u64)]) -> Vec<ListedArchive> {
-        let name = |&(epoch, first, last)| ArchiveName { epoch, first, last, term: 1, r: 0 };
-        ranges.iter().map(|range| ListedArchive { name: name(range), len: 1 }).collect()
+        let name = |&(epoch, first, last)| ArchiveName {
+            epoch,
+            first,
+            last,
+            term: 1,
+            r: 0,
+        };
+        ranges
+            .iter()
+            .map(|range| ListedArchive {
+                name: name(range),
+                len: 1,
+            })
+            .collect()
     }
 
     #[test]
@@ -378,7 +497,10 @@ mod tests {
     #[test]
     fn late_upload_of_an_earlier_epoch_does_not_count() {
         let objects = listed(&[(0, 0, 4), (0, 5, 20), (1, 5, 9)]);
-        assert_eq!(continuing(&objects, 0..2, 0), listed(&[(0, 0, 4), (1, 5, 9)]));
+        assert_eq!(
+            continuing(&objects, 0..2, 0),
+            listed(&[(0, 0, 4), (1, 5, 9)])
+        );
         assert_eq!(first_missing(&objects, 0..2, 0), 10);
     }
 
@@ -389,18 +511,34 @@ mod tests {
             expectation: None,
             producer: None,
             records: Some(Records::from_values(&[*value]).unwrap()),
-            cursor: (*id == 1)
-                .then(|| CursorMove { next: (*value).to_owned(), ..CursorMove::default() }.into()),
+            cursor: (*id == 1).then(|| {
+                CursorMove {
+                    next: (*value).to_owned(),
+                    ..CursorMove::default()
+                }
+                .into()
+            }),
         });
-        let stamp = Stamp { term: 1, number: index, ..Stamp::default() };
+        let stamp = Stamp {
+            term: 1,
+            number: index,
+            ..Stamp::default()
+        };
         let payload = entry::encode_appends(stamp, appends.collect());
-        LogEntry { id: LogId { term: 1, index }, payload }
+        LogEntry {
+            id: LogId { term: 1, index },
+            payload,
+        }
     }
 
     #[test]
     fn only_the_first_entry_may_exceed_the_limit() {
         let mut builder = ArchiveBuilder::default();
-        assert!(builder.push(&batch(4, &[(1, "a"), (2, "b")]), &[], 0).unwrap());
+        assert!(
+            builder
+                .push(&batch(4, &[(1, "a"), (2, "b")]), &[], 0)
+                .unwrap()
+        );
         let (next, len) = (batch(5, &[(1, "c"), (2, "d")]), builder.len_bytes());
         let results = [2 * len - 1, 2 * len].map(|bytes_max| {
             let is_added = builder.push(&next, &[], bytes_max).unwrap();
@@ -411,14 +549,27 @@ mod tests {
 
     #[test]
     fn entries_come_back_without_their_shipped_records() {
-        let log = [batch(4, &[(1, "a"), (2, "b")]), batch(5, &[(1, "c"), (1, "d")])];
+        let log = [
+            batch(4, &[(1, "a"), (2, "b")]),
+            batch(5, &[(1, "c"), (1, "d")]),
+        ];
         let mut builder = ArchiveBuilder::default();
-        log.iter().for_each(|entry| assert!(builder.push(entry, &[1], u64::MAX).unwrap()));
-        builder.omit(ChunkCommit { stream_id: StreamId::new(1).unwrap(), live_from: Some((5, 1)) });
+        log.iter()
+            .for_each(|entry| assert!(builder.push(entry, &[1], u64::MAX).unwrap()));
+        builder.omit(ChunkCommit {
+            stream_id: StreamId::new(1).unwrap(),
+            live_from: Some((5, 1)),
+        });
 
         let (entropy, cluster_id) = (SeededEntropy::new(1), ClusterId::new([7; 16]));
         let keks = Keks::parse(&Keks::generate("kek", &entropy)).unwrap();
-        let name = ArchiveName { epoch: 0, first: 4, last: 5, term: 1, r: 0 };
+        let name = ArchiveName {
+            epoch: 0,
+            first: 4,
+            last: 5,
+            term: 1,
+            r: 0,
+        };
         let sections = builder.finish(ArchiveIndex::default());
         let sealed = sections.seal(cluster_id, &name, &keks, &entropy).unwrap();
         let content = archive_object::open("", &sealed, cluster_id, &name, &keks).unwrap();
@@ -427,17 +578,39 @@ mod tests {
         let archive = decode(name, content.clone()).unwrap().unwrap();
         let mut kept = Vec::new();
         for (found, original) in archive.entries.iter().zip(&log) {
-            let Ok(Entry::Batch { stamp, ops, cursors, .. }) = Entry::decode(&original.payload)
+            let Ok(Entry::Batch {
+                stamp,
+                ops,
+                cursors,
+                ..
+            }) = Entry::decode(&original.payload)
             else {
                 unreachable!()
             };
-            assert_eq!(found.entry, Entry::Batch { stamp, ops, cursors, data: Bytes::new() });
+            assert_eq!(
+                found.entry,
+                Entry::Batch {
+                    stamp,
+                    ops,
+                    cursors,
+                    data: Bytes::new()
+                }
+            );
             assert_eq!(found.outcomes, [true, false]);
             assert_eq!(digest(1, &found.head), digest(1, &original.payload));
-            kept.extend(found.records.iter().map(|it| it.as_ref()?.bytes().last().copied()));
+            kept.extend(
+                found
+                    .records
+                    .iter()
+                    .map(|it| it.as_ref()?.bytes().last().copied()),
+            );
         }
         assert_eq!(kept, [None, Some(b'b'), None, Some(b'd')]);
-        assert!(decode(ArchiveName { epoch: 1, ..name }, content.clone()).unwrap().is_none());
+        assert!(
+            decode(ArchiveName { epoch: 1, ..name }, content.clone())
+                .unwrap()
+                .is_none()
+        );
         for len in 0..content.len() {
             assert!(decode(name, content.slice(..len)).is_err(), "{len} bytes");
         }

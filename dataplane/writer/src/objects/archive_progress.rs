@@ -38,7 +38,9 @@ impl ArchiveProgress {
     pub(super) fn record_listing(&self, first_missing: u64) {
         let mut positions = self.positions.lock();
         // An object that failed its check may be in the listing.
-        let next = positions.next.map_or(first_missing, |next| next.min(first_missing));
+        let next = positions
+            .next
+            .map_or(first_missing, |next| next.min(first_missing));
         if positions.next.replace(next) != Some(next) {
             positions.since_ms = None;
         }
@@ -100,7 +102,14 @@ impl ArchiveProgress {
     /// Reads the time of the oldest change that is not archived from the log, unless it is known.
     pub(super) async fn find_recovery_point(&self, view: &View, wal: &Wal) {
         loop {
-            let Positions { next, since_ms: None, .. } = self.positions() else { return };
+            let Positions {
+                next,
+                since_ms: None,
+                ..
+            } = self.positions()
+            else {
+                return;
+            };
             let from = next.unwrap_or_else(|| surely_archived(view));
             let since_ms = first_change_ms(from, view, wal).await;
             let mut positions = self.positions.lock();
@@ -123,7 +132,8 @@ impl ArchiveProgress {
 
 /// Returns the index below which all entries were archived when the newest snapshot was published.
 fn surely_archived(view: &View) -> u64 {
-    view.snapshot().map_or(0, |snapshot| snapshot.complete_at + 1)
+    view.snapshot()
+        .map_or(0, |snapshot| snapshot.complete_at + 1)
 }
 
 /// Returns the log time of the first change from `next` on, if there is one and it can be read.
@@ -134,7 +144,9 @@ async fn first_change_ms(next: u64, view: &View, wal: &Wal) -> Option<u64> {
         (next..=last).find_map(|index| {
             let payload = wal.entries(index..index + 1, None).ok()?.pop()?.payload;
             let entry = Entry::decode_up_to(&payload, u32::MAX).ok()?;
-            entry::stamp_of(&payload).filter(|_| is_change(&entry)).map(|it| it.time_ms)
+            entry::stamp_of(&payload)
+                .filter(|_| is_change(&entry))
+                .map(|it| it.time_ms)
         })
     });
     reading.await.ok().flatten()
@@ -151,7 +163,11 @@ mod tests {
             progress.skip_before(first);
             progress.positions().next
         };
-        assert_eq!(next_after(4), None, "only a listing shows where the archive ends");
+        assert_eq!(
+            next_after(4),
+            None,
+            "only a listing shows where the archive ends"
+        );
         progress.record_listing(5);
         assert_eq!([4, 5, 6].map(next_after), [Some(5), Some(5), Some(6)]);
     }

@@ -106,7 +106,12 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
     let (mut backoff, mut log_limiter) = (BACKOFF, LogLimiter::new());
     let (mut round_at, mut list_at) = (Instant::now(), Instant::now());
     loop {
-        let Positions { next, required, urgent, .. } = progress.positions();
+        let Positions {
+            next,
+            required,
+            urgent,
+            ..
+        } = progress.positions();
         archiver.find_recovery_point().await;
         let now = Instant::now();
         let drained = view.read(|state, _| state.drained_index());
@@ -121,13 +126,23 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
             period.errors.lock().record_archive(None);
             backoff.reset();
             round_at = now + handle.defaults.archive_interval;
-            list_at = if lists { now + handle.sweep_interval() } else { list_at };
+            list_at = if lists {
+                now + handle.sweep_interval()
+            } else {
+                list_at
+            };
             continue;
         };
         // The check of the store reports a failed claim, which may only be waiting for a challenge.
-        if !matches!(error, Error::Ownership(_) | Error::Log(AppenderFailure::NotLeader)) {
+        if !matches!(
+            error,
+            Error::Ownership(_) | Error::Log(AppenderFailure::NotLeader)
+        ) {
             metrics.archive_failures.inc();
-            period.errors.lock().record_archive(Some(error_chain(&error)));
+            period
+                .errors
+                .lock()
+                .record_archive(Some(error_chain(&error)));
             if log_limiter.admit(()) {
                 tracing::warn!(
                     error = error_chain(&error),
@@ -139,7 +154,12 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
         if next.is_some() && progress.positions().next > next {
             backoff.reset();
         }
-        sleep(retry_delay(&mut backoff, &*handle.parts.entropy, error.retry_after())).await;
+        sleep(retry_delay(
+            &mut backoff,
+            &*handle.parts.entropy,
+            error.retry_after(),
+        ))
+        .await;
     }
 }
 
@@ -150,12 +170,17 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
 pub(super) async fn send_heartbeats(handle: ShipperHandle, period: Arc<LeaderPeriod>) {
     let progress = &period.archive;
     loop {
-        let has_grown = timeout(HEARTBEAT_INTERVAL, progress.wait_for_next_object()).await.is_ok();
+        let has_grown = timeout(HEARTBEAT_INTERVAL, progress.wait_for_next_object())
+            .await
+            .is_ok();
         // The reserve of a full log is for the commands that free space.
         if has_grown || handle.local_usage().refuses_appends() {
             continue;
         }
-        let heartbeat = handle.parts.appender.command_within_term(Command::SetTime(SetTime {}));
+        let heartbeat = handle
+            .parts
+            .appender
+            .command_within_term(Command::SetTime(SetTime {}));
         if let Ok((at, _)) = heartbeat.await {
             // Changes wait for the archive interval, even if that is longer.
             let is_idle = progress.recovery_point_ms(&handle.view).is_none();
@@ -166,11 +191,16 @@ pub(super) async fn send_heartbeats(handle: ShipperHandle, period: Arc<LeaderPer
 
 /// Archives what this replica has acknowledged in the last term that it led.
 pub(crate) async fn finish(handle: &ShipperHandle, metrics: &Metrics) {
-    let Some(period) = handle.latest_period() else { return };
+    let Some(period) = handle.latest_period() else {
+        return;
+    };
     if period.archive.recovery_point_ms(&handle.view).is_none() {
         return;
     }
-    let archiver = Archiver { is_stopping: true, ..Archiver::new(handle, &period, metrics) };
+    let archiver = Archiver {
+        is_stopping: true,
+        ..Archiver::new(handle, &period, metrics)
+    };
     let attempts = async {
         for _ in 1..STOP_ATTEMPTS_MAX {
             if archiver.run_round(true).await.is_ok() {
@@ -209,8 +239,17 @@ impl<'a> Archiver<'a> {
             handle.defaults,
         );
         let slow_uploads = period.archive.slow_uploads.clone();
-        let uploader = ArchiveUploader { slow_uploads, ..uploader };
-        Self { handle, period, metrics, uploader, is_stopping: false }
+        let uploader = ArchiveUploader {
+            slow_uploads,
+            ..uploader
+        };
+        Self {
+            handle,
+            period,
+            metrics,
+            uploader,
+            is_stopping: false,
+        }
     }
 
     /// Archives the entries that are applied now, if any of them is a change or is required.
@@ -230,8 +269,15 @@ impl<'a> Archiver<'a> {
         // A later leader would take an object with entries of its own term for a rollback.
         let (next, term) = (next.unwrap_or(0), self.period.ownership.leadership.term);
         let end = view.read(|state, _| state.next_index());
-        let own = self.handle.parts.wal.last_of_terms(next..=end.saturating_sub(1));
-        let end = own.iter().rfind(|id| id.term <= term).map_or(next, |id| id.index + 1);
+        let own = self
+            .handle
+            .parts
+            .wal
+            .last_of_terms(next..=end.saturating_sub(1));
+        let end = own
+            .iter()
+            .rfind(|id| id.term <= term)
+            .map_or(next, |id| id.index + 1);
         self.find_recovery_point().await;
         Box::pin(self.upload_all(history, next..end)).await
     }
@@ -247,7 +293,11 @@ impl<'a> Archiver<'a> {
         let (mut collected, mut uploads) =
             (None::<(CollectedObject, Carryover)>, FuturesOrdered::new());
         while unconfirmed < end {
-            let uploads_max = if unread < end { UNCONFIRMED_OBJECTS_MAX } else { 1 };
+            let uploads_max = if unread < end {
+                UNCONFIRMED_OBJECTS_MAX
+            } else {
+                1
+            };
             if let Some((object, carryover)) = collected.take_if(|_| uploads.len() < uploads_max) {
                 uploads.push_back(self.upload(history, object, unconfirmed));
                 collecting.set(uploader.collect(unread..end, part_bytes_max, carryover));
@@ -278,16 +328,26 @@ impl<'a> Archiver<'a> {
     ) -> Result<u64, Error> {
         if !self.is_stopping {
             // This waits while the lease has lapsed.
-            self.period.ownership.claim().await.map_err(Error::Ownership)?;
+            self.period
+                .ownership
+                .claim()
+                .await
+                .map_err(Error::Ownership)?;
         }
         let next = object.next_index();
-        let len_bytes = self.uploader.store(history, object, unconfirmed_index).await?;
+        let len_bytes = self
+            .uploader
+            .store(history, object, unconfirmed_index)
+            .await?;
         self.metrics.archive_objects.inc();
         self.metrics.archive_bytes.inc_by(len_bytes);
         self.check_owner(true).await?;
         // The canary is a deliberate bug for `make canaries`: it ignores the earlier uploads.
         if Canary::ArchivesPastGap.is_planted() {
-            self.period.archive.advance(next, &self.handle.view, &self.handle.parts.wal).await;
+            self.period
+                .archive
+                .advance(next, &self.handle.view, &self.handle.parts.wal)
+                .await;
         }
         Ok(next)
     }
@@ -306,7 +366,10 @@ impl<'a> Archiver<'a> {
     }
 
     async fn find_recovery_point(&self) {
-        self.period.archive.find_recovery_point(&self.handle.view, &self.handle.parts.wal).await;
+        self.period
+            .archive
+            .find_recovery_point(&self.handle.view, &self.handle.parts.wal)
+            .await;
     }
 }
 
@@ -352,8 +415,16 @@ impl CollectedObject {
         builder: ArchiveBuilder,
         memory: OwnedSemaphorePermit,
     ) -> Result<Self, Error> {
-        let last = builder.last().ok_or(Error::Entries(ReadError::Moved { index: first }))?;
-        Ok(Self { first, last, previous, builder, memory })
+        let last = builder
+            .last()
+            .ok_or(Error::Entries(ReadError::Moved { index: first }))?;
+        Ok(Self {
+            first,
+            last,
+            previous,
+            builder,
+            memory,
+        })
     }
 
     fn next_index(&self) -> u64 {
@@ -372,7 +443,17 @@ impl ArchiveUploader {
         let memory = Arc::new(Semaphore::new(permits(settings.archive_bytes_max) as usize));
         let threads = Arc::new(Semaphore::new(chunks.threads.cores().div_ceil(2)));
         let (timeouts, slow_uploads) = (AtomicU32::new(0), TaskTracker::new());
-        Self { wal, view, chunks, entropy, settings, memory, threads, timeouts, slow_uploads }
+        Self {
+            wal,
+            view,
+            chunks,
+            entropy,
+            settings,
+            memory,
+            threads,
+            timeouts,
+            slow_uploads,
+        }
     }
 
     /// Returns the first entry after the newest snapshot that the archive lacks in `epoch`.
@@ -382,15 +463,29 @@ impl ArchiveUploader {
         // The object that reaches the snapshot may continue after it. It starts after the snapshot
         // before, which had waited for the archive.
         let earlier = self.view.read(|state, _| window::known(state));
-        let earlier = earlier.iter().rfind(|it| it.epoch == oldest && it.index + 1 < next);
+        let earlier = earlier
+            .iter()
+            .rfind(|it| it.epoch == oldest && it.index + 1 < next);
         let first = earlier.map_or(0, |it| it.index);
         let ChunkStore { store, names, .. } = &self.chunks;
-        let start = names.archive(&ArchiveName { epoch: oldest, first, last: 0, term: 0, r: 0 });
+        let start = names.archive(&ArchiveName {
+            epoch: oldest,
+            first,
+            last: 0,
+            term: 0,
+            r: 0,
+        });
         let (prefix, mut listed) = (names.archive_prefix(), Vec::new());
         let mut pages = ListPaginator::new(&**store, &prefix).starting_after(Some(start));
-        while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
+        while let Some(page) = within_timeout(0, pages.next())
+            .await?
+            .map_err(Error::Store)?
+        {
             listed.extend(page.iter().filter_map(|object| {
-                Some(ListedArchive { name: names.parse_archive(&object.key)?, len: object.len })
+                Some(ListedArchive {
+                    name: names.parse_archive(&object.key)?,
+                    len: object.len,
+                })
             }));
         }
         let next = archive::first_missing(&listed, oldest..epoch.saturating_add(1), next);
@@ -433,7 +528,9 @@ impl ArchiveUploader {
             let decoded = Entry::decode_up_to(&entry.payload, u32::MAX).map_err(Error::Entry)?;
             let applied = state.apply(entry.id, &decoded);
             let without_effect: Vec<_> = applied.without_effect().collect();
-            builder.push(entry, &without_effect, u64::MAX).map_err(Error::Entry)?;
+            builder
+                .push(entry, &without_effect, u64::MAX)
+                .map_err(Error::Entry)?;
         }
         Ok(())
     }
@@ -445,7 +542,10 @@ impl ArchiveUploader {
         bytes_max: u64,
         carryover: Carryover,
     ) -> Result<(CollectedObject, Carryover), Error> {
-        let Carryover { digest: previous, entries } = carryover;
+        let Carryover {
+            digest: previous,
+            entries,
+        } = carryover;
         let (wal, view, first) = (self.wal.clone(), Arc::clone(&self.view), range.start);
         let memory = acquire(&self.memory, bytes_max).await;
         // The work continues if this call is cancelled, so it holds the memory.
@@ -455,26 +555,50 @@ impl ArchiveUploader {
         // A single entry may be larger than a part.
         let len_bytes = builder.len_bytes().min(self.settings.archive_bytes_max);
         memory.merge(acquire(&self.memory, len_bytes.saturating_sub(bytes_max)).await);
-        Ok((CollectedObject::new(first, previous, builder, memory)?, carryover))
+        Ok((
+            CollectedObject::new(first, previous, builder, memory)?,
+            carryover,
+        ))
     }
 
     /// Seals and stores an object. Returns its length.
     async fn store(
         &self,
-        History { epoch, id: history_id }: History,
-        CollectedObject { first, last, previous, builder, memory }: CollectedObject,
+        History {
+            epoch,
+            id: history_id,
+        }: History,
+        CollectedObject {
+            first,
+            last,
+            previous,
+            builder,
+            memory,
+        }: CollectedObject,
         unconfirmed_index: u64,
     ) -> Result<u64, Error> {
         let r = self.entropy.u64();
-        let name = ArchiveName { epoch, first, last: last.index, term: last.term, r };
+        let name = ArchiveName {
+            epoch,
+            first,
+            last: last.index,
+            term: last.term,
+            r,
+        };
         // State is read after the entries, so no object uses a KEK that one of them retires.
-        let keks = self.view.read(|state, _| self.chunks.keks.active(state)).map_err(Error::Key)?;
+        let keks = self
+            .view
+            .read(|state, _| self.chunks.keks.active(state))
+            .map_err(Error::Key)?;
         let (cluster_id, entropy) = (self.chunks.names.cluster_id(), Arc::clone(&self.entropy));
         let (wal, interval_ms) = (self.wal.clone(), millis(self.settings.archive_interval));
         let seal = move || {
             let previous = previous.or_else(|| {
                 // The entry before the first one may have been purged.
-                let before = wal.entries(first.saturating_sub(1)..first, None).ok()?.pop()?;
+                let before = wal
+                    .entries(first.saturating_sub(1)..first, None)
+                    .ok()?
+                    .pop()?;
                 Some(archive::digest(before.id.term, &before.payload))
             });
             let previous_digest = previous.map(Vec::from).unwrap_or_default().into();
@@ -486,17 +610,29 @@ impl ArchiveUploader {
                 history_id,
                 ..Default::default()
             };
-            (builder.finish(index).seal(cluster_id, &name, &keks, &*entropy), memory)
+            (
+                builder
+                    .finish(index)
+                    .seal(cluster_id, &name, &keks, &*entropy),
+                memory,
+            )
         };
         let (bytes, memory) = self.compute(seal).await;
         let bytes = bytes.expect("an object is far below its size limit");
 
-        let (store, key, len) =
-            (&self.chunks.store, &self.chunks.names.archive(&name), bytes.len() as u64);
+        let (store, key, len) = (
+            &self.chunks.store,
+            &self.chunks.names.archive(&name),
+            bytes.len() as u64,
+        );
         // A slice would keep the whole object in memory.
         let front = bytes.slice(..bytes.len().min(READ_BACK_BYTES)).to_vec();
         let is_part = (memory.num_permits() as u64) < self.settings.archive_bytes_max;
-        let link_bytes = if is_part { self.settings.archive_bytes_max } else { len };
+        let link_bytes = if is_part {
+            self.settings.archive_bytes_max
+        } else {
+            len
+        };
         let front_len = front.len() as u64;
         // The name is new, so a condition could only refuse a retry of this put.
         let storing = async move {
@@ -508,10 +644,15 @@ impl ArchiveUploader {
         let timeouts = self.timeouts.load(Ordering::Relaxed);
         let storing = track_if_slow(&self.slow_uploads, len, storing);
         let stored = timeout(limit * (1 << timeouts.min(10)), storing).await;
-        self.timeouts.store(if stored.is_err() { timeouts + 1 } else { 0 }, Ordering::Relaxed);
+        self.timeouts.store(
+            if stored.is_err() { timeouts + 1 } else { 0 },
+            Ordering::Relaxed,
+        );
         let stored = stored.map_err(|_| Error::Timeout)?.map_err(Error::Store)?;
         if stored.total_len != len || stored.bytes != front {
-            return Err(Error::Damaged(DamagedError { object: key.to_string() }));
+            return Err(Error::Damaged(DamagedError {
+                object: key.to_string(),
+            }));
         }
         Ok(len)
     }
@@ -551,7 +692,9 @@ fn permits(count: u64) -> u32 {
 }
 
 async fn acquire(semaphore: &Arc<Semaphore>, count: u64) -> OwnedSemaphorePermit {
-    let acquired = Arc::clone(semaphore).acquire_many_owned(permits(count)).await;
+    let acquired = Arc::clone(semaphore)
+        .acquire_many_owned(permits(count))
+        .await;
     acquired.expect("the semaphore is never closed")
 }
 
@@ -570,27 +713,43 @@ fn read_entries(
             let read = wal.entries(range.clone(), Some(READ_BYTES_MAX));
             entries.extend(read.map_err(Error::Entries)?);
         }
-        let Some(entry) = entries.front().filter(|entry| entry.id.index == range.start) else {
+        let Some(entry) = entries
+            .front()
+            .filter(|entry| entry.id.index == range.start)
+        else {
             return Err(Error::Entries(ReadError::Moved { index: range.start }));
         };
         let Some(without_effect) = view.without_effect(range.start) else {
             return Err(Error::OutcomesUnknown { index: range.start });
         };
-        if !builder.push(entry, &without_effect, bytes_max).map_err(Error::Entry)? {
+        if !builder
+            .push(entry, &without_effect, bytes_max)
+            .map_err(Error::Entry)?
+        {
             break;
         }
-        view.chunk_commit(range.start).into_iter().for_each(|commit| builder.omit(commit));
+        view.chunk_commit(range.start)
+            .into_iter()
+            .for_each(|commit| builder.omit(commit));
         entries.pop_front();
         range.start += 1;
     }
     let state = view.read(|state, _| state.clone());
     for stream_id in builder.stream_ids() {
-        let deleted_at = state.deleting(stream_id).map_or(0, |deleting| deleting.index);
+        let deleted_at = state
+            .deleting(stream_id)
+            .map_or(0, |deleting| deleting.index);
         if state.stream(stream_id).is_none() && deleted_at < range.start {
-            builder.omit(ChunkCommit { stream_id, live_from: None });
+            builder.omit(ChunkCommit {
+                stream_id,
+                live_from: None,
+            });
         }
     }
-    let carryover = Carryover { digest: builder.last_digest(), entries };
+    let carryover = Carryover {
+        digest: builder.last_digest(),
+        entries,
+    };
     Ok((builder, carryover))
 }
 
@@ -601,15 +760,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn upload_is_slow_after_two_seconds_and_one_per_9_mb() {
         let slow_uploads = TaskTracker::new();
-        for (len, upload_ms, expected) in
-            [(0, 1_999, 0), (0, 2_001, 1), (18_000_000, 3_999, 0), (18_000_000, 4_001, 1)]
-        {
+        for (len, upload_ms, expected) in [
+            (0, 1_999, 0),
+            (0, 2_001, 1),
+            (18_000_000, 3_999, 0),
+            (18_000_000, 4_001, 1),
+        ] {
             let upload = async {
                 sleep(Duration::from_millis(upload_ms)).await;
                 slow_uploads.len()
             };
             let at_its_end = track_if_slow(&slow_uploads, len, upload).await;
-            assert_eq!((at_its_end, slow_uploads.len()), (expected, 0), "{upload_ms} ms");
+            assert_eq!(
+                (at_its_end, slow_uploads.len()),
+                (expected, 0),
+                "{upload_ms} ms"
+            );
         }
     }
 }

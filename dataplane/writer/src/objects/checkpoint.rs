@@ -111,8 +111,16 @@ impl Checkpoint {
     pub fn info(&self) -> CheckpointInfo {
         let snapshot = self.image.snapshot.as_ref().map(|snapshot| snapshot.index);
         // A replica whose log is purged needs a snapshot to offer to other replicas.
-        let wal::CheckpointBase { covers, flushed_lsn, .. } = self.base;
-        CheckpointInfo { index: covers.index, purgeable: snapshot, flushed_lsn }
+        let wal::CheckpointBase {
+            covers,
+            flushed_lsn,
+            ..
+        } = self.base;
+        CheckpointInfo {
+            index: covers.index,
+            purgeable: snapshot,
+            flushed_lsn,
+        }
     }
 
     /// Writes the file durably, and returns its length in bytes.
@@ -165,7 +173,13 @@ impl Checkpoint {
         cluster_id: &[u8; 16],
         mut write: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let StateImage { state, live, outcomes, snapshot, changed_index } = &self.image;
+        let StateImage {
+            state,
+            live,
+            outcomes,
+            snapshot,
+            changed_index,
+        } = &self.image;
         let rest = stored::Checkpoint {
             terms: self.base.terms.iter().map(to_term_start).collect(),
             snapshot: snapshot.as_deref().cloned(),
@@ -182,14 +196,20 @@ impl Checkpoint {
                 outcome_blocks: vec![block],
                 ..Default::default()
             });
-            live.chain([rest.clone()]).chain(blocks).map(|part| part.encode_to_vec())
+            live.chain([rest.clone()])
+                .chain(blocks)
+                .map(|part| part.encode_to_vec())
         };
         let state_len = state.encode_parts().map(|part| part.len()).sum();
         let state_header = field_header(STATE_FIELD, state_len);
         let others_len: usize = other_parts().map(|part| part.len()).sum();
         let mut piece = self.header(cluster_id, state_header.len() + state_len + others_len);
         let mut hash = Sha256::new();
-        for part in [state_header].into_iter().chain(state.encode_parts()).chain(other_parts()) {
+        for part in [state_header]
+            .into_iter()
+            .chain(state.encode_parts())
+            .chain(other_parts())
+        {
             piece.put_slice(&part);
             if piece.len() >= WRITE_BYTES {
                 hash.update(&piece);
@@ -218,7 +238,10 @@ impl Checkpoint {
 
     fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
         let checked = strip_hash(bytes)?;
-        let (header, body) = (CheckpointHeader::decode(checked)?, checked.get(HEADER_LEN..)?);
+        let (header, body) = (
+            CheckpointHeader::decode(checked)?,
+            checked.get(HEADER_LEN..)?,
+        );
         if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
             return None;
         }
@@ -233,10 +256,19 @@ impl Checkpoint {
         let outcomes =
             OutcomeJournal::from_image(body.outcomes_first_index, &body.outcome_blocks, &state)
                 .ok()?;
-        let terms = body.terms.iter().map(|run| LogId { term: run.term, index: run.index });
+        let terms = body.terms.iter().map(|run| LogId {
+            term: run.term,
+            index: run.index,
+        });
         let (snapshot, changed_index) = (body.snapshot.map(Arc::new), body.changed_index);
         Some(Self {
-            image: StateImage { state, live, outcomes, snapshot, changed_index },
+            image: StateImage {
+                state,
+                live,
+                outcomes,
+                snapshot,
+                changed_index,
+            },
             base: wal::CheckpointBase {
                 covers: header.covers,
                 flushed_lsn: header.lsn,
@@ -247,7 +279,10 @@ impl Checkpoint {
 }
 
 fn to_term_start(run: &LogId) -> stored::TermStart {
-    stored::TermStart { term: run.term, index: run.index }
+    stored::TermStart {
+        term: run.term,
+        index: run.index,
+    }
 }
 
 struct CheckpointHeader {
@@ -291,11 +326,13 @@ pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<CheckpointScan, Er
     for index in indexes(disk)?.into_iter().rev() {
         let path = path(index);
         if found.newest.is_some() {
-            found.on_disk.extend(header(disk, &path)?.map(|header| CheckpointInfo {
-                index,
-                purgeable: header.purgeable,
-                flushed_lsn: header.lsn,
-            }));
+            found
+                .on_disk
+                .extend(header(disk, &path)?.map(|header| CheckpointInfo {
+                    index,
+                    purgeable: header.purgeable,
+                    flushed_lsn: header.lsn,
+                }));
             continue;
         }
         found.newest = open(disk, cluster_id, index)?;
@@ -322,11 +359,15 @@ pub fn open(
     let file = disk.open(path).map_err(io_error("open", path))?;
     let len = file.len().map_err(io_error("measure", path))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
+    let read = file
+        .read_at(&mut bytes, 0)
+        .map_err(io_error("read", path))?;
     bytes.truncate(read);
     let checkpoint = Checkpoint::decode(&bytes, cluster_id);
     if checkpoint.is_none() && is_from_newer_version(&bytes) {
-        return Err(Error::Unsupported { path: path.to_owned() });
+        return Err(Error::Unsupported {
+            path: path.to_owned(),
+        });
     }
     Ok(checkpoint)
 }
@@ -344,7 +385,12 @@ impl ImageReader {
     pub(crate) fn of(state: &State) -> Self {
         let image = state.encode();
         let (len, sha256) = (image.len(), Sha256::digest(&image).into());
-        Self { summary: state.clone(), len, sha256, bytes: Box::new(image.reader()) }
+        Self {
+            summary: state.clone(),
+            len,
+            sha256,
+            bytes: Box::new(image.reader()),
+        }
     }
 
     /// Verifies the checkpoint with this index. Returns `None` if it is damaged.
@@ -362,10 +408,15 @@ impl ImageReader {
     }
 
     fn verify(file: Arc<dyn File>, cluster_id: &[u8; 16]) -> io::Result<Option<Self>> {
-        let start = FileReader { file: Arc::clone(&file), position: 0 };
+        let start = FileReader {
+            file: Arc::clone(&file),
+            position: 0,
+        };
         let (mut hashed, mut header) = (HashingReader::new(BufReader::new(start)), [0; HEADER_LEN]);
         hashed.read_exact(&mut header)?;
-        let Some(header) = CheckpointHeader::decode(&header) else { return Ok(None) };
+        let Some(header) = CheckpointHeader::decode(&header) else {
+            return Ok(None);
+        };
         // State is the first field of the body.
         let (mut body, mut state_header) = ((&mut hashed).take(header.body_len), Vec::new());
         read_varint(&mut body, &mut state_header)?;
@@ -379,10 +430,17 @@ impl ImageReader {
         let is_intact = hashed.hash.finalize().as_slice() == hash
             && header.cluster_id == *cluster_id
             && summary.applied() == Some(header.covers);
-        let bytes =
-            Box::new(FileReader { file, position: (HEADER_LEN + state_header.len()) as u64 });
+        let bytes = Box::new(FileReader {
+            file,
+            position: (HEADER_LEN + state_header.len()) as u64,
+        });
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        Ok(is_intact.then_some(Self { summary, len, sha256, bytes }))
+        Ok(is_intact.then_some(Self {
+            summary,
+            len,
+            sha256,
+            bytes,
+        }))
     }
 }
 
@@ -406,7 +464,10 @@ struct HashingReader<R> {
 
 impl<R> HashingReader<R> {
     fn new(inner: R) -> Self {
-        Self { inner, hash: Sha256::new() }
+        Self {
+            inner,
+            hash: Sha256::new(),
+        }
     }
 }
 
@@ -421,16 +482,29 @@ impl<R: Read> Read for HashingReader<R> {
 /// Returns whether the file is intact, but has a version, a feature level or a field that this
 /// program does not know.
 fn is_from_newer_version(bytes: &[u8]) -> bool {
-    let Some(checked) = strip_hash(bytes) else { return false };
+    let Some(checked) = strip_hash(bytes) else {
+        return false;
+    };
     // This also covers the reserved bytes after the version.
-    let version = checked.strip_prefix(MAGIC.as_slice()).and_then(|it| it.first_chunk::<8>());
+    let version = checked
+        .strip_prefix(MAGIC.as_slice())
+        .and_then(|it| it.first_chunk::<8>());
     if version.is_some_and(|it| u64::from_le_bytes(*it) > u64::from(VERSION)) {
         return true;
     }
-    let body = checked.get(HEADER_LEN..).and_then(|it| split_field(it, STATE_FIELD).ok());
-    let Some((states, rest)) = body else { return false };
-    states.into_iter().any(|it| matches!(State::decode(it), Err(ImageError::Unsupported { .. })))
-        || matches!(decode::<stored::Checkpoint>(&rest), Err(DecodeError::Unknown))
+    let body = checked
+        .get(HEADER_LEN..)
+        .and_then(|it| split_field(it, STATE_FIELD).ok());
+    let Some((states, rest)) = body else {
+        return false;
+    };
+    states
+        .into_iter()
+        .any(|it| matches!(State::decode(it), Err(ImageError::Unsupported { .. })))
+        || matches!(
+            decode::<stored::Checkpoint>(&rest),
+            Err(DecodeError::Unknown)
+        )
 }
 
 fn path(index: u64) -> String {
@@ -455,8 +529,12 @@ fn indexes(disk: &dyn Disk) -> Result<Vec<u64>, Error> {
 fn header(disk: &dyn Disk, path: &str) -> Result<Option<CheckpointHeader>, Error> {
     let file = disk.open(path).map_err(io_error("open", path))?;
     let mut bytes = [0; HEADER_LEN];
-    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
-    Ok(CheckpointHeader::decode(bytes.get(..read).unwrap_or_default()))
+    let read = file
+        .read_at(&mut bytes, 0)
+        .map_err(io_error("read", path))?;
+    Ok(CheckpointHeader::decode(
+        bytes.get(..read).unwrap_or_default(),
+    ))
 }
 
 /// Returns the bytes before the trailing hash, or `None` if the hash does not match them.
@@ -467,7 +545,11 @@ fn strip_hash(bytes: &[u8]) -> Option<&[u8]> {
 
 fn io_error(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
-    move |source| Error::Io { action, path, source }
+    move |source| Error::Io {
+        action,
+        path,
+        source,
+    }
 }
 
 #[cfg(test)]
@@ -505,14 +587,26 @@ mod tests {
         let terms = vec![LogId { term: 0, index: 0 }, LogId { term: 1, index: 1 }];
         let (state, live) = (log.state, log.live);
         Checkpoint {
-            image: StateImage { state, live, outcomes, snapshot, changed_index },
-            base: wal::CheckpointBase { covers, flushed_lsn: 4096 * covers.index, terms },
+            image: StateImage {
+                state,
+                live,
+                outcomes,
+                snapshot,
+                changed_index,
+            },
+            base: wal::CheckpointBase {
+                covers,
+                flushed_lsn: 4096 * covers.index,
+                terms,
+            },
         }
     }
 
     fn encoded(checkpoint: &Checkpoint) -> Vec<u8> {
         let mut bytes = Vec::new();
-        checkpoint.encode(&CLUSTER, |piece| io::Write::write_all(&mut bytes, piece)).unwrap();
+        checkpoint
+            .encode(&CLUSTER, |piece| io::Write::write_all(&mut bytes, piece))
+            .unwrap();
         bytes
     }
 
@@ -527,7 +621,10 @@ mod tests {
     #[track_caller]
     fn assert_same(found: Option<&Checkpoint>, expected: &Checkpoint) {
         let found = found.expect("a checkpoint");
-        assert_eq!((&found.image.state, &found.base), (&expected.image.state, &expected.base));
+        assert_eq!(
+            (&found.image.state, &found.base),
+            (&expected.image.state, &expected.base)
+        );
         assert_eq!(
             found.image.live.images().collect::<Vec<_>>(),
             expected.image.live.images().collect::<Vec<_>>()
@@ -547,7 +644,12 @@ mod tests {
         assert_same(newest_checkpoint(&disk).as_ref(), &second);
         let found = find(&disk, &CLUSTER).unwrap();
         assert_eq!(found.on_disk, [first.info(), second.info()]);
-        assert_same(open(&disk, &CLUSTER, first.base.covers.index).unwrap().as_ref(), &first);
+        assert_same(
+            open(&disk, &CLUSTER, first.base.covers.index)
+                .unwrap()
+                .as_ref(),
+            &first,
+        );
     }
 
     #[test]
@@ -594,10 +696,16 @@ mod tests {
                 *if is_new { &mut newer } else { &mut older } += 1;
                 crate::log::data_dir::retain_checkpoints(&disk, &[first.base.covers.index])
                     .unwrap();
-                assert_eq!(disk.list(DIR).unwrap(), [file_name(first.base.covers.index)]);
+                assert_eq!(
+                    disk.list(DIR).unwrap(),
+                    [file_name(first.base.covers.index)]
+                );
             }
         }
-        assert!(older > 10 && newer > 0, "too few cases covered: {older} {newer}");
+        assert!(
+            older > 10 && newer > 0,
+            "too few cases covered: {older} {newer}"
+        );
     }
 
     #[test]
@@ -608,7 +716,10 @@ mod tests {
         disk.set_capacity(Some(len + 10));
         let error = checkpoint(4).write(&disk, &CLUSTER).unwrap_err();
         assert!(pyramid_wal::disk::is_full(&error), "{error}");
-        assert_eq!(disk.list(DIR).unwrap(), [file_name(first.base.covers.index)]);
+        assert_eq!(
+            disk.list(DIR).unwrap(),
+            [file_name(first.base.covers.index)]
+        );
     }
 
     #[test]
@@ -636,7 +747,10 @@ mod tests {
             std::fs::write(&path, encoded(&expected)).unwrap();
         }
         let golden = std::fs::read(&path).unwrap();
-        assert!(encoded(&expected) == golden, "the bytes of a checkpoint have changed");
+        assert!(
+            encoded(&expected) == golden,
+            "the bytes of a checkpoint have changed"
+        );
         assert_same(Checkpoint::decode(&golden, &CLUSTER).as_ref(), &expected);
     }
 
@@ -655,8 +769,10 @@ mod tests {
         let stream = &mut image.streams[0];
         (stream.shipped_offset, stream.next_offset) = (30_000, 30_000);
         (stream.chunks, stream.open_seals, stream.index_revision) = (Vec::new(), Vec::new(), 9);
-        (large.image.state, large.image.live) =
-            (State::from_image(image.clone()).unwrap(), LiveIndex::default());
+        (large.image.state, large.image.live) = (
+            State::from_image(image.clone()).unwrap(),
+            LiveIndex::default(),
+        );
         let mut mib = Vec::new();
         let measure = |piece: &[u8]| {
             mib.push((piece.len() / WRITE_BYTES, piece.len() < WRITE_BYTES + 200));
@@ -668,11 +784,23 @@ mod tests {
         let disk = SimDisk::new();
         large.write(&disk, &CLUSTER).unwrap();
         assert_same(newest_checkpoint(&disk).as_ref(), &large);
-        let reader = ImageReader::open(&disk, &CLUSTER, large.base.covers.index).unwrap().unwrap();
+        let reader = ImageReader::open(&disk, &CLUSTER, large.base.covers.index)
+            .unwrap()
+            .unwrap();
         let mut read = Vec::new();
-        reader.bytes.take(reader.len as u64).read_to_end(&mut read).unwrap();
-        assert!(read == image.encode_to_vec(), "the parts are what prost would encode");
-        assert_eq!((reader.sha256, reader.summary.stream_count()), (large.image.state.hash(), 0));
+        reader
+            .bytes
+            .take(reader.len as u64)
+            .read_to_end(&mut read)
+            .unwrap();
+        assert!(
+            read == image.encode_to_vec(),
+            "the parts are what prost would encode"
+        );
+        assert_eq!(
+            (reader.sha256, reader.summary.stream_count()),
+            (large.image.state.hash(), 0)
+        );
     }
 
     #[test]
@@ -682,7 +810,10 @@ mod tests {
         let (index, intact) = (checkpoint.base.covers.index, encoded(&checkpoint));
         let opens = |bytes: &[u8]| {
             disk.remove(&path(index)).unwrap();
-            disk.create(&path(index)).unwrap().write_at(bytes, 0).unwrap();
+            disk.create(&path(index))
+                .unwrap()
+                .write_at(bytes, 0)
+                .unwrap();
             ImageReader::open(&disk, &CLUSTER, index).unwrap().is_some()
         };
         assert!(opens(&intact));

@@ -166,10 +166,23 @@ impl Checkpointer {
     ) -> Self {
         // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = on_disk.last().map_or(0, |newest| newest.flushed_lsn);
-        let last = LastCheckpoint { at: Instant::now(), lsn, len_bytes: 0 };
+        let last = LastCheckpoint {
+            at: Instant::now(),
+            lsn,
+            len_bytes: 0,
+        };
         let (write_retry, log_limiter) = (RetryTimer::READY, LogLimiter::new());
         let (installation, publisher) = (Installation::None, None);
-        Self { parts, limits, on_disk, last, write_retry, log_limiter, installation, publisher }
+        Self {
+            parts,
+            limits,
+            on_disk,
+            last,
+            write_retry,
+            log_limiter,
+            installation,
+            publisher,
+        }
     }
 
     /// Runs until `shutdown`, which cancels a snapshot upload in flight.
@@ -226,8 +239,16 @@ impl Checkpointer {
 
     /// Replaces the publisher when a term that this replica leads ends or starts.
     fn follow_leadership(&mut self) {
-        if self.publisher.as_ref().is_none_or(|it| it.period.ended().is_cancelled()) {
-            self.publisher = self.parts.shipper.period_of_term().map(SnapshotPublisher::new);
+        if self
+            .publisher
+            .as_ref()
+            .is_none_or(|it| it.period.ended().is_cancelled())
+        {
+            self.publisher = self
+                .parts
+                .shipper
+                .period_of_term()
+                .map(SnapshotPublisher::new);
         }
     }
 
@@ -243,11 +264,16 @@ impl Checkpointer {
 
     async fn checkpoint_if_due(&mut self) {
         let now = Instant::now();
-        let CheckpointerParts { view, wal, shipper, .. } = &self.parts;
+        let CheckpointerParts {
+            view, wal, shipper, ..
+        } = &self.parts;
         let changed = view.changed_index();
         let published = view.snapshot().map(|snapshot| snapshot.index);
         // Only a leader takes a candidate, and only one at a time.
-        let idle = self.publisher.as_ref().filter(|_| self.candidate().is_none());
+        let idle = self
+            .publisher
+            .as_ref()
+            .filter(|_| self.candidate().is_none());
         let entries = view.read(|state, _| state.next_index());
         let entries = entries.saturating_sub(published.map_or(0, |index| index + 1));
         let is_long = entries >= self.parts.unpublished_entries_max();
@@ -266,12 +292,17 @@ impl Checkpointer {
             is_unsaved: changed > self.newest_index() || is_unpublished,
             is_blocking: is_purge_stuck || needs_space || wants_snapshot,
         };
-        if !self.limits.within_budget(&self.parts.consensus).is_due(&since)
+        if !self
+            .limits
+            .within_budget(&self.parts.consensus)
+            .is_due(&since)
             || !self.write_retry.is_ready(now)
         {
             return;
         }
-        let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
+        let applied = view
+            .read(|state, _| state.applied())
+            .map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
             if since.is_blocking
@@ -294,7 +325,9 @@ impl Checkpointer {
 
     async fn write(&mut self, is_candidate: bool) -> io::Result<()> {
         let image = self.parts.view.image();
-        let Some(covers) = image.state.applied() else { return Ok(()) };
+        let Some(covers) = image.state.applied() else {
+            return Ok(());
+        };
         if is_candidate {
             // From now on, the objects that this checkpoint refers to are retained.
             self.set_candidate(Some(covers.index));
@@ -304,12 +337,21 @@ impl Checkpointer {
             self.set_candidate(None);
         }
         let (info, len_bytes) = written?;
-        tracing::debug!(index = info.index, len_bytes, is_candidate, "wrote a checkpoint");
+        tracing::debug!(
+            index = info.index,
+            len_bytes,
+            is_candidate,
+            "wrote a checkpoint"
+        );
         if let Some(publisher) = self.publisher.as_mut().filter(|_| is_candidate) {
             (publisher.candidate_lsn, publisher.complete_at) = (info.flushed_lsn, None);
             (publisher.candidate_at, publisher.candidate_bytes) = (Instant::now(), len_bytes);
         }
-        self.last = LastCheckpoint { at: Instant::now(), lsn: info.flushed_lsn, len_bytes };
+        self.last = LastCheckpoint {
+            at: Instant::now(),
+            lsn: info.flushed_lsn,
+            len_bytes,
+        };
         self.on_disk.push(info);
         self.remove_old().await
     }
@@ -318,7 +360,11 @@ impl Checkpointer {
     async fn remove_old(&mut self) -> io::Result<()> {
         let old = self.on_disk.len().saturating_sub(RETAINED_CHECKPOINTS);
         self.on_disk.drain(..old);
-        let retained = self.on_disk.iter().map(|info| info.index).chain(self.candidate());
+        let retained = self
+            .on_disk
+            .iter()
+            .map(|info| info.index)
+            .chain(self.candidate());
         let (disk, retained) = (Arc::clone(&self.parts.disk), retained.collect::<Vec<_>>());
         let threads = self.parts.threads;
         let removing = threads.spawn_blocking(move || retain_checkpoints(&*disk, &retained));
@@ -328,13 +374,25 @@ impl Checkpointer {
     /// Returns the last log index that none of the retained checkpoints needs.
     fn purgeable(&self) -> Option<u64> {
         let each = self.on_disk.iter().map(purgeable);
-        if self.on_disk.len() < RETAINED_CHECKPOINTS { None } else { each.min().flatten() }
+        if self.on_disk.len() < RETAINED_CHECKPOINTS {
+            None
+        } else {
+            each.min().flatten()
+        }
     }
 
     async fn purge(&mut self) {
-        let CheckpointerParts { view, wal, consensus, shipper, .. } = &self.parts;
+        let CheckpointerParts {
+            view,
+            wal,
+            consensus,
+            shipper,
+            ..
+        } = &self.parts;
         let usage = shipper.local_usage();
-        let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
+        let applied = view
+            .read(|state, _| state.applied())
+            .map(|applied| applied.index);
         // A second checkpoint needs another entry. A follower cannot write one, and may have no
         // space to receive one, so it relies on the newest checkpoint alone. So does a leader that may
         // need an overflowed voter to commit one.
@@ -343,17 +401,24 @@ impl Checkpointer {
                 || self.parts.overflowed_at().is_some())
             && applied == self.newest_index()
             && self.last.at.elapsed() >= NEXT_ENTRY_TIMEOUT;
-        let mut upto =
-            if is_stuck { self.on_disk.last().and_then(purgeable) } else { self.purgeable() };
+        let mut upto = if is_stuck {
+            self.on_disk.last().and_then(purgeable)
+        } else {
+            self.purgeable()
+        };
         let purged = wal.log_state().purged.map(|purged| purged.upto.index);
-        if let Some(needed_from) =
-            consensus.needed_from().filter(|needed_from| upto >= Some(*needed_from))
+        if let Some(needed_from) = consensus
+            .needed_from()
+            .filter(|needed_from| upto >= Some(*needed_from))
         {
             // Appends are throttled only well above half of the budget, so retaining the log for an
             // absent replica never throttles them. A full disk stops them, so it ends the retention.
             let is_last_resort = usage.is_disk_full && purged >= needed_from.checked_sub(1);
             let max_bytes = consensus.budget_usage().max_bytes;
-            let retained = WalUsage { max_bytes, ..wal.usage_from(needed_from) };
+            let retained = WalUsage {
+                max_bytes,
+                ..wal.usage_from(needed_from)
+            };
             if !is_last_resort && !retained.is_half_full() {
                 upto = needed_from.checked_sub(1);
             } else if self.log_limiter.admit(()) {
@@ -400,9 +465,18 @@ impl CheckpointerParts {
         image: StateImage,
         covers: LogId,
     ) -> io::Result<(CheckpointInfo, u64)> {
-        let Self { disk, cluster_id, wal, threads, .. } = self;
+        let Self {
+            disk,
+            cluster_id,
+            wal,
+            threads,
+            ..
+        } = self;
         timeout(FLUSH_TIMEOUT, flushed_upto(wal, covers.index)).await??;
-        let checkpoint = Arc::new(Checkpoint { base: wal.base(covers), image });
+        let checkpoint = Arc::new(Checkpoint {
+            base: wal.base(covers),
+            image,
+        });
         let (info, cluster_id) = (checkpoint.info(), *cluster_id);
         loop {
             let (disk, checkpoint) = (Arc::clone(disk), Arc::clone(&checkpoint));
@@ -441,17 +515,23 @@ impl SnapshotPublisher {
     fn lacks_installable(&self, parts: &CheckpointerParts) -> bool {
         let newest = parts.view.snapshot().map(|snapshot| snapshot.index);
         newest.is_some_and(|index| self.period.snapshots.is_lost(index))
-            || parts.overflowed_at().is_some_and(|last| newest <= Some(last))
+            || parts
+                .overflowed_at()
+                .is_some_and(|last| newest <= Some(last))
     }
 
     /// Starts to verify the newest snapshot if a replica fails to install it. Returns whether it did.
     fn verify_if_due(&mut self, parts: &CheckpointerParts) -> bool {
-        let Some(newest) = parts.view.snapshot() else { return false };
+        let Some(newest) = parts.view.snapshot() else {
+            return false;
+        };
         let has_failed = |peer: &PeerStatus| {
             peer.is_reachable && peer.needed_snapshot == Some(newest.index) && peer.error.is_some()
         };
         let is_due = !self.period.snapshots.is_lost(newest.index)
-            && self.verified_at.is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL)
+            && self
+                .verified_at
+                .is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL)
             && parts.consensus.peers().iter().any(has_failed);
         if is_due {
             self.verified_at = Some(Instant::now());
@@ -476,8 +556,12 @@ impl SnapshotPublisher {
         if !self.is_idle() || self.verify_if_due(parts) {
             return;
         }
-        let CheckpointerParts { view, wal, shipper, .. } = parts;
-        let Some(candidate) = self.period.snapshots.candidate() else { return };
+        let CheckpointerParts {
+            view, wal, shipper, ..
+        } = parts;
+        let Some(candidate) = self.period.snapshots.candidate() else {
+            return;
+        };
         let unshipped = &mut self.unshipped_stream;
         self.complete_at = self
             .complete_at
@@ -495,7 +579,9 @@ impl SnapshotPublisher {
             } else {
                 // Waiting for the archive interval must not cost much of the log.
                 let is_costly = held_bytes >= limits.wal_bytes_max / ARCHIVE_WAIT_DIVISOR;
-                self.period.archive.require(complete_at, is_urgent || is_costly);
+                self.period
+                    .archive
+                    .require(complete_at, is_urgent || is_costly);
             }
         } else if is_urgent && !self.is_proposing() {
             // Seal the records that keep the candidate from being published.
@@ -524,28 +610,46 @@ impl SnapshotPublisher {
         let priority = parts.shipper.usage(&parts.wal).background_priority();
         let (disk, cluster_id, threads) =
             (Arc::clone(&parts.disk), parts.cluster_id, parts.threads);
-        let (period, window) = (Arc::clone(&self.period), parts.shipper.defaults.recovery_window);
+        let (period, window) = (
+            Arc::clone(&self.period),
+            parts.shipper.defaults.recovery_window,
+        );
         let (memory, len_bytes) = (parts.shipper.memory.clone(), self.candidate_bytes);
         self.spawn(async move {
-            let permit = memory.acquire_bytes(len_bytes * snapshot::MEMORY_FACTOR).await;
+            let permit = memory
+                .acquire_bytes(len_bytes * snapshot::MEMORY_FACTOR)
+                .await;
             let reading =
                 threads.spawn_blocking(move || ImageReader::open(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
             let state = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
-            snapshot::publish(&period.ownership, state, complete_at, priority, window, permit).await
+            snapshot::publish(
+                &period.ownership,
+                state,
+                complete_at,
+                priority,
+                window,
+                permit,
+            )
+            .await
         });
     }
 
     /// Runs `work` until the period ends, even if the checkpointer is busy at that time.
     fn spawn(&mut self, work: impl Future<Output = Result<(), Error>> + Send + 'static) {
-        self.task.spawn(self.period.ended().clone().run_until_cancelled_owned(work));
+        self.task
+            .spawn(self.period.ended().clone().run_until_cancelled_owned(work));
     }
 
     /// Waits until a complete candidate is archived, or until the running publication ends, and
     /// handles its result. Returns the publisher if it can publish now.
     async fn wait<'a>(publisher: Option<&'a mut Self>, view: &View) -> Option<&'a mut Self> {
         let publisher = publisher?;
-        let complete_at = publisher.period.snapshots.candidate().and(publisher.complete_at);
+        let complete_at = publisher
+            .period
+            .snapshots
+            .candidate()
+            .and(publisher.complete_at);
         if let Some(complete_at) = complete_at.filter(|_| publisher.is_idle()) {
             publisher.period.archive.wait_for(complete_at).await;
             return Some(publisher);
@@ -592,7 +696,9 @@ impl SnapshotPublisher {
 
 /// Returns the last log index that a start from this checkpoint does not need.
 fn purgeable(checkpoint: &CheckpointInfo) -> Option<u64> {
-    checkpoint.purgeable.map(|purgeable| purgeable.min(checkpoint.index))
+    checkpoint
+        .purgeable
+        .map(|purgeable| purgeable.min(checkpoint.index))
 }
 
 /// Returns the last applied index if all records up to the candidate are in committed chunks.
@@ -608,7 +714,10 @@ fn complete_at(
     // The canary is a deliberate bug for `make canaries`: it publishes before the records are
     // shipped. It is never active in a normal build.
     let is_live = unshipped.is_some() && !Canary::PurgesBeforeCommit.is_planted();
-    state.applied().filter(|_| !is_live).map(|applied| applied.index)
+    state
+        .applied()
+        .filter(|_| !is_live)
+        .map(|applied| applied.index)
 }
 
 /// Waits until this replica has flushed the entry at `index`. The entry may already be applied
@@ -654,8 +763,13 @@ struct LogActivity {
 impl CheckpointLimits {
     /// Lowers the size limit to the budget of the smallest voter.
     fn within_budget(self, consensus: &Consensus) -> Self {
-        let smallest = consensus.smallest_budget().map_or(u64::MAX, |budget| budget.bytes);
-        Self { wal_bytes_max: self.wal_bytes_max.min(smallest), ..self }
+        let smallest = consensus
+            .smallest_budget()
+            .map_or(u64::MAX, |budget| budget.bytes);
+        Self {
+            wal_bytes_max: self.wal_bytes_max.min(smallest),
+            ..self
+        }
     }
 
     fn is_due(&self, since: &LogActivity) -> bool {
@@ -703,8 +817,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn checkpoint_waits_for_log_flush() {
         let (wal, mut driver) = fixture::empty();
-        let entry = |index| LogEntry { id: LogId { term: 1, index }, payload: Bytes::new() };
-        wal.append(vec![entry(1), entry(2)], Box::new(drop)).unwrap();
+        let entry = |index| LogEntry {
+            id: LogId { term: 1, index },
+            payload: Bytes::new(),
+        };
+        wal.append(vec![entry(1), entry(2)], Box::new(drop))
+            .unwrap();
         let is_flushed = |index| flushed_upto(&wal, index).now_or_never().map(Result::unwrap);
         assert_eq!([1, 2].map(is_flushed), [None, None]);
         driver.turn(Duration::ZERO);
@@ -723,17 +841,28 @@ mod tests {
         log.command(key_stored(ORDERS, 3));
         let intent = log.next_id().index;
         log.command(seal(ORDERS, 0, 2));
-        assert_eq!(complete(&log), None, "a sealed record is still only in the log");
+        assert_eq!(
+            complete(&log),
+            None,
+            "a sealed record is still only in the log"
+        );
         log.command(Command::ChunkCommitted(commit(intent, 0, 2, (0, 1))));
         assert_eq!(complete(&log), Some(applied(&log)));
         log.appended(op(ORDERS, 1));
-        assert_eq!(complete(&log), Some(applied(&log)), "a later record does not matter");
+        assert_eq!(
+            complete(&log),
+            Some(applied(&log)),
+            "a later record does not matter"
+        );
     }
 
     const MIB: u64 = 1 << 20;
     const AGE: Duration = Duration::from_secs(600);
-    const LIMITS: CheckpointLimits =
-        CheckpointLimits { log_bytes_min: 64 * MIB, age: AGE, wal_bytes_max: 8 * 1024 * MIB };
+    const LIMITS: CheckpointLimits = CheckpointLimits {
+        log_bytes_min: 64 * MIB,
+        age: AGE,
+        wal_bytes_max: 8 * 1024 * MIB,
+    };
 
     const NO_ACTIVITY: LogActivity = LogActivity {
         log_bytes: 0,
@@ -746,21 +875,45 @@ mod tests {
     #[test]
     fn checkpoint_interval_scales_with_checkpoint_size() {
         for (len_bytes, due) in [(0, 64), (16 * MIB, 64), (17 * MIB, 68), (500 * MIB, 1024)] {
-            let at =
-                |log_bytes| LIMITS.is_due(&LogActivity { log_bytes, len_bytes, ..NO_ACTIVITY });
-            assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
+            let at = |log_bytes| {
+                LIMITS.is_due(&LogActivity {
+                    log_bytes,
+                    len_bytes,
+                    ..NO_ACTIVITY
+                })
+            };
+            assert_eq!(
+                [at(due * MIB - 1), at(due * MIB)],
+                [false, true],
+                "{len_bytes}"
+            );
         }
-        let small = CheckpointLimits { wal_bytes_max: 80 * MIB, ..LIMITS };
+        let small = CheckpointLimits {
+            wal_bytes_max: 80 * MIB,
+            ..LIMITS
+        };
         assert!(
-            small.is_due(&LogActivity { log_bytes: 10 * MIB, ..NO_ACTIVITY }),
+            small.is_due(&LogActivity {
+                log_bytes: 10 * MIB,
+                ..NO_ACTIVITY
+            }),
             "an eighth of the budget"
         );
     }
 
     #[test]
     fn age_triggers_checkpoint_only_after_a_change() {
-        let at = |age, is_unsaved| LIMITS.is_due(&LogActivity { age, is_unsaved, ..NO_ACTIVITY });
-        assert_eq!([at(AGE, true), at(AGE - Duration::from_millis(1), true)], [true, false]);
+        let at = |age, is_unsaved| {
+            LIMITS.is_due(&LogActivity {
+                age,
+                is_unsaved,
+                ..NO_ACTIVITY
+            })
+        };
+        assert_eq!(
+            [at(AGE, true), at(AGE - Duration::from_millis(1), true)],
+            [true, false]
+        );
         assert!(!at(AGE * 100, false));
         assert!(LIMITS.is_due(&LogActivity {
             is_blocking: true,

@@ -44,7 +44,11 @@ impl ChunkMemory {
         let bytes_max = to_usize(bytes_max).min(Semaphore::MAX_PERMITS);
         let largest = to_usize(chunk_bytes_max.saturating_mul(CHUNK_MEMORY_FACTOR));
         let reserved_bytes = largest.max(bytes_max / 2);
-        Self { free: Arc::new(Semaphore::new(bytes_max)), bytes_max, reserved_bytes }
+        Self {
+            free: Arc::new(Semaphore::new(bytes_max)),
+            bytes_max,
+            reserved_bytes,
+        }
     }
 
     /// Waits, in FIFO order, for the memory to build a chunk.
@@ -66,12 +70,21 @@ impl ChunkMemory {
         if self.free.available_permits() < self.reserved_bytes.saturating_add(object_bytes) {
             return None;
         }
-        Arc::clone(&self.free).try_acquire_many_owned(build_bytes).ok().map(ChunkPermit)
+        Arc::clone(&self.free)
+            .try_acquire_many_owned(build_bytes)
+            .ok()
+            .map(ChunkPermit)
     }
 
     /// Returns the memory needed to build a chunk. It is capped at the whole budget, because a
     /// single batch may exceed the chunk size.
-    fn build_bytes(&self, ChunkContent { record_bytes, batches_max }: ChunkContent) -> u32 {
+    fn build_bytes(
+        &self,
+        ChunkContent {
+            record_bytes,
+            batches_max,
+        }: ChunkContent,
+    ) -> u32 {
         let build_bytes = record_bytes
             .saturating_mul(CHUNK_MEMORY_FACTOR)
             .saturating_add(batches_max.saturating_mul(BATCH_BYTES))
@@ -104,7 +117,10 @@ mod tests {
 
     /// Returns `count` MiB of records without batch overhead.
     fn mib(count: u64) -> ChunkContent {
-        ChunkContent { record_bytes: count * MIB, batches_max: 0 }
+        ChunkContent {
+            record_bytes: count * MIB,
+            batches_max: 0,
+        }
     }
 
     #[test]
@@ -130,7 +146,10 @@ mod tests {
     #[test]
     fn batch_overhead_is_counted() {
         let memory = ChunkMemory::new(64 * MIB, 8 * MIB);
-        let tiny = ChunkContent { record_bytes: 2 * MIB, batches_max: 100 << 10 };
+        let tiny = ChunkContent {
+            record_bytes: 2 * MIB,
+            batches_max: 100 << 10,
+        };
         let _permit = memory.acquire(tiny).now_or_never().unwrap();
         let batches_bytes = 100 * 1024 * 128;
         assert_eq!(memory.free.available_permits(), (58 << 20) - batches_bytes);
@@ -148,7 +167,10 @@ mod tests {
             };
             let ahead: Vec<_> = std::iter::from_fn(built_ahead).take(100).collect();
             assert!(!ahead.is_empty());
-            assert!(memory.acquire(mib(largest)).now_or_never().is_some(), "{largest} MiB");
+            assert!(
+                memory.acquire(mib(largest)).now_or_never().is_some(),
+                "{largest} MiB"
+            );
         }
     }
 }

@@ -64,9 +64,16 @@ impl ChunkStore {
         chunk: &ChunkRef,
     ) -> Result<pb::ChunkLocation, Error> {
         let key = self.stream_key(stream).map_err(Error::Key)?;
-        location(&*self.store, &self.names, stream.id, chunk, &key, self.url_lifetime)
-            .await
-            .map_err(Error::Locate)
+        location(
+            &*self.store,
+            &self.names,
+            stream.id,
+            chunk,
+            &key,
+            self.url_lifetime,
+        )
+        .await
+        .map_err(Error::Locate)
     }
 
     /// Reads a chunk on behalf of a reader that cannot fetch it itself.
@@ -82,6 +89,14 @@ impl ChunkStore {
     ) -> Result<ChunkReader, Error> {
         let key = self.stream_key(stream).map_err(Error::Key)?;
         let (store, threads) = (Arc::clone(&self.store), self.threads);
-        Ok(ChunkReader::stored(store, &self.names, stream.id, chunk, &key, start, threads))
+        Ok(ChunkReader::stored(
+            store,
+            &self.names,
+            stream.id,
+            chunk,
+            &key,
+            start,
+            threads,
+        ))
     }
 }

@@ -75,14 +75,23 @@ struct Visit {
 impl ObjectCleaner {
     fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
         let (sweep, cursor) = (Sweep::new(&handle), StreamCursor::default());
-        Self { handle, deleter, cursor, unfinished: BTreeSet::new(), sweep, failures: Vec::new() }
+        Self {
+            handle,
+            deleter,
+            cursor,
+            unfinished: BTreeSet::new(),
+            sweep,
+            failures: Vec::new(),
+        }
     }
 
     async fn run(mut self) {
         let (mut wait, mut log_limiter) = (ROUND_INTERVAL, LogLimiter::new());
         loop {
             sleep(wait).await;
-            let Some(running_ms) = self.handle.appender.running_ms() else { continue };
+            let Some(running_ms) = self.handle.appender.running_ms() else {
+                continue;
+            };
             if let Err(error) = self.run_round(running_ms).await {
                 self.failures.push((None, error));
             }
@@ -112,8 +121,15 @@ impl ObjectCleaner {
 
     /// Returns the name of a stream, or its id if it was deleted.
     fn stream_name(&self, stream_id: StreamId) -> String {
-        let name = |state: &State| state.stream(stream_id).map(|stream| stream.name.to_string());
-        self.handle.view.read(|state, _| name(state)).unwrap_or_else(|| stream_id.to_string())
+        let name = |state: &State| {
+            state
+                .stream(stream_id)
+                .map(|stream| stream.name.to_string())
+        };
+        self.handle
+            .view
+            .read(|state, _| name(state))
+            .unwrap_or_else(|| stream_id.to_string())
     }
 
     /// Records the error of one stream or object so that the round can continue with the next.
@@ -135,14 +151,18 @@ impl ObjectCleaner {
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
         self.repair_suspects().await?;
         let streams = self.next_streams();
-        let (is_on_hold, barrier) =
-            (self.handle.is_on_hold(), self.deleter.period.snapshots.barrier());
+        let (is_on_hold, barrier) = (
+            self.handle.is_on_hold(),
+            self.deleter.period.snapshots.barrier(),
+        );
         if !is_on_hold {
             self.clean_all(&streams, running_ms, barrier).await?;
         }
         // Replacing key objects uses log space and frees none.
         if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
-            let due = streams.iter().filter(|stream| stream.has_outdated_key_object());
+            let due = streams
+                .iter()
+                .filter(|stream| stream.has_outdated_key_object());
             let due = due.filter(|stream| !is_on_hold || stream.key_object_r.is_none());
             for stream_id in due.map(|stream| stream.id).collect::<Vec<_>>() {
                 let replaced = self.replace_key_object(stream_id).await;
@@ -160,7 +180,11 @@ impl ObjectCleaner {
             for stream in &streams {
                 unfinished.remove(&stream.id);
             }
-            streams.extend(unfinished.into_iter().filter_map(|id| state.stream(id).cloned()));
+            streams.extend(
+                unfinished
+                    .into_iter()
+                    .filter_map(|id| state.stream(id).cloned()),
+            );
             streams
         })
     }
@@ -173,12 +197,21 @@ impl ObjectCleaner {
         barrier: Option<u64>,
     ) -> Result<(), Error> {
         let is_stopped = AtomicBool::new(false);
-        let visits = streams.iter().map(|it| self.clean(it, running_ms, barrier, &is_stopped));
+        let visits = streams
+            .iter()
+            .map(|it| self.clean(it, running_ms, barrier, &is_stopped));
         let visits: Vec<_> = visits.collect();
-        let visits: Vec<Visit> =
-            stream::iter(visits).buffer_unordered(CONCURRENT_STREAMS).collect().await;
+        let visits: Vec<Visit> = stream::iter(visits)
+            .buffer_unordered(CONCURRENT_STREAMS)
+            .collect()
+            .await;
         let mut result = Ok(());
-        for Visit { stream_id, failures, is_unfinished } in visits {
+        for Visit {
+            stream_id,
+            failures,
+            is_unfinished,
+        } in visits
+        {
             self.unfinished.extend(is_unfinished.then_some(stream_id));
             for error in failures {
                 result = result.and(self.continue_after(Some(stream_id), Err(error)));
@@ -195,7 +228,11 @@ impl ObjectCleaner {
         barrier: Option<u64>,
         is_stopped: &AtomicBool,
     ) -> Visit {
-        let mut visit = Visit { stream_id: stream.id, failures: Vec::new(), is_unfinished: false };
+        let mut visit = Visit {
+            stream_id: stream.id,
+            failures: Vec::new(),
+            is_unfinished: false,
+        };
         if is_stopped.load(Ordering::Relaxed) {
             return visit;
         }
@@ -217,7 +254,10 @@ impl ObjectCleaner {
                 visit.failures.extend(deleted.err());
             }
         }
-        is_stopped.fetch_or(visit.failures.iter().any(Error::affects_all), Ordering::Relaxed);
+        is_stopped.fetch_or(
+            visit.failures.iter().any(Error::affects_all),
+            Ordering::Relaxed,
+        );
         visit
     }
 
@@ -234,7 +274,8 @@ impl ObjectCleaner {
     async fn trim(&self, stream: &Stream, running_ms: u64) -> Result<(), Error> {
         let (id, stream_id) = (stream.id, stream.id.get());
         if stream.retained_from(running_ms) > stream.first {
-            self.commit(Command::Retain(stored::Retain { stream_id })).await?;
+            self.commit(Command::Retain(stored::Retain { stream_id }))
+                .await?;
         } else if stream.page_to_trim(running_ms).is_none() {
             return Ok(());
         }
@@ -264,9 +305,17 @@ impl ObjectCleaner {
 
     /// Deletes the unreferenced objects that one listing finds at the start of a range.
     async fn delete_garbage(&self, stream_id: StreamId, range: &GarbageRange) -> Result<(), Error> {
-        let GarbageRange { base_offset, next_offset: end, trimmed, index, .. } = *range;
+        let GarbageRange {
+            base_offset,
+            next_offset: end,
+            trimmed,
+            index,
+            ..
+        } = *range;
         let chunks = &self.deleter.chunks;
-        let start = chunks.names.before_offset(stream_id, Offset::new(base_offset));
+        let start = chunks
+            .names
+            .before_offset(stream_id, Offset::new(base_offset));
         // Another store would list nothing, and the objects would be forgotten.
         self.deleter.check_bucket().await?;
         let listing = chunks.list_after(stream_id, &start).await?;
@@ -274,7 +323,10 @@ impl ObjectCleaner {
         let objects: Vec<_> = objects
             .filter_map(|it| Some((StreamObject::parse(&chunks.names, &it.key)?, it.key)))
             .collect();
-        let reached = objects.last().filter(|_| listing.more).map(|(last, _)| last.offset.get());
+        let reached = objects
+            .last()
+            .filter(|_| listing.more)
+            .map(|(last, _)| last.offset.get());
         let next_offset = reached.map_or(end, |reached| reached.max(base_offset + 1).min(end));
         // A newer object may belong to a merge that is about to be committed.
         let garbage = objects
@@ -287,13 +339,21 @@ impl ObjectCleaner {
             .delete_objects(garbage.map(|(_, key)| key).collect(), due_upto)
             .await
             .map(drop);
-        if !matches!(deleted, Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))) {
+        if !matches!(
+            deleted,
+            Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))
+        ) {
             return deleted;
         }
         // An object that the store refuses to delete becomes an orphan. Otherwise it would keep all
         // later garbage of the stream.
         let stream_id = stream_id.get();
-        let command = stored::GarbageDeleted { stream_id, trimmed, index, next_offset };
+        let command = stored::GarbageDeleted {
+            stream_id,
+            trimmed,
+            index,
+            next_offset,
+        };
         self.commit(Command::GarbageDeleted(command)).await?;
         deleted
     }
@@ -315,19 +375,32 @@ impl ObjectCleaner {
     /// generations, or deletes the older ones once the recovery window has passed.
     async fn replace_key_object(&self, stream_id: StreamId) -> Result<(), Error> {
         let (found, replaced_index) = self.handle.view.read(|state, _| {
-            (state.stream(stream_id).cloned(), state.recovery_window().key_object_replaced_index)
+            (
+                state.stream(stream_id).cloned(),
+                state.recovery_window().key_object_replaced_index,
+            )
         });
         let Some(stream) = found else { return Ok(()) };
         let Some(r) = stream.key_object_r else {
             self.deleter.check_bucket().await?;
-            return self.commit(key_objects::store(&self.handle.parts, &stream).await?).await;
+            return self
+                .commit(key_objects::store(&self.handle.parts, &stream).await?)
+                .await;
         };
-        if !self.deleter.period.snapshots.all_at_or_after(replaced_index) {
+        if !self
+            .deleter
+            .period
+            .snapshots
+            .all_at_or_after(replaced_index)
+        {
             return Ok(());
         }
         // The deleter spares a listed key object that a later rotation or leader has stored.
         let names = &self.deleter.chunks.names;
-        let mut older = self.deleter.list_all(&names.key_objects_prefix(stream_id)).await?;
+        let mut older = self
+            .deleter
+            .list_all(&names.key_objects_prefix(stream_id))
+            .await?;
         older.retain(|key| *key != names.key_object(stream_id, r));
         // An older key object may be the last readable one. If the newest had to be restored, the
         // store may lose it again, so keep the older ones until a later round.

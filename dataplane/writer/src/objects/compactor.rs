@@ -74,7 +74,11 @@ struct Step {
 /// Compacts during one term. Never returns.
 pub(super) async fn run(uploader: Arc<ChunkUploader>) {
     let handle = uploader.handle.clone();
-    let compactor = Compactor { uploader, unreadable: Mutex::default(), checked: Mutex::default() };
+    let compactor = Compactor {
+        uploader,
+        unreadable: Mutex::default(),
+        checked: Mutex::default(),
+    };
     let (mut cursor, mut wait) = (StreamCursor::default(), ROUND_INTERVAL);
     let (mut log_limiter, mut cleared_at) = (LogLimiter::new(), Instant::now());
     loop {
@@ -85,17 +89,28 @@ pub(super) async fn run(uploader: Arc<ChunkUploader>) {
             cleared_at = Instant::now();
         }
         let streams = handle.view.read(|state, _| state.next_streams(&mut cursor));
-        let mut ids: Vec<_> =
-            streams.into_iter().filter(|it| it.chunk_count() > 0).map(|it| it.id).collect();
+        let mut ids: Vec<_> = streams
+            .into_iter()
+            .filter(|it| it.chunk_count() > 0)
+            .map(|it| it.id)
+            .collect();
         // A stream that ends the round with a failure must not always come before the same others.
-        let start = compactor.uploader.entropy.u64().checked_rem(ids.len() as u64).unwrap_or(0);
+        let start = compactor
+            .uploader
+            .entropy
+            .u64()
+            .checked_rem(ids.len() as u64)
+            .unwrap_or(0);
         ids.rotate_left(usize::try_from(start).unwrap_or(0));
-        let mut results =
-            stream::iter(ids).map(|id| compactor.compact(id)).buffer_unordered(CONCURRENT_STREAMS);
+        let mut results = stream::iter(ids)
+            .map(|id| compactor.compact(id))
+            .buffer_unordered(CONCURRENT_STREAMS);
         let backoff = (wait * 2).min(BACKOFF_MAX);
         wait = ROUND_INTERVAL;
         while let Some(result) = results.next().await {
-            let Err((stream_id, error)) = result else { continue };
+            let Err((stream_id, error)) = result else {
+                continue;
+            };
             if log_limiter.admit(()) {
                 tracing::warn!(
                     stream = %stream_id,
@@ -119,12 +134,20 @@ impl Compactor {
         for _ in 0..STEPS_PER_ROUND_MAX {
             let found = handle.view.read(|state, _| {
                 // A drained Writer stores no new objects, so that a copy of them is complete.
-                let stream = state.stream(stream_id).filter(|_| state.drained_index().is_none())?;
+                let stream = state
+                    .stream(stream_id)
+                    .filter(|_| state.drained_index().is_none())?;
                 let unpaged = state.unpaged_chunk_count();
                 let is_over = unpaged > handle.defaults.index.unpaged_chunks_max;
-                Some((Arc::clone(stream), unpaged, is_over.then(|| unpaged / state.stream_count())))
+                Some((
+                    Arc::clone(stream),
+                    unpaged,
+                    is_over.then(|| unpaged / state.stream_count()),
+                ))
             });
-            let Some((stream, unpaged, average)) = found else { break };
+            let Some((stream, unpaged, average)) = found else {
+                break;
+            };
             let step = self.next_step(&stream, unpaged, average);
             // The commands use log space and free none.
             if (step.is_none() && !self.may_have_trimmed_records(&stream))
@@ -156,9 +179,16 @@ impl Compactor {
         average: Option<usize>,
     ) -> Option<Step> {
         let limits = self.uploader.handle.defaults.index;
-        let chunks: Vec<_> = stream.chunks.iter().take(limits.page_chunks_max).cloned().collect();
-        let needs_page =
-            chunks.len() >= average.unwrap_or(usize::MAX).clamp(1, limits.page_chunks_max);
+        let chunks: Vec<_> = stream
+            .chunks
+            .iter()
+            .take(limits.page_chunks_max)
+            .cloned()
+            .collect();
+        let needs_page = chunks.len()
+            >= average
+                .unwrap_or(usize::MAX)
+                .clamp(1, limits.page_chunks_max);
         let is_urgent =
             needs_page && unpaged > 2 * limits.unpaged_chunks_max + limits.page_chunks_max;
         let merge = self.next_merge(stream, &chunks).filter(|_| !is_urgent);
@@ -190,15 +220,23 @@ impl Compactor {
 
     /// Replaces the oldest chunk with one that starts at the batch with the first retained record.
     async fn drop_trimmed_records(&self, stream: &Stream) -> Result<(), Error> {
-        let ChunkUploader { chunks: store, entropy, .. } = &*self.uploader;
+        let ChunkUploader {
+            chunks: store,
+            entropy,
+            ..
+        } = &*self.uploader;
         self.checked.lock().insert(stream.id, stream.first);
         let first = stream.first.get();
-        let Some(section) = sections(stream, first..first + 1).next() else { return Ok(()) };
+        let Some(section) = sections(stream, first..first + 1).next() else {
+            return Ok(());
+        };
         let mut chunks = store.read_section(stream, &section).await?;
         let Some(oldest) = chunks.first().filter(|it| it.generation > 0).cloned() else {
             return Ok(());
         };
-        let Some(rest) = self.merge(stream, vec![oldest.clone()]).await? else { return Ok(()) };
+        let Some(rest) = self.merge(stream, vec![oldest.clone()]).await? else {
+            return Ok(());
+        };
         // The placeholder is trimmed at once, which makes the old object garbage.
         let trimmed = ChunkRef {
             next_offset: rest.base_offset,
@@ -210,11 +248,20 @@ impl Compactor {
         };
         let (intent, is_page) = (rest.intent, matches!(section, Section::Page(_)));
         chunks.splice(..1, [trimmed, rest]);
-        self.commit(store.replacement(stream, (chunks, is_page), intent, &**entropy).await?).await
+        self.commit(
+            store
+                .replacement(stream, (chunks, is_page), intent, &**entropy)
+                .await?,
+        )
+        .await
     }
 
     fn next_merge(&self, stream: &Stream, chunks: &[ChunkRef]) -> Option<Range<usize>> {
-        let ChunkUploader { handle, chunks: store, .. } = &*self.uploader;
+        let ChunkUploader {
+            handle,
+            chunks: store,
+            ..
+        } = &*self.uploader;
         let unreadable = self.unreadable.lock();
         MergeRule::new(&stream.settings, handle.defaults).next_merge(chunks, |chunk| {
             chunk.base_offset >= stream.first.get()
@@ -226,10 +273,25 @@ impl Compactor {
 
     async fn take(
         &self,
-        Step { stream, mut chunks, mut merge, is_urgent }: Step,
+        Step {
+            stream,
+            mut chunks,
+            mut merge,
+            is_urgent,
+        }: Step,
     ) -> Result<(), Error> {
-        let ChunkUploader { chunks: store, entropy, metrics, .. } = &*self.uploader;
-        self.uploader.period.ownership.claim().await.map_err(Error::Ownership)?;
+        let ChunkUploader {
+            chunks: store,
+            entropy,
+            metrics,
+            ..
+        } = &*self.uploader;
+        self.uploader
+            .period
+            .ownership
+            .claim()
+            .await
+            .map_err(Error::Ownership)?;
         let is_page = merge.is_none();
         if is_page {
             chunks = self.with_last_page(&stream, chunks).await?;
@@ -237,13 +299,27 @@ impl Compactor {
         }
         let (merged_count, mut merged) = (merge.as_ref().map_or(0, Range::len), None);
         if let Some(sources) = merge {
-            merged = self.merge(&stream, chunks.drain(sources.clone()).collect()).await?;
+            merged = self
+                .merge(&stream, chunks.drain(sources.clone()).collect())
+                .await?;
             chunks.splice(sources.start..sources.start, merged.clone());
         }
-        let intent = merged.as_ref().map_or_else(|| self.applied_index(), |chunk| chunk.intent);
-        let chunks = if is_page { chunks } else { merged.iter().cloned().collect() };
-        let command = store.replacement(&stream, (chunks, is_page), intent, &**entropy).await?;
-        let ChunkRef { base_offset, next_offset, .. } = merged.unwrap_or_default();
+        let intent = merged
+            .as_ref()
+            .map_or_else(|| self.applied_index(), |chunk| chunk.intent);
+        let chunks = if is_page {
+            chunks
+        } else {
+            merged.iter().cloned().collect()
+        };
+        let command = store
+            .replacement(&stream, (chunks, is_page), intent, &**entropy)
+            .await?;
+        let ChunkRef {
+            base_offset,
+            next_offset,
+            ..
+        } = merged.unwrap_or_default();
         let command = ChunksReplaced {
             merged_base_offset: base_offset,
             merged_next_offset: next_offset,
@@ -256,8 +332,15 @@ impl Compactor {
 
     async fn commit(&self, command: ChunksReplaced) -> Result<(), Error> {
         let is_page = command.page.is_some();
-        self.uploader.period.ownership.check_before_commit().await.map_err(Error::Ownership)?;
-        self.uploader.command(Command::ChunksReplaced(command)).await?;
+        self.uploader
+            .period
+            .ownership
+            .check_before_commit()
+            .await
+            .map_err(Error::Ownership)?;
+        self.uploader
+            .command(Command::ChunksReplaced(command))
+            .await?;
         self.uploader.metrics.pages_stored.inc_by(is_page.into());
         Ok(())
     }
@@ -269,7 +352,10 @@ impl Compactor {
         chunks: Vec<ChunkRef>,
     ) -> Result<Vec<ChunkRef>, Error> {
         let len_max = self.uploader.handle.defaults.index.page_chunks_max;
-        let last = stream.pages.last().filter(|page| (page.chunk_count as usize) < len_max);
+        let last = stream
+            .pages
+            .last()
+            .filter(|page| (page.chunk_count as usize) < len_max);
         let Some(last) = last else { return Ok(chunks) };
         match self.uploader.chunks.read_page(stream, last).await {
             Err(index::Error::LostPage { .. }) => Ok(chunks),
@@ -284,22 +370,45 @@ impl Compactor {
         stream: &Stream,
         sources: Vec<ChunkRef>,
     ) -> Result<Option<ChunkRef>, Error> {
-        let ChunkUploader { chunks: store, memory, entropy, .. } = &*self.uploader;
+        let ChunkUploader {
+            chunks: store,
+            memory,
+            entropy,
+            ..
+        } = &*self.uploader;
         let stream_key = store.stream_key(stream).map_err(Error::Key)?;
         let sealed_running_ms = sources.last().map_or(0, |newest| newest.sealed_running_ms);
         let record_bytes = sources.iter().map(|source| source.plain_bytes).sum();
-        let records: u64 = sources.iter().map(|it| it.next_offset - it.base_offset).sum();
+        let records: u64 = sources
+            .iter()
+            .map(|it| it.next_offset - it.base_offset)
+            .sum();
         let batches_max = records.min(record_bytes / BATCH_BYTES_MIN);
-        let _memory = memory.acquire(ChunkContent { record_bytes, batches_max }).await;
-        let (stream_id, first, offsets) =
-            (stream.id, stream.first, sources.first().map(Extent::offsets));
+        let _memory = memory
+            .acquire(ChunkContent {
+                record_bytes,
+                batches_max,
+            })
+            .await;
+        let (stream_id, first, offsets) = (
+            stream.id,
+            stream.first,
+            sources.first().map(Extent::offsets),
+        );
         let reads = stream::iter(sources).map(|source| async move {
             let key = store.names.chunk_of(stream_id, &source);
-            let read = store.get_existing(&key, source.total_len).await.map_err(Error::from);
-            let is_missing =
-                matches!(read, Err(Error::Store(object_store::Error::NotFound { .. })));
+            let read = store
+                .get_existing(&key, source.total_len)
+                .await
+                .map_err(Error::from);
+            let is_missing = matches!(
+                read,
+                Err(Error::Store(object_store::Error::NotFound { .. }))
+            );
             if is_missing {
-                store.pages.suspect(stream_id, Offset::new(source.base_offset));
+                store
+                    .pages
+                    .suspect(stream_id, Offset::new(source.base_offset));
             }
             if is_missing || read.as_ref().is_err_and(Error::is_permanent) {
                 self.unreadable.lock().insert(key.to_string());
@@ -307,24 +416,52 @@ impl Compactor {
             read.map(|bytes| (source, bytes))
         });
         let sources = reads.buffered(CONCURRENT_READS).try_collect().await?;
-        let (names, entropy, intent) =
-            (store.names.clone(), Arc::clone(entropy), self.applied_index());
+        let (names, entropy, intent) = (
+            store.names.clone(),
+            Arc::clone(entropy),
+            self.applied_index(),
+        );
         // With a low priority, the merge could keep its memory from the uploads for long.
         let merging = store.threads.spawn_background(Priority::Normal, move || {
-            chunk::merge(&names, stream_id, intent, &stream_key, (sources, first), &*entropy)
+            chunk::merge(
+                &names,
+                stream_id,
+                intent,
+                &stream_key,
+                (sources, first),
+                &*entropy,
+            )
         });
-        let sealed = merging.await.expect("merging does not panic").map_err(|damaged| {
-            let name = damaged.object.parse().ok().and_then(|key| store.names.parse_chunk(&key));
-            store.pages.suspect(stream_id, name.map_or(Offset::START, |name| name.base_offset));
-            self.unreadable.lock().insert(damaged.object.clone());
-            Error::Damaged(damaged)
-        })?;
+        let sealed = merging
+            .await
+            .expect("merging does not panic")
+            .map_err(|damaged| {
+                let name = damaged
+                    .object
+                    .parse()
+                    .ok()
+                    .and_then(|key| store.names.parse_chunk(&key));
+                store.pages.suspect(
+                    stream_id,
+                    name.map_or(Offset::START, |name| name.base_offset),
+                );
+                self.unreadable.lock().insert(damaged.object.clone());
+                Error::Damaged(damaged)
+            })?;
         if Some(sealed.chunk_ref().offsets()) == offsets {
             return Ok(None);
         }
-        self.uploader.period.ownership.claim().await.map_err(Error::Ownership)?;
+        self.uploader
+            .period
+            .ownership
+            .claim()
+            .await
+            .map_err(Error::Ownership)?;
         within_timeout(sealed.chunk_ref().total_len, self.uploader.put(&sealed)).await??;
-        Ok(Some(ChunkRef { sealed_running_ms, ..sealed.chunk_ref().clone() }))
+        Ok(Some(ChunkRef {
+            sealed_running_ms,
+            ..sealed.chunk_ref().clone()
+        }))
     }
 
     fn applied_index(&self) -> u64 {

@@ -85,14 +85,20 @@ impl Error {
     /// Returns whether the request may succeed with less concurrency. A saturated link also shows
     /// up as connections that the store or a proxy closes.
     pub(super) fn is_overload(&self) -> bool {
-        matches!(self, Self::Timeout | Self::Store(object_store::Error::Unavailable { .. }))
+        matches!(
+            self,
+            Self::Timeout | Self::Store(object_store::Error::Unavailable { .. })
+        )
     }
 
     /// Returns whether requests for other objects would fail too, because the object store is
     /// unavailable or this replica is not the leader.
     pub(super) fn affects_all(&self) -> bool {
         self.is_overload()
-            || matches!(self, Self::Ownership(_) | Self::Log(AppenderFailure::NotLeader))
+            || matches!(
+                self,
+                Self::Ownership(_) | Self::Log(AppenderFailure::NotLeader)
+            )
     }
 
     /// Returns whether the error persists until an administrator fixes it.
@@ -127,5 +133,7 @@ impl Error {
 /// Applies the timeout for a request that transfers `len` bytes. A request that never returned
 /// would hold its slot forever.
 pub(super) async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T, Error> {
-    timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
+    timeout(call_timeout(len), call)
+        .await
+        .map_err(|_| Error::Timeout)
 }

@@ -63,7 +63,10 @@ impl Hints {
     /// Returns the digest after a chunk, according to the commit of the same head.
     fn digest_after(&self, chunk: &ChunkRef) -> Option<[u8; DIGEST_LEN]> {
         let is_same = |it: &ChunkRef| it.head_sha256 == chunk.head_sha256;
-        let commit = self.commits.iter().find(|it| it.chunk.as_ref().is_some_and(is_same))?;
+        let commit = self
+            .commits
+            .iter()
+            .find(|it| it.chunk.as_ref().is_some_and(is_same))?;
         <[u8; DIGEST_LEN]>::try_from(&commit.digest_after[..]).ok()
     }
 }
@@ -85,7 +88,8 @@ impl SectionChecker<'_> {
         section: &Section,
         first_intent: u64,
     ) -> Result<CheckedSection, Error> {
-        self.check_with(section, first_intent, &Hints::default()).await
+        self.check_with(section, first_intent, &Hints::default())
+            .await
     }
 
     pub(super) async fn check_with(
@@ -94,7 +98,14 @@ impl SectionChecker<'_> {
         first_intent: u64,
         hints: &Hints,
     ) -> Result<CheckedSection, Error> {
-        let (Self { chunks: store, stream, .. }, offsets) = (self, section.offsets());
+        let (
+            Self {
+                chunks: store,
+                stream,
+                ..
+            },
+            offsets,
+        ) = (self, section.offsets());
         let stream_key = store.stream_key(stream).map_err(Error::Key)?;
         let (mut chunks, lost_page) = match (store.read_section(stream, section).await, section) {
             (Err(Error::LostPage { key, .. }), Section::Page(page)) => {
@@ -103,14 +114,24 @@ impl SectionChecker<'_> {
             (chunks, _) => (chunks?, None),
         };
         let listed = self.list(offsets.clone()).await?;
-        let checks = chunks.iter().map(|chunk| self.is_stored(chunk, &listed, first_intent, hints));
+        let checks = chunks
+            .iter()
+            .map(|chunk| self.is_stored(chunk, &listed, first_intent, hints));
         let are_stored = try_join_all(checks.collect::<Vec<_>>()).await?;
         let (mut lost, mut accepted, mut repaired) = (Vec::new(), Vec::new(), Vec::new());
         // Each repair may provide the digest for the one before it.
-        for (at, _) in are_stored.into_iter().enumerate().rev().filter(|(_, is_stored)| !is_stored)
+        for (at, _) in are_stored
+            .into_iter()
+            .enumerate()
+            .rev()
+            .filter(|(_, is_stored)| !is_stored)
         {
-            let Some(gap) = chunks.get(at).cloned() else { continue };
-            let key = lost_page.clone().unwrap_or(store.names.chunk_of(stream.id, &gap));
+            let Some(gap) = chunks.get(at).cloned() else {
+                continue;
+            };
+            let key = lost_page
+                .clone()
+                .unwrap_or(store.names.chunk_of(stream.id, &gap));
             let first = gap.base_offset.max(stream.first.get());
             // A lost object may still be restored, so it is replaced only as a whole.
             let is_divisible = chunk::is_placeholder(&gap) && lost_page.is_none();
@@ -118,9 +139,14 @@ impl SectionChecker<'_> {
             if chunks.len() < SECTION_CHUNKS_MAX {
                 let needed = (&gap, if is_divisible { gap.next_offset } else { first });
                 let next = chunks.get(at + 1);
-                parts = self.find_parts(needed, next, &listed, &stream_key, hints).await?;
+                parts = self
+                    .find_parts(needed, next, &listed, &stream_key, hints)
+                    .await?;
             }
-            let missing = first..parts.first().map_or(gap.next_offset, |part| part.base_offset);
+            let missing = first
+                ..parts
+                    .first()
+                    .map_or(gap.next_offset, |part| part.base_offset);
             if !missing.is_empty() {
                 if stream.is_loss_accepted(&missing) {
                     accepted.push((key.clone(), missing));
@@ -134,7 +160,12 @@ impl SectionChecker<'_> {
             }
         }
         lost.reverse();
-        Ok(CheckedSection { chunks, repaired, lost, accepted })
+        Ok(CheckedSection {
+            chunks,
+            repaired,
+            lost,
+            accepted,
+        })
     }
 
     /// Returns the placeholder for the chunks of a lost page.
@@ -155,7 +186,10 @@ impl SectionChecker<'_> {
         loop {
             let listing = self.chunks.list_after(id, &after).await?;
             let last = listing.objects.last().map(|object| object.key.clone());
-            let objects = listing.objects.into_iter().filter(|object| object.key < end);
+            let objects = listing
+                .objects
+                .into_iter()
+                .filter(|object| object.key < end);
             listed.extend(objects.map(|ListedObject { key, len }| (key, len)));
             match last.filter(|last| listing.more && *last < end) {
                 Some(last) => after = last,
@@ -179,7 +213,10 @@ impl SectionChecker<'_> {
         if is_known_loss && len.is_none() {
             return Ok(false);
         }
-        let is_suspect = hints.suspects.iter().any(|offset| chunk.offsets().contains(offset));
+        let is_suspect = hints
+            .suspects
+            .iter()
+            .any(|offset| chunk.offsets().contains(offset));
         let reads_all = has_sources || is_known_loss || is_suspect;
         if len == Some(&chunk.total_len) && chunk.intent < first_intent && !reads_all {
             return Ok(true);
@@ -202,7 +239,10 @@ impl SectionChecker<'_> {
         let (names, id) = (&self.chunks.names, self.stream.id);
         let [start, end] = [chunk.base_offset, chunk.next_offset]
             .map(|it| names.before_offset(id, Offset::new(it)));
-        let inside = listed.range(start..end).rev().filter_map(|(key, _)| names.parse_chunk(key));
+        let inside = listed
+            .range(start..end)
+            .rev()
+            .filter_map(|(key, _)| names.parse_chunk(key));
         inside.filter(|name| name.r != chunk.r)
     }
 
@@ -222,9 +262,15 @@ impl SectionChecker<'_> {
         if heads.is_empty() {
             return Ok(Vec::new());
         }
-        let digest = match heads.iter().find(|(chunk, _)| chunk.head_sha256 == gap.head_sha256) {
+        let digest = match heads
+            .iter()
+            .find(|(chunk, _)| chunk.head_sha256 == gap.head_sha256)
+        {
             Some((_, pinned)) => Some(pinned.after),
-            None => self.digest_before(gap.next_offset, next, stream_key).await?,
+            None => {
+                self.digest_before(gap.next_offset, next, stream_key)
+                    .await?
+            }
         };
         let Some(digest) = digest.or_else(|| hints.digest_after(gap)) else {
             return Ok(Vec::new());
@@ -266,7 +312,9 @@ impl SectionChecker<'_> {
         for _ in 0..READS_MAX {
             let head = self.chunks.get_bytes(&key, HEAD_BYTES_MAX).await?;
             if let Ok(chunk) = Chunk::open("", stream_key, &head) {
-                let found = chunk.to_ref(&head, name.r).zip(chunk.header().digests(stream_key));
+                let found = chunk
+                    .to_ref(&head, name.r)
+                    .zip(chunk.header().digests(stream_key));
                 return Ok(found.filter(|(chunk, _)| names.chunk_of(name.stream_id, chunk) == key));
             }
         }
@@ -284,7 +332,9 @@ impl SectionChecker<'_> {
         let Self { chunks, stream, .. } = self;
         let section = next.map(|next| Section::Chunks(vec![next.clone()]));
         let section = section.or_else(|| sections(stream, offset..offset.saturating_add(1)).next());
-        let Some(section) = section else { return Ok(Some(stream.last_digest)) };
+        let Some(section) = section else {
+            return Ok(Some(stream.last_digest));
+        };
         let next = match chunks.read_section(stream, &section).await {
             Err(Error::LostPage { .. }) => None,
             read => read?.into_iter().next(),
@@ -293,13 +343,17 @@ impl SectionChecker<'_> {
         let key = chunks.names.chunk_of(stream.id, &next);
         let head = chunks.get_bytes(&key, next.head_len.into()).await?;
         let opened = Chunk::open_ref(&chunks.names, stream.id, &next, stream_key, &head).ok();
-        Ok(opened.and_then(|chunk| chunk.header().digests(stream_key)).map(|it| it.before))
+        Ok(opened
+            .and_then(|chunk| chunk.header().digests(stream_key))
+            .map(|it| it.before))
     }
 }
 
 /// Returns the placeholder for the offsets of `gap` before `parts`, if there are any.
 fn rest_of(gap: ChunkRef, parts: &[ChunkRef]) -> Option<ChunkRef> {
-    let next = parts.first().filter(|next| next.offsets().start > gap.base_offset)?;
+    let next = parts
+        .first()
+        .filter(|next| next.offsets().start > gap.base_offset)?;
     let time_ms = gap.last_time_ms.min(next.first_time_ms);
     Some(ChunkRef {
         next_offset: next.base_offset,
@@ -336,10 +390,14 @@ pub(crate) async fn is_intact(
     let (ChunkStore { names, threads, .. }, id) = (chunks, stream.id);
     let stream_key = chunks.stream_key(stream).map_err(Error::Key)?;
     for _ in 0..reads_max(chunk) {
-        let bytes = chunks.get_bytes(&names.chunk_of(id, chunk), chunk.total_len).await?;
+        let bytes = chunks
+            .get_bytes(&names.chunk_of(id, chunk), chunk.total_len)
+            .await?;
         let (names, chunk, key) = (names.clone(), chunk.clone(), stream_key.clone());
         let verifying = threads.spawn_blocking(move || {
-            Chunk::open_ref(&names, id, &chunk, &key, &bytes).ok()?.verify_content(&key, &bytes)
+            Chunk::open_ref(&names, id, &chunk, &key, &bytes)
+                .ok()?
+                .verify_content(&key, &bytes)
         });
         if let Ok(Some(_)) = verifying.await {
             return Ok(true);
@@ -350,5 +408,9 @@ pub(crate) async fn is_intact(
 
 /// Returns how often to read a chunk before it counts as lost.
 fn reads_max(chunk: &ChunkRef) -> u32 {
-    if chunk::is_placeholder(chunk) { 0 } else { READS_MAX }
+    if chunk::is_placeholder(chunk) {
+        0
+    } else {
+        READS_MAX
+    }
 }

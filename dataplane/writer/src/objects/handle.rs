@@ -78,15 +78,23 @@ impl ShipperHandle {
     /// Returns the current period, or `None` unless this replica serves as the leader. Without a
     /// lease, what it knows about the objects may be outdated, and must not be reported.
     pub(crate) fn period(&self) -> Option<Arc<LeaderPeriod>> {
-        self.appender.leadership().and_then(|_| self.period_of_term())
+        self.appender
+            .leadership()
+            .and_then(|_| self.period_of_term())
     }
 
     /// Returns the current period, even while the lease has lapsed.
     pub(super) fn period_of_term(&self) -> Option<Arc<LeaderPeriod>> {
         let mut latest = self.latest.lock();
-        if latest.as_ref().is_none_or(|period| period.ended().is_cancelled()) {
+        if latest
+            .as_ref()
+            .is_none_or(|period| period.ended().is_cancelled())
+        {
             let leadership = self.appender.led_term()?;
-            *latest = Some(Arc::new(LeaderPeriod::new(Arc::clone(&self.parts), leadership)));
+            *latest = Some(Arc::new(LeaderPeriod::new(
+                Arc::clone(&self.parts),
+                leadership,
+            )));
         }
         latest.clone()
     }
@@ -117,7 +125,10 @@ impl ShipperHandle {
     /// one. Only the leader knows it. The result covers all changes that were applied before the call.
     pub async fn recovery_point_ms(&self) -> Option<u64> {
         let period = self.period()?;
-        period.archive.find_recovery_point(&self.view, &self.parts.wal).await;
+        period
+            .archive
+            .find_recovery_point(&self.view, &self.parts.wal)
+            .await;
         period.archive.recovery_point_ms(&self.view)
     }
 
@@ -131,7 +142,8 @@ impl ShipperHandle {
     /// Returns whether this replica leads, and knows that the entry at `index` is archived.
     #[must_use]
     pub fn is_archived(&self, index: u64) -> bool {
-        self.period().is_some_and(|period| period.archive.covers(index))
+        self.period()
+            .is_some_and(|period| period.archive.covers(index))
     }
 
     pub(crate) fn archive_interval(&self) -> Duration {
@@ -141,7 +153,9 @@ impl ShipperHandle {
     /// Returns whether the last recovery is younger than the orphan age. Until then, an administrator
     /// can still find every object that it has left behind, and correct a retention limit.
     pub(super) fn is_on_hold(&self) -> bool {
-        let start = self.view.read(|state, _| state.epoch_starts().last().copied());
+        let start = self
+            .view
+            .read(|state, _| state.epoch_starts().last().copied());
         let running_ms = self.appender.running_ms().unwrap_or(0);
         start.is_some_and(|it| !has_elapsed(it.running_ms, running_ms, self.defaults.orphan_age))
     }
@@ -160,7 +174,9 @@ impl ShipperHandle {
     pub(super) fn is_snapshot_overdue(&self, snapshots: &SnapshotRetention) -> bool {
         let running_ms = self.appender.running_ms().filter(|_| !self.is_on_hold());
         let barrier = snapshots.settled_barrier(self.view.snapshot().map(|it| it.index));
-        let (Some(running_ms), Some(barrier)) = (running_ms, barrier) else { return false };
+        let (Some(running_ms), Some(barrier)) = (running_ms, barrier) else {
+            return false;
+        };
         let has_garbage = barrier < snapshots.required();
         self.view.read(|state, _| {
             let recorded = state.recovery_window();
@@ -168,7 +184,9 @@ impl ShipperHandle {
                 Duration::ZERO
             } else if Some(barrier) < self.rotated_index(state)
                 || barrier < recorded.key_object_replaced_index
-                || state.all_deleting().any(|(_, it)| it.had_records && barrier < it.index)
+                || state
+                    .all_deleting()
+                    .any(|(_, it)| it.had_records && barrier < it.index)
             {
                 window::erasure_interval(&self.defaults)
             } else if has_garbage {
@@ -194,9 +212,17 @@ impl ShipperHandle {
             let released_ms = start.running_ms.saturating_add(millis(settings.orphan_age));
             until_ms = until_ms.max(erased_by_ms(&[], released_ms));
         }
-        let deleted = state.all_deleting().filter(|(_, it)| it.had_uploads && it.index <= index);
+        let deleted = state
+            .all_deleting()
+            .filter(|(_, it)| it.had_uploads && it.index <= index);
         let read_until = deleted.map(|(_, it)| it.deleted_ms + millis(settings.delete_wait));
-        Some(now_ms.saturating_add(read_until.fold(until_ms, u64::max).saturating_sub(running_ms)))
+        Some(
+            now_ms.saturating_add(
+                read_until
+                    .fold(until_ms, u64::max)
+                    .saturating_sub(running_ms),
+            ),
+        )
     }
 
     /// Returns the keys for wrapping and encrypting.
@@ -205,14 +231,17 @@ impl ShipperHandle {
     ///
     /// Fails if this replica lacks the active KEK.
     pub(crate) fn active_keks(&self) -> Result<Keks, UnwrapError> {
-        self.view.read(|state, _| self.parts.chunks.keks.active(state))
+        self.view
+            .read(|state, _| self.parts.chunks.keks.active(state))
     }
 
     /// Returns whether nothing in the object store needs this KEK. Only the leader can determine
     /// that.
     #[must_use]
     pub fn is_unused(&self, kek_id: &str) -> bool {
-        let Some(period) = self.period() else { return false };
+        let Some(period) = self.period() else {
+            return false;
+        };
         // The newest KEK is about to be used, even if the other replicas do not have it yet.
         let is_retired = self.view.read(|state, _| state.is_kek_retired(kek_id));
         if kek_id == self.parts.chunks.keks.loaded().newest_id() && !is_retired {
@@ -222,15 +251,22 @@ impl ShipperHandle {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             is_other
                 && !state.needs_older_kek()
-                && self.rotated_index(state).is_none_or(|it| period.snapshots.all_at_or_after(it))
+                && self
+                    .rotated_index(state)
+                    .is_none_or(|it| period.snapshots.all_at_or_after(it))
         })
     }
 
     /// Returns how many objects of a deleted stream may remain in the object store.
     #[must_use]
     pub fn objects_left(&self, stream_id: StreamId) -> u64 {
-        let deleting = self.view.read(|state, _| state.deleting(stream_id).copied());
-        let remaining = self.period().map(|period| period.remaining.clone()).unwrap_or_default();
+        let deleting = self
+            .view
+            .read(|state, _| state.deleting(stream_id).copied());
+        let remaining = self
+            .period()
+            .map(|period| period.remaining.clone())
+            .unwrap_or_default();
         deleting.map_or(0, |deleting| remaining.get(stream_id, &deleting))
     }
 
@@ -252,8 +288,14 @@ impl ShipperHandle {
     #[must_use]
     pub fn usage(&self, wal: &Wal) -> wal::WalUsage {
         let own = self.usage_of(wal);
-        let Some(follower) = self.parts.consensus.majority_usage() else { return own };
-        cmp::max_by_key(self.with_live_records(follower), own, wal::WalUsage::fullness)
+        let Some(follower) = self.parts.consensus.majority_usage() else {
+            return own;
+        };
+        cmp::max_by_key(
+            self.with_live_records(follower),
+            own,
+            wal::WalUsage::fullness,
+        )
     }
 
     /// Returns [`Self::usage`] without regard to how full the followers are.
@@ -274,24 +316,34 @@ impl ShipperHandle {
 
     /// Returns whether the log would be out of pressure within a budget of `max_bytes`.
     pub(crate) fn fits_in(&self, max_bytes: u64) -> bool {
-        !self.with_live_records(self.parts.wal.usage_within(max_bytes)).is_under_pressure()
+        !self
+            .with_live_records(self.parts.wal.usage_within(max_bytes))
+            .is_under_pressure()
     }
 
     /// Adds what the live records need on every replica: memory, and log space to ship them.
     fn with_live_records(&self, mut usage: wal::WalUsage) -> wal::WalUsage {
-        let (streams, plain_bytes) =
-            self.view.read(|_, live| (live.stream_count(), live.len_bytes()));
+        let (streams, plain_bytes) = self
+            .view
+            .read(|_, live| (live.stream_count(), live.len_bytes()));
         let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
-        let log_bytes = usage.used_bytes.max(plain_bytes / WAL_COMPRESSION_RATIO_MAX);
+        let log_bytes = usage
+            .used_bytes
+            .max(plain_bytes / WAL_COMPRESSION_RATIO_MAX);
         usage.used_bytes = log_bytes.saturating_add(to_ship);
-        usage.with_memory(self.view.log_memory_bytes(), self.defaults.live_index_bytes_max)
+        usage.with_memory(
+            self.view.log_memory_bytes(),
+            self.defaults.live_index_bytes_max,
+        )
     }
 
     /// Returns the error of the last chunk upload or of the last object store check. The string is
     /// empty if both succeeded, and on a follower.
     #[must_use]
     pub fn last_error(&self) -> String {
-        self.period().map(|period| period.errors.lock().message()).unwrap_or_default()
+        self.period()
+            .map(|period| period.errors.lock().message())
+            .unwrap_or_default()
     }
 
     /// Returns how many more seals may be open.
@@ -330,11 +382,18 @@ impl ShipperHandle {
             let (sealed, range) = self.view.read(|state, live| {
                 let stream = state.stream(stream_id);
                 let bytes_max = stream.map_or(1, |s| chunk_bytes(&s.settings, self.defaults));
-                (stream.map(|s| s.sealed()), live.seal_range(stream_id, bytes_max))
+                (
+                    stream.map(|s| s.sealed()),
+                    live.seal_range(stream_id, bytes_max),
+                )
             });
             // A deleted stream has nothing left to seal.
-            let Some(sealed) = sealed else { return Ok(upto) };
-            let Some(range) = range.filter(|_| sealed < upto) else { return Ok(sealed) };
+            let Some(sealed) = sealed else {
+                return Ok(upto);
+            };
+            let Some(range) = range.filter(|_| sealed < upto) else {
+                return Ok(sealed);
+            };
             let command = Command::Seal(stored::Seal {
                 stream_id: stream_id.get(),
                 base_offset: range.base.get(),

@@ -74,8 +74,14 @@ impl Section {
 /// Returns the sections of a stream that have any of these offsets, in offset order.
 pub(crate) fn sections(stream: &Stream, offsets: Range<u64>) -> impl Iterator<Item = Section> {
     let (from, end) = (Offset::new(offsets.start), offsets.end);
-    let pages = stream.pages.from(from).take_while(move |page| page.base_offset < end);
-    let mut chunks = stream.chunks.from(from).take_while(move |chunk| chunk.base_offset < end);
+    let pages = stream
+        .pages
+        .from(from)
+        .take_while(move |page| page.base_offset < end);
+    let mut chunks = stream
+        .chunks
+        .from(from)
+        .take_while(move |chunk| chunk.base_offset < end);
     let unpaged = std::iter::from_fn(move || {
         let section: Vec<_> = chunks.by_ref().take(PAGE_CHUNKS_MAX).cloned().collect();
         (!section.is_empty()).then_some(Section::Chunks(section))
@@ -101,10 +107,21 @@ pub(super) struct StreamObject {
 
 impl StreamObject {
     pub(crate) fn parse(names: &ObjectNames, key: &ObjectKey) -> Option<Self> {
-        let chunk = names.parse_chunk(key).map(|it| (it.stream_id, it.base_offset, it.intent));
-        let page = || names.parse_page(key).map(|it| (it.stream_id, it.last_offset, it.intent));
+        let chunk = names
+            .parse_chunk(key)
+            .map(|it| (it.stream_id, it.base_offset, it.intent));
+        let page = || {
+            names
+                .parse_page(key)
+                .map(|it| (it.stream_id, it.last_offset, it.intent))
+        };
         let (stream_id, offset, intent) = chunk.or_else(page)?;
-        Some(Self { stream_id, offset, intent, is_page: chunk.is_none() })
+        Some(Self {
+            stream_id,
+            offset,
+            intent,
+            is_page: chunk.is_none(),
+        })
     }
 }
 
@@ -115,7 +132,9 @@ impl ChunkStore {
     ///
     /// See [`Error`]. A lost page is reported to the cleaner, which rebuilds it.
     pub async fn cached_page(&self, stream: &Stream, page: &PageRef) -> Result<CachedPage, Error> {
-        self.pages.get_or_fetch(stream.id, page, self.read_page(stream, page)).await
+        self.pages
+            .get_or_fetch(stream.id, page, self.read_page(stream, page))
+            .await
     }
 
     /// Fetches and verifies a page, and returns its chunks that are not trimmed.
@@ -135,7 +154,10 @@ impl ChunkStore {
             }
         }
         self.pages.suspect(stream.id, Offset::new(page.base_offset));
-        Err(Error::LostPage { key, offsets: page.offsets() })
+        Err(Error::LostPage {
+            key,
+            offsets: page.offsets(),
+        })
     }
 
     pub(crate) async fn read_section(
@@ -160,7 +182,12 @@ impl ChunkStore {
         entropy: &dyn Entropy,
     ) -> Result<ChunksReplaced, Error> {
         let (stream_id, index_revision) = (stream.id.get(), stream.index_revision);
-        let command = ChunksReplaced { stream_id, index_revision, intent, ..Default::default() };
+        let command = ChunksReplaced {
+            stream_id,
+            index_revision,
+            intent,
+            ..Default::default()
+        };
         if !is_page {
             return Ok(ChunksReplaced { chunks, ..command });
         }
@@ -170,11 +197,22 @@ impl ChunkStore {
         let (bytes, page) = sealed.expect("the chunks of a section fit in a page");
         let key = self.names.page_of(stream.id, &page);
         // The name is new, so a condition could only refuse a retry of this put.
-        request(&key, page.size.into(), self.store.put(&key, bytes, Condition::None)).await?;
+        request(
+            &key,
+            page.size.into(),
+            self.store.put(&key, bytes, Condition::None),
+        )
+        .await?;
         if self.read_page(stream, &page).await? != chunks {
-            return Err(Error::LostPage { key, offsets: page.offsets() });
+            return Err(Error::LostPage {
+                key,
+                offsets: page.offsets(),
+            });
         }
-        Ok(ChunksReplaced { page: Some(page), ..command })
+        Ok(ChunksReplaced {
+            page: Some(page),
+            ..command
+        })
     }
 
     /// Returns the first `len` bytes of an object, or `None` if it does not exist.
@@ -187,7 +225,11 @@ impl ChunkStore {
 
     /// Works like [`Self::get`], but returns no bytes for an object that does not exist.
     pub(super) async fn get_bytes(&self, key: &ObjectKey, len: u64) -> Result<Bytes, Error> {
-        Ok(self.get(key, len).await?.map(|object| object.bytes).unwrap_or_default())
+        Ok(self
+            .get(key, len)
+            .await?
+            .map(|object| object.bytes)
+            .unwrap_or_default())
     }
 
     /// Works like [`Self::get_bytes`], but fails for an object that does not exist.
@@ -201,7 +243,13 @@ impl ChunkStore {
         stream_id: StreamId,
         after: &ObjectKey,
     ) -> Result<Listing, Error> {
-        request(after, 0, self.store.list(&self.names.chunks_prefix(stream_id), Some(after))).await
+        request(
+            after,
+            0,
+            self.store
+                .list(&self.names.chunks_prefix(stream_id), Some(after)),
+        )
+        .await
     }
 }
 
@@ -213,7 +261,15 @@ async fn request<T>(
 ) -> Result<T, Error> {
     let timed_out = |_| {
         let (key, reason) = (key.to_string(), "no response in time".to_owned());
-        Err(object_store::Error::Unavailable { action: "access", key, reason, wait: None })
+        Err(object_store::Error::Unavailable {
+            action: "access",
+            key,
+            reason,
+            wait: None,
+        })
     };
-    timeout(call_timeout(len), call).await.unwrap_or_else(timed_out).map_err(Error::Store)
+    timeout(call_timeout(len), call)
+        .await
+        .unwrap_or_else(timed_out)
+        .map_err(Error::Store)
 }

@@ -52,7 +52,12 @@ impl SharedKeks {
     #[must_use]
     pub fn new(keks: Keks) -> Self {
         let keks = Arc::new(RwLock::new(Arc::new(keks)));
-        Self { keks, file: None, rejection: Arc::default(), confirmed: None }
+        Self {
+            keks,
+            file: None,
+            rejection: Arc::default(),
+            confirmed: None,
+        }
     }
 
     /// Loads the keys from a key file or a directory of keys. This call blocks.
@@ -61,13 +66,19 @@ impl SharedKeks {
     ///
     /// Fails if the keys cannot be read or parsed.
     pub fn load(file: &Path) -> Result<Self, LoadError> {
-        Ok(Self { file: Some(file.to_owned()), ..Self::new(Keks::load(file)?) })
+        Ok(Self {
+            file: Some(file.to_owned()),
+            ..Self::new(Keks::load(file)?)
+        })
     }
 
     /// Sets whether a key replaces the active one only after the Admin call `ConfirmKek`.
     #[must_use]
     pub fn with_confirmation(self, is_required: bool) -> Self {
-        Self { confirmed: is_required.then(Arc::default), ..self }
+        Self {
+            confirmed: is_required.then(Arc::default),
+            ..self
+        }
     }
 
     pub(crate) fn requires_confirmation(&self) -> bool {
@@ -86,7 +97,10 @@ impl SharedKeks {
         let newest = fingerprint(keks, keks.newest_id());
         !state.kek_id().is_empty()
             && state.kek_fingerprint() != newest
-            && self.confirmed.as_ref().is_some_and(|confirmed| newest != *confirmed.read())
+            && self
+                .confirmed
+                .as_ref()
+                .is_some_and(|confirmed| newest != *confirmed.read())
     }
 
     /// Returns the keys in the order of the key file, for unwrapping and decrypting.
@@ -133,7 +147,9 @@ impl SharedKeks {
 
     /// Switches to whatever keys the file has now. Only a replica without data may do that.
     pub(crate) async fn reload_unchecked(&self, threads: Threads) {
-        let Some(path) = self.file.clone() else { return };
+        let Some(path) = self.file.clone() else {
+            return;
+        };
         let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
         match loaded.expect("reading a key file does not panic") {
             Ok(keks) => *self.keks.write() = Arc::new(keks),
@@ -151,9 +167,14 @@ impl SharedKeks {
         threads: Threads,
         shutdown: CancellationToken,
     ) {
-        let Some(file) = self.file.clone() else { return };
+        let Some(file) = self.file.clone() else {
+            return;
+        };
         let mut log_limiter = LogLimiter::new();
-        while timeout(RELOAD_INTERVAL, shutdown.cancelled()).await.is_err() {
+        while timeout(RELOAD_INTERVAL, shutdown.cancelled())
+            .await
+            .is_err()
+        {
             let path = file.clone();
             let loaded = threads.spawn_blocking(move || Keks::load(&path)).await;
             let rejection =
@@ -190,16 +211,21 @@ impl SharedKeks {
                 state.kek_id()
             ));
         }
-        let opened = state.streams().try_for_each(|item| keks.unwrap(&item.wrapped_key).map(drop));
+        let opened = state
+            .streams()
+            .try_for_each(|item| keks.unwrap(&item.wrapped_key).map(drop));
         if let Err(error) = opened {
             return Some(error_chain(&error));
         }
         let loaded = self.loaded();
         let mut removed = loaded.ids().filter(|id| keks.ids().all(|kept| kept != *id));
-        if let Some(id) =
-            removed.find(|id| state.is_kek_retired(id)).filter(|_| state.needs_older_kek())
+        if let Some(id) = removed
+            .find(|id| state.is_kek_retired(id))
+            .filter(|_| state.needs_older_kek())
         {
-            return Some(format!("key {id:?} was removed before the rotation is complete"));
+            return Some(format!(
+                "key {id:?} was removed before the rotation is complete"
+            ));
         }
         tracing::info!(?keks, "reloaded the key file");
         *self.keks.write() = Arc::new(keks);
@@ -209,8 +235,14 @@ impl SharedKeks {
 
 /// Returns the fingerprints that a replica announces to the others.
 pub(crate) fn fingerprints(keks: &Keks) -> Vec<KekFingerprint> {
-    let ids = keks.ids().skip(keks.ids().count().saturating_sub(ANNOUNCED_KEKS_MAX));
-    ids.map(|id| KekFingerprint { id: id.to_owned(), fingerprint: fingerprint(keks, id) }).collect()
+    let ids = keks
+        .ids()
+        .skip(keks.ids().count().saturating_sub(ANNOUNCED_KEKS_MAX));
+    ids.map(|id| KekFingerprint {
+        id: id.to_owned(),
+        fingerprint: fingerprint(keks, id),
+    })
+    .collect()
 }
 
 /// Returns whether a replica with these [`fingerprints`] has the active KEK. One with more keys than
@@ -223,7 +255,8 @@ pub(crate) fn announces_active(announced: &[KekFingerprint], state: &State) -> b
 }
 
 pub(crate) fn fingerprint(keks: &Keks, id: &str) -> Bytes {
-    keks.fingerprint(id).map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it))
+    keks.fingerprint(id)
+        .map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it))
 }
 
 /// Checks that `keks` has the active KEK, and one that unwraps the key of every stream. This visits
@@ -235,7 +268,9 @@ pub(crate) fn check_keys_in_use(keks: &Keks, state: &State) -> Result<(), Unwrap
 fn check_stream_keys(keks: &Keks, state: &State) -> Result<(), UnwrapError> {
     let mut ids = HashSet::new();
     let wrapped = state.streams().map(|stream| &stream.wrapped_key);
-    wrapped.filter(|key| ids.insert(&key.kek_id)).try_for_each(|key| keks.unwrap(key).map(drop))
+    wrapped
+        .filter(|key| ids.insert(&key.kek_id))
+        .try_for_each(|key| keks.unwrap(key).map(drop))
 }
 
 fn check_active(keks: &Keks, state: &State) -> Result<(), UnwrapError> {
@@ -243,8 +278,12 @@ fn check_active(keks: &Keks, state: &State) -> Result<(), UnwrapError> {
     match keks.fingerprint(kek_id) {
         _ if kek_id.is_empty() => Ok(()),
         Some(own) if own == state.kek_fingerprint() => Ok(()),
-        Some(_) => Err(UnwrapError::WrongKey { kek_id: kek_id.to_owned() }),
-        None => Err(UnwrapError::UnknownKek { kek_id: kek_id.to_owned() }),
+        Some(_) => Err(UnwrapError::WrongKey {
+            kek_id: kek_id.to_owned(),
+        }),
+        None => Err(UnwrapError::UnknownKek {
+            kek_id: kek_id.to_owned(),
+        }),
     }
 }
 
@@ -257,7 +296,10 @@ fn activation(
     peers: &[PeerStatus],
 ) -> Result<Option<UseKek>, String> {
     let id = keks.newest_id();
-    let command = UseKek { kek_id: id.to_owned(), fingerprint: fingerprint(keks, id) };
+    let command = UseKek {
+        kek_id: id.to_owned(),
+        fingerprint: fingerprint(keks, id),
+    };
     if (state.kek_id(), state.kek_fingerprint()) == (id, &command.fingerprint[..]) {
         return Ok(None);
     }
@@ -266,26 +308,40 @@ fn activation(
         return Err("a retired key is not used again; add a new one".to_owned());
     }
     if state.kek_fingerprint() == command.fingerprint
-        || keks.ids().any(|other| other != id && fingerprint(keks, other) == command.fingerprint)
+        || keks
+            .ids()
+            .any(|other| other != id && fingerprint(keks, other) == command.fingerprint)
     {
         return Err("it is an older key under a new id; replace it with a random one".to_owned());
     }
     if members.is_quorum(|voter| voter == own_id) {
-        return check_stream_keys(keks, state).map(|()| Some(command)).map_err(|it| it.to_string());
+        return check_stream_keys(keks, state)
+            .map(|()| Some(command))
+            .map_err(|it| it.to_string());
     }
     check_active(keks, state).map_err(|error| format!("replica {own_id} leads, but {error}"))?;
     let difference = |peer: &PeerStatus| match peer.report.keks.iter().find(|kek| kek.id == id) {
         Some(kek) if kek.fingerprint == command.fingerprint => None,
         // The canary is a deliberate bug for `make canaries`.
         Some(_) if Canary::ComparesKeysByName.is_planted() => None,
-        Some(_) => Some(format!("replica {} has a different key under this id", peer.node_id)),
+        Some(_) => Some(format!(
+            "replica {} has a different key under this id",
+            peer.node_id
+        )),
         None => Some(format!("replica {} lacks it", peer.node_id)),
     };
     // A replica that is permanently lost must not block a rotation.
-    let voters = || peers.iter().filter(|peer| peer.is_voter && peer.is_reachable);
+    let voters = || {
+        peers
+            .iter()
+            .filter(|peer| peer.is_voter && peer.is_reachable)
+    };
     let differences: Vec<String> = voters().filter_map(difference).collect();
     if !differences.is_empty() {
-        return Err(format!("{}; copy the same key to every replica", differences.join(", ")));
+        return Err(format!(
+            "{}; copy the same key to every replica",
+            differences.join(", ")
+        ));
     }
     if !members.is_quorum(|voter| voter == own_id || voters().any(|it| it.node_id == voter)) {
         return Err("no majority of the replicas is reachable".to_owned());

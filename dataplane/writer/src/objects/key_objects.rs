@@ -21,10 +21,25 @@ use crate::objects::ownership::BucketParts;
 
 /// Stores a new key object. Returns the command that records it.
 pub(crate) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Command, Error> {
-    let (r, epoch) = (parts.entropy.u64(), parts.view.read(|state, _| state.epoch()));
-    put(&parts.chunks, &*parts.entropy, epoch, stream, r, Condition::Absent).await?;
+    let (r, epoch) = (
+        parts.entropy.u64(),
+        parts.view.read(|state, _| state.epoch()),
+    );
+    put(
+        &parts.chunks,
+        &*parts.entropy,
+        epoch,
+        stream,
+        r,
+        Condition::Absent,
+    )
+    .await?;
     let (stream_id, key_generation) = (stream.id.get(), stream.key_generation());
-    Ok(Command::StreamKeyStored(StreamKeyStored { stream_id, r, key_generation }))
+    Ok(Command::StreamKeyStored(StreamKeyStored {
+        stream_id,
+        r,
+        key_generation,
+    }))
 }
 
 /// Checks that the key object `r` of a stream exists and is readable. If not, returns the condition
@@ -50,7 +65,9 @@ pub(crate) async fn verify(
             if again.bytes != found.bytes {
                 return Err(damaged_error(&name));
             }
-            Ok(Some(again.version.map_or(Condition::None, Condition::Unchanged)))
+            Ok(Some(
+                again.version.map_or(Condition::None, Condition::Unchanged),
+            ))
         }
         Err(object_store::Error::NotFound { .. }) => Ok(Some(Condition::Absent)),
         Err(error) => Err(Error::Store(error)),
@@ -73,7 +90,11 @@ pub(crate) async fn put(
         read(chunks, &name).await
     };
     let stored = within_timeout(0, stored).await?.map_err(Error::Store)?;
-    if stored.bytes == bytes { Ok(()) } else { Err(damaged_error(&name)) }
+    if stored.bytes == bytes {
+        Ok(())
+    } else {
+        Err(damaged_error(&name))
+    }
 }
 
 /// Uses the KEK that wraps the stream key, even if a newer one is active. A rebuild from chunks then
@@ -84,14 +105,23 @@ fn seal(
     stored_epoch: u32,
     stream: &Stream,
 ) -> Result<Bytes, Error> {
-    let Stream { id, created_epoch, created_index, .. } = *stream;
+    let Stream {
+        id,
+        created_epoch,
+        created_index,
+        ..
+    } = *stream;
     let keks = chunks.keks.loaded().with_newest(&stream.wrapped_key.kek_id);
     let object = KeyObject {
         stream_id: id,
         name: stream.name.to_string(),
         key: keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?,
         settings: Some(stream.settings),
-        origin: Origin { created_epoch, created_index, stored_epoch },
+        origin: Origin {
+            created_epoch,
+            created_index,
+            stored_epoch,
+        },
     };
     Ok(object.seal(chunks.names.cluster_id(), &keks, entropy))
 }
@@ -102,5 +132,7 @@ async fn read(chunks: &ChunkStore, name: &ObjectKey) -> Result<Object, object_st
 }
 
 fn damaged_error(name: &ObjectKey) -> Error {
-    Error::Damaged(DamagedError { object: name.to_string() })
+    Error::Damaged(DamagedError {
+        object: name.to_string(),
+    })
 }

@@ -71,7 +71,10 @@ fn spawn(
                 running.spawn(store_monitor::run(handle.parts.consensus.clone(), period))
             }
             Task::Archiver => {
-                running.spawn(archiver::send_heartbeats(handle.clone(), Arc::clone(&period)));
+                running.spawn(archiver::send_heartbeats(
+                    handle.clone(),
+                    Arc::clone(&period),
+                ));
                 running.spawn(archiver::run(handle, period, Arc::clone(metrics)))
             }
             Task::Shipper => running.spawn(shipper::run(uploader, deleter)),
@@ -114,11 +117,20 @@ async fn log_usage_changes(handle: &ShipperHandle) {
     loop {
         tick.tick().await;
         let (usage, is_leader) = (handle.local_usage(), handle.appender.leadership().is_some());
-        let effect = UsageEffect::of(usage.is_under_pressure(), usage.refuses_appends(), is_leader);
+        let effect = UsageEffect::of(
+            usage.is_under_pressure(),
+            usage.refuses_appends(),
+            is_leader,
+        );
         if effect == std::mem::replace(&mut logged, effect) {
             continue;
         }
-        let WalUsage { used_bytes, max_bytes, is_disk_full, .. } = usage;
+        let WalUsage {
+            used_bytes,
+            max_bytes,
+            is_disk_full,
+            ..
+        } = usage;
         match effect {
             UsageEffect::Refuses => tracing::error!(
                 used_bytes,
@@ -138,7 +150,11 @@ async fn log_usage_changes(handle: &ShipperHandle) {
                 "the write-ahead log is short of space; this replica may fall behind the leader"
             ),
             UsageEffect::Free => {
-                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
+                tracing::info!(
+                    used_bytes,
+                    max_bytes,
+                    "the write-ahead log has free space again"
+                );
             }
         }
     }

@@ -58,7 +58,10 @@ pub(crate) async fn archive_in(
 ) -> Result<Vec<ListedArchive>, Error> {
     let listed = list(chunks, Directory::Archive, range).await?.into_iter();
     let parse = |ListedObject { key, len }| {
-        Some(ListedArchive { name: chunks.names.parse_archive(&key)?, len })
+        Some(ListedArchive {
+            name: chunks.names.parse_archive(&key)?,
+            len,
+        })
     };
     Ok(listed.filter_map(parse).collect())
 }
@@ -107,9 +110,13 @@ impl Directory {
     fn key_before(self, names: &ObjectNames, (epoch, index): LogPosition) -> ObjectKey {
         match self {
             Self::Snapshots => names.snapshot(epoch, index, 0, 0),
-            Self::Archive => {
-                names.archive(&ArchiveName { epoch, first: index, last: 0, term: 0, r: 0 })
-            }
+            Self::Archive => names.archive(&ArchiveName {
+                epoch,
+                first: index,
+                last: 0,
+                term: 0,
+                r: 0,
+            }),
         }
     }
 
@@ -159,8 +166,11 @@ async fn seek(
             }
             high = at;
         } else {
-            let listed: Vec<LogPosition> =
-                page.objects.iter().filter_map(|it| directory.position(names, &it.key)).collect();
+            let listed: Vec<LogPosition> = page
+                .objects
+                .iter()
+                .filter_map(|it| directory.position(names, &it.key))
+                .collect();
             let span = listed
                 .last()
                 .and_then(|last| Some(last.1 - listed.iter().find(|it| it.0 == last.0)?.1));
@@ -180,5 +190,8 @@ fn to_number((epoch, index): LogPosition) -> u128 {
 
 fn from_number(number: u128) -> LogPosition {
     let (epoch, index) = (number >> 64, number & u128::from(u64::MAX));
-    (u32::try_from(epoch).unwrap_or(u32::MAX), u64::try_from(index).unwrap_or(u64::MAX))
+    (
+        u32::try_from(epoch).unwrap_or(u32::MAX),
+        u64::try_from(index).unwrap_or(u64::MAX),
+    )
 }

@@ -24,7 +24,11 @@ pub(crate) struct OutcomeMismatch {
 }
 
 fn effect_text(took_effect: bool) -> &'static str {
-    if took_effect { "took effect" } else { "had no effect" }
+    if took_effect {
+        "took effect"
+    } else {
+        "had no effect"
+    }
 }
 
 /// Returns the number of outcomes that an entry has.
@@ -78,7 +82,12 @@ pub(super) fn compare(
                     AppendOutcome::Refused(refusal) => format!("refuses it ({refusal:?})"),
                 };
                 let archived = effect_text(took_effect);
-                return Err(OutcomeMismatch { index, subject, archived, replayed });
+                return Err(OutcomeMismatch {
+                    index,
+                    subject,
+                    archived,
+                    replayed,
+                });
             }
         }
     }
@@ -90,7 +99,12 @@ pub(super) fn compare(
             Err(refusal) => format!("refuses it ({refusal:?})"),
         };
         let (subject, archived) = (command_text(state, command), effect_text(took_effect));
-        return Err(OutcomeMismatch { index, subject, archived, replayed });
+        return Err(OutcomeMismatch {
+            index,
+            subject,
+            archived,
+            replayed,
+        });
     }
     Ok(())
 }
@@ -104,7 +118,10 @@ fn stream_text(state: &State, id: StreamId) -> String {
 
 /// Names a command, and the stream whose records it affects. Its fields may be large, or hold keys.
 fn command_text(state: &State, command: &Command) -> String {
-    let kind: String = format!("{command:?}").chars().take_while(|it| *it != '(').collect();
+    let kind: String = format!("{command:?}")
+        .chars()
+        .take_while(|it| *it != '(')
+        .collect();
     match affected_stream(command) {
         Some(id) => format!("the command {kind} for {}", stream_text(state, id)),
         None => format!("the command {kind}"),
@@ -137,22 +154,36 @@ mod tests {
     /// Returns an entry with an append to `orders`, and one to a stream that does not exist.
     fn batch(log: &TestLog) -> Entry {
         let (stamp, ops) = (log.next_stamp(), vec![op(ORDERS, 1), op(99, 1)]);
-        Entry::Batch { stamp, ops, cursors: Vec::new(), data: Bytes::new() }
+        Entry::Batch {
+            stamp,
+            ops,
+            cursors: Vec::new(),
+            data: Bytes::new(),
+        }
     }
 
     #[test]
     fn entry_needs_exactly_its_number_of_known_outcomes() {
         let log = TestLog::with_orders(0);
         let batch = batch(&log);
-        let command = Entry::Control { stamp: log.next_stamp(), command: trim(ORDERS, 0) };
-        assert_eq!((encode(&batch, &[1]), encode(&command, &[])), (vec![1, 2], vec![1]));
+        let command = Entry::Control {
+            stamp: log.next_stamp(),
+            command: trim(ORDERS, 0),
+        };
+        assert_eq!(
+            (encode(&batch, &[1]), encode(&command, &[])),
+            (vec![1, 2], vec![1])
+        );
         assert_eq!(decode(&batch, &[1, 2]), Some(vec![true, false]));
         assert_eq!(decode(&command, &[2]), Some(vec![false]));
         assert_eq!(decode(&Entry::Blank, &[]), Some(vec![]));
         for invalid in [vec![1], vec![1, 2, 1], vec![1, 0], vec![1, 3]] {
             assert_eq!(decode(&batch, &invalid), None, "{invalid:?}");
         }
-        assert_eq!((decode(&command, &[]), decode(&Entry::Blank, &[1])), (None, None));
+        assert_eq!(
+            (decode(&command, &[]), decode(&Entry::Blank, &[1])),
+            (None, None)
+        );
     }
 
     #[test]
@@ -160,10 +191,15 @@ mod tests {
         let mut log = TestLog::with_orders(0);
         let batch = batch(&log);
         let appended = log.apply(&batch);
-        let command = Entry::Control { stamp: log.next_stamp(), command: trim(ORDERS, 1) };
+        let command = Entry::Control {
+            stamp: log.next_stamp(),
+            command: trim(ORDERS, 1),
+        };
         let trimmed = log.apply(&command);
         let text = |entry: &Entry, archived: &[bool], applied: &ApplyResult, only| {
-            compare((entry, archived), (&log.state, applied), only).err().map(|it| it.to_string())
+            compare((entry, archived), (&log.state, applied), only)
+                .err()
+                .map(|it| it.to_string())
         };
         assert_eq!(text(&batch, &[true, false], &appended, None), None);
         assert_eq!(text(&command, &[true], &trimmed, None), None);

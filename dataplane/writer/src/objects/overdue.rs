@@ -42,9 +42,21 @@ impl OverdueDeletions {
         }
         let state = handle.view.read(|state, _| state.clone());
         let orphans = period.expired_orphans.load(Ordering::Relaxed);
-        let archive = period.pruning_since.lock().is_some_and(|since| since.elapsed() >= GRACE);
-        let overdue = Self::of(&state, &handle.defaults, period.snapshots.barrier(), running_ms);
-        Some(Self { orphans, archive, ..overdue })
+        let archive = period
+            .pruning_since
+            .lock()
+            .is_some_and(|since| since.elapsed() >= GRACE);
+        let overdue = Self::of(
+            &state,
+            &handle.defaults,
+            period.snapshots.barrier(),
+            running_ms,
+        );
+        Some(Self {
+            orphans,
+            archive,
+            ..overdue
+        })
     }
 
     /// `barrier` is the newest index that no snapshot predates, if it is known.
@@ -54,7 +66,12 @@ impl OverdueDeletions {
         barrier: Option<u64>,
         running_ms: u64,
     ) -> Self {
-        let ShipperSettings { chunk_age, recovery_window: window, delete_wait, .. } = *settings;
+        let ShipperSettings {
+            chunk_age,
+            recovery_window: window,
+            delete_wait,
+            ..
+        } = *settings;
         // Every wait starts again when the hold after a recovery ends.
         let hold = state.epoch_starts().last();
         let released_ms = hold.map_or(0, |it| it.running_ms + millis(settings.orphan_age));
@@ -65,10 +82,14 @@ impl OverdueDeletions {
         let garbage_bound = chunk_age.max(window / 10) * 4 + window.max(chunk_age) * 22 / 10;
         let garbage_bound = garbage_bound.max(delete_wait);
         let expiries = state.streams().filter_map(|stream| expiry_ms(stream));
-        let garbage = state.streams().filter_map(|it| Some(it.garbage.first()?.marked_ms));
+        let garbage = state
+            .streams()
+            .filter_map(|it| Some(it.garbage.first()?.marked_ms));
         let deletions = state.all_deleting().map(|(_, it)| it.deleted_ms);
         let recorded = state.recovery_window();
-        let rotated_index = state.keys_changed_index().max(recorded.key_object_replaced_index);
+        let rotated_index = state
+            .keys_changed_index()
+            .max(recorded.key_object_replaced_index);
         Self {
             retention: expiries.filter(|ms| is_late(*ms, Duration::ZERO)).count() as u64,
             garbage: garbage.filter(|ms| is_late(*ms, garbage_bound)).count() as u64,
@@ -83,7 +104,10 @@ impl OverdueDeletions {
 
 /// Returns the running time at which the oldest chunk reaches the retention age, if it ever does.
 fn expiry_ms(stream: &Stream) -> Option<u64> {
-    let paged = stream.pages.first().map(|page| page.oldest_sealed_running_ms);
+    let paged = stream
+        .pages
+        .first()
+        .map(|page| page.oldest_sealed_running_ms);
     let sealed_ms = paged.or(stream.chunks.first().map(|chunk| chunk.sealed_running_ms))?;
     let age_ms = stream.settings.retention_ms;
     (age_ms > 0 && !stream.closed).then_some(sealed_ms.saturating_add(age_ms))
@@ -115,13 +139,21 @@ mod tests {
         for (base, digests) in [(0, (0, 1)), (1, (1, 2))] {
             let intent = log.next_id().index;
             log.command(seal(ORDERS, base, base + 1));
-            log.command(Command::ChunkCommitted(commit(intent, base, base + 1, digests)));
+            log.command(Command::ChunkCommitted(commit(
+                intent,
+                base,
+                base + 1,
+                digests,
+            )));
         }
         for command in [trim(ORDERS, 1), create("second", 12), delete(12)] {
             log.command(command);
         }
         log.recovered(|image| {
-            image.streams[0].settings.get_or_insert_default().retention_ms = 60_000;
+            image.streams[0]
+                .settings
+                .get_or_insert_default()
+                .retention_ms = 60_000;
         })
     }
 
@@ -148,15 +180,22 @@ mod tests {
         let rotated = |mut log: TestLog| {
             log.running_ms = 1_000;
             for kek_id in ["second", "third"].map(str::to_owned) {
-                log.command(Command::UseKek(UseKek { kek_id, ..Default::default() }));
+                log.command(Command::UseKek(UseKek {
+                    kek_id,
+                    ..Default::default()
+                }));
             }
             log.state
         };
-        let (empty, with_stream) =
-            (rotated(TestLog::bootstrapped()), rotated(TestLog::with_orders(2)));
-        for (state, lag, is_needed) in
-            [(&empty, 0, false), (&empty, 1, true), (&with_stream, 0, true)]
-        {
+        let (empty, with_stream) = (
+            rotated(TestLog::bootstrapped()),
+            rotated(TestLog::with_orders(2)),
+        );
+        for (state, lag, is_needed) in [
+            (&empty, 0, false),
+            (&empty, 1, true),
+            (&with_stream, 0, true),
+        ] {
             let barrier = Some(state.keys_changed_index() - lag);
             let is_overdue = |ms| OverdueDeletions::of(state, &SETTINGS, barrier, ms).key;
             let ms = state.running_ms() + (186 + 30) * 60_000;
@@ -166,9 +205,16 @@ mod tests {
 
     #[test]
     fn waits_start_again_after_the_hold() {
-        let start = EpochStart { epoch: 1, running_ms: 100_000_000, ..Default::default() };
+        let start = EpochStart {
+            epoch: 1,
+            running_ms: 100_000_000,
+            ..Default::default()
+        };
         let log = log_with_deletions().recovered(|image| image.epoch_starts = vec![start]);
         let ms = 100_000_000 + millis(SETTINGS.orphan_age + GRACE);
-        assert_eq!([counts(&log, ms - 1), counts(&log, ms)], [[0, 0, 0], [1, 0, 0]]);
+        assert_eq!(
+            [counts(&log, ms - 1), counts(&log, ms)],
+            [[0, 0, 0], [1, 0, 0]]
+        );
     }
 }

@@ -154,8 +154,15 @@ pub struct StoreFindings {
 impl StoreFindings {
     /// Returns the findings of a replica that has just started.
     pub(crate) fn new(is_replicated: bool) -> Self {
-        let state = if is_replicated { StartupState::Withheld } else { StartupState::Unverified };
-        Self { startup: parking_lot::Mutex::new(state), ..Self::default() }
+        let state = if is_replicated {
+            StartupState::Withheld
+        } else {
+            StartupState::Unverified
+        };
+        Self {
+            startup: parking_lot::Mutex::new(state),
+            ..Self::default()
+        }
     }
 }
 
@@ -397,9 +404,13 @@ impl BucketParts {
     pub(crate) fn has_seen_other_owner(&self) -> bool {
         let last = self.findings.file.lock();
         let is_confirmed = !self.findings.is_file_unconfirmed.load(Ordering::Relaxed);
-        let Some(file) = last.clone().filter(|_| is_confirmed) else { return false };
+        let Some(file) = last.clone().filter(|_| is_confirmed) else {
+            return false;
+        };
         drop(last);
-        let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
+        let (epoch, own) = self
+            .view
+            .read(|state, _| (state.epoch(), state.incarnation()));
         let found = own.map(|own| FileOwner::of(&file, epoch, own));
         matches!(found, Some(FileOwner::Recovery | FileOwner::Other))
     }
@@ -407,7 +418,11 @@ impl BucketParts {
     /// Returns whether the last `cluster.json` is from an attempt to continue from this replica.
     pub(crate) fn has_fenced_itself(&self) -> bool {
         let place = survivor_place(&self.claimant.disk_id);
-        self.findings.file.lock().as_ref().is_some_and(|file| file.holder.place == place)
+        self.findings
+            .file
+            .lock()
+            .as_ref()
+            .is_some_and(|file| file.holder.place == place)
     }
 
     /// Fences this replica, for the rest of this process at least.
@@ -416,27 +431,38 @@ impl BucketParts {
         // A newer version that finds this log's incarnation in the file must be able to end the fence.
         let found = self.findings.file.lock().clone();
         let found = found.filter(|file| self.is_own(file) && !is_newer(&why));
-        let store_incarnation = found.map(|it| it.incarnation.to_vec().into()).unwrap_or_default();
+        let store_incarnation = found
+            .map(|it| it.incarnation.to_vec().into())
+            .unwrap_or_default();
         // The lock makes the conflict and its fence appear together.
         let mut conflict = self.findings.conflict.lock();
         // The other objects of a newer version may look like a rollback.
         if conflict.as_ref().is_some_and(is_newer) {
             return;
         }
-        self.consensus.set_fence(Some(Fence { reason: why.to_string(), store_incarnation }));
+        self.consensus.set_fence(Some(Fence {
+            reason: why.to_string(),
+            store_incarnation,
+        }));
         *conflict = Some(why);
     }
 
     /// Returns the conflict with the Writer that `cluster.json` names.
     fn other_writer(&self, is_running: bool) -> StopReason {
         let key = self.chunks.names.cluster_file();
-        if is_running { StopReason::OtherWriter { key } } else { StopReason::Superseded { key } }
+        if is_running {
+            StopReason::OtherWriter { key }
+        } else {
+            StopReason::Superseded { key }
+        }
     }
 
     /// Ends a fence from before the start if `file` refutes it. One that this process has raised
     /// stays, because `file` may be from a read that started earlier.
     fn end_refuted_fence(&self, file: &ClusterFile) {
-        let Some(fence) = self.consensus.fence() else { return };
+        let Some(fence) = self.consensus.fence() else {
+            return;
+        };
         let is_refuted = self.is_own(file) && fence.store_incarnation != file.incarnation[..];
         let conflict = self.findings.conflict.lock();
         if is_refuted && conflict.is_none() {
@@ -446,7 +472,9 @@ impl BucketParts {
 
     /// Returns whether this log has written `file`, according to State.
     fn is_own(&self, file: &ClusterFile) -> bool {
-        let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
+        let (epoch, own) = self
+            .view
+            .read(|state, _| (state.epoch(), state.incarnation()));
         own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Own)
     }
 
@@ -460,7 +488,9 @@ impl BucketParts {
             let again = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
             if again == found {
                 // No read barrier is needed: no leader writes a format that one of its replicas lacks.
-                let why = StopReason::NewerVersion { key: self.chunks.names.cluster_file() };
+                let why = StopReason::NewerVersion {
+                    key: self.chunks.names.cluster_file(),
+                };
                 self.fence(why.clone());
                 return Err(Error::Fenced(why));
             }
@@ -476,21 +506,33 @@ impl BucketParts {
     /// is mistaken for another Writer.
     async fn read(&self) -> Result<FileVersion, Error> {
         let first = self.read_once().await?;
-        if self.read_once().await? == first { Ok(first) } else { Err(Error::InconsistentRead) }
+        if self.read_once().await? == first {
+            Ok(first)
+        } else {
+            Err(Error::InconsistentRead)
+        }
     }
 
     fn record(&self, file: Option<&ClusterFile>) {
-        let found = file.map(|file| file.incarnation.to_vec().into()).unwrap_or_default();
-        self.consensus.update_report(|report| report.store_incarnation = found);
+        let found = file
+            .map(|file| file.incarnation.to_vec().into())
+            .unwrap_or_default();
+        self.consensus
+            .update_report(|report| report.store_incarnation = found);
         let challenge = file.and_then(|file| file.challenger);
-        self.findings.challenge.lock().record(challenge, Instant::now());
+        self.findings
+            .challenge
+            .lock()
+            .record(challenge, Instant::now());
         if let Some(file) = file {
             self.end_refuted_fence(file);
         }
         let was_other = self.has_seen_other_owner();
         let mut last = self.findings.file.lock();
         let is_unconfirmed = !was_other && last.is_some() && last.as_ref() != file;
-        self.findings.is_file_unconfirmed.store(is_unconfirmed, Ordering::Relaxed);
+        self.findings
+            .is_file_unconfirmed
+            .store(is_unconfirmed, Ordering::Relaxed);
         *last = file.cloned();
     }
 }
@@ -548,7 +590,10 @@ impl Ownership {
             }
             return Err(error);
         }
-        let (own, started) = (self.parts.view.read(|state, _| state.incarnation()), Instant::now());
+        let (own, started) = (
+            self.parts.view.read(|state, _| state.incarnation()),
+            Instant::now(),
+        );
         let is_own = |file: &ClusterFile| own.is_some_and(|own| own.accepts(file.incarnation));
         // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.parts.read_once().await?;
@@ -556,7 +601,9 @@ impl Ownership {
             found = self.parts.read().await?;
         }
         loop {
-            let Some((file, version)) = found else { return Err(Error::OtherStore) };
+            let Some((file, version)) = found else {
+                return Err(Error::OtherStore);
+            };
             if !is_own(&file) {
                 self.check_lineage(&file).await?;
                 let is_running = is_running_elsewhere(file.holder, self.parts.claimant.place);
@@ -573,8 +620,9 @@ impl Ownership {
                 "rejecting another Writer's claim on the objects of this cluster; is there a copy \
                  of this volume?"
             );
-            found =
-                self.write(self.cluster_file_as_holder(file.incarnation), Some(version)).await?;
+            found = self
+                .write(self.cluster_file_as_holder(file.incarnation), Some(version))
+                .await?;
         }
     }
 
@@ -583,7 +631,11 @@ impl Ownership {
         let ended = || Error::Log(AppenderFailure::NotLeader);
         let claimed = self.claimed.lock().ok_or_else(ended)?;
         let (file, _) = self.parts.read_once().await?.ok_or(Error::OtherStore)?;
-        if file.incarnation == claimed { Ok(()) } else { Err(ended()) }
+        if file.incarnation == claimed {
+            Ok(())
+        } else {
+            Err(ended())
+        }
     }
 
     /// Checks that this Writer owns the objects and that this replica still leads it.
@@ -595,13 +647,19 @@ impl Ownership {
     pub(super) async fn check_before_deleting(&self) -> Result<(), Error> {
         self.check().await?;
         // The canary is a deliberate bug for `make canaries`: it skips the barrier.
-        if Canary::StaleLeaderDeletes.is_planted() { Ok(()) } else { self.read_barrier().await }
+        if Canary::StaleLeaderDeletes.is_planted() {
+            Ok(())
+        } else {
+            self.read_barrier().await
+        }
     }
 
     /// Confirms that no other leader was elected before this call, and that State is current.
     /// Waits while no majority responds, and fails once the term has ended or this replica is fenced.
     pub(super) async fn read_barrier(&self) -> Result<(), Error> {
-        let BucketParts { consensus, view, .. } = &*self.parts;
+        let BucketParts {
+            consensus, view, ..
+        } = &*self.parts;
         if !consensus.is_replicated() {
             return Ok(());
         }
@@ -610,7 +668,9 @@ impl Ownership {
             self.wait_for_lease().await?;
         }
         // This replica may have lost leadership and won a later term.
-        let term = view.read(|state, _| state.applied()).map(|applied| applied.term);
+        let term = view
+            .read(|state, _| state.applied())
+            .map(|applied| applied.term);
         let has_ended = self.leadership.ended.is_cancelled() || consensus.fence().is_some();
         if term == Some(self.leadership.term) && !has_ended {
             Ok(())
@@ -620,7 +680,11 @@ impl Ownership {
     }
 
     async fn wait_for_lease(&self) -> Result<(), Error> {
-        self.parts.appender.wait_for_lease(&self.leadership).await.map_err(Error::Log)
+        self.parts
+            .appender
+            .wait_for_lease(&self.leadership)
+            .await
+            .map_err(Error::Log)
     }
 
     /// Checks, between the upload of a chunk and its commit, that no other Writer has taken over,
@@ -631,7 +695,12 @@ impl Ownership {
     pub(super) async fn check_before_commit(&self) -> Result<(), Error> {
         let started_before = self.commit_checks.load(Ordering::SeqCst);
         let mut passed = self.passed_commit_check.subscribe();
-        let shared = async { passed.wait_for(|number| *number > started_before).await.map(drop) };
+        let shared = async {
+            passed
+                .wait_for(|number| *number > started_before)
+                .await
+                .map(drop)
+        };
         tokio::select! {
             biased;
             Ok(()) = shared => Ok(()),
@@ -652,7 +721,8 @@ impl Ownership {
                 Err(error @ Error::Fenced(_)) => return Err(error),
                 Ok(_) | Err(_) => {}
             }
-            self.passed_commit_check.send_modify(|passed| *passed = number.max(*passed));
+            self.passed_commit_check
+                .send_modify(|passed| *passed = number.max(*passed));
             Ok::<_, Error>(())
         });
         if let Ok(checked) = timeout(COMMIT_CHECK_TURN, checking.as_mut()).await {
@@ -666,7 +736,10 @@ impl Ownership {
     /// machine, whose Writer must get the objects. A full volume counts as present.
     async fn ensure_volume(&self) -> Result<(), Error> {
         let mut flushed = self.parts.wal.flushed();
-        let entry = self.parts.appender.command(Command::SetTime(stored::SetTime {}));
+        let entry = self
+            .parts
+            .appender
+            .command(Command::SetTime(stored::SetTime {}));
         let mut written = pin!(async {
             tokio::select! {
                 biased;
@@ -686,7 +759,9 @@ impl Ownership {
             return Ok(());
         }
         // A later response would be too late, and the next check would find a new holder.
-        timeout(CHALLENGE_TIMEOUT - LOG_TIMEOUT, written).await.unwrap_or(Err(Error::LogTimeout))
+        timeout(CHALLENGE_TIMEOUT - LOG_TIMEOUT, written)
+            .await
+            .unwrap_or(Err(Error::LogTimeout))
     }
 
     /// Calls [`Self::check`] unless a recent check succeeded. It is used before each DELETE of a
@@ -695,7 +770,11 @@ impl Ownership {
         self.wait_for_lease().await?;
         let last_checked_at = *self.last_checked_at.borrow();
         let is_recent = last_checked_at.is_some_and(|at| at.elapsed() < CHECK_TTL);
-        if is_recent { Ok(()) } else { self.check().await }
+        if is_recent {
+            Ok(())
+        } else {
+            self.check().await
+        }
     }
 
     /// Records in `cluster.json` that this Writer has stopped, so the next one need not wait for a
@@ -752,7 +831,10 @@ impl Ownership {
     /// does. Readers have learned where this history ended, so nothing that this log wrote after
     /// that point may reappear under the same epoch.
     async fn check_lineage(&self, file: &ClusterFile) -> Result<(), Error> {
-        let (epoch, own) = self.parts.view.read(|state, _| (state.epoch(), state.incarnation()));
+        let (epoch, own) = self
+            .parts
+            .view
+            .read(|state, _| (state.epoch(), state.incarnation()));
         let is_outdated =
             own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Outdated);
         if is_outdated {
@@ -760,7 +842,12 @@ impl Ownership {
         }
         if file.epoch > epoch {
             let key = self.parts.chunks.names.cluster_file();
-            return self.stop(StopReason::Recovered { key, epoch: file.epoch }).await;
+            return self
+                .stop(StopReason::Recovered {
+                    key,
+                    epoch: file.epoch,
+                })
+                .await;
         }
         Ok(())
     }
@@ -804,7 +891,8 @@ impl Ownership {
                     let current = self.next_incarnation(before);
                     claim.generated = Some(current);
                     let before = before.or(Some(NO_FILE));
-                    self.log_incarnation(Incarnation { current, before }, false).await?;
+                    self.log_incarnation(Incarnation { current, before }, false)
+                        .await?;
                 }
                 ClaimStep::Write(incarnation) => {
                     let mut own = self.cluster_file_as_holder(incarnation);
@@ -820,7 +908,15 @@ impl Ownership {
                     // A challenge that was lost with the file has had no response.
                     claim.challenge = None;
                     let own = self.cluster_file_as_holder(incarnation);
-                    found = self.write(ClusterFile { holder: UNKNOWN_HOLDER, ..own }, None).await?;
+                    found = self
+                        .write(
+                            ClusterFile {
+                                holder: UNKNOWN_HOLDER,
+                                ..own
+                            },
+                            None,
+                        )
+                        .await?;
                 }
                 ClaimStep::Confirm(incarnation) => {
                     self.wait_for_witnesses(claim).await?;
@@ -837,8 +933,12 @@ impl Ownership {
     /// Waits until the followers have found the new incarnation. A leader whose store is a copy
     /// would otherwise upload chunks that no other replica can read.
     async fn wait_for_witnesses(&self, claim: &mut ClaimProgress) -> Result<(), Error> {
-        let BucketParts { view, consensus, .. } = &*self.parts;
-        let Some(own) = view.read(|state, _| state.incarnation()) else { return Ok(()) };
+        let BucketParts {
+            view, consensus, ..
+        } = &*self.parts;
+        let Some(own) = view.read(|state, _| state.incarnation()) else {
+            return Ok(());
+        };
         let since = *claim.unwitnessed_since.get_or_insert_with(Instant::now);
         loop {
             let peers = consensus.peers();
@@ -860,8 +960,14 @@ impl Ownership {
 
     /// Generates an incarnation that is newer than `found` and the logged one.
     fn next_incarnation(&self, found: Option<RandomId>) -> RandomId {
-        let known = found.into_iter().chain(self.logged_incarnation()).map(generation);
-        new_incarnation(known.max().unwrap_or(0).saturating_add(1), &*self.parts.entropy)
+        let known = found
+            .into_iter()
+            .chain(self.logged_incarnation())
+            .map(generation);
+        new_incarnation(
+            known.max().unwrap_or(0).saturating_add(1),
+            &*self.parts.entropy,
+        )
     }
 
     /// Decides the next step from a `file` that was read at `read_at`. Stops the Writer if the
@@ -885,18 +991,32 @@ impl Ownership {
                 claim.challenge.take_if(is_inconclusive);
             }
             // A recovery replaces a Writer's challenge, which is not a response either.
-            claim.challenge.take_if(|_| file.challenger.is_some_and(is_recovery_challenge));
+            claim
+                .challenge
+                .take_if(|_| file.challenger.is_some_and(is_recovery_challenge));
         }
-        let BucketParts { view, consensus, claimant, findings, .. } = &*self.parts;
+        let BucketParts {
+            view,
+            consensus,
+            claimant,
+            findings,
+            ..
+        } = &*self.parts;
         let (own, has_objects) = view.read(|state, _| (state.incarnation(), state.has_objects()));
         // A replica becomes a voter only after it has found the file.
-        let has_objects =
-            has_objects || !consensus.members().is_quorum(|id| id == consensus.node_id());
+        let has_objects = has_objects
+            || !consensus
+                .members()
+                .is_quorum(|id| id == consensus.node_id());
         let first_live_term = consensus.status().live_terms.map(|(first, _)| first);
         let waited = |id| (id, findings.challenge.lock().waited(id, read_at));
         let has_follower = |place: &[u8; 32]| {
             let is_there = |peer: &PeerStatus| peer.report.place == place[..];
-            consensus.peers().iter().filter(|peer| peer.matched_index.is_some()).any(is_there)
+            consensus
+                .peers()
+                .iter()
+                .filter(|peer| peer.matched_index.is_some())
+                .any(is_there)
         };
         let claim_state = ClaimState {
             place: claimant.place,
@@ -918,7 +1038,14 @@ impl Ownership {
                 // This incarnation is never written to cluster.json, so from now on the log does
                 // not match the file.
                 let current = new_incarnation(REFUSED_GENERATION, &*self.parts.entropy);
-                self.log_incarnation(Incarnation { current, before: None }, true).await?;
+                self.log_incarnation(
+                    Incarnation {
+                        current,
+                        before: None,
+                    },
+                    true,
+                )
+                .await?;
                 self.stop_for_other_writer(true).await
             }
         }
@@ -931,7 +1058,9 @@ impl Ownership {
         found: FileVersion,
     ) -> Result<FileVersion, Error> {
         // A missing file names no holder to challenge.
-        let Some((file, version)) = found else { return self.parts.read().await };
+        let Some((file, version)) = found else {
+            return self.parts.read().await;
+        };
         tracing::warn!(
             "checking whether the Writer that last used the objects of this cluster is still \
              running; waiting up to {} s",
@@ -939,11 +1068,21 @@ impl Ownership {
         );
         let id = self.generate();
         claim.written_challenge = Some((id, file.incarnation));
-        self.write(ClusterFile { challenger: Some(id), ..file }, Some(version)).await
+        self.write(
+            ClusterFile {
+                challenger: Some(id),
+                ..file
+            },
+            Some(version),
+        )
+        .await
     }
 
     fn logged_incarnation(&self) -> Option<RandomId> {
-        self.parts.view.read(|state, _| state.incarnation()).map(|own| own.current)
+        self.parts
+            .view
+            .read(|state, _| state.incarnation())
+            .map(|own| own.current)
     }
 
     fn generate(&self) -> RandomId {
@@ -970,10 +1109,18 @@ impl Ownership {
     /// Commits an incarnation to the log. With `force`, it replaces any other incarnation.
     async fn log_incarnation(&self, incarnation: Incarnation, force: bool) -> Result<(), Error> {
         let (incarnation, before) = incarnation.to_bytes();
-        let set = stored::SetIncarnation { incarnation, before, force };
+        let set = stored::SetIncarnation {
+            incarnation,
+            before,
+            force,
+        };
         let command = Command::SetIncarnation(set);
-        let (_, applied) =
-            self.parts.appender.command_within_term(command).await.map_err(Error::Log)?;
+        let (_, applied) = self
+            .parts
+            .appender
+            .command_within_term(command)
+            .await
+            .map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 
@@ -981,7 +1128,10 @@ impl Ownership {
     /// succeeds and the other reads the winner's file.
     async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<FileVersion, Error> {
         let writing = write_file(&self.parts.chunks, &file, read.as_ref());
-        match with_timeout(FILE_TIMEOUT, writing).await?.map_err(Error::WriteClusterFile)? {
+        match with_timeout(FILE_TIMEOUT, writing)
+            .await?
+            .map_err(Error::WriteClusterFile)?
+        {
             Some(version) => {
                 self.parts.record(Some(&file));
                 Ok(Some((file, version)))

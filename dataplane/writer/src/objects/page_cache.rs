@@ -51,7 +51,11 @@ impl PageCache {
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         let chunk_count_max = usize::try_from(bytes_max).unwrap_or(0) / REFERENCE_BYTES;
-        let pages = CachedPages { by_id: LruCache::unbounded(), chunk_count: 0, chunk_count_max };
+        let pages = CachedPages {
+            by_id: LruCache::unbounded(),
+            chunk_count: 0,
+            chunk_count_max,
+        };
         Self {
             pages: Mutex::new(pages),
             fetches: Semaphore::new(FETCHES_MAX),
@@ -103,7 +107,9 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_by_the_chunks_in_its_pages() {
-        let mut pages = PageCache::new(10 * REFERENCE_BYTES as u64).pages.into_inner();
+        let mut pages = PageCache::new(10 * REFERENCE_BYTES as u64)
+            .pages
+            .into_inner();
         let cached = [(1, 4), (2, 6), (2, 6), (3, 1), (4, 11)].map(|(r, len)| {
             let page = Arc::new(vec![ChunkRef::default(); len]);
             pages.insert((StreamId::new(1).unwrap(), r, 0), page);

@@ -68,7 +68,12 @@ impl RemainingObjects {
         if !deleting.had_records {
             return 0;
         }
-        self.0.lock().get(&stream_id).copied().unwrap_or(deleting.object_count).max(1)
+        self.0
+            .lock()
+            .get(&stream_id)
+            .copied()
+            .unwrap_or(deleting.object_count)
+            .max(1)
     }
 
     pub(super) fn decrement(&self, stream_id: StreamId, deleting: &DeletingStream) {
@@ -137,7 +142,12 @@ impl ShipErrors {
     /// Prefers the upload error, which is more specific than a failed check.
     pub(super) fn message(&self) -> String {
         let archive = self.archive.as_ref().map(|(error, _)| error);
-        self.upload.as_ref().or(self.store.as_ref()).or(archive).cloned().unwrap_or_default()
+        self.upload
+            .as_ref()
+            .or(self.store.as_ref())
+            .or(archive)
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
@@ -163,9 +173,25 @@ mod tests {
         assert_eq!(remaining.get(id, &deleting), 1);
         remaining.remove(id);
         assert_eq!(remaining.get(id, &deleting), 2);
-        let deleting = DeletingStream { object_count: 0, ..deleting };
-        assert_eq!(remaining.get(id, &deleting), 1, "an abandoned upload may have left an object");
-        assert_eq!(remaining.get(id, &DeletingStream { had_records: false, ..deleting }), 0);
+        let deleting = DeletingStream {
+            object_count: 0,
+            ..deleting
+        };
+        assert_eq!(
+            remaining.get(id, &deleting),
+            1,
+            "an abandoned upload may have left an object"
+        );
+        assert_eq!(
+            remaining.get(
+                id,
+                &DeletingStream {
+                    had_records: false,
+                    ..deleting
+                }
+            ),
+            0
+        );
     }
 
     #[test]
@@ -173,14 +199,25 @@ mod tests {
         let (mut errors, error) = (ShipErrors::default(), |text: &str| Some(text.to_owned()));
         let changes =
             [None, error("refused"), error("timed out")].map(|e| errors.set_store_error(e));
-        assert_eq!((changes, errors.message().as_str()), ([false, true, false], "timed out"));
+        assert_eq!(
+            (changes, errors.message().as_str()),
+            ([false, true, false], "timed out")
+        );
         errors.record_upload_failure("denied".to_owned(), true);
         assert_eq!(errors.message(), "denied");
         assert!(errors.set_store_error(None));
-        assert_eq!(errors.message(), "denied", "a reachable store may still refuse chunks");
+        assert_eq!(
+            errors.message(),
+            "denied",
+            "a reachable store may still refuse chunks"
+        );
         assert!(errors.set_store_error(error("no cluster.json")));
         errors.record_upload();
-        assert_eq!(errors.message(), "no cluster.json", "uploads do not need cluster.json");
+        assert_eq!(
+            errors.message(),
+            "no cluster.json",
+            "uploads do not need cluster.json"
+        );
         assert!(errors.set_store_error(None));
         assert_eq!(errors.message(), "");
     }

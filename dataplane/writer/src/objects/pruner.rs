@@ -44,7 +44,9 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>) {
     let (mut done, mut list_at) = (None, Instant::now());
     loop {
         sleep(TICK_INTERVAL).await;
-        let Some(plan) = PrunePlan::new(&handle, &period) else { continue };
+        let Some(plan) = PrunePlan::new(&handle, &period) else {
+            continue;
+        };
         // A periodic listing detects the loss of the newest snapshot.
         if done.as_ref() == Some(&plan) && Instant::now() < list_at {
             continue;
@@ -94,7 +96,12 @@ impl PrunePlan {
             } else {
                 (window::expired(&retained, len, running_ms), 0)
             };
-            Self { newest, retained, expired, held_below }
+            Self {
+                newest,
+                retained,
+                expired,
+                held_below,
+            }
         }))
     }
 
@@ -104,9 +111,15 @@ impl PrunePlan {
 
     /// Returns the place of the base, if it is among the `listed` snapshots.
     fn base(&self, listed: &[SnapshotName]) -> Option<Place> {
-        let expired = self.retained.iter().take(self.expired).map(|it| (it.epoch, it.index));
+        let expired = self
+            .retained
+            .iter()
+            .take(self.expired)
+            .map(|it| (it.epoch, it.index));
         let is_listed = |place: &Place| listed.iter().any(|it| (it.epoch, it.index) == *place);
-        expired.filter(|place| *place < self.newest() && is_listed(place)).max()
+        expired
+            .filter(|place| *place < self.newest() && is_listed(place))
+            .max()
     }
 
     /// Returns the snapshots that were thinned out or abandoned. `listed` is sorted.
@@ -135,22 +148,50 @@ async fn prune(period: &LeaderPeriod, plan: &PrunePlan) -> Result<(), Error> {
     let ownership = &period.ownership;
     let BucketParts { chunks, view, .. } = &*ownership.parts;
     let (names, prefix) = (&chunks.names, chunks.names.snapshots_prefix());
-    let oldest = plan.retained.iter().map(|it| (it.epoch, it.index)).fold(plan.newest(), Ord::min);
+    let oldest = plan
+        .retained
+        .iter()
+        .map(|it| (it.epoch, it.index))
+        .fold(plan.newest(), Ord::min);
     let start = names.snapshot(oldest.0, oldest.1, 0, 0);
     let mut pages = ListPaginator::new(&*chunks.store, &prefix).starting_after(Some(start));
     let mut listed = Vec::new();
-    while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
-        listed.extend(page.iter().filter_map(|object| names.parse_snapshot(&object.key)));
+    while let Some(page) = within_timeout(0, pages.next())
+        .await?
+        .map_err(Error::Store)?
+    {
+        listed.extend(
+            page.iter()
+                .filter_map(|object| names.parse_snapshot(&object.key)),
+        );
     }
     // Check after listing: a later leader, or a Writer that took over, may have stored snapshots.
-    ownership.check_before_deleting().await.map_err(Error::Ownership)?;
-    let SnapshotDescriptor { epoch, index, term, r, .. } = *plan.newest;
-    if !listed.contains(&SnapshotName { epoch, index, term, r }) {
-        return Err(Error::Missing { key: names.snapshot(epoch, index, term, r) });
+    ownership
+        .check_before_deleting()
+        .await
+        .map_err(Error::Ownership)?;
+    let SnapshotDescriptor {
+        epoch,
+        index,
+        term,
+        r,
+        ..
+    } = *plan.newest;
+    if !listed.contains(&SnapshotName {
+        epoch,
+        index,
+        term,
+        r,
+    }) {
+        return Err(Error::Missing {
+            key: names.snapshot(epoch, index, term, r),
+        });
     }
     let applied = view.read(|state, _| (state.epoch(), state.applied().map_or(0, |at| at.index)));
     let surplus = plan.surplus(&listed, applied).into_iter();
-    let surplus = surplus.map(|it| names.snapshot(it.epoch, it.index, it.term, it.r)).collect();
+    let surplus = surplus
+        .map(|it| names.snapshot(it.epoch, it.index, it.term, it.r))
+        .collect();
     // A surplus snapshot blocks nothing until it is older than the base.
     let thinned = match delete(ownership, surplus).await {
         result @ (Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))) => result,
@@ -175,7 +216,10 @@ async fn log_base(period: &LeaderPeriod, index: u64) -> Result<(), Error> {
     });
     if index > logged {
         let command = Command::SetWindowBase(SetWindowBase { index });
-        let (at, _) = appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
+        let (at, _) = appender
+            .command_retrying_when_full(command)
+            .await
+            .map_err(Error::Log)?;
         set_index = Some(at.index);
     }
     if let Some(set_index) = set_index {
@@ -191,10 +235,15 @@ async fn log_base(period: &LeaderPeriod, index: u64) -> Result<(), Error> {
 async fn delete_before(ownership: &Ownership, prefix: &str, base: Place) -> Result<u64, Error> {
     let chunks = &ownership.parts.chunks;
     let (mut pages, mut oldest) = (ListPaginator::new(&*chunks.store, prefix), u64::MAX);
-    while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
+    while let Some(page) = within_timeout(0, pages.next())
+        .await?
+        .map_err(Error::Store)?
+    {
         let (mut obsolete, mut has_passed) = (Vec::new(), false);
         for object in page {
-            let Some((epoch, after, last)) = extent(&chunks.names, &object.key) else { continue };
+            let Some((epoch, after, last)) = extent(&chunks.names, &object.key) else {
+                continue;
+            };
             has_passed |= (epoch, after) >= base;
             if (epoch, last) < base {
                 obsolete.push(object.key);
@@ -203,7 +252,10 @@ async fn delete_before(ownership: &Ownership, prefix: &str, base: Place) -> Resu
             }
         }
         if !obsolete.is_empty() {
-            ownership.check_before_deleting().await.map_err(Error::Ownership)?;
+            ownership
+                .check_before_deleting()
+                .await
+                .map_err(Error::Ownership)?;
             delete(ownership, obsolete).await?;
         }
         if has_passed {
@@ -216,18 +268,31 @@ async fn delete_before(ownership: &Ownership, prefix: &str, base: Place) -> Resu
 /// Returns the epoch of a snapshot or an archive object, and the log indexes of the oldest and the
 /// newest state that it describes.
 fn extent(names: &ObjectNames, key: &ObjectKey) -> Option<(u32, u64, u64)> {
-    let archive =
-        names.parse_archive(key).map(|it| (it.epoch, it.first.saturating_sub(1), it.last));
-    archive.or_else(|| names.parse_snapshot(key).map(|it| (it.epoch, it.index, it.index)))
+    let archive = names
+        .parse_archive(key)
+        .map(|it| (it.epoch, it.first.saturating_sub(1), it.last));
+    archive.or_else(|| {
+        names
+            .parse_snapshot(key)
+            .map(|it| (it.epoch, it.index, it.index))
+    })
 }
 
 async fn delete(ownership: &Ownership, keys: Vec<ObjectKey>) -> Result<(), Error> {
     let store = &ownership.parts.chunks.store;
     let deletions = keys.into_iter().map(|key| async move {
-        ownership.check_if_expired().await.map_err(Error::Ownership)?;
-        within_timeout(0, store.delete(&key)).await?.map_err(Error::Store)
+        ownership
+            .check_if_expired()
+            .await
+            .map_err(Error::Ownership)?;
+        within_timeout(0, store.delete(&key))
+            .await?
+            .map_err(Error::Store)
     });
-    stream::iter(deletions).buffered(DELETES_MAX).try_collect::<()>().await
+    stream::iter(deletions)
+        .buffered(DELETES_MAX)
+        .try_collect::<()>()
+        .await
 }
 
 #[cfg(test)]
@@ -236,13 +301,35 @@ mod tests {
 
     /// Returns a plan that retains the snapshots 3, 5 and 8 of epoch 1.
     fn plan(expired: usize) -> PrunePlan {
-        let newest = SnapshotDescriptor { epoch: 1, index: 8, r: 1, ..Default::default() };
-        let retained = [3, 5, 8].map(|index| RetainedSnapshot { epoch: 1, index, running_ms: 0 });
-        PrunePlan { newest: Arc::new(newest), retained: retained.to_vec(), expired, held_below: 0 }
+        let newest = SnapshotDescriptor {
+            epoch: 1,
+            index: 8,
+            r: 1,
+            ..Default::default()
+        };
+        let retained = [3, 5, 8].map(|index| RetainedSnapshot {
+            epoch: 1,
+            index,
+            running_ms: 0,
+        });
+        PrunePlan {
+            newest: Arc::new(newest),
+            retained: retained.to_vec(),
+            expired,
+            held_below: 0,
+        }
     }
 
     fn listed(snapshots: &[(u64, u64)]) -> Vec<SnapshotName> {
-        snapshots.iter().map(|&(index, r)| SnapshotName { epoch: 1, index, term: 1, r }).collect()
+        snapshots
+            .iter()
+            .map(|&(index, r)| SnapshotName {
+                epoch: 1,
+                index,
+                term: 1,
+                r,
+            })
+            .collect()
     }
 
     #[test]
@@ -258,8 +345,21 @@ mod tests {
     fn thinned_and_abandoned_snapshots_are_surplus() {
         // Snapshot 9 may be about to be committed, but this log cannot have produced snapshot 10.
         let all = listed(&[(3, 1), (4, 1), (5, 1), (8, 0), (8, 1), (9, 1), (10, 1)]);
-        assert_eq!(plan(0).surplus(&all, (1, 9)), listed(&[(4, 1), (8, 0), (10, 1)]));
-        assert_eq!(plan(0).surplus(&all[1..], (1, 9)), listed(&[(8, 0), (10, 1)]));
-        assert_eq!(PrunePlan { held_below: 2, ..plan(0) }.surplus(&all, (2, 0)), []);
+        assert_eq!(
+            plan(0).surplus(&all, (1, 9)),
+            listed(&[(4, 1), (8, 0), (10, 1)])
+        );
+        assert_eq!(
+            plan(0).surplus(&all[1..], (1, 9)),
+            listed(&[(8, 0), (10, 1)])
+        );
+        assert_eq!(
+            PrunePlan {
+                held_below: 2,
+                ..plan(0)
+            }
+            .surplus(&all, (2, 0)),
+            []
+        );
     }
 }

@@ -52,7 +52,13 @@ pub(super) async fn run(
         return Ok(Vec::new());
     }
     let chunks = &handle.parts.chunks;
-    let mut rebuilder = Rebuilder { handle, chunks, stream, needed: START..END, archive: None };
+    let mut rebuilder = Rebuilder {
+        handle,
+        chunks,
+        stream,
+        needed: START..END,
+        archive: None,
+    };
     // All records of a chunk or a page precede its intent.
     let intent = match section {
         Section::Page(page) => page.intent,
@@ -67,13 +73,19 @@ pub(super) async fn run(
         Some(&(name, len)) => rebuilder.read_snapshot(name, len).await?,
         None => None,
     };
-    let oldest_next = oldest.and_then(|it| Some(it.stream(stream.id)?.next.get())).unwrap_or(0);
+    let oldest_next = oldest
+        .and_then(|it| Some(it.stream(stream.id)?.next.get()))
+        .unwrap_or(0);
     let (_, recent) = lost.split_at(lost.partition_point(|it| it.end <= oldest_next));
     let lost = if has_log_start { lost } else { recent };
-    let Some((first, last)) = lost.first().zip(lost.last()) else { return Ok(Vec::new()) };
+    let Some((first, last)) = lost.first().zip(lost.last()) else {
+        return Ok(Vec::new());
+    };
     let later = snapshots.split_off(snapshots.partition_point(|(name, _)| name.index < intent));
     // A snapshot waits for the commits of all earlier records, which the next ones therefore follow.
-    let committed_by = later.get(2).map_or(END, |(name, _)| (name.epoch, name.index));
+    let committed_by = later
+        .get(2)
+        .map_or(END, |(name, _)| (name.epoch, name.index));
     if recent.is_empty() {
         snapshots.clear();
     }
@@ -91,7 +103,9 @@ pub(super) async fn run(
         if from < end {
             rebuilder.needed = (start.epoch(), start.next_index())..committed_by;
             rebuilder.archive = None;
-            let commits = rebuilder.find_commits(start.clone(), from..end, lost).await?;
+            let commits = rebuilder
+                .find_commits(start.clone(), from..end, lost)
+                .await?;
             rebuilt.extend(rebuilder.store_chunks(start, commits).await?);
             end = from;
         }
@@ -126,18 +140,29 @@ struct Addition {
 
 impl StreamReplay {
     fn new(id: StreamId, state: State) -> Self {
-        Self { id, state, entries: VecDeque::new() }
+        Self {
+            id,
+            state,
+            entries: VecDeque::new(),
+        }
     }
 
     /// Returns the shipped offset and the next offset.
     fn ends(&self) -> (u64, u64) {
-        self.state.stream(self.id).map_or((0, 0), |it| (it.shipped.get(), it.next.get()))
+        self.state
+            .stream(self.id)
+            .map_or((0, 0), |it| (it.shipped.get(), it.next.get()))
     }
 
     /// Applies the next entry. Returns `None` if there is none that continues this log, or if its
     /// outcomes differ from the archived ones. The replay must then end.
     fn apply_next(&mut self) -> Option<Addition> {
-        let LoggedEntry { at, mut entry, records, archived } = self.entries.pop_front()?;
+        let LoggedEntry {
+            at,
+            mut entry,
+            records,
+            archived,
+        } = self.entries.pop_front()?;
         if at.index != self.state.next_index()
             || self.state.applied().is_some_and(|last| at.term < last.term)
         {
@@ -161,18 +186,23 @@ impl StreamReplay {
             return None;
         }
         if let Entry::Batch { ops, .. } = &entry {
-            addition.batches.extend(applied.written.iter().filter_map(|written| {
-                let position = written.op as usize;
-                Some(StoredBatch {
-                    base_offset: written.base,
-                    append_time_ms: written.time_ms,
-                    record_count: written.record_count,
-                    records_crc32c: ops.get(position)?.records_crc32c,
-                    records: records.get(position)?.clone()?,
-                })
-            }));
+            addition
+                .batches
+                .extend(applied.written.iter().filter_map(|written| {
+                    let position = written.op as usize;
+                    Some(StoredBatch {
+                        base_offset: written.base,
+                        append_time_ms: written.time_ms,
+                        record_count: written.record_count,
+                        records_crc32c: ops.get(position)?.records_crc32c,
+                        records: records.get(position)?.clone()?,
+                    })
+                }));
         }
-        if let Entry::Control { command: Command::ChunkCommitted(commit), .. } = entry
+        if let Entry::Control {
+            command: Command::ChunkCommitted(commit),
+            ..
+        } = entry
             && matches!(applied.change, Some(StateChange::Shipped { .. }))
         {
             addition.commit = Some(commit);
@@ -199,7 +229,10 @@ impl Rebuilder<'_> {
             return Ok(true);
         }
         let listing = log_listing::archive_in(self.chunks, START..(0, 1));
-        Ok(!within_timeout(0, listing).await?.map_err(Error::Store)?.is_empty())
+        Ok(!within_timeout(0, listing)
+            .await?
+            .map_err(Error::Store)?
+            .is_empty())
     }
 
     /// Returns the commits of the chunks that start at `offsets` and have `lost` records.
@@ -211,11 +244,15 @@ impl Rebuilder<'_> {
     ) -> Result<Vec<ChunkCommitted>, Error> {
         let is_wanted = |chunk: &ChunkRef| {
             offsets.contains(&chunk.base_offset)
-                && lost.iter().any(|it| it.start < chunk.next_offset && chunk.base_offset < it.end)
+                && lost
+                    .iter()
+                    .any(|it| it.start < chunk.next_offset && chunk.base_offset < it.end)
         };
         let (mut replay, mut commits) = (StreamReplay::new(self.stream.id, start), Vec::new());
         while replay.ends().0 < offsets.end {
-            let Some(Addition { commit, .. }) = self.advance(&mut replay).await? else { break };
+            let Some(Addition { commit, .. }) = self.advance(&mut replay).await? else {
+                break;
+            };
             commits.extend(commit.filter(|it| it.chunk.as_ref().is_some_and(is_wanted)));
         }
         Ok(commits)
@@ -230,15 +267,25 @@ impl Rebuilder<'_> {
         let mut replay = StreamReplay::new(self.stream.id, start);
         let (mut batches, mut stored) = (Vec::<StoredBatch>::new(), Vec::new());
         for commit in commits {
-            let Some(chunk) = commit.chunk.clone() else { continue };
+            let Some(chunk) = commit.chunk.clone() else {
+                continue;
+            };
             let (base, next) = (chunk.base_offset, chunk.next_offset);
             let batches_max = (next - base).min(chunk.plain_bytes / batch::FIXED_LEN as u64);
-            let content = ChunkContent { record_bytes: chunk.plain_bytes, batches_max };
+            let content = ChunkContent {
+                record_bytes: chunk.plain_bytes,
+                batches_max,
+            };
             let _memory = self.handle.memory.acquire(content).await;
             batches.retain(|it| it.base_offset.get() >= base);
             while replay.ends().1 < next {
-                let Some(addition) = self.advance(&mut replay).await? else { return Ok(stored) };
-                let added = addition.batches.into_iter().filter(|it| it.base_offset.get() >= base);
+                let Some(addition) = self.advance(&mut replay).await? else {
+                    return Ok(stored);
+                };
+                let added = addition
+                    .batches
+                    .into_iter()
+                    .filter(|it| it.base_offset.get() >= base);
                 for mut batch in added {
                     batch.records.detach();
                     batches.push(batch);
@@ -268,25 +315,37 @@ impl Rebuilder<'_> {
             .map(|digest| <[u8; DIGEST_LEN]>::try_from(&digest[..]).unwrap_or_default());
         let (names, stream_id) = (self.chunks.names.clone(), self.stream.id);
         let entropy = Arc::clone(&self.handle.parts.entropy);
-        let sealing = self.chunks.threads.spawn_background(Priority::Normal, move || {
-            let identity = ChunkIdentity {
-                names: &names,
-                epoch: chunk.epoch,
-                stream_id,
-                intent: chunk.intent,
-                generation: 0,
-                stream_key: &key,
-                digest_before,
-            };
-            let sealed = chunk::seal_with_digest(&identity, &batches, digest_after, &*entropy);
-            let sealed = sealed.map_err(Error::Seal)?;
-            drop(batches);
-            sealed.verify(&identity).map_err(Error::Damaged).map(|()| sealed)
-        });
+        let sealing = self
+            .chunks
+            .threads
+            .spawn_background(Priority::Normal, move || {
+                let identity = ChunkIdentity {
+                    names: &names,
+                    epoch: chunk.epoch,
+                    stream_id,
+                    intent: chunk.intent,
+                    generation: 0,
+                    stream_key: &key,
+                    digest_before,
+                };
+                let sealed = chunk::seal_with_digest(&identity, &batches, digest_after, &*entropy);
+                let sealed = sealed.map_err(Error::Seal)?;
+                drop(batches);
+                sealed
+                    .verify(&identity)
+                    .map_err(Error::Damaged)
+                    .map(|()| sealed)
+            });
         let sealed = sealing.await.expect("sealing does not panic")?;
         // The name is new, so a condition could only refuse a retry of this put.
-        let put = self.chunks.store.put(sealed.key(), sealed.bytes().clone(), Condition::None);
-        within_timeout(sealed.chunk_ref().total_len, put).await?.map(drop).map_err(Error::Store)
+        let put = self
+            .chunks
+            .store
+            .put(sealed.key(), sealed.bytes().clone(), Condition::None);
+        within_timeout(sealed.chunk_ref().total_len, put)
+            .await?
+            .map(drop)
+            .map_err(Error::Store)
     }
 
     /// Applies the next entry, or returns `None` if neither the WAL nor the archive has it.
@@ -304,11 +363,18 @@ impl Rebuilder<'_> {
     /// the records that were shipped quickly.
     async fn read_entries(&mut self, index: u64) -> Result<Vec<LoggedEntry>, Error> {
         let (chunks, wal) = (self.chunks, self.handle.parts.wal.clone());
-        let (epoch, end) = self.handle.view.read(|state, _| (state.epoch(), state.next_index()));
+        let (epoch, end) = self
+            .handle
+            .view
+            .read(|state, _| (state.epoch(), state.next_index()));
         if index >= end {
             return Ok(Vec::new());
         }
-        if wal.log_state().first_index.is_some_and(|first| first <= index) {
+        if wal
+            .log_state()
+            .first_index
+            .is_some_and(|first| first <= index)
+        {
             let read = move || read_wal(&wal, index..end);
             let reading = chunks.threads.spawn_background(Priority::Normal, read);
             return reading.await.expect("reading the WAL does not panic");
@@ -326,7 +392,10 @@ impl Rebuilder<'_> {
         }
         for object in objects {
             if let Some(archive) = self.read_archive(object).await? {
-                let entries = archive.entries.into_iter().filter(|it| it.id.index >= index);
+                let entries = archive
+                    .entries
+                    .into_iter()
+                    .filter(|it| it.id.index >= index);
                 let entries = entries.map(|it| LoggedEntry {
                     at: it.id,
                     entry: it.entry,
@@ -345,67 +414,95 @@ impl Rebuilder<'_> {
         let (name, key) = (object.name, self.chunks.names.archive(&object.name));
         let bytes = self.chunks.get_bytes(&key, object.len).await?;
         let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
-        let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
-            let content = archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks);
-            let content = match content {
-                Ok(content) => content,
-                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
-                Err(_) => return Ok(None),
-            };
-            match Archive::decode(&name, content) {
-                Err(error) if error.is_from_newer_version() => Err(Error::Unsupported { key }),
-                decoded => Ok(decoded.ok().flatten()),
-            }
-        });
-        let archive = opening.await.expect("opening an archive object does not panic")?;
+        let opening = self
+            .chunks
+            .threads
+            .spawn_background(Priority::Normal, move || {
+                let content = archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks);
+                let content = match content {
+                    Ok(content) => content,
+                    Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                    Err(_) => return Ok(None),
+                };
+                match Archive::decode(&name, content) {
+                    Err(error) if error.is_from_newer_version() => Err(Error::Unsupported { key }),
+                    decoded => Ok(decoded.ok().flatten()),
+                }
+            });
+        let archive = opening
+            .await
+            .expect("opening an archive object does not panic")?;
         Ok(archive.filter(|it| self.is_own(it.history)))
     }
 
     /// Returns the State of a snapshot with only this stream, unless it is gone, cannot be opened, or
     /// is from another history.
     async fn read_snapshot(&self, name: SnapshotName, len: u64) -> Result<Option<State>, Error> {
-        let key = self.chunks.names.snapshot(name.epoch, name.index, name.term, name.r);
+        let key = self
+            .chunks
+            .names
+            .snapshot(name.epoch, name.index, name.term, name.r);
         // The image is about as large as the current State.
         let image_bytes = self.handle.view.read(|state, _| state.memory_bytes()) as u64;
-        let _memory = self.handle.memory.acquire_bytes(len.saturating_add(image_bytes)).await;
+        let _memory = self
+            .handle
+            .memory
+            .acquire_bytes(len.saturating_add(image_bytes))
+            .await;
         let bytes = self.chunks.get_bytes(&key, len).await?;
         let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
-        let (id, wanted) =
-            (SnapshotId { index: name.index, term: name.term }, self.stream.id.get());
-        let opening = self.chunks.threads.spawn_background(Priority::Normal, move || {
-            let image = snapshot_object::open(key.as_str(), &bytes, cluster_id, id, &keks);
-            drop(bytes);
-            let image = match image {
-                Ok(image) => image,
-                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
-                Err(_) => return Ok(None),
-            };
-            match State::decode_streams(&image, |stream_id| stream_id == wanted) {
-                Err(ImageError::Unsupported { .. }) => Err(Error::Unsupported { key }),
-                decoded => Ok(decoded.ok()),
-            }
-        });
+        let (id, wanted) = (
+            SnapshotId {
+                index: name.index,
+                term: name.term,
+            },
+            self.stream.id.get(),
+        );
+        let opening = self
+            .chunks
+            .threads
+            .spawn_background(Priority::Normal, move || {
+                let image = snapshot_object::open(key.as_str(), &bytes, cluster_id, id, &keks);
+                drop(bytes);
+                let image = match image {
+                    Ok(image) => image,
+                    Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                    Err(_) => return Ok(None),
+                };
+                match State::decode_streams(&image, |stream_id| stream_id == wanted) {
+                    Err(ImageError::Unsupported { .. }) => Err(Error::Unsupported { key }),
+                    decoded => Ok(decoded.ok()),
+                }
+            });
         let state = opening.await.expect("opening a snapshot does not panic")?;
         Ok(state.filter(|it| self.is_own(History::of(it))))
     }
 
     fn is_own(&self, history: History) -> bool {
-        self.handle.view.read(|state, _| !history.contradicts(state))
+        self.handle
+            .view
+            .read(|state, _| !history.contradicts(state))
     }
 }
 
 /// Reads and decodes the first entries of `range`. This call blocks.
 fn read_wal(wal: &Wal, range: Range<u64>) -> Result<Vec<LoggedEntry>, Error> {
     let mut decoded = Vec::new();
-    for LogEntry { id, payload } in
-        wal.entries(range, Some(READ_BYTES_MAX)).map_err(Error::Entries)?
+    for LogEntry { id, payload } in wal
+        .entries(range, Some(READ_BYTES_MAX))
+        .map_err(Error::Entries)?
     {
         let entry = Entry::decode_up_to(&payload, u32::MAX).map_err(Error::Entry)?;
         let mut records = Vec::new();
         if let Entry::Batch { ops, data, .. } = &entry {
             records.extend(ops.iter().map(|op| op.records(data).ok()));
         }
-        decoded.push(LoggedEntry { at: id, entry, records, archived: None });
+        decoded.push(LoggedEntry {
+            at: id,
+            entry,
+            records,
+            archived: None,
+        });
     }
     Ok(decoded)
 }

@@ -44,7 +44,12 @@ pub(crate) struct ListPaginator<'a> {
 
 impl<'a> ListPaginator<'a> {
     pub(crate) fn new(store: &'a dyn ObjectStore, prefix: &'a str) -> Self {
-        Self { store, prefix, after: None, is_done: false }
+        Self {
+            store,
+            prefix,
+            after: None,
+            is_done: false,
+        }
     }
 
     /// Skips the objects up to this key.
@@ -76,8 +81,10 @@ impl<K: PartialEq> LogLimiter<K> {
     /// Returns whether to log a message of this kind now, and if so records that it was logged. A
     /// message of another kind than the previous one is always logged.
     pub(crate) fn admit(&mut self, kind: K) -> bool {
-        let is_due =
-            self.0.as_ref().is_none_or(|(last, at)| *last != kind || at.elapsed() >= LOG_INTERVAL);
+        let is_due = self
+            .0
+            .as_ref()
+            .is_none_or(|(last, at)| *last != kind || at.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.0 = Some((kind, Instant::now()));
         }

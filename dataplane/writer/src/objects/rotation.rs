@@ -59,7 +59,12 @@ impl DueStreams {
         while batch.len() < BATCH_LEN_MAX
             && let Some(id) = self.pending.pop()
         {
-            batch.extend(state.stream(id).filter(|stream| is_pending(state, stream)).cloned());
+            batch.extend(
+                state
+                    .stream(id)
+                    .filter(|stream| is_pending(state, stream))
+                    .cloned(),
+            );
         }
         self.pending.extend(batch.iter().map(|stream| stream.id));
         batch
@@ -97,7 +102,14 @@ pub(super) async fn run(handle: ShipperHandle) {
 }
 
 async fn rotate_all(handle: &ShipperHandle, due: &mut DueStreams) -> Result<(), Error> {
-    let BucketParts { chunks, view, consensus, wal, entropy, .. } = &*handle.parts;
+    let BucketParts {
+        chunks,
+        view,
+        consensus,
+        wal,
+        entropy,
+        ..
+    } = &*handle.parts;
     // A rotation uses log space and frees none.
     while !handle.usage(wal).refuses_appends() {
         // A new single replica with one KEK has nothing to record before its first stream, unless
@@ -118,7 +130,10 @@ async fn rotate_all(handle: &ShipperHandle, due: &mut DueStreams) -> Result<(), 
         let rotations = batch.iter().map(async |stream| {
             let key = keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?;
             let wrapped_key = key.rotate(&**entropy).map(|key| keks.wrap(&key));
-            let rotate = RotateStreamKey { stream_id: stream.id.get(), wrapped_key };
+            let rotate = RotateStreamKey {
+                stream_id: stream.id.get(),
+                wrapped_key,
+            };
             propose(handle, Command::RotateStreamKey(rotate)).await
         });
         try_join_all(rotations).await?;
@@ -141,7 +156,12 @@ fn is_exhausted(stream: &Stream) -> bool {
 
 /// Commits a command. If State refuses it, the stream was deleted, or the next batch has it again.
 async fn propose(handle: &ShipperHandle, command: Command) -> Result<(), Error> {
-    handle.appender.command_within_term(command).await.map(drop).map_err(Error::Log)
+    handle
+        .appender
+        .command_within_term(command)
+        .await
+        .map(drop)
+        .map_err(Error::Log)
 }
 
 #[cfg(test)]
@@ -153,7 +173,10 @@ mod tests {
     use super::*;
 
     fn use_kek(log: &mut TestLog, kek_id: &str) {
-        log.command(Command::UseKek(UseKek { kek_id: kek_id.to_owned(), ..Default::default() }));
+        log.command(Command::UseKek(UseKek {
+            kek_id: kek_id.to_owned(),
+            ..Default::default()
+        }));
     }
 
     fn rotate(log: &mut TestLog, batch: &[Arc<Stream>]) {
@@ -161,8 +184,14 @@ mod tests {
             let kek_id = log.state.kek_id().to_owned();
             let wrapped = vec![9; stream.wrapped_key.wrapped.len() + 32].into();
             let wrapped_key = Some(WrappedKey { kek_id, wrapped });
-            let rotate = RotateStreamKey { stream_id: stream.id.get(), wrapped_key };
-            assert_eq!(log.command(Command::RotateStreamKey(rotate)), ControlOutcome::KeyRotated);
+            let rotate = RotateStreamKey {
+                stream_id: stream.id.get(),
+                wrapped_key,
+            };
+            assert_eq!(
+                log.command(Command::RotateStreamKey(rotate)),
+                ControlOutcome::KeyRotated
+            );
         }
     }
 
@@ -182,7 +211,10 @@ mod tests {
                 assert_eq!(batch.len(), len, "{kek_id}");
                 rotate(&mut log, &batch);
             }
-            assert!(due.next_batch(&before).is_empty(), "another scan would find these streams");
+            assert!(
+                due.next_batch(&before).is_empty(),
+                "another scan would find these streams"
+            );
         }
     }
 }

@@ -58,13 +58,21 @@ impl IndexLimits {
     #[must_use]
     pub const fn new(unpaged_bytes_max: usize) -> Self {
         let unpaged_chunks_max = unpaged_bytes_max / REFERENCE_BYTES;
-        Self { merge_chunks: 16, page_chunks_max: PAGE_CHUNKS_MAX, unpaged_chunks_max }
+        Self {
+            merge_chunks: 16,
+            page_chunks_max: PAGE_CHUNKS_MAX,
+            unpaged_chunks_max,
+        }
     }
 }
 
 /// Returns the maximum record bytes of one chunk of this stream.
 pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: ShipperSettings) -> u64 {
-    let bytes = if settings.chunk_bytes == 0 { defaults.chunk_bytes } else { settings.chunk_bytes };
+    let bytes = if settings.chunk_bytes == 0 {
+        defaults.chunk_bytes
+    } else {
+        settings.chunk_bytes
+    };
     bytes.min(defaults.chunk_bytes_max)
 }
 

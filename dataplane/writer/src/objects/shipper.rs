@@ -54,7 +54,11 @@ impl Shipper {
     fn new(uploader: Arc<ChunkUploader>, deleter: Arc<ObjectDeleter>) -> Self {
         let ChunkUploader { handle, period, .. } = &*uploader;
         let changed = handle.view.track_changes();
-        changed.extend(handle.view.read(|_, live| live.stream_ids().collect::<Vec<_>>()));
+        changed.extend(
+            handle
+                .view
+                .read(|_, live| live.stream_ids().collect::<Vec<_>>()),
+        );
         Self {
             handle: handle.clone(),
             period: Arc::clone(period),
@@ -119,12 +123,17 @@ impl Shipper {
     /// due.
     async fn seal_due(&mut self, now_ms: u64) -> bool {
         self.follow_changes();
-        let Self { handle, schedule, .. } = self;
+        let Self {
+            handle, schedule, ..
+        } = self;
         let pressure = handle.usage(&handle.parts.wal).is_under_pressure();
         let allowed = handle.seals_allowed();
         let due = handle.view.read(|state, live| {
             schedule.set_pressure(state, live, pressure);
-            schedule.due(state, live, now_ms).take(allowed).collect::<Vec<_>>()
+            schedule
+                .due(state, live, now_ms)
+                .take(allowed)
+                .collect::<Vec<_>>()
         });
         !due.is_empty() && handle.seal_all(due).await
     }
@@ -134,7 +143,9 @@ impl Shipper {
         for stream_id in self.changed.take() {
             let has_open_seals = self.handle.view.read(|state, live| {
                 self.schedule.update(state, live, stream_id);
-                state.stream(stream_id).is_some_and(|stream| !stream.open_seals.is_empty())
+                state
+                    .stream(stream_id)
+                    .is_some_and(|stream| !stream.open_seals.is_empty())
             });
             if has_open_seals && self.uploading.insert(stream_id) {
                 let uploader = Arc::clone(&self.uploader);

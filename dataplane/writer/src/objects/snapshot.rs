@@ -139,18 +139,44 @@ pub(super) async fn publish(
     recovery_window: Duration,
     mut memory: ChunkPermit,
 ) -> Result<(), Error> {
-    let BucketParts { chunks, entropy, appender, view, .. } = &*ownership.parts;
+    let BucketParts {
+        chunks,
+        entropy,
+        appender,
+        view,
+        ..
+    } = &*ownership.parts;
     ownership.check().await.map_err(Error::Ownership)?;
-    let stored = store(chunks, entropy, state, complete_at, priority, Some(&mut memory)).await?;
+    let stored = store(
+        chunks,
+        entropy,
+        state,
+        complete_at,
+        priority,
+        Some(&mut memory),
+    )
+    .await?;
     drop(memory);
     // An empty log has nothing to publish.
-    let Some(snapshot) = stored else { return Ok(()) };
+    let Some(snapshot) = stored else {
+        return Ok(());
+    };
     let released_indexes = view.read(|state, _| {
-        window::released(&state.recovery_window().snapshots, recovery_window, state.running_ms())
+        window::released(
+            &state.recovery_window().snapshots,
+            recovery_window,
+            state.running_ms(),
+        )
     });
-    let published = stored::SnapshotPublished { snapshot: Some(snapshot), released_indexes };
+    let published = stored::SnapshotPublished {
+        snapshot: Some(snapshot),
+        released_indexes,
+    };
     let command = Command::SnapshotPublished(published);
-    let (_, applied) = appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
+    let (_, applied) = appender
+        .command_retrying_when_full(command)
+        .await
+        .map_err(Error::Log)?;
     applied.command_result().map_err(Error::Refused)
 }
 
@@ -217,12 +243,24 @@ pub(crate) async fn fetch(
     snapshot: &stored::SnapshotDescriptor,
     feature_level_max: u32,
 ) -> Result<State, FetchError> {
-    let stored::SnapshotDescriptor { epoch, index, term, r, size, .. } = *snapshot;
+    let stored::SnapshotDescriptor {
+        epoch,
+        index,
+        term,
+        r,
+        size,
+        ..
+    } = *snapshot;
     let key = chunks.names.snapshot(epoch, index, term, r);
     let object = within_timeout(size, chunks.store.get(&key, 0..size)).await;
-    let object = object.and_then(|got| got.map_err(Error::Fetch)).map_err(FetchError::Store)?;
-    let (keks, cluster_id, sha256) =
-        (chunks.keks.loaded(), chunks.names.cluster_id(), snapshot.sha256.clone());
+    let object = object
+        .and_then(|got| got.map_err(Error::Fetch))
+        .map_err(FetchError::Store)?;
+    let (keks, cluster_id, sha256) = (
+        chunks.keks.loaded(),
+        chunks.names.cluster_id(),
+        snapshot.sha256.clone(),
+    );
     let opening = chunks.threads.spawn_background(Priority::Normal, move || {
         if Sha256::digest(&object.bytes).as_slice() != sha256 {
             return Err(FetchError::Mismatch { key });
@@ -251,7 +289,14 @@ pub(super) async fn verify(
     chunks: &ChunkStore,
     snapshot: &stored::SnapshotDescriptor,
 ) -> Result<(), Error> {
-    let stored::SnapshotDescriptor { epoch, index, term, r, size, .. } = *snapshot;
+    let stored::SnapshotDescriptor {
+        epoch,
+        index,
+        term,
+        r,
+        size,
+        ..
+    } = *snapshot;
     let (key, mut hash) = (chunks.names.snapshot(epoch, index, term, r), Sha256::new());
     for start in (0..size).step_by(READ_BACK_BYTES_MAX) {
         let end = size.min(start + READ_BACK_BYTES_MAX as u64);
@@ -263,20 +308,35 @@ pub(super) async fn verify(
             Err(error) => return Err(Error::Fetch(error)),
         }
     }
-    if hash.finalize().as_slice() == snapshot.sha256 { Ok(()) } else { Err(Error::Corrupt { key }) }
+    if hash.finalize().as_slice() == snapshot.sha256 {
+        Ok(())
+    } else {
+        Err(Error::Corrupt { key })
+    }
 }
 
 /// Encrypts the image, then decrypts and compares it, on a background thread.
 async fn seal(
     chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
-    ImageReader { summary, len, sha256, mut bytes }: ImageReader,
+    ImageReader {
+        summary,
+        len,
+        sha256,
+        mut bytes,
+    }: ImageReader,
     applied: LogId,
     priority: Priority,
 ) -> Result<Bytes, Error> {
-    let (keks, entropy) = (chunks.keks.active(&summary).map_err(Error::Key)?, Arc::clone(entropy));
+    let (keks, entropy) = (
+        chunks.keks.active(&summary).map_err(Error::Key)?,
+        Arc::clone(entropy),
+    );
     let cluster_id = chunks.names.cluster_id();
-    let place = SnapshotId { index: applied.index, term: applied.term };
+    let place = SnapshotId {
+        index: applied.index,
+        term: applied.term,
+    };
     let sealing = chunks.threads.spawn_background(priority, move || {
         let mut result = Ok(());
         let read = |frame: &mut [u8]| {
@@ -289,7 +349,11 @@ async fn seal(
         result.map_err(Error::Io)?;
         let opened =
             snapshot_object::image_sha256("the snapshot", &sealed, cluster_id, place, &keks);
-        if opened.map_err(Error::Sealed)? == sha256 { Ok(sealed) } else { Err(Error::Damaged) }
+        if opened.map_err(Error::Sealed)? == sha256 {
+            Ok(sealed)
+        } else {
+            Err(Error::Damaged)
+        }
     });
     sealing.await.expect("sealing does not panic")
 }
@@ -318,7 +382,9 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
 
 /// Applies the timeout for a request that transfers `len` bytes.
 pub(super) async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T, Error> {
-    timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
+    timeout(call_timeout(len), call)
+        .await
+        .map_err(|_| Error::Timeout)
 }
 
 /// The snapshot indexes that block the deletion of objects, as known to the current leader.
@@ -353,7 +419,9 @@ impl SnapshotRetention {
 
     /// Returns the newest index that no snapshot predates, if it is known.
     pub(crate) fn barrier(&self) -> Option<u64> {
-        let SnapshotIndexes { candidate, oldest, .. } = *self.0.lock();
+        let SnapshotIndexes {
+            candidate, oldest, ..
+        } = *self.0.lock();
         oldest.map(|oldest| oldest.min(candidate.unwrap_or(u64::MAX)))
     }
 
@@ -371,7 +439,9 @@ impl SnapshotRetention {
     /// Returns the barrier, or `None` until the pruner has handled the `newest` snapshot. Another
     /// snapshot would not move the barrier before that.
     pub(crate) fn settled_barrier(&self, newest: Option<u64>) -> Option<u64> {
-        let SnapshotIndexes { oldest, pruned_for, .. } = *self.0.lock();
+        let SnapshotIndexes {
+            oldest, pruned_for, ..
+        } = *self.0.lock();
         (pruned_for == newest).then_some(oldest.unwrap_or(0))
     }
 
@@ -416,11 +486,23 @@ mod tests {
     #[test]
     fn objects_are_kept_while_an_older_snapshot_exists() {
         let retention = SnapshotRetention::default();
-        assert!(!retention.all_at_or_after(0), "the snapshots have not been listed yet");
+        assert!(
+            !retention.all_at_or_after(0),
+            "the snapshots have not been listed yet"
+        );
         retention.set_oldest(7, 9);
-        assert_eq!([9, 10].map(|it| retention.settled_barrier(Some(it))), [Some(7), None]);
-        assert_eq!([6, 7, 8].map(|index| retention.all_at_or_after(index)), [true, true, false]);
+        assert_eq!(
+            [9, 10].map(|it| retention.settled_barrier(Some(it))),
+            [Some(7), None]
+        );
+        assert_eq!(
+            [6, 7, 8].map(|index| retention.all_at_or_after(index)),
+            [true, true, false]
+        );
         retention.set_candidate(Some(6));
-        assert_eq!([6, 7].map(|index| retention.all_at_or_after(index)), [true, false]);
+        assert_eq!(
+            [6, 7].map(|index| retention.all_at_or_after(index)),
+            [true, false]
+        );
     }
 }

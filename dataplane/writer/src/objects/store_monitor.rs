@@ -53,8 +53,14 @@ async fn check_store(period: &LeaderPeriod) -> Option<ownership::Error> {
 /// Announces the leader's faults that concern the object store.
 fn announce(consensus: &Consensus, period: &LeaderPeriod, store_error: Option<&ownership::Error>) {
     let kind = store_error.map(ownership::Error::fault_kind);
-    for candidate in [FaultKind::OtherStore, FaultKind::StoreUnreachable, FaultKind::Upload] {
-        let fault = store_error.filter(|_| kind == Some(candidate)).map(|it| error_chain(it));
+    for candidate in [
+        FaultKind::OtherStore,
+        FaultKind::StoreUnreachable,
+        FaultKind::Upload,
+    ] {
+        let fault = store_error
+            .filter(|_| kind == Some(candidate))
+            .map(|it| error_chain(it));
         let uploads =
             (candidate == FaultKind::Upload).then(|| period.errors.lock().lasting_upload_error());
         consensus.set_fault(candidate, fault.or(uploads.flatten()));

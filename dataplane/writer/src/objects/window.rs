@@ -79,7 +79,9 @@ pub(super) fn published_ms(state: &State) -> u64 {
 
 /// Returns the longest time between two snapshots while trimmed or merged chunks wait for them.
 pub(super) fn garbage_interval(settings: &ShipperSettings) -> Duration {
-    settings.chunk_age.max(settings.recovery_window / SPACING_DIVISOR)
+    settings
+        .chunk_age
+        .max(settings.recovery_window / SPACING_DIVISOR)
 }
 
 /// Returns the longest time between two snapshots while a deleted stream or an old key waits.
@@ -112,7 +114,11 @@ mod tests {
 
     /// Returns snapshots whose indexes equal their times.
     fn published(times_ms: &[u64]) -> Vec<RetainedSnapshot> {
-        let snapshot = |&index: &u64| RetainedSnapshot { epoch: 0, index, running_ms: index };
+        let snapshot = |&index: &u64| RetainedSnapshot {
+            epoch: 0,
+            index,
+            running_ms: index,
+        };
         times_ms.iter().map(snapshot).collect()
     }
 
@@ -142,7 +148,10 @@ mod tests {
                 snapshots.extend(published(&[now_ms]));
                 assert!(snapshots.len() <= 23, "{step_ms} ms: {snapshots:?}");
                 let age_ms = now_ms - snapshots[0].running_ms;
-                assert!((now_ms.min(1_000)..=1_100).contains(&age_ms), "{step_ms} ms: {age_ms}");
+                assert!(
+                    (now_ms.min(1_000)..=1_100).contains(&age_ms),
+                    "{step_ms} ms: {age_ms}"
+                );
             }
         }
     }
@@ -151,9 +160,16 @@ mod tests {
     fn only_trimmed_chunks_wait_for_a_long_chunk_age() {
         let intervals = |age_ms| {
             let chunk_age = Duration::from_millis(age_ms);
-            let settings = ShipperSettings { chunk_age, recovery_window: WINDOW, ..TEST_SETTINGS };
+            let settings = ShipperSettings {
+                chunk_age,
+                recovery_window: WINDOW,
+                ..TEST_SETTINGS
+            };
             [garbage_interval(&settings), erasure_interval(&settings)].map(millis)
         };
-        assert_eq!([99, 101, 1_001].map(intervals), [[100, 100], [101, 101], [1_001, 1_000]]);
+        assert_eq!(
+            [99, 101, 1_001].map(intervals),
+            [[100, 100], [101, 101], [1_001, 1_000]]
+        );
     }
 }

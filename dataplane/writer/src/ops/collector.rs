@@ -106,8 +106,11 @@ impl Collector for ReplicaCollector {
 fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let consensus = member.map(|member| &member.consensus);
     let status = consensus.map(Consensus::status).unwrap_or_default();
-    let roles =
-        [("leader", Role::Leader), ("follower", Role::Follower), ("leaderless", Role::Leaderless)];
+    let roles = [
+        ("leader", Role::Leader),
+        ("follower", Role::Follower),
+        ("leaderless", Role::Leaderless),
+    ];
     scrape.gauges(
         "role",
         None,
@@ -122,7 +125,10 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
     let is_judging = consensus.is_some() && status.role != Role::Follower;
     let members = consensus.map(Consensus::members);
     // Only a leader knows whether a peer stores entries, and a candidate only whether it responds.
-    let others = peers.iter().filter(|peer| peer.is_voter && peer.can_acknowledge()).count();
+    let others = peers
+        .iter()
+        .filter(|peer| peer.is_voter && peer.can_acknowledge())
+        .count();
     let own =
         member.is_some_and(|it| it.check_fence().is_ok() && !it.wal.usage().refuses_appends());
     let fence = consensus.map(Consensus::out_of_service);
@@ -145,7 +151,11 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
             "Feature level of the Writer's data. Stable";
     }
     let faults = consensus.map(|consensus| consensus.report().faults);
-    let has_fault = |kind| Some(u64::from(faults.as_ref()?.iter().any(|it| it.kind() == kind)));
+    let has_fault = |kind| {
+        Some(u64::from(
+            faults.as_ref()?.iter().any(|it| it.kind() == kind),
+        ))
+    };
     scrape.gauges(
         "fault",
         None,
@@ -155,8 +165,14 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
             .into_iter()
             .filter_map(|(name, kind)| Some(([("kind", name)], has_fault(kind)?))),
     )?;
-    let last_index = member.and_then(|member| member.wal.log_state().last).map(|last| last.index);
-    let followers = if status.role == Role::Leader { &*peers } else { &[] };
+    let last_index = member
+        .and_then(|member| member.wal.log_state().last)
+        .map(|last| last.index);
+    let followers = if status.role == Role::Leader {
+        &*peers
+    } else {
+        &[]
+    };
     write_followers(scrape, followers, last_index.unwrap_or(0))
 }
 
@@ -278,15 +294,21 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
 
 fn write_tenants(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let shares = member.map(Member::fullest_shares).unwrap_or_default();
-    let (connections, bytes): (Vec<_>, Vec<_>) =
-        shares.into_iter().partition(|(pool, _, _)| *pool == Pool::Connections);
-    let by_tenant =
-        || connections.iter().map(|(_, tenant, it)| ([("tenant", tenant.as_str())], it));
+    let (connections, bytes): (Vec<_>, Vec<_>) = shares
+        .into_iter()
+        .partition(|(pool, _, _)| *pool == Pool::Connections);
+    let by_tenant = || {
+        connections
+            .iter()
+            .map(|(_, tenant, it)| ([("tenant", tenant.as_str())], it))
+    };
     let by_pool = || {
         let shares = bytes.iter();
         shares.map(|(pool, tenant, it)| ([("pool", pool.name()), ("tenant", tenant.as_str())], it))
     };
-    let rates = member.map(|member| member.admission.throughput()).unwrap_or_default();
+    let rates = member
+        .map(|member| member.admission.throughput())
+        .unwrap_or_default();
     let fastest = rates.iter().take(REPORTED_TENANTS_MAX);
     scrape.gauges(
         "tenant_append_bytes_per_second",
@@ -326,8 +348,14 @@ fn write_tenants(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
 /// Writes the lag of every subscription. There is no limit, because an alert or an autoscaler must
 /// find its subscription however many others exist.
 fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
-    let all = member.and_then(LagSnapshot::take).map(|it| it.totals()).unwrap_or_default();
-    let labeled = || all.iter().map(|it| ([("subscription", it.name.as_str())], it));
+    let all = member
+        .and_then(LagSnapshot::take)
+        .map(|it| it.totals())
+        .unwrap_or_default();
+    let labeled = || {
+        all.iter()
+            .map(|it| ([("subscription", it.name.as_str())], it))
+    };
     scrape.gauges(
         "subscription_lag",
         Some(Unit::Seconds),
@@ -372,33 +400,52 @@ fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt:
         "1 if the subscription is paused. Labels: subscription. Stable",
         |it| Some(it.paused.into()),
     )?;
-    write("subscription_pushers", "Number of attached Pods. Labels: subscription. Stable", |it| {
-        Some(it.pusher_count.into())
-    })
+    write(
+        "subscription_pushers",
+        "Number of attached Pods. Labels: subscription. Stable",
+        |it| Some(it.pusher_count.into()),
+    )
 }
 
 /// Returns the number of KEKs in use. The newest one always counts.
 fn keks_in_use(member: &Member) -> u64 {
     let keks = member.chunks.keks.loaded();
-    count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
+    count(
+        keks.ids()
+            .filter(|id| !member.shipper.is_unused(id))
+            .count(),
+    )
 }
 
 impl StateSample {
     fn read(state: &State, live: &LiveIndex) -> Self {
-        let oldest_seals = state.streams_with_open_seals().filter_map(|it| it.open_seals.first());
+        let oldest_seals = state
+            .streams_with_open_seals()
+            .filter_map(|it| it.open_seals.first());
         let next_offsets = if state.stream_count() > SERIES_MAX {
             Vec::new()
         } else {
-            state.streams().map(|stream| (stream.name.clone(), stream.next)).collect()
+            state
+                .streams()
+                .map(|stream| (stream.name.clone(), stream.next))
+                .collect()
         };
         Self {
             streams: count(state.stream_count()),
             subscriptions: count(state.subscriptions("").count()),
             live_bytes: live.len_bytes(),
-            live_since_ms: state.streams().filter_map(|one| live.live_since_ms(one.id)).min(),
+            live_since_ms: state
+                .streams()
+                .filter_map(|one| live.live_since_ms(one.id))
+                .min(),
             memory_bytes: count(state.memory_bytes() + state.index_bytes()),
             open_seals: count(state.open_seal_count()),
-            losses: count(state.streams().map(|one| one.unaccepted_losses().count()).sum()),
+            losses: count(
+                state
+                    .streams()
+                    .map(|one| one.unaccepted_losses().count())
+                    .sum(),
+            ),
             streams_deleting: count(state.all_deleting().count()),
             oldest_sealed_ms: oldest_seals.map(|seal| seal.sealed_running_ms).min(),
             next_offsets,
@@ -449,7 +496,9 @@ impl StateSample {
             None,
             "Next offset of each stream; absent if there are more than 1000 streams. Labels: \
              stream. Stable",
-            self.next_offsets.iter().map(|(name, next)| ([("stream", name.as_str())], next.get())),
+            self.next_offsets
+                .iter()
+                .map(|(name, next)| ([("stream", name.as_str())], next.get())),
         )?;
 
         scrape.gauges(
@@ -458,7 +507,10 @@ impl StateSample {
             "Size of each closed stream; limited to the 1000 largest streams. Labels: stream, \
              stream_id",
             self.closed_streams.iter().map(|closed| {
-                let labels = [("stream", closed.name.as_str()), ("stream_id", closed.id.as_str())];
+                let labels = [
+                    ("stream", closed.name.as_str()),
+                    ("stream_id", closed.id.as_str()),
+                ];
                 (labels, closed.size_bytes)
             }),
         )
@@ -466,11 +518,17 @@ impl StateSample {
 }
 
 fn closed_streams(state: &State, live: &LiveIndex) -> Vec<ClosedStream> {
-    let closed = state.streams().filter(|stream| stream.closed).map(|stream| ClosedStream {
-        name: stream.name.clone(),
-        id: stream.id.get().to_string(),
-        size_bytes: stream.chunks.total_len().saturating_add(live.live_bytes(stream.id)),
-    });
+    let closed = state
+        .streams()
+        .filter(|stream| stream.closed)
+        .map(|stream| ClosedStream {
+            name: stream.name.clone(),
+            id: stream.id.get().to_string(),
+            size_bytes: stream
+                .chunks
+                .total_len()
+                .saturating_add(live.live_bytes(stream.id)),
+        });
     let mut closed: Vec<_> = closed.collect();
     closed.sort_unstable_by(|a, b| (b.size_bytes, &a.name).cmp(&(a.size_bytes, &b.name)));
     closed.truncate(SERIES_MAX);

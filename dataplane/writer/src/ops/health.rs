@@ -116,7 +116,10 @@ fn unfitness(consensus: &Consensus) -> Option<String> {
     }
     // This also covers the leader, and a former one that the next leader cannot connect to.
     let unreachable = |report: &ReplicaReport| {
-        let fault = report.faults.iter().find(|it| it.kind() == FaultKind::WriterAddress);
+        let fault = report
+            .faults
+            .iter()
+            .find(|it| it.kind() == FaultKind::WriterAddress);
         fault.map(|fault| fault.message.clone())
     };
     // Without a leader there are no heartbeats, and peers are heard only now and then.
@@ -162,7 +165,10 @@ struct MonitoredHeartbeat {
 
 impl MonitoredHeartbeat {
     fn new(pulse: HeartbeatCounter) -> Self {
-        Self { monitor: StallMonitor::new(pulse.beats()), pulse }
+        Self {
+            monitor: StallMonitor::new(pulse.beats()),
+            pulse,
+        }
     }
 
     fn stalled_for(&self) -> Duration {
@@ -202,7 +208,11 @@ impl HealthSampler {
         applied: watch::Receiver<Option<LogId>>,
     ) {
         let disk = MonitoredHeartbeat::new(wal.heartbeat());
-        *self.opened.lock() = Some(LogProbeState { committed, applied, disk });
+        *self.opened.lock() = Some(LogProbeState {
+            committed,
+            applied,
+            disk,
+        });
     }
 
     /// Records that Raft has started, and returns the heartbeat counter that its thread must
@@ -238,7 +248,10 @@ impl HealthSampler {
 
     /// Returns the Raft handle once Raft is running.
     pub(crate) fn consensus(&self) -> Option<Consensus> {
-        self.raft.lock().as_ref().map(|(consensus, _)| consensus.clone())
+        self.raft
+            .lock()
+            .as_ref()
+            .map(|(consensus, _)| consensus.clone())
     }
 
     fn sample(&self) -> HealthSample {
@@ -263,7 +276,11 @@ impl HealthSampler {
                 .recovery
                 .stalled_for(self.reads.beats().wrapping_add(applied.unwrap_or(0))),
             runtime_stall: self.runtime.stalled_for(),
-            raft_stall: self.raft.lock().as_ref().map(|(_, raft)| raft.stalled_for()),
+            raft_stall: self
+                .raft
+                .lock()
+                .as_ref()
+                .map(|(_, raft)| raft.stalled_for()),
             disk_stall: opened.map(|opened| opened.disk.stalled_for()),
             leader_lost: self.leader.outage_duration(knows_leader),
             apply_lag: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
@@ -308,12 +325,23 @@ mod tests {
 
     /// A replica with only problems that a restart cannot fix.
     fn leaderless() -> HealthSample {
-        HealthSample { leader_lost: None, apply_lag: u64::MAX, ..HEALTHY }
+        HealthSample {
+            leader_lost: None,
+            apply_lag: u64::MAX,
+            ..HEALTHY
+        }
     }
 
-    #[expect(clippy::needless_pass_by_value, reason = "callers build the sample in place")]
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "callers build the sample in place"
+    )]
     fn probes(sample: HealthSample) -> [bool; 3] {
-        [started(&sample).is_ok(), alive(&sample).is_ok(), ready(&sample).is_ok()]
+        [
+            started(&sample).is_ok(),
+            alive(&sample).is_ok(),
+            ready(&sample).is_ok(),
+        ]
     }
 
     #[test]
@@ -326,28 +354,47 @@ mod tests {
             (LifecycleStage::Stopping, [true, true, false]),
         ];
         for (stage, expected) in table {
-            assert_eq!(probes(HealthSample { stage, ..HEALTHY }), expected, "{stage:?}");
+            assert_eq!(
+                probes(HealthSample { stage, ..HEALTHY }),
+                expected,
+                "{stage:?}"
+            );
         }
     }
 
     #[test]
     fn readiness_names_the_leader_or_the_object_store() {
         let waits = |leader_lost| {
-            ready(&HealthSample { stage: LifecycleStage::Recovered, leader_lost, ..HEALTHY })
+            ready(&HealthSample {
+                stage: LifecycleStage::Recovered,
+                leader_lost,
+                ..HEALTHY
+            })
         };
         let leader = Err("waiting for a leader".to_owned());
         assert_eq!([None, Some(SECOND)].map(waits), [leader.clone(), leader]);
         let objects = waits(Some(Duration::ZERO)).unwrap_err();
-        assert!(objects.contains("that no other Writer uses this cluster's objects"), "{objects}");
+        assert!(
+            objects.contains("that no other Writer uses this cluster's objects"),
+            "{objects}"
+        );
     }
 
     #[test]
     fn startup_probe_fails_only_for_a_stalled_replay() {
-        let stalled =
-            |stage, recovery_stall| started(&HealthSample { stage, recovery_stall, ..HEALTHY });
+        let stalled = |stage, recovery_stall| {
+            started(&HealthSample {
+                stage,
+                recovery_stall,
+                ..HEALTHY
+            })
+        };
         assert_eq!(stalled(LifecycleStage::Recovering, STALL_TIMEOUT), Ok(()));
         let expected = Err("the log replay has made no progress for 61 s".to_owned());
-        assert_eq!(stalled(LifecycleStage::Recovering, STALL_TIMEOUT + SECOND), expected);
+        assert_eq!(
+            stalled(LifecycleStage::Recovering, STALL_TIMEOUT + SECOND),
+            expected
+        );
         for stage in [
             LifecycleStage::Empty,
             LifecycleStage::Recovered,
@@ -362,12 +409,33 @@ mod tests {
     fn stalled_thread_fails_the_liveness_probe() {
         let late = STALL_TIMEOUT + SECOND;
         let parts = [
-            ("the runtime", HealthSample { runtime_stall: late, ..HEALTHY }),
-            ("the Raft thread", HealthSample { raft_stall: Some(late), ..HEALTHY }),
-            ("the WAL thread", HealthSample { disk_stall: Some(late), ..HEALTHY }),
+            (
+                "the runtime",
+                HealthSample {
+                    runtime_stall: late,
+                    ..HEALTHY
+                },
+            ),
+            (
+                "the Raft thread",
+                HealthSample {
+                    raft_stall: Some(late),
+                    ..HEALTHY
+                },
+            ),
+            (
+                "the WAL thread",
+                HealthSample {
+                    disk_stall: Some(late),
+                    ..HEALTHY
+                },
+            ),
         ];
         for (part, sample) in parts {
-            assert_eq!(alive(&sample), Err(format!("{part} has made no progress for 61 s")));
+            assert_eq!(
+                alive(&sample),
+                Err(format!("{part} has made no progress for 61 s"))
+            );
         }
         let at_limit = HealthSample {
             runtime_stall: STALL_TIMEOUT,
@@ -376,19 +444,34 @@ mod tests {
             ..HEALTHY
         };
         assert_eq!(alive(&at_limit), Ok(()));
-        assert_eq!(alive(&HealthSample { raft_stall: None, disk_stall: None, ..HEALTHY }), Ok(()));
+        assert_eq!(
+            alive(&HealthSample {
+                raft_stall: None,
+                disk_stall: None,
+                ..HEALTHY
+            }),
+            Ok(())
+        );
     }
 
     #[test]
     fn missing_leader_does_not_fail_the_liveness_probe() {
         assert_eq!(probes(leaderless()), [true, true, false]);
-        let replays = HealthSample { stage: LifecycleStage::Recovering, ..leaderless() };
+        let replays = HealthSample {
+            stage: LifecycleStage::Recovering,
+            ..leaderless()
+        };
         assert_eq!(probes(replays), [true, true, false]);
     }
 
     #[test]
     fn replica_stays_ready_for_ten_seconds_without_a_leader() {
-        let lost = |leader_lost| ready(&HealthSample { leader_lost, ..HEALTHY });
+        let lost = |leader_lost| {
+            ready(&HealthSample {
+                leader_lost,
+                ..HEALTHY
+            })
+        };
         assert_eq!(lost(Some(LEADER_LOSS_MAX)), Ok(()));
         let expected = Err("no leader for 11 s".to_owned());
         assert_eq!(lost(Some(LEADER_LOSS_MAX + SECOND)), expected);
@@ -398,15 +481,26 @@ mod tests {
     #[test]
     fn unfit_replica_is_alive_but_not_ready() {
         assert_eq!(
-            probes(HealthSample { unfit: Some(String::new()), ..HEALTHY }),
+            probes(HealthSample {
+                unfit: Some(String::new()),
+                ..HEALTHY
+            }),
             [true, true, false]
         );
     }
 
     #[test]
     fn apply_lag_above_ten_thousand_fails_readiness() {
-        let apply_lag = |apply_lag| ready(&HealthSample { apply_lag, ..HEALTHY });
+        let apply_lag = |apply_lag| {
+            ready(&HealthSample {
+                apply_lag,
+                ..HEALTHY
+            })
+        };
         assert_eq!(apply_lag(10_000), Ok(()));
-        assert_eq!(apply_lag(10_001), Err("lagging by 10001 entries".to_owned()));
+        assert_eq!(
+            apply_lag(10_001),
+            Err("lagging by 10001 entries".to_owned())
+        );
     }
 }

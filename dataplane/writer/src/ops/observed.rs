@@ -33,7 +33,11 @@ struct ObservedFile {
 impl ObservedDisk {
     fn observe(&self, file: Arc<dyn File>, timed: bool) -> Arc<dyn File> {
         let syncs = timed.then(|| self.syncs.clone());
-        Arc::new(ObservedFile { file, reads: self.reads.clone(), syncs })
+        Arc::new(ObservedFile {
+            file,
+            reads: self.reads.clone(),
+            syncs,
+        })
     }
 }
 
@@ -147,7 +151,9 @@ impl StoreLayer for ObservedStore {
             Err(Error::Refused { .. }) => StoreResult::Refused,
         };
         self.metrics.store_calls.inc((call, result));
-        self.metrics.store_call_duration.observe(call, started.elapsed());
+        self.metrics
+            .store_call_duration
+            .observe(call, started.elapsed());
         if request.operation == StoreOperation::Put && response.is_ok() {
             self.metrics.store_sent.inc_by(request.len);
         }
@@ -155,7 +161,9 @@ impl StoreLayer for ObservedStore {
     }
 
     fn after_get(&self, object: &Object) {
-        self.metrics.store_received.inc_by(object.bytes.len() as u64);
+        self.metrics
+            .store_received
+            .inc_by(object.bytes.len() as u64);
     }
 }
 
@@ -175,7 +183,11 @@ mod tests {
     fn opened_files_time_their_syncs_and_report_reads() {
         let (reads, syncs) = (HeartbeatCounter::default(), Histogram::default());
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
-        let disk = ObservedDisk { disk, reads: reads.clone(), syncs: syncs.clone() };
+        let disk = ObservedDisk {
+            disk,
+            reads: reads.clone(),
+            syncs: syncs.clone(),
+        };
         disk.create("a").unwrap().sync().unwrap();
         assert_eq!((syncs.count(), reads.beats()), (0, 0));
         let file = disk.open("a").unwrap();
@@ -190,15 +202,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn store_calls_are_counted_by_result() {
         let metrics = Arc::new(Metrics::default());
-        let store =
-            ObservedStore { store: Arc::new(MemoryStore::new()), metrics: Arc::clone(&metrics) };
+        let store = ObservedStore {
+            store: Arc::new(MemoryStore::new()),
+            metrics: Arc::clone(&metrics),
+        };
         let key: ObjectKey = "a".parse().unwrap();
-        store.put(&key, Bytes::from_static(b"abcd"), Condition::Absent).await.unwrap();
-        store.put(&key, Bytes::from_static(b"other"), Condition::Absent).await.unwrap_err();
+        store
+            .put(&key, Bytes::from_static(b"abcd"), Condition::Absent)
+            .await
+            .unwrap();
+        store
+            .put(&key, Bytes::from_static(b"other"), Condition::Absent)
+            .await
+            .unwrap_err();
         store.get(&key, 0..3).await.unwrap();
         store.get(&"b".parse().unwrap(), 0..3).await.unwrap_err();
         store.list("", None).await.unwrap();
-        store.locate(&key, 0..3, Duration::from_secs(1)).await.unwrap();
+        store
+            .locate(&key, 0..3, Duration::from_secs(1))
+            .await
+            .unwrap();
         store.delete(&key).await.unwrap();
         let mut registry = Registry::default();
         metrics.register(&mut registry);
@@ -218,7 +241,10 @@ mod tests {
             "{operation=\"locate\",result=\"ok\"} 1",
         ];
         assert_eq!(counted, expected);
-        for line in ["store_sent_bytes_total 4\n", "store_received_bytes_total 3\n"] {
+        for line in [
+            "store_sent_bytes_total 4\n",
+            "store_received_bytes_total 3\n",
+        ] {
             assert!(text.contains(line), "{line} in {text}");
         }
     }

@@ -38,12 +38,22 @@ pub(super) struct ArchivedChunk {
 impl ArchivedChunk {
     fn new(chunk: ChunkRef) -> Self {
         let (digests, batches, objects) = (Default::default(), Vec::new(), Vec::new());
-        Self { chunk, commit_index: 0, digests, batches, objects }
+        Self {
+            chunk,
+            commit_index: 0,
+            digests,
+            batches,
+            objects,
+        }
     }
 
     /// Returns whether the chunk can be built again.
     pub(super) fn is_complete(&self) -> bool {
-        let count: u64 = self.batches.iter().map(|it| u64::from(it.record_count)).sum();
+        let count: u64 = self
+            .batches
+            .iter()
+            .map(|it| u64::from(it.record_count))
+            .sum();
         count == self.chunk.next_offset - self.chunk.base_offset
     }
 }
@@ -55,18 +65,30 @@ pub(super) async fn find(
     state: &State,
     missing: &BTreeMap<ChunkId, ChunkRef>,
 ) -> Result<BTreeMap<ChunkId, ArchivedChunk>, Error> {
-    let mut search = Search { pending: BTreeMap::new(), found: BTreeMap::new() };
-    let position = |at: usize| listing.snapshots.get(at).map(|(it, _)| (it.epoch, it.index));
+    let mut search = Search {
+        pending: BTreeMap::new(),
+        found: BTreeMap::new(),
+    };
+    let position = |at: usize| {
+        listing
+            .snapshots
+            .get(at)
+            .map(|(it, _)| (it.epoch, it.index))
+    };
     // Before the first snapshot, the archive starts with the first entry.
     let oldest = usize::from(!listing.has_all_snapshots());
     for count in (oldest..=listing.snapshots.len()).rev() {
-        let snapshot = count.checked_sub(1).and_then(|at| listing.snapshots.get(at));
+        let snapshot = count
+            .checked_sub(1)
+            .and_then(|at| listing.snapshots.get(at));
         let intents = snapshot.map_or(0, |(it, _)| it.index.saturating_add(1))
             ..=position(count + 1).map_or(u64::MAX, |(_, index)| index);
         for (id, chunk) in missing {
             let is_found = search.found.get(id).is_some_and(ArchivedChunk::is_complete);
             if intents.contains(&chunk.intent) && !is_found {
-                search.pending.insert(*id, ArchivedChunk::new(chunk.clone()));
+                search
+                    .pending
+                    .insert(*id, ArchivedChunk::new(chunk.clone()));
             }
         }
         if search.pending.is_empty() {
@@ -111,7 +133,9 @@ impl Search {
         let mut reader = ArchiveReader::new(scanner, objects);
         let limit = Limit::until(u64::MAX, recovered);
         while !self.pending.is_empty()
-            && reader.peek().is_some_and(|it| it.name.first <= state.next_index())
+            && reader
+                .peek()
+                .is_some_and(|it| it.name.first <= state.next_index())
             && let Some(read) = reader.next().await?
         {
             let opened = read.opened.ok().filter(|(archive, kek_id)| {
@@ -120,7 +144,9 @@ impl Search {
             let Some((archive, _)) = opened else { continue };
             for entry in &archive.entries {
                 let follows = entry.id.index == state.next_index()
-                    && state.applied().is_none_or(|last| last.term <= entry.id.term);
+                    && state
+                        .applied()
+                        .is_none_or(|last| last.term <= entry.id.term);
                 if follows {
                     let applied = state.apply(entry.id, &entry.entry);
                     if !limit.allows_state(&state) {
@@ -144,7 +170,14 @@ impl Search {
 
     fn add_batches(&mut self, entry: &ReplayEntry, applied: &ApplyResult, object: ListedArchive) {
         for written in &applied.written {
-            let WrittenBatch { stream_id, op, base, record_count, len_bytes, time_ms } = *written;
+            let WrittenBatch {
+                stream_id,
+                op,
+                base,
+                record_count,
+                len_bytes,
+                time_ms,
+            } = *written;
             let candidates = (stream_id, 0)..=(stream_id, base.get());
             if let Some((_, pending)) = self.pending.range_mut(candidates).next_back()
                 && base.get() < pending.chunk.next_offset
@@ -176,7 +209,11 @@ impl Search {
         {
             let digests = [&commit.digest_before, &commit.digest_after]
                 .map(|digest| Digest::try_from(&**digest).unwrap_or_default());
-            let found = ArchivedChunk { commit_index: entry.id.index, digests, ..pending };
+            let found = ArchivedChunk {
+                commit_index: entry.id.index,
+                digests,
+                ..pending
+            };
             self.found.insert((id, chunk.base_offset), found);
         }
     }
@@ -184,8 +221,12 @@ impl Search {
 
 /// Returns the records of `live`, if `entry` has them.
 pub(super) fn batch(entry: &ReplayEntry, live: LiveBatch) -> Option<StoredBatch> {
-    let Entry::Batch { ops, .. } = &entry.entry else { return None };
-    let op = ops.get(live.op as usize).filter(|_| entry.id.index == live.index)?;
+    let Entry::Batch { ops, .. } = &entry.entry else {
+        return None;
+    };
+    let op = ops
+        .get(live.op as usize)
+        .filter(|_| entry.id.index == live.index)?;
     let mut records = entry.records.get(live.op as usize)?.clone()?;
     records.detach();
     Some(StoredBatch {

@@ -53,9 +53,14 @@ impl Window {
         let oldest = retained.map_or((state.epoch(), 0), |it| (it.epoch, it.index));
         // The pruner deletes a snapshot before the next publication releases it.
         let mut listed = listing.snapshots.iter().map(|(it, _)| (it.epoch, it.index));
-        let stored = listed.find(|it| *it >= oldest).filter(|_| listing.has_snapshots_from(oldest));
+        let stored = listed
+            .find(|it| *it >= oldest)
+            .filter(|_| listing.has_snapshots_from(oldest));
         let running_ms = state.running_ms().saturating_sub(CHECKED_MS_MIN);
-        Self { index: stored.unwrap_or(oldest).1, running_ms }
+        Self {
+            index: stored.unwrap_or(oldest).1,
+            running_ms,
+        }
     }
 
     pub(super) fn has_chunk(self, chunk: &ChunkRef) -> bool {
@@ -121,11 +126,19 @@ impl LostObject {
         } else {
             found.as_ref().map(|it| it.intent)
         };
-        Self { stream_id, key, offsets, chunk: found, intent }
+        Self {
+            stream_id,
+            key,
+            offsets,
+            chunk: found,
+            intent,
+        }
     }
 
     pub(super) fn chunk_id(&self) -> Option<ChunkId> {
-        self.chunk.as_ref().map(|chunk| (self.stream_id, chunk.base_offset))
+        self.chunk
+            .as_ref()
+            .map(|chunk| (self.stream_id, chunk.base_offset))
     }
 }
 
@@ -144,7 +157,10 @@ struct StreamAudit {
 
 /// Returns the stream with the name `only`, or else all.
 fn streams<'a>(state: &'a State, only: Option<&str>) -> Vec<&'a Arc<Stream>> {
-    state.streams().filter(|it| only.is_none_or(|name| name == it.name.as_str())).collect()
+    state
+        .streams()
+        .filter(|it| only.is_none_or(|name| name == it.name.as_str()))
+        .collect()
 }
 
 /// Reports the chunks after the end of a replay. Returns the offset at which they end in each stream.
@@ -156,19 +172,26 @@ pub(super) async fn look_beyond(
     report: &mut RecoveryReport,
 ) -> Result<BTreeMap<StreamId, Offset>, Error> {
     let state = &replay.state;
-    let mut ids: BTreeSet<_> = streams(state, only).iter().map(|stream| stream.id).collect();
+    let mut ids: BTreeSet<_> = streams(state, only)
+        .iter()
+        .map(|stream| stream.id)
+        .collect();
     if only.is_none() || ids.is_empty() {
         ids.extend(unknown_streams(scanner, state).await?);
     }
     scanner.start(RecoveryPhase::Listing, ids.len());
     let audits = ids.into_iter().map(|id| audit_stream(scanner, state, id));
-    let audits: BTreeMap<StreamId, StreamAudit> =
-        stream::iter(audits).buffer_unordered(LISTINGS_MAX).try_collect().await?;
+    let audits: BTreeMap<StreamId, StreamAudit> = stream::iter(audits)
+        .buffer_unordered(LISTINGS_MAX)
+        .try_collect()
+        .await?;
 
     let seems_early = ends_early(replay, listing, audits.values().flat_map(|it| &it.later));
     // A running Writer may have shipped these chunks since its archive was listed.
     let ends_early = seems_early && !listing.has_archive_grown(&scanner.chunks).await?;
-    report.losses.extend(ends_early.then_some(Loss::ArchiveEndsEarly));
+    report
+        .losses
+        .extend(ends_early.then_some(Loss::ArchiveEndsEarly));
     let mut ends = BTreeMap::new();
     for (id, audit) in audits {
         if ends_early && !audit.later.is_empty() {
@@ -176,7 +199,13 @@ pub(super) async fn look_beyond(
             let (stream, from) = known.unwrap_or((audit.name.unwrap_or_default(), Offset::START));
             report.losses.push(Loss::LeftOut { stream, from });
         }
-        ends.extend(audit.later.iter().map(|it| (id, Offset::new(it.next_offset))).max());
+        ends.extend(
+            audit
+                .later
+                .iter()
+                .map(|it| (id, Offset::new(it.next_offset)))
+                .max(),
+        );
         let times = audit.later.iter().map(|chunk| chunk.last_time_ms);
         report.newest_ms = times.fold(report.newest_ms, u64::max);
         report.later_chunks += audit.later.len();
@@ -196,7 +225,9 @@ async fn unknown_streams(
     let prefix = names.all_key_objects_prefix();
     let mut pages = ListPaginator::new(&*scanner.chunks.store, &prefix);
     for _ in 0..KEY_OBJECT_PAGES_MAX {
-        let Some(page) = pages.next().await.map_err(Error::Store)? else { break };
+        let Some(page) = pages.next().await.map_err(Error::Store)? else {
+            break;
+        };
         let listed = page.iter().filter_map(|it| names.parse_key_object(&it.key));
         ids.extend(listed.filter(|id| !state.is_id_used(*id)));
     }
@@ -220,7 +251,9 @@ pub(super) fn remove_undecryptable(
     if !lost.is_empty() {
         lost.sort_unstable();
         let mut image = replay.state.to_image();
-        image.streams.retain(|stream| lost.binary_search(&stream.id).is_err());
+        image
+            .streams
+            .retain(|stream| lost.binary_search(&stream.id).is_err());
         replay.state = State::from_image(image).map_err(Error::Image)?;
     }
     Ok(())
@@ -233,14 +266,27 @@ fn ends_early<'a>(
     later: impl Iterator<Item = &'a ChunkRef> + Clone,
 ) -> bool {
     let state = &replay.state;
-    let Some(first_ms) = later.clone().map(|chunk| chunk.first_time_ms).min() else { return false };
+    let Some(first_ms) = later.clone().map(|chunk| chunk.first_time_ms).min() else {
+        return false;
+    };
     // The archive of an epoch is never empty, except right after a recovery.
     let next = state.next_index();
-    let has_archive = state.epoch_starts().last().is_some_and(|start| start.index == next)
-        || listing.archive.iter().any(|it| it.name.epoch == state.epoch());
+    let has_archive = state
+        .epoch_starts()
+        .last()
+        .is_some_and(|start| start.index == next)
+        || listing
+            .archive
+            .iter()
+            .any(|it| it.name.epoch == state.epoch());
     // The Writer may have been idle between the end of the archive and the first later record.
-    let end_ms = first_ms.max(state.time_ms()).saturating_add(replay.interval_ms + LEFT_OUT_MS_MAX);
-    !has_archive || later.into_iter().any(|it| it.last_time_ms > end_ms || it.epoch > state.epoch())
+    let end_ms = first_ms
+        .max(state.time_ms())
+        .saturating_add(replay.interval_ms + LEFT_OUT_MS_MAX);
+    !has_archive
+        || later
+            .into_iter()
+            .any(|it| it.last_time_ms > end_ms || it.epoch > state.epoch())
 }
 
 /// Checks the sections that reach into the window, and those with a gap or a known loss.
@@ -252,10 +298,14 @@ pub(super) async fn check_chunks(
     entropy: &dyn Entropy,
 ) -> Result<CheckedChunks, Error> {
     let (BucketScanner { chunks, gets, .. }, first_index) = (scanner, replay.first_index);
-    let (window, mut result) = (Window::new(listing, &replay.state), CheckedChunks::default());
+    let (window, mut result) = (
+        Window::new(listing, &replay.state),
+        CheckedChunks::default(),
+    );
     let mut recent = Vec::new();
-    for stream in
-        streams(&replay.state, only).into_iter().filter(|it| chunks.stream_key(it).is_ok())
+    for stream in streams(&replay.state, only)
+        .into_iter()
+        .filter(|it| chunks.stream_key(it).is_ok())
     {
         for section in sections(stream, 0..u64::MAX) {
             let has_gap =
@@ -269,20 +319,36 @@ pub(super) async fn check_chunks(
     }
     scanner.start(RecoveryPhase::Checking, recent.len());
     let checks = stream::iter(recent).map(|(stream, section)| async move {
-        let checker = SectionChecker { chunks, stream: &stream, entropy, gets };
+        let checker = SectionChecker {
+            chunks,
+            stream: &stream,
+            entropy,
+            gets,
+        };
         let checked = checker.check(&section, first_index).await?;
         scanner.count_step();
         Ok::<_, Error>((stream.id, section, checked))
     });
     let mut checks = checks.buffered(GETS_MAX);
     while let Some((stream_id, section, checked)) = checks.try_next().await? {
-        let (is_page, has_replacements) =
-            (matches!(section, Section::Page(_)), !checked.repaired.is_empty());
-        result.accepted.extend(checked.accepted.into_iter().map(|(key, _)| key));
+        let (is_page, has_replacements) = (
+            matches!(section, Section::Page(_)),
+            !checked.repaired.is_empty(),
+        );
+        result
+            .accepted
+            .extend(checked.accepted.into_iter().map(|(key, _)| key));
         if has_replacements || !checked.lost.is_empty() {
-            let repair = Repair { stream_id, chunks: checked.chunks, is_page, has_replacements };
+            let repair = Repair {
+                stream_id,
+                chunks: checked.chunks,
+                is_page,
+                has_replacements,
+            };
             for lost in checked.lost {
-                result.lost.push(LostObject::new(&chunks.names, (&section, &repair), lost));
+                result
+                    .lost
+                    .push(LostObject::new(&chunks.names, (&section, &repair), lost));
             }
             result.repaired.extend(checked.repaired);
             result.repairs.push(repair);
@@ -299,11 +365,23 @@ async fn audit_stream(
 ) -> Result<(StreamId, StreamAudit), Error> {
     let (names, mut audit) = (&scanner.chunks.names, StreamAudit::default());
     let from = state.stream(id).map_or(Offset::START, |stream| {
-        stream.chunks.last().map_or(stream.shipped, |last| Offset::new(last.base_offset))
+        stream
+            .chunks
+            .last()
+            .map_or(stream.shipped, |last| Offset::new(last.base_offset))
     });
     let (prefix, after) = (names.chunks_prefix(id), names.before_offset(id, from));
-    let page = scanner.chunks.store.list(&prefix, Some(&after)).await.map_err(Error::Store)?;
-    let listed: Vec<_> = page.objects.iter().filter_map(|it| names.parse_chunk(&it.key)).collect();
+    let page = scanner
+        .chunks
+        .store
+        .list(&prefix, Some(&after))
+        .await
+        .map_err(Error::Store)?;
+    let listed: Vec<_> = page
+        .objects
+        .iter()
+        .filter_map(|it| names.parse_chunk(&it.key))
+        .collect();
     audit.intent_max = listed.iter().map(|name| name.intent).max().unwrap_or(0);
     audit.check_unknown(scanner, state, id, &listed).await?;
     scanner.count_step();
@@ -313,7 +391,10 @@ async fn audit_stream(
 /// Returns whether the stream refers to a chunk, or may do so in a page or as garbage.
 fn may_refer_to(stream: &Stream, name: &ChunkName) -> bool {
     let offset = name.base_offset;
-    stream.chunks.at(offset).is_some_and(|chunk| chunk.r == name.r)
+    stream
+        .chunks
+        .at(offset)
+        .is_some_and(|chunk| chunk.r == name.r)
         || stream.pages.at(offset).is_some()
         || stream.garbage_index(offset).is_some()
 }
@@ -329,7 +410,12 @@ impl StreamAudit {
     ) -> Result<(), Error> {
         let (stream, start) = (state.stream(id), state.epoch_starts().last());
         let mut unknown = Vec::new();
-        for name @ ChunkName { base_offset, intent, .. } in listed {
+        for name @ ChunkName {
+            base_offset,
+            intent,
+            ..
+        } in listed
+        {
             if stream.is_some_and(|stream| may_refer_to(stream, name)) {
                 continue;
             }
@@ -347,33 +433,53 @@ impl StreamAudit {
         }
         // A key object has the generations that were added after the end of the archive.
         let own = stream.and_then(|stream| scanner.chunks.stream_key(stream).ok());
-        let (names, prefix) = (&scanner.chunks.names, scanner.chunks.names.key_objects_prefix(id));
-        let page = scanner.chunks.store.list(&prefix, None).await.map_err(Error::Store)?;
+        let (names, prefix) = (
+            &scanner.chunks.names,
+            scanner.chunks.names.key_objects_prefix(id),
+        );
+        let page = scanner
+            .chunks
+            .store
+            .list(&prefix, None)
+            .await
+            .map_err(Error::Store)?;
         let key_objects: Vec<u64> = page
             .objects
             .iter()
             .filter_map(|it| Some(names.parse_key_object_name(&it.key)?.1))
             .collect();
         let found = scanner.stream_key(id, &key_objects).await?.ok();
-        let found = found.filter(|it| !state.is_kek_retired(&it.kek_id)).map(|it| it.object);
+        let found = found
+            .filter(|it| !state.is_kek_retired(&it.kek_id))
+            .map(|it| it.object);
         self.name = found.as_ref().map(|object| object.name.clone());
-        let newer =
-            found.map(|it| it.key).filter(|it| own.as_ref().is_none_or(|own| it.extends(own)));
+        let newer = found
+            .map(|it| it.key)
+            .filter(|it| own.as_ref().is_none_or(|own| it.extends(own)));
         let Some(key) = newer.or(own) else {
             let reason = "no readable key object belongs to its stream";
             let keys = unknown.iter().map(|name| scanner.chunks.names.chunk(name));
-            self.ignored.extend(keys.map(|key| SkippedObject { key, reason: reason.to_owned() }));
+            self.ignored.extend(keys.map(|key| SkippedObject {
+                key,
+                reason: reason.to_owned(),
+            }));
             return Ok(());
         };
         let key = &key;
         let heads = unknown.into_iter().map(|name| async move {
-            Ok::<_, Error>((scanner.chunks.names.chunk(&name), scanner.head(&name, key).await?))
+            Ok::<_, Error>((
+                scanner.chunks.names.chunk(&name),
+                scanner.head(&name, key).await?,
+            ))
         });
         let heads: Vec<_> = stream::iter(heads).buffered(GETS_MAX).try_collect().await?;
         let (next, generation) = stream.map_or((0, 0), |it| (it.next.get(), it.key_generation()));
         for (key, head) in heads {
             match head.map(|link| link.chunk) {
-                Err(error) => self.ignored.push(SkippedObject { key, reason: error.to_string() }),
+                Err(error) => self.ignored.push(SkippedObject {
+                    key,
+                    reason: error.to_string(),
+                }),
                 Ok(chunk) if chunk.epoch < state.epoch() => self.late_objects += 1,
                 Ok(chunk) if chunk.next_offset <= next => {}
                 // The log accepts no older generation, but a leaked one can forge a chunk.

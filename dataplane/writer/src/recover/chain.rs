@@ -32,8 +32,20 @@ pub(super) struct ChainEnd {
 
 impl ChainEnd {
     pub(super) fn of(link: &ChainLink) -> Self {
-        let ChunkRef { next_offset, last_time_ms, epoch, key_generation, .. } = link.chunk;
-        Self { next: next_offset, digest: link.after, time_ms: last_time_ms, epoch, key_generation }
+        let ChunkRef {
+            next_offset,
+            last_time_ms,
+            epoch,
+            key_generation,
+            ..
+        } = link.chunk;
+        Self {
+            next: next_offset,
+            digest: link.after,
+            time_ms: last_time_ms,
+            epoch,
+            key_generation,
+        }
     }
 }
 
@@ -61,16 +73,32 @@ pub(super) fn follow(mut end: ChainEnd, found: Vec<ChainLink>) -> Vec<ChainLink>
 
 impl ChainPaths {
     fn new(mut found: Vec<ChainLink>) -> Self {
-        let ends = found.iter().map(|link| (link.chunk.next_offset, link.after)).collect();
-        let mut paths = Self { links: BTreeMap::new(), ends };
+        let ends = found
+            .iter()
+            .map(|link| (link.chunk.next_offset, link.after))
+            .collect();
+        let mut paths = Self {
+            links: BTreeMap::new(),
+            ends,
+        };
         found.sort_by_key(|ChainLink { chunk, .. }| (chunk.base_offset, chunk.intent, chunk.r));
         // Work backwards, because the score of a chunk depends on its successors.
         while let Some(link) = found.pop() {
-            let ChunkRef { base_offset, next_offset, last_time_ms, epoch, key_generation, .. } =
-                link.chunk;
+            let ChunkRef {
+                base_offset,
+                next_offset,
+                last_time_ms,
+                epoch,
+                key_generation,
+                ..
+            } = link.chunk;
             let later = paths.next(&ChainEnd::of(&link)).map(|(score, _)| *score);
             let score = later.unwrap_or((key_generation, epoch, last_time_ms, next_offset));
-            paths.links.entry(base_offset).or_default().push((score, link));
+            paths
+                .links
+                .entry(base_offset)
+                .or_default()
+                .push((score, link));
         }
         paths
     }
@@ -84,7 +112,13 @@ impl ChainPaths {
     }
 
     fn may_follow(&self, end: &ChainEnd, link: &ChainLink) -> bool {
-        let ChunkRef { base_offset, first_time_ms, epoch, key_generation, .. } = link.chunk;
+        let ChunkRef {
+            base_offset,
+            first_time_ms,
+            epoch,
+            key_generation,
+            ..
+        } = link.chunk;
         let follows = if base_offset == end.next {
             link.before == end.digest
         } else {
@@ -102,8 +136,13 @@ impl ChainPaths {
 mod tests {
     use super::*;
 
-    const START: ChainEnd =
-        ChainEnd { next: 0, digest: [0; DIGEST_LEN], time_ms: 0, epoch: 0, key_generation: 0 };
+    const START: ChainEnd = ChainEnd {
+        next: 0,
+        digest: [0; DIGEST_LEN],
+        time_ms: 0,
+        epoch: 0,
+        key_generation: 0,
+    };
 
     /// Returns a chunk of ten records. Each digest is one repeated byte that identifies a history.
     fn link(base: u64, before: u8, after: u8) -> ChainLink {
@@ -115,11 +154,21 @@ mod tests {
             intent: base,
             ..ChunkRef::default()
         };
-        ChainLink { chunk, before: [before; DIGEST_LEN], after: [after; DIGEST_LEN] }
+        ChainLink {
+            chunk,
+            before: [before; DIGEST_LEN],
+            after: [after; DIGEST_LEN],
+        }
     }
 
     fn in_epoch(epoch: u32, link: ChainLink) -> ChainLink {
-        ChainLink { chunk: ChunkRef { epoch, ..link.chunk }, ..link }
+        ChainLink {
+            chunk: ChunkRef {
+                epoch,
+                ..link.chunk
+            },
+            ..link
+        }
     }
 
     #[track_caller]
@@ -135,8 +184,13 @@ mod tests {
     fn chunks_follow_by_offset_and_digest() {
         let chain = [link(0, 0, 1), link(10, 1, 2), link(20, 2, 3)];
         assert_chosen(&chain, &chain);
-        let later =
-            ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0, key_generation: 0 };
+        let later = ChainEnd {
+            next: 10,
+            digest: [1; DIGEST_LEN],
+            time_ms: 9,
+            epoch: 0,
+            key_generation: 0,
+        };
         assert_eq!(follow(later, chain.to_vec()), chain[1..]);
     }
 
@@ -144,7 +198,10 @@ mod tests {
     fn only_one_of_two_upload_attempts_is_chosen() {
         let again = |r| {
             let link = link(10, 1, 2);
-            ChainLink { chunk: ChunkRef { r, ..link.chunk }, ..link }
+            ChainLink {
+                chunk: ChunkRef { r, ..link.chunk },
+                ..link
+            }
         };
         let found = [link(0, 0, 1), again(5), again(6), link(20, 2, 3)];
         let chosen = follow(START, found.to_vec());
@@ -169,18 +226,31 @@ mod tests {
         let found = [&first[..], &late, &new].concat();
         assert_chosen(&found, &[&first[..], &new].concat());
         // No chunk of the other history is chosen, not even after the end of this one.
-        let later =
-            ChainEnd { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0, key_generation: 0 };
+        let later = ChainEnd {
+            next: 10,
+            digest: [5; DIGEST_LEN],
+            time_ms: 9,
+            epoch: 0,
+            key_generation: 0,
+        };
         assert_eq!(follow(later, late.to_vec()), []);
-        let later =
-            ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1, key_generation: 0 };
+        let later = ChainEnd {
+            next: 10,
+            digest: [1; DIGEST_LEN],
+            time_ms: 9,
+            epoch: 1,
+            key_generation: 0,
+        };
         assert_eq!(follow(later, late.to_vec()), []);
     }
 
     #[test]
     fn older_key_generation_displaces_no_newer_one() {
         let rotated = |link: ChainLink| ChainLink {
-            chunk: ChunkRef { key_generation: 2, ..link.chunk },
+            chunk: ChunkRef {
+                key_generation: 2,
+                ..link.chunk
+            },
             ..link
         };
         let real = [link(0, 0, 1), rotated(link(10, 1, 2))];

@@ -35,7 +35,13 @@ pub(super) struct WindowReplay<'a> {
 impl<'a> WindowReplay<'a> {
     pub(super) fn new(scanner: &'a BucketScanner, snapshots: Vec<(SnapshotName, u64)>) -> Self {
         let (replay, mismatches) = (Replay::default(), Vec::new());
-        Self { scanner, snapshots, replay, earliest_ms: None, mismatches }
+        Self {
+            scanner,
+            snapshots,
+            replay,
+            earliest_ms: None,
+            mismatches,
+        }
     }
 
     /// Applies the next archive object, and returns the streams from which it may remove chunks.
@@ -46,7 +52,9 @@ impl<'a> WindowReplay<'a> {
     ) -> Result<Vec<Removal>, Error> {
         let scanner = self.scanner;
         while self.replay.state.next_index() < name.first {
-            let Some((snapshot, len)) = self.snapshots.pop() else { return Ok(Vec::new()) };
+            let Some((snapshot, len)) = self.snapshots.pop() else {
+                return Ok(Vec::new());
+            };
             if snapshot.index.saturating_add(1) >= name.first
                 && let Ok(state) = scanner.snapshot(&snapshot, len).await?
             {
@@ -56,7 +64,8 @@ impl<'a> WindowReplay<'a> {
         }
         let earlier = self.replay.state.clone();
         if let Err(mismatch) = self.replay.apply_unless_foreign(archive, kek_id) {
-            self.mismatches.push((scanner.chunks.names.archive(name), mismatch));
+            self.mismatches
+                .push((scanner.chunks.names.archive(name), mismatch));
             self.replay = Replay::default();
             return Ok(Vec::new());
         }
@@ -68,7 +77,12 @@ impl<'a> WindowReplay<'a> {
                 (it.first, it.index_revision) == (before.first, before.index_revision)
             });
             // A retired key may be gone from the key file.
-            let opens = || after.into_iter().chain([before]).all(|it| store.stream_key(it).is_ok());
+            let opens = || {
+                after
+                    .into_iter()
+                    .chain([before])
+                    .all(|it| store.stream_key(it).is_ok())
+            };
             (!is_unchanged && opens()).then(|| Removal {
                 before: Arc::clone(before),
                 after: after.cloned(),

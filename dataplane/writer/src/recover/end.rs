@@ -63,9 +63,15 @@ pub(super) async fn choose(
         };
         (replay, report.tail) = earlier;
         report.losses.retain(|it| !it.is_mismatch());
-        report.losses.splice(..0, report.tail.iter().filter(|it| it.is_mismatch()).cloned());
+        report.losses.splice(
+            ..0,
+            report.tail.iter().filter(|it| it.is_mismatch()).cloned(),
+        );
         report.tail.retain(|it| !report.losses.contains(it));
-        let is_reached = replay.next_object_ms.as_ref().is_some_and(|it| *it.end() > time_ms);
+        let is_reached = replay
+            .next_object_ms
+            .as_ref()
+            .is_some_and(|it| *it.end() > time_ms);
         missing_from_ms = (!is_reached).then(|| replay.state.time_ms());
     } else {
         known = audit::look_beyond(scanner, listing, &replay, only, &mut report).await?;
@@ -74,8 +80,16 @@ pub(super) async fn choose(
         let checked = audit::check_chunks(scanner, listing, &replay, only, entropy).await?;
         let found = archived::find(scanner, listing, &replay.state, &sealed(&checked)).await?;
         let late = late_objects(&checked.lost, &found, &replay.state, &newest);
-        let earlier = before_first(scanner, listing, &mut limit, &late, (&replay.state, &newest));
-        let Some((earlier, key)) = Box::pin(earlier).await? else { break (checked, found) };
+        let earlier = before_first(
+            scanner,
+            listing,
+            &mut limit,
+            &late,
+            (&replay.state, &newest),
+        );
+        let Some((earlier, key)) = Box::pin(earlier).await? else {
+            break (checked, found);
+        };
         replay = earlier;
         missing_from_ms = Some(left_out_from_ms(&replay));
         report.tail.insert(0, Loss::MissingObject { key });
@@ -89,15 +103,22 @@ pub(super) async fn choose(
     let span_ms = missing_from_ms.map_or(0, |from_ms| goal_ms.saturating_sub(from_ms));
     let span_ms_max = LEFT_OUT_MS_MAX + replay.interval_ms;
     let ends_early = span_ms > span_ms_max;
-    report.losses.extend(ends_early.then_some(Loss::EndsEarly { span_ms }));
+    report
+        .losses
+        .extend(ends_early.then_some(Loss::EndsEarly { span_ms }));
     if let Some(name) = only {
         narrow_to_export(name, &mut report);
     } else if goal_ms < report.newest_ms {
         // An idle time before the first change that is left out does not count.
         let first_ms = replay.next_object_ms.as_ref().map(|it| *it.start());
-        let from_ms = missing_from_ms.or(first_ms).filter(|_| !ends_early).unwrap_or(goal_ms);
+        let from_ms = missing_from_ms
+            .or(first_ms)
+            .filter(|_| !ends_early)
+            .unwrap_or(goal_ms);
         let span_ms = report.newest_ms.saturating_sub(from_ms);
-        report.losses.extend((span_ms > span_ms_max).then_some(Loss::GoesBack { span_ms }));
+        report
+            .losses
+            .extend((span_ms > span_ms_max).then_some(Loss::GoesBack { span_ms }));
     }
     Ok((replay, report))
 }
@@ -110,15 +131,25 @@ fn narrow_to_export(name: &str, report: &mut RecoveryReport) {
         |it: &Loss| it.stream().is_none() && !matches!(it, Loss::UnfinishedUpload { .. });
     let concerns_stream = |it: &Loss| it.stream().is_none_or(|stream| stream == name);
     let is_unfinished = report.has_unfinished_upload();
-    let causes: Vec<_> = report.tail.iter().filter(|it| is_cause(it)).cloned().collect();
-    report.tail.retain(|it| is_unfinished && !is_cause(it) && concerns_stream(it));
+    let causes: Vec<_> = report
+        .tail
+        .iter()
+        .filter(|it| is_cause(it))
+        .cloned()
+        .collect();
+    report
+        .tail
+        .retain(|it| is_unfinished && !is_cause(it) && concerns_stream(it));
     report.losses.retain(concerns_stream);
     report.losses.splice(..0, causes);
 }
 
 /// Returns the lost chunks that were sealed from the log, and not merged from others.
 fn sealed(checked: &CheckedChunks) -> BTreeMap<ChunkId, ChunkRef> {
-    let chunks = checked.lost.iter().filter_map(|it| Some((it.chunk_id()?, it.chunk.clone()?)));
+    let chunks = checked
+        .lost
+        .iter()
+        .filter_map(|it| Some((it.chunk_id()?, it.chunk.clone()?)));
     chunks.filter(|(_, chunk)| chunk.generation == 0).collect()
 }
 
@@ -133,8 +164,11 @@ fn late_objects(
     // An earlier end must not undo a recovery.
     let epoch_index = state.epoch_starts().last().map_or(0, |start| start.index);
     let is_recent = |running_ms: u64| newest.running_ms().saturating_sub(running_ms) <= LATE_MS_MAX;
-    let old_snapshot =
-        newest.recovery_window().snapshots.iter().rfind(|it| !is_recent(it.running_ms));
+    let old_snapshot = newest
+        .recovery_window()
+        .snapshots
+        .iter()
+        .rfind(|it| !is_recent(it.running_ms));
     let late = lost.iter().filter_map(|object| {
         let intent = object.intent?;
         let sealed = object.chunk.as_ref().filter(|chunk| chunk.generation == 0);
@@ -146,10 +180,16 @@ fn late_objects(
         let index = archived.map_or(intent.saturating_add(1), |it| it.commit_index);
         let is_late = may_be_recent
             && !archived.is_some_and(ArchivedChunk::is_complete)
-            && !newest.stream(object.stream_id).is_some_and(|it| it.has_loss(&object.offsets))
+            && !newest
+                .stream(object.stream_id)
+                .is_some_and(|it| it.has_loss(&object.offsets))
             && intent >= epoch_index
             && index < state.next_index();
-        is_late.then(|| LateObject { index, key: object.key.clone(), is_recent: sealed.is_some() })
+        is_late.then(|| LateObject {
+            index,
+            key: object.key.clone(),
+            is_recent: sealed.is_some(),
+        })
     });
     let mut late: Vec<_> = late.collect();
     late.sort_unstable();
@@ -182,19 +222,32 @@ async fn before_first(
 
 /// Returns the log time of the first change that a limit has kept out of `replay`.
 fn left_out_from_ms(replay: &Replay) -> u64 {
-    replay.next_object_ms.as_ref().map_or(replay.state.time_ms(), |it| *it.start())
+    replay
+        .next_object_ms
+        .as_ref()
+        .map_or(replay.state.time_ms(), |it| *it.start())
 }
 
 /// Records what the recovery rebuilds, and reports what stays missing.
 fn add_missing(
-    CheckedChunks { repairs, repaired, lost, accepted, unchecked_count }: CheckedChunks,
+    CheckedChunks {
+        repairs,
+        repaired,
+        lost,
+        accepted,
+        unchecked_count,
+    }: CheckedChunks,
     mut found: BTreeMap<ChunkId, ArchivedChunk>,
     replay: &mut Replay,
     report: &mut RecoveryReport,
 ) {
     found.retain(|_, chunk| chunk.is_complete());
     (report.rebuilt_objects, report.unchecked_chunks) = (repaired, unchecked_count);
-    replay.absent = lost.iter().map(|it| it.key.clone()).chain(accepted).collect();
+    replay.absent = lost
+        .iter()
+        .map(|it| it.key.clone())
+        .chain(accepted)
+        .collect();
     let mut missing = BTreeMap::<StreamId, Vec<_>>::new();
     for object in lost {
         if object.chunk_id().is_some_and(|id| found.contains_key(&id)) {
@@ -202,12 +255,17 @@ fn add_missing(
         } else {
             // A placeholder never had an object.
             let key = object.intent.is_some().then_some(object.key);
-            missing.entry(object.stream_id).or_default().push((object.offsets, key));
+            missing
+                .entry(object.stream_id)
+                .or_default()
+                .push((object.offsets, key));
         }
     }
     for stream in &mut report.streams {
         let ranges = missing.remove(&stream.stream_id).unwrap_or_default();
-        ranges.into_iter().for_each(|(range, key)| stream.add_missing(range, key));
+        ranges
+            .into_iter()
+            .for_each(|(range, key)| stream.add_missing(range, key));
         report.losses.extend(stream.losses());
     }
     replay.repairs = repairs;
@@ -215,7 +273,10 @@ fn add_missing(
         let is_rebuilt = |it: &ChunkRef| found.contains_key(&(repair.stream_id, it.base_offset));
         repair.has_replacements || repair.chunks.iter().any(is_rebuilt)
     });
-    replay.rebuilt = found.into_iter().map(|(id, chunk)| (id, Arc::new(chunk))).collect();
+    replay.rebuilt = found
+        .into_iter()
+        .map(|(id, chunk)| (id, Arc::new(chunk)))
+        .collect();
 }
 
 /// Reports what the `newest` State and the chunks after it, which end at `known`, have beyond `state`.
@@ -227,14 +288,20 @@ fn add_left_out(
 ) {
     for stream in &mut report.streams {
         let archived = newest.stream(stream.stream_id).map(|it| it.next);
-        let ends = archived.into_iter().chain(known.get(&stream.stream_id).copied());
+        let ends = archived
+            .into_iter()
+            .chain(known.get(&stream.stream_id).copied());
         stream.known_offset = ends.fold(stream.next_offset, Offset::max);
     }
     if state.applied() != newest.applied() {
-        let created = newest.streams_by_name("", None).filter(|it| state.stream(it.id).is_none());
+        let created = newest
+            .streams_by_name("", None)
+            .filter(|it| state.stream(it.id).is_none());
         let created = created.filter(|it| it.first < it.next);
-        let left_out =
-            created.map(|it| Loss::LeftOut { stream: it.name.to_string(), from: it.first });
+        let left_out = created.map(|it| Loss::LeftOut {
+            stream: it.name.to_string(),
+            from: it.first,
+        });
         report.tail.extend(left_out);
         report.warnings = undone(state, newest);
     }
@@ -252,41 +319,67 @@ fn undone(state: &State, newest: &State) -> Vec<UndoneChange> {
                 "the deletion of stream {name} is undone, and any records from offset {next} on are \
                  left out"
             );
-            warnings.push(UndoneChange { stream: Some(name.to_string()), message });
+            warnings.push(UndoneChange {
+                stream: Some(name.to_string()),
+                message,
+            });
             continue;
         };
         is_rotated |= later.key_generation() > stream.key_generation();
         if !grants(&stream.permissions).is_subset(&grants(&later.permissions)) {
             let message = format!("a revocation on stream {name} is undone: repeat it");
-            warnings.push(UndoneChange { stream: Some(name.to_string()), message });
+            warnings.push(UndoneChange {
+                stream: Some(name.to_string()),
+                message,
+            });
         }
     }
     for subscription in state.subscriptions("") {
-        let is_kept = newest.subscription(&subscription.name).is_some_and(|later| {
-            subscription.streams.iter().all(|it| later.streams.contains(it))
-                && subscription
-                    .service_accounts
+        let is_kept = newest
+            .subscription(&subscription.name)
+            .is_some_and(|later| {
+                subscription
+                    .streams
                     .iter()
-                    .all(|it| later.service_accounts.contains(it))
-        });
+                    .all(|it| later.streams.contains(it))
+                    && subscription
+                        .service_accounts
+                        .iter()
+                        .all(|it| later.service_accounts.contains(it))
+            });
         if !is_kept {
             let name = &subscription.name;
             let message = format!("a revocation on subscription {name} is undone: repeat it");
-            warnings.push(UndoneChange { stream: None, message });
+            warnings.push(UndoneChange {
+                stream: None,
+                message,
+            });
         }
     }
     if is_rotated {
         let text = "a key rotation is undone: keep the old key, and watch `pyramid keys status`";
-        warnings.insert(0, UndoneChange { stream: None, message: text.to_owned() });
+        warnings.insert(
+            0,
+            UndoneChange {
+                stream: None,
+                message: text.to_owned(),
+            },
+        );
     }
     warnings
 }
 
 /// Returns each identity with the number of its role.
 fn grants(permissions: &StreamPermissions) -> BTreeSet<(usize, &String)> {
-    let roles = [&permissions.appenders, &permissions.readers, &permissions.managers];
+    let roles = [
+        &permissions.appenders,
+        &permissions.readers,
+        &permissions.managers,
+    ];
     let roles = roles.into_iter().enumerate();
-    roles.flat_map(|(role, identities)| identities.iter().map(move |it| (role, it))).collect()
+    roles
+        .flat_map(|(role, identities)| identities.iter().map(move |it| (role, it)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -308,7 +401,10 @@ mod tests {
             stream_id: id(ORDERS),
             key: "chunk".parse().unwrap(),
             offsets: 0..20,
-            chunk: Some(ChunkRef { sealed_running_ms: 1_000, ..ChunkRef::default() }),
+            chunk: Some(ChunkRef {
+                sealed_running_ms: 1_000,
+                ..ChunkRef::default()
+            }),
             intent: Some(intent),
         };
         (log, [lost])
@@ -320,10 +416,19 @@ mod tests {
         let late = |running_ms| {
             let mut image = log.state.to_image();
             image.running_ms = running_ms;
-            late_objects(&lost, &BTreeMap::new(), &log.state, &State::from_image(image).unwrap())
+            late_objects(
+                &lost,
+                &BTreeMap::new(),
+                &log.state,
+                &State::from_image(image).unwrap(),
+            )
         };
         let (index, key) = (log.next_id().index - 1, lost[0].key.clone());
-        let expected = LateObject { index, key, is_recent: true };
+        let expected = LateObject {
+            index,
+            key,
+            is_recent: true,
+        };
         assert_eq!([late(301_000), late(301_001)], [vec![expected], vec![]]);
     }
 
@@ -331,13 +436,23 @@ mod tests {
     fn known_loss_is_not_late_even_before_it_was_found() {
         let (mut log, lost) = with_missing_chunk();
         let earlier = log.state.clone();
-        assert_eq!(late_objects(&lost, &BTreeMap::new(), &earlier, &earlier).len(), 1);
+        assert_eq!(
+            late_objects(&lost, &BTreeMap::new(), &earlier, &earlier).len(),
+            1
+        );
         log.command(Command::LossesChecked(LossesChecked {
             stream_id: ORDERS,
             base_offset: 0,
             next_offset: 20,
-            lost: vec![LostRange { base_offset: 0, next_offset: 20, accepted: false }],
+            lost: vec![LostRange {
+                base_offset: 0,
+                next_offset: 20,
+                accepted: false,
+            }],
         }));
-        assert_eq!(late_objects(&lost, &BTreeMap::new(), &earlier, &log.state), []);
+        assert_eq!(
+            late_objects(&lost, &BTreeMap::new(), &earlier, &log.state),
+            []
+        );
     }
 }

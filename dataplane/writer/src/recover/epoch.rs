@@ -50,16 +50,34 @@ impl NewEpoch {
         entropy: &dyn Entropy,
     ) -> Self {
         let snapshots = listing.snapshots.iter().map(|(it, _)| (it.term, it.index));
-        let archived = listing.archive.iter().map(|it| (it.name.term, it.name.last));
-        let known = snapshots.chain(archived).chain(lost.applied().map(|it| (it.term, it.index)));
+        let archived = listing
+            .archive
+            .iter()
+            .map(|it| (it.name.term, it.name.last));
+        let known = snapshots
+            .chain(archived)
+            .chain(lost.applied().map(|it| (it.term, it.index)));
         let (term, previous_index) =
             known.fold((0, 0), |max, it| (max.0.max(it.0), max.1.max(it.1)));
-        let index = listing.intent_max.max(previous_index).saturating_add(INDEX_GAP);
+        let index = listing
+            .intent_max
+            .max(previous_index)
+            .saturating_add(INDEX_GAP);
         // No earlier log can have had this node id, because no other recovery has this epoch.
-        let node_id = lost.next_node_id().max(u64::from(fence.epoch) * NODE_IDS_PER_EPOCH + 1);
+        let node_id = lost
+            .next_node_id()
+            .max(u64::from(fence.epoch) * NODE_IDS_PER_EPOCH + 1);
         let identity =
             WalIdentity::generate(*chunks.names.cluster_id().as_bytes(), node_id, entropy);
-        Self { fence, identity, at: LogId { term: term.saturating_add(1), index }, previous_index }
+        Self {
+            fence,
+            identity,
+            at: LogId {
+                term: term.saturating_add(1),
+                index,
+            },
+            previous_index,
+        }
     }
 
     /// Returns the first State. `shipped` has the chunks with all live records of `lost`.
@@ -76,17 +94,25 @@ impl NewEpoch {
             if let Some(shipped) = StreamId::new(stream.id).and_then(|id| shipped.remove(&id)) {
                 self.commit(stream, shipped, running_ms);
             }
-            stream.safe_offsets.push(SafeOffset { epoch, offset: stream.next_offset });
+            stream.safe_offsets.push(SafeOffset {
+                epoch,
+                offset: stream.next_offset,
+            });
             // A closed stream may be from a namespace that has had another owner since, and a stream
             // without a log has no known owner at all.
             if release_streams && !stream.closed && lost.applied().is_some() {
                 let uid = RECOVERED_UID.to_owned();
-                stream.object = Some(stored::ObjectRef { uid, ..Default::default() });
+                stream.object = Some(stored::ObjectRef {
+                    uid,
+                    ..Default::default()
+                });
             }
         }
         if chunks.keks.active(lost).is_err() {
             // The new leader activates the last key of its file.
-            image.retired_kek_ids.push(std::mem::take(&mut image.kek_id));
+            image
+                .retired_kek_ids
+                .push(std::mem::take(&mut image.kek_id));
             image.kek_fingerprint.clear();
         }
         let (LogId { term, index }, previous_index) = (self.at, self.previous_index);
@@ -97,7 +123,10 @@ impl NewEpoch {
             index: index.saturating_add(1),
             running_ms,
             history_id: history_id(self.fence.incarnation),
-            dropped_streams: report.losses.iter().any(|it| matches!(it, Loss::LostStream { .. })),
+            dropped_streams: report
+                .losses
+                .iter()
+                .any(|it| matches!(it, Loss::LostStream { .. })),
         });
         (image.entry_term, image.entry_number) = (term, 0);
         (image.applied_term, image.applied_index) = (term, index);
@@ -118,18 +147,25 @@ impl NewEpoch {
 
     /// Adds the new chunks, and marks those whose records the lost log had already trimmed.
     fn commit(&self, stream: &mut stored::Stream, shipped: ShippedStream, running_ms: u64) {
-        let (trimmed, retained): (Vec<_>, Vec<_>) =
-            shipped.chunks.into_iter().partition(|it| it.next_offset <= stream.first_offset);
-        stream.garbage.extend(trimmed.last().map(|last| GarbageRange {
-            base_offset: stream.shipped_offset,
-            next_offset: last.next_offset,
-            trimmed: true,
-            index: self.at.index,
-            marked_ms: running_ms,
-        }));
-        stream.chunks.extend(
-            retained.into_iter().map(|it| ChunkRef { sealed_running_ms: running_ms, ..it }),
-        );
+        let (trimmed, retained): (Vec<_>, Vec<_>) = shipped
+            .chunks
+            .into_iter()
+            .partition(|it| it.next_offset <= stream.first_offset);
+        stream
+            .garbage
+            .extend(trimmed.last().map(|last| GarbageRange {
+                base_offset: stream.shipped_offset,
+                next_offset: last.next_offset,
+                trimmed: true,
+                index: self.at.index,
+                marked_ms: running_ms,
+            }));
+        stream
+            .chunks
+            .extend(retained.into_iter().map(|it| ChunkRef {
+                sealed_running_ms: running_ms,
+                ..it
+            }));
         stream.shipped_offset = stream.next_offset;
         stream.last_digest = shipped.digest.to_vec().into();
         stream.key_object_r = shipped.key_object_r;
@@ -137,12 +173,25 @@ impl NewEpoch {
     }
 
     fn replace_members(&self, image: &mut stored::State) {
-        let WalIdentity { node_id: id, disk_id, .. } = self.identity;
-        let node = stored::Node { id, disk_id: disk_id.to_vec().into(), ..Default::default() };
+        let WalIdentity {
+            node_id: id,
+            disk_id,
+            ..
+        } = self.identity;
+        let node = stored::Node {
+            id,
+            disk_id: disk_id.to_vec().into(),
+            ..Default::default()
+        };
         let configurations = vec![stored::Voters { node_ids: vec![id] }];
-        let membership = stored::Membership { configurations, nodes: vec![node] };
+        let membership = stored::Membership {
+            configurations,
+            nodes: vec![node],
+        };
         let before = image.membership.replace(membership).unwrap_or_default();
-        image.removed_node_ids.extend(before.nodes.iter().map(|node| node.id));
+        image
+            .removed_node_ids
+            .extend(before.nodes.iter().map(|node| node.id));
         image.removed_node_ids.sort_unstable();
         image.removed_node_ids.dedup();
     }

@@ -39,7 +39,9 @@ impl Recovery {
         }
         let found = report.streams.iter().find(|stream| stream.name == name);
         let stream = found.and_then(|it| replay.state.stream(it.stream_id));
-        let stream = stream.ok_or_else(|| Error::NoStream { name: name.to_owned() })?;
+        let stream = stream.ok_or_else(|| Error::NoStream {
+            name: name.to_owned(),
+        })?;
         let mut visit_retained = |batch: &Batch| -> Result<(), E> {
             if batch.base_offset >= stream.first {
                 visit(batch)
@@ -51,11 +53,16 @@ impl Recovery {
             }
         };
         for section in sections(stream, 0..u64::MAX) {
-            let chunks = self.chunks_of(stream, &section).await.map_err(Error::from)?;
-            self.read_chunks(stream, chunks, &mut visit_retained).await?;
+            let chunks = self
+                .chunks_of(stream, &section)
+                .await
+                .map_err(Error::from)?;
+            self.read_chunks(stream, chunks, &mut visit_retained)
+                .await?;
         }
         let live = replay.live.batches(stream.id, stream.shipped);
-        self.read_archived(replay.live_objects(), live, &mut visit_retained).await
+        self.read_archived(replay.live_objects(), live, &mut visit_retained)
+            .await
     }
 
     /// Returns the chunks of a section with the repairs that a recovery would make. A repair may
@@ -89,11 +96,17 @@ impl Recovery {
         visit: &mut impl FnMut(&Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         let (store, replay) = (&self.scanner.chunks, &self.survey.replay);
-        let key = store.stream_key(stream).map_err(|error| Error::Changed(error.to_string()))?;
+        let key = store
+            .stream_key(stream)
+            .map_err(|error| Error::Changed(error.to_string()))?;
         let mut readers = chunks.into_iter().map(|chunk| {
-            let is_stored = !replay.absent.contains(&store.names.chunk_of(stream.id, &chunk));
-            let (id, start) =
-                ((stream.id, chunk.base_offset), StartPosition::Offset(Offset::START));
+            let is_stored = !replay
+                .absent
+                .contains(&store.names.chunk_of(stream.id, &chunk));
+            let (id, start) = (
+                (stream.id, chunk.base_offset),
+                StartPosition::Offset(Offset::START),
+            );
             let (objects, names) = (Arc::clone(&store.store), &store.names);
             let reader = is_stored.then(|| {
                 ChunkReader::stored(objects, names, stream.id, chunk, &key, start, store.threads)
@@ -108,7 +121,8 @@ impl Recovery {
                 }
             } else if let Some(found) = replay.rebuilt.get(&id) {
                 let batches = found.batches.iter().copied();
-                self.read_archived(found.objects.clone(), batches, &mut *visit).await?;
+                self.read_archived(found.objects.clone(), batches, &mut *visit)
+                    .await?;
             }
             started.extend(readers.next());
         }
@@ -127,7 +141,9 @@ impl Recovery {
         while wanted.is_some() {
             let lacking = || Error::Changed("the archive lacks records of the stream".to_owned());
             let read = reader.next().await?.ok_or_else(lacking)?;
-            let (archive, _) = read.opened.map_err(|error| Error::Changed(error.to_string()))?;
+            let (archive, _) = read
+                .opened
+                .map_err(|error| Error::Changed(error.to_string()))?;
             for entry in &archive.entries {
                 while let Some(batch) = wanted.and_then(|live| archived::batch(entry, live)) {
                     let plain = batch.to_plain().and_then(|it| it.verify().map(|()| it));

@@ -38,7 +38,10 @@ impl Fencer {
     /// Returns an owner that follows `file` and `epoch_max`. Its generation exceeds those of all
     /// earlier epochs even if the file is lost.
     pub(super) fn successor(&self, file: Option<&ClusterFile>, epoch_max: u32) -> RecoveryFence {
-        let epoch = file.map_or(0, |file| file.epoch).max(epoch_max).saturating_add(1);
+        let epoch = file
+            .map_or(0, |file| file.epoch)
+            .max(epoch_max)
+            .saturating_add(1);
         let next = file.map_or(0, |file| generation(file.incarnation).saturating_add(1));
         let incarnation = new_incarnation(next.max(u64::from(epoch) << 32), &*self.entropy);
         RecoveryFence { incarnation, epoch }
@@ -90,7 +93,8 @@ impl Fencer {
                 Ok(ClaimStep::Challenge) => {
                     if let Some((file, version)) = found {
                         let challenger = Some(recovery_challenge(self.generate()));
-                        self.write(&ClusterFile { challenger, ..file }, Some(&version)).await?;
+                        self.write(&ClusterFile { challenger, ..file }, Some(&version))
+                            .await?;
                     }
                 }
                 Ok(ClaimStep::Wait(open)) => {
@@ -108,13 +112,28 @@ impl Fencer {
                     let RecoveryFence { incarnation, epoch } =
                         *own.get_or_insert_with(|| self.successor(file, epoch_max));
                     // Mark the holder as stopped, so the new Writer need not challenge it.
-                    let holder = ClusterHolder { place, running: false, term: None };
+                    let holder = ClusterHolder {
+                        place,
+                        running: false,
+                        term: None,
+                    };
                     let cluster_id = self.chunks.names.cluster_id();
                     let challenger = None;
-                    let own = ClusterFile { cluster_id, epoch, incarnation, holder, challenger };
-                    self.write(&own, found.as_ref().map(|(_, version)| version)).await?;
+                    let own = ClusterFile {
+                        cluster_id,
+                        epoch,
+                        incarnation,
+                        holder,
+                        challenger,
+                    };
+                    self.write(&own, found.as_ref().map(|(_, version)| version))
+                        .await?;
                 }
-                Err(_) => return Err(Error::InUse { key: self.chunks.names.cluster_file() }),
+                Err(_) => {
+                    return Err(Error::InUse {
+                        key: self.chunks.names.cluster_file(),
+                    });
+                }
             }
         }
     }
@@ -128,7 +147,9 @@ impl Fencer {
     }
 
     fn superseded_error(&self) -> Error {
-        Error::Superseded { key: self.chunks.names.cluster_file() }
+        Error::Superseded {
+            key: self.chunks.names.cluster_file(),
+        }
     }
 
     /// Reads the file until two reads agree, because a bit may be flipped in transit.
@@ -185,7 +206,10 @@ mod tests {
             threads: Threads::Inline,
             pages: Arc::new(PageCache::new(0)),
         };
-        let fencer = Fencer { chunks, entropy: Arc::new(entropy) };
+        let fencer = Fencer {
+            chunks,
+            entropy: Arc::new(entropy),
+        };
         let fence = fencer.fence([2; 32], 0, false).await.unwrap();
         for bit in [0, 1] {
             store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });

@@ -63,13 +63,20 @@ impl Fork {
         let scanner = BucketScanner::new(chunks.clone(), progress);
         let mut reader = ArchiveReader::new(&scanner, objects);
         let (mut shared_end, mut gap, mut other) = (indexes.start, None, None);
-        while let Some(ReadArchive { listed, key, opened }) = reader.next().await? {
+        while let Some(ReadArchive {
+            listed,
+            key,
+            opened,
+        }) = reader.next().await?
+        {
             let (first, end) = (listed.name.first.max(indexes.start), listed.name.last + 1);
             // An unfinished upload leaves a gap. Histories never join again, so a matching object
             // after it shows that the entries in between are shared too.
             let is_after_gap = first > shared_end;
             gap = gap.or(is_after_gap.then_some(shared_end));
-            let entries = opened.map(|(archive, _)| archive.entries).unwrap_or_default();
+            let entries = opened
+                .map(|(archive, _)| archive.entries)
+                .unwrap_or_default();
             let archived: Vec<_> = entries
                 .into_iter()
                 .filter(|entry| entry.id.index >= first)
@@ -78,9 +85,17 @@ impl Fork {
             let (wal, range) = (wal.clone(), first..end.min(indexes.end));
             let own = chunks.threads.spawn_blocking(move || digests(&wal, range));
             let own = own.await.map_err(io::Error::other)??;
-            let same = archived.iter().zip(&own).take_while(|(a, b)| a == b).count() as u64;
+            let same = archived
+                .iter()
+                .zip(&own)
+                .take_while(|(a, b)| a == b)
+                .count() as u64;
             if first + same < end {
-                shared_end = if is_after_gap { shared_end } else { first + same };
+                shared_end = if is_after_gap {
+                    shared_end
+                } else {
+                    first + same
+                };
                 other = Some((first, key));
                 break;
             }
@@ -89,10 +104,17 @@ impl Fork {
         let (other_from, other_archive) = other.unzip();
         let archive_from = gap.or(other_from).unwrap_or(shared_end);
         let (wal, range) = (wal.clone(), shared_end..indexes.end);
-        let counting = chunks.threads.spawn_blocking(move || count_records(&wal, range));
+        let counting = chunks
+            .threads
+            .spawn_blocking(move || count_records(&wal, range));
         let later_records = counting.await.map_err(io::Error::other)??;
         let other_snapshots = snapshots_from(chunks, epochs.end - 1, archive_from).await?;
-        Ok(Self { archive_from, later_records, other_archive, other_snapshots })
+        Ok(Self {
+            archive_from,
+            later_records,
+            other_archive,
+            other_snapshots,
+        })
     }
 }
 
@@ -147,7 +169,10 @@ fn visit(
     while !range.is_empty() {
         let entries = wal.entries(range.clone(), Some(READ_BYTES_MAX))?;
         let Some(last) = entries.last() else {
-            return Err(io::Error::other(format!("log index {} is missing", range.start)));
+            return Err(io::Error::other(format!(
+                "log index {} is missing",
+                range.start
+            )));
         };
         range.start = last.id.index + 1;
         entries.iter().try_for_each(&mut visitor)?;

@@ -30,11 +30,18 @@ impl BucketListing {
             archive_from: END,
         };
         listing.add_older_snapshots(chunks).await?;
-        let newest = listing.snapshots.last().map_or(START, |(it, _)| (it.epoch, it.index));
+        let newest = listing
+            .snapshots
+            .last()
+            .map_or(START, |(it, _)| (it.epoch, it.index));
         listing.add_archive_from(chunks, newest).await?;
         if listing.snapshots.is_empty() && listing.archive.is_empty() {
             let (names, prefix) = (&chunks.names, chunks.names.root_prefix());
-            let page = chunks.store.list(&prefix, None).await.map_err(Error::Store)?;
+            let page = chunks
+                .store
+                .list(&prefix, None)
+                .await
+                .map_err(Error::Store)?;
             if page.objects.iter().all(|it| it.key == names.cluster_file()) {
                 return Err(Error::Empty { prefix });
             }
@@ -65,9 +72,13 @@ impl BucketListing {
         chunks: &ChunkStore,
         position: LogPosition,
     ) -> Result<(), Error> {
-        let before = self.archive.partition_point(|it| (it.name.epoch, it.name.first) < position);
+        let before = self
+            .archive
+            .partition_point(|it| (it.name.epoch, it.name.first) < position);
         if self.archive_from != START && before < LOOKBACK_OBJECTS_MIN {
-            let from = log_listing::archive_start(chunks, position).await.map_err(Error::Store)?;
+            let from = log_listing::archive_start(chunks, position)
+                .await
+                .map_err(Error::Store)?;
             let from = from.min(self.archive_from);
             let older = log_listing::archive_in(chunks, from..self.archive_from).await;
             self.archive.splice(..0, older.map_err(Error::Store)?);
@@ -80,13 +91,23 @@ impl BucketListing {
     pub(super) async fn has_archive_grown(&self, chunks: &ChunkStore) -> Result<bool, Error> {
         let (names, prefix) = (&chunks.names, chunks.names.archive_prefix());
         let last = self.archive.last().map(|it| names.archive(&it.name));
-        let page = chunks.store.list(&prefix, last.as_ref()).await.map_err(Error::Store)?;
-        Ok(page.objects.iter().any(|it| names.parse_archive(&it.key).is_some()))
+        let page = chunks
+            .store
+            .list(&prefix, last.as_ref())
+            .await
+            .map_err(Error::Store)?;
+        Ok(page
+            .objects
+            .iter()
+            .any(|it| names.parse_archive(&it.key).is_some()))
     }
 
     /// Returns the newest epoch in the names.
     pub(super) fn epoch_max(&self) -> u32 {
         let snapshots = self.snapshots.iter().map(|(name, _)| name.epoch);
-        snapshots.chain(self.archive.iter().map(|it| it.name.epoch)).max().unwrap_or(0)
+        snapshots
+            .chain(self.archive.iter().map(|it| it.name.epoch))
+            .max()
+            .unwrap_or(0)
     }
 }

@@ -45,16 +45,22 @@ pub(super) async fn run(
     listing.intent_max = intent_max;
     scanner.start(RecoveryPhase::Checking, streams.len());
     let ids: Vec<StreamId> = streams.keys().copied().collect();
-    let reads = ids.into_iter().map(|id| read_stream(scanner, id, &streams, entropy));
+    let reads = ids
+        .into_iter()
+        .map(|id| read_stream(scanner, id, &streams, entropy));
     let read: Vec<_> = stream::iter(reads).buffered(GETS_MAX).try_collect().await?;
     let (mut report, mut found, mut key_error) = (RecoveryReport::default(), Vec::new(), None);
     for (id, read) in streams.keys().zip(read) {
         match read {
             Ok(stream) => found.push(stream),
             Err(error) => {
-                let reason =
-                    error.as_ref().map_or("it has no key object".to_owned(), OpenError::to_string);
-                report.losses.push(Loss::LostStream { stream: format!("stream {id}"), reason });
+                let reason = error
+                    .as_ref()
+                    .map_or("it has no key object".to_owned(), OpenError::to_string);
+                report.losses.push(Loss::LostStream {
+                    stream: format!("stream {id}"),
+                    reason,
+                });
                 key_error = error.or(key_error);
             }
         }
@@ -67,7 +73,11 @@ pub(super) async fn run(
     let image = stored::State {
         cluster_id: scanner.chunks.names.cluster_id().as_bytes().to_vec().into(),
         epoch: found.iter().map(|it| it.last_epoch).max().unwrap_or(0),
-        time_ms: found.iter().map(|it| it.stream.last_time_ms).max().unwrap_or(0),
+        time_ms: found
+            .iter()
+            .map(|it| it.stream.last_time_ms)
+            .max()
+            .unwrap_or(0),
         streams: found.iter().map(|it| it.stream.clone()).collect(),
         ..State::default().to_image()
     };
@@ -75,14 +85,25 @@ pub(super) async fn run(
     report.describe(&state);
     let mut found: BTreeMap<u64, _> = found.into_iter().map(|it| (it.stream.id, it)).collect();
     for described in &mut report.streams {
-        let Some(found) = found.remove(&described.stream_id.get()) else { continue };
-        for gap in found.stream.chunks.iter().filter(|it| chunk::is_placeholder(it)) {
+        let Some(found) = found.remove(&described.stream_id.get()) else {
+            continue;
+        };
+        for gap in found
+            .stream
+            .chunks
+            .iter()
+            .filter(|it| chunk::is_placeholder(it))
+        {
             described.add_missing(gap.base_offset..gap.next_offset, None);
         }
         described.former_name = found.former_name;
         report.losses.extend(described.losses());
         let (stream, from) = (described.name.clone(), described.next_offset);
-        report.losses.extend(found.has_other_history.then_some(Loss::LeftOut { stream, from }));
+        report.losses.extend(
+            found
+                .has_other_history
+                .then_some(Loss::LeftOut { stream, from }),
+        );
         for (base, skipped) in found.rejected {
             if base >= from {
                 report.losses.push(Loss::Unusable(skipped));
@@ -123,39 +144,85 @@ async fn read_stream(
             // No feature level protects this recovery, which would leave out the chunk's records.
             Err(error @ RejectedChunk::NewerVersion(_)) => {
                 let key = scanner.chunks.names.chunk(&name);
-                return Err(Error::UnknownHeader { key, reason: error.to_string() });
+                return Err(Error::UnknownHeader {
+                    key,
+                    reason: error.to_string(),
+                });
             }
             Err(error) => {
                 let key = scanner.chunks.names.chunk(&name);
-                rejected.push((name.base_offset, SkippedObject { key, reason: error.to_string() }));
+                rejected.push((
+                    name.base_offset,
+                    SkippedObject {
+                        key,
+                        reason: error.to_string(),
+                    },
+                ));
             }
         }
     }
     scanner.count_step();
     let epochs = links.iter().map(|link| link.chunk.epoch);
     let last_epoch = epochs.fold(key.object.origin.stored_epoch, u32::max);
-    let next_max = links.iter().map(|link| link.chunk.next_offset).max().unwrap_or(0);
+    let next_max = links
+        .iter()
+        .map(|link| link.chunk.next_offset)
+        .max()
+        .unwrap_or(0);
     // The key stays under the KEK of its object, so that the Writer rotates it if that is old.
-    let wrapped_key = Some(scanner.chunks.keks.loaded().with_newest(&key.kek_id).wrap(stream_key));
-    let stream = stored::Stream { wrapped_key, ..build_stream(&key, links, entropy) };
+    let wrapped_key = Some(
+        scanner
+            .chunks
+            .keks
+            .loaded()
+            .with_newest(&key.kek_id)
+            .wrap(stream_key),
+    );
+    let stream = stored::Stream {
+        wrapped_key,
+        ..build_stream(&key, links, entropy)
+    };
     let has_other_history = next_max > stream.next_offset;
-    Ok(Ok(FoundStream { stream, last_epoch, former_name: None, has_other_history, rejected }))
+    Ok(Ok(FoundStream {
+        stream,
+        last_epoch,
+        former_name: None,
+        has_other_history,
+        rejected,
+    }))
 }
 
 /// Follows the chunks of a stream. Each gap gets a placeholder, which restored chunks can replace.
 fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) -> stored::Stream {
-    let FoundKey { object, r, older_r, .. } = key;
+    let FoundKey {
+        object, r, older_r, ..
+    } = key;
     let epoch = object.origin.created_epoch;
-    let mut end = ChainEnd { next: 0, digest: FIRST_DIGEST, time_ms: 0, epoch, key_generation: 0 };
+    let mut end = ChainEnd {
+        next: 0,
+        digest: FIRST_DIGEST,
+        time_ms: 0,
+        epoch,
+        key_generation: 0,
+    };
     let (mut chunks, mut safe_offsets) = (Vec::new(), Vec::new());
     for link in chain::follow(end, links) {
         let gap: Range<Offset> = Offset::new(end.next)..Offset::new(link.chunk.base_offset);
         if gap.start < gap.end {
-            chunks.push(chunk::lost(&gap, end.epoch, end.time_ms, &object.key, entropy));
+            chunks.push(chunk::lost(
+                &gap,
+                end.epoch,
+                end.time_ms,
+                &object.key,
+                entropy,
+            ));
         }
         if end.epoch < link.chunk.epoch {
             // An earlier recovery cut the stream here or later.
-            safe_offsets.push(stored::SafeOffset { epoch: link.chunk.epoch, offset: end.next });
+            safe_offsets.push(stored::SafeOffset {
+                epoch: link.chunk.epoch,
+                offset: end.next,
+            });
         }
         end = ChainEnd::of(&link);
         chunks.push(link.chunk);
@@ -167,12 +234,19 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
         has_lost_cursors: true,
         id: object.stream_id.get(),
         name: object.name.clone(),
-        object: Some(stored::ObjectRef { uid: UNKNOWN_UID.to_owned(), ..Default::default() }),
+        object: Some(stored::ObjectRef {
+            uid: UNKNOWN_UID.to_owned(),
+            ..Default::default()
+        }),
         revision: FIRST_REVISION,
         next_offset: end.next,
         shipped_offset: end.next,
         last_time_ms: end.time_ms,
-        settings: Some(StreamSettings { retention_ms: 0, retention_bytes: 0, ..settings }),
+        settings: Some(StreamSettings {
+            retention_ms: 0,
+            retention_bytes: 0,
+            ..settings
+        }),
         key_object_r: Some(*r),
         replaced_key_r: *older_r,
         chunks,
@@ -188,11 +262,25 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
 /// have. They were deleted or abandoned, but their records may be the only copy.
 fn rename_duplicates(found: &mut [FoundStream]) {
     // A fenced Writer may have created a stream late, so the order of creation counts last.
-    found.sort_by_key(|FoundStream { stream, last_epoch, .. }| {
-        (stream.name.clone(), *last_epoch, stream.created_epoch, stream.created_index)
-    });
+    found.sort_by_key(
+        |FoundStream {
+             stream, last_epoch, ..
+         }| {
+            (
+                stream.name.clone(),
+                *last_epoch,
+                stream.created_epoch,
+                stream.created_index,
+            )
+        },
+    );
     for same_name in found.chunk_by_mut(|a, b| a.stream.name == b.stream.name) {
-        for FoundStream { stream, former_name, .. } in same_name.iter_mut().rev().skip(1) {
+        for FoundStream {
+            stream,
+            former_name,
+            ..
+        } in same_name.iter_mut().rev().skip(1)
+        {
             let (name, suffix) = (std::mem::take(&mut stream.name), format!("~{}", stream.id));
             let (kept, _) =
                 name.split_at(name.floor_char_boundary(STREAM_NAME_BYTES_MAX - suffix.len()));

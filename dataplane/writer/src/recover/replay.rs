@@ -63,7 +63,11 @@ impl Limit {
         // A survivor continues its log without a gap, and leaves nothing of it out.
         let starts = newest.epoch_starts().iter();
         let recoveries = starts.filter(|it| it.index.saturating_sub(it.previous_index) > INDEX_GAP);
-        Self { time_ms, recoveries: recoveries.copied().collect(), ..Self::NONE }
+        Self {
+            time_ms,
+            recoveries: recoveries.copied().collect(),
+            ..Self::NONE
+        }
     }
 
     fn allows(&self, (epoch, index): (u32, u64), time_ms: u64, running_ms: u64) -> bool {
@@ -145,7 +149,10 @@ pub(super) async fn run(
     if let Some(mut replay) = earlier {
         let rest = replay.extend(scanner, listing, &limit).await?;
         let next = (replay.state.epoch(), replay.state.next_index());
-        let is_newest = listing.snapshots.last().is_none_or(|(it, _)| (it.epoch, it.index) < next);
+        let is_newest = listing
+            .snapshots
+            .last()
+            .is_none_or(|(it, _)| (it.epoch, it.index) < next);
         continued = is_newest.then_some((replay, rest));
     }
     let (replay, rest) = match continued {
@@ -156,15 +163,26 @@ pub(super) async fn run(
         newest_ms: replay.newest_ms.max(replay.state.time_ms()),
         ..RecoveryReport::default()
     };
-    replay.report_rest(scanner, listing, rest, &mut report).await?;
+    replay
+        .report_rest(scanner, listing, rest, &mut report)
+        .await?;
     if let Some(key) = replay.find_twin(scanner, listing).await? {
-        report.losses.push(Loss::OtherHistory { key, epoch: replay.state.epoch() });
+        report.losses.push(Loss::OtherHistory {
+            key,
+            epoch: replay.state.epoch(),
+        });
     }
-    replay.report_earlier_epochs(scanner, file, &mut report).await?;
+    replay
+        .report_earlier_epochs(scanner, file, &mut report)
+        .await?;
     // Only a Writer records its term. A recovery that was interrupted has used no epoch.
-    let used = file.filter(|file| file.holder.term.is_some()).map(|file| file.epoch);
+    let used = file
+        .filter(|file| file.holder.term.is_some())
+        .map(|file| file.epoch);
     let missing = used.filter(|epoch| *epoch > replay.state.epoch());
-    report.losses.extend(missing.map(|epoch| Loss::MissingEpoch { epoch }));
+    report
+        .losses
+        .extend(missing.map(|epoch| Loss::MissingEpoch { epoch }));
     Ok((replay, report))
 }
 
@@ -201,12 +219,20 @@ pub(super) async fn until(
     listing: &mut BucketListing,
     limit: &Limit,
 ) -> Result<Option<(Replay, Vec<Loss>)>, Error> {
-    let Some((replay, rest)) = try_start(scanner, listing, limit).await? else { return Ok(None) };
+    let Some((replay, rest)) = try_start(scanner, listing, limit).await? else {
+        return Ok(None);
+    };
     let mut report = RecoveryReport::default();
     if replay.next_object_ms.is_none() {
-        replay.report_rest(scanner, listing, rest, &mut report).await?;
+        replay
+            .report_rest(scanner, listing, rest, &mut report)
+            .await?;
     }
-    let causes = report.losses.into_iter().chain(report.tail).filter(|it| it.stream().is_none());
+    let causes = report
+        .losses
+        .into_iter()
+        .chain(report.tail)
+        .filter(|it| it.stream().is_none());
     Ok(Some((replay, causes.collect())))
 }
 
@@ -217,14 +243,20 @@ pub(super) async fn earliest_ms(
 ) -> Result<Option<u64>, Error> {
     let mut starts = Vec::from_iter(listing.has_all_snapshots().then_some(None));
     starts.extend(listing.snapshots.iter().copied().map(Some));
-    let limit = Limit { ends_when_complete: true, ..Limit::NONE };
+    let limit = Limit {
+        ends_when_complete: true,
+        ..Limit::NONE
+    };
     for snapshot in starts {
         let state = match snapshot {
             Some((name, len)) => scanner.snapshot(&name, len).await?.ok(),
             None => Some(State::default()),
         };
         let Some(state) = state else { continue };
-        let mut replay = Replay { state, ..Replay::default() };
+        let mut replay = Replay {
+            state,
+            ..Replay::default()
+        };
         replay.extend(scanner, listing, &limit).await?;
         if replay.is_complete() {
             return Ok(Some(replay.state.time_ms()));
@@ -246,10 +278,19 @@ pub(super) async fn beyond(
         Err(_) => return Ok(Vec::new()),
     };
     let left_out = archived.streams_by_name("", None).filter_map(|stream| {
-        let from = rebuilt.stream(stream.id).map_or(stream.first, |it| it.next.max(stream.first));
-        (from < stream.next).then(|| Loss::LeftOut { stream: stream.name.to_string(), from })
+        let from = rebuilt
+            .stream(stream.id)
+            .map_or(stream.first, |it| it.next.max(stream.first));
+        (from < stream.next).then(|| Loss::LeftOut {
+            stream: stream.name.to_string(),
+            from,
+        })
     });
-    Ok(mismatch.map(|(_, loss)| loss).into_iter().chain(left_out).collect())
+    Ok(mismatch
+        .map(|(_, loss)| loss)
+        .into_iter()
+        .chain(left_out)
+        .collect())
 }
 
 /// Returns how many of the listed snapshots remain without the newest ones that exceed `limit`. Only
@@ -272,7 +313,11 @@ async fn count_within(
                 is_within = opened.is_none_or(|state| limit.allows_state(&state));
             }
             let middle = low.midpoint(high);
-            (low, high) = if is_within { (middle + 1, high) } else { (low, middle) };
+            (low, high) = if is_within {
+                (middle + 1, high)
+            } else {
+                (low, middle)
+            };
         }
         if low > first {
             return Ok(low);
@@ -292,14 +337,23 @@ async fn start(
         listing.add_older_snapshots(&scanner.chunks).await?;
         count = count_within(scanner, listing, limit).await?;
     }
-    let mut starts: Vec<_> =
-        listing.snapshots.iter().take(count).rev().copied().map(Some).collect();
+    let mut starts: Vec<_> = listing
+        .snapshots
+        .iter()
+        .take(count)
+        .rev()
+        .copied()
+        .map(Some)
+        .collect();
     // Before the first snapshot, the archive starts with the first entry.
     starts.extend(listing.has_all_snapshots().then_some(None));
     let (mut unreadable, mut has_opened, mut newest_ms) = (Vec::new(), false, 0);
     let mut mismatch: Option<(ListedArchive, Loss)> = None;
     for snapshot in starts {
-        let mut replay = Replay { newest_ms, ..Replay::default() };
+        let mut replay = Replay {
+            newest_ms,
+            ..Replay::default()
+        };
         if let Some((name, len)) = snapshot {
             let key = scanner.snapshot_key(&name);
             match scanner.snapshot(&name, len).await? {
@@ -337,25 +391,42 @@ async fn start(
         {
             Err(Error::Key(error))
         }
-        Some(error) => Err(Error::NoLog { reason: error.to_string() }),
-        None => Err(Error::NoLog { reason: "snapshots or archive objects are missing".to_owned() }),
+        Some(error) => Err(Error::NoLog {
+            reason: error.to_string(),
+        }),
+        None => Err(Error::NoLog {
+            reason: "snapshots or archive objects are missing".to_owned(),
+        }),
     }
 }
 
 fn skip<End>((end, key, error): (End, ObjectKey, OpenError)) -> (End, SkippedObject) {
-    (end, SkippedObject { key, reason: error.to_string() })
+    (
+        end,
+        SkippedObject {
+            key,
+            reason: error.to_string(),
+        },
+    )
 }
 
 impl Replay {
     /// Wraps a State whose records are all in committed chunks.
     pub(super) fn of(state: State) -> Self {
-        Self { state, ..Self::default() }
+        Self {
+            state,
+            ..Self::default()
+        }
     }
 
     /// Returns the applied objects that may hold live batches.
     pub(super) fn live_objects(&self) -> Vec<ListedArchive> {
         let oldest = self.live.oldest_index().unwrap_or(u64::MAX);
-        self.applied.iter().filter(|it| it.name.last >= oldest).copied().collect()
+        self.applied
+            .iter()
+            .filter(|it| it.name.last >= oldest)
+            .copied()
+            .collect()
     }
 
     /// Returns whether every record is in a committed chunk or in an applied object. A snapshot by
@@ -378,7 +449,9 @@ impl Replay {
         limit: &Limit,
     ) -> Result<Rest, Error> {
         let (epoch, next) = (self.state.epoch(), self.state.next_index());
-        listing.add_archive_from(&scanner.chunks, (epoch, next)).await?;
+        listing
+            .add_archive_from(&scanner.chunks, (epoch, next))
+            .await?;
         let mut objects = archive::continuing(&listing.archive, epoch..u32::MAX, next);
         let (start, mut unused, mut mismatch) = (self.clone(), Vec::new(), None);
         loop {
@@ -386,7 +459,11 @@ impl Replay {
             let Some((listed, loss)) = rest.mismatch.take() else {
                 objects.retain(|it| it.name.first > self.state.next_index());
                 objects.append(&mut unused);
-                return Ok(Rest { unreached: objects, mismatch, ..rest });
+                return Ok(Rest {
+                    unreached: objects,
+                    mismatch,
+                    ..rest
+                });
             };
             let count = objects.iter().take_while(|it| **it != listed).count();
             unused.splice(..0, objects.drain(count..));
@@ -402,18 +479,27 @@ impl Replay {
         objects: &[ListedArchive],
         limit: &Limit,
     ) -> Result<Rest, Error> {
-        let ends = objects.iter().flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
+        let ends = objects
+            .iter()
+            .flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
         let (ends, mut rest): (BTreeSet<u64>, _) = (ends.collect(), Rest::default());
         scanner.start(RecoveryPhase::Replaying, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects.to_vec());
-        while reader.peek().is_some_and(|it| it.name.first <= self.state.next_index())
+        while reader
+            .peek()
+            .is_some_and(|it| it.name.first <= self.state.next_index())
             && !(limit.ends_when_complete && self.is_complete())
-            && let Some(ReadArchive { listed, key, opened }) = reader.next().await?
+            && let Some(ReadArchive {
+                listed,
+                key,
+                opened,
+            }) = reader.next().await?
         {
             let is_new = listed.name.last >= self.state.next_index();
             match opened {
                 Err(error) => {
-                    rest.unreadable.push(((listed.name.epoch, listed.name.last), key, error));
+                    rest.unreadable
+                        .push(((listed.name.epoch, listed.name.last), key, error));
                 }
                 Ok((_, kek_id)) if self.state.is_kek_retired(&kek_id) => {
                     rest.forged.extend(is_new.then_some(key));
@@ -451,10 +537,16 @@ impl Replay {
         ListedArchive { name, .. }: ListedArchive,
         archive: &Archive,
     ) -> Option<RangeInclusive<u64>> {
-        let stamps = || archive.entries.iter().filter_map(|it| entry::stamp_of(&it.head));
+        let stamps = || {
+            archive
+                .entries
+                .iter()
+                .filter_map(|it| entry::stamp_of(&it.head))
+        };
         let now = (self.state.time_ms(), self.state.running_ms());
-        let (last_ms, running_ms) =
-            stamps().next_back().map_or(now, |it| (it.time_ms, it.running_ms));
+        let (last_ms, running_ms) = stamps()
+            .next_back()
+            .map_or(now, |it| (it.time_ms, it.running_ms));
         let first_ms = stamps().next().map_or(last_ms, |it| it.time_ms);
         let is_allowed = limit.allows((name.epoch, name.last), last_ms, running_ms);
         (!is_allowed).then_some(first_ms..=last_ms)
@@ -469,14 +561,20 @@ impl Replay {
             return true;
         };
         let agrees = |index, digest| self.digests.get(&index).is_none_or(|own| *own == digest);
-        match archive.entries.iter().rfind(|entry| entry.id.index <= applied.index) {
+        match archive
+            .entries
+            .iter()
+            .rfind(|entry| entry.id.index <= applied.index)
+        {
             Some(ReplayEntry { id, head, .. }) => {
                 (id.index < applied.index || *id == applied)
                     && agrees(id.index, archive::digest(id.term, head))
             }
             None => {
                 first.id.term >= applied.term
-                    && archive.previous_digest.is_none_or(|digest| agrees(applied.index, digest))
+                    && archive
+                        .previous_digest
+                        .is_none_or(|digest| agrees(applied.index, digest))
             }
         }
     }
@@ -497,13 +595,16 @@ impl Replay {
     fn apply(&mut self, archive: &Archive, ends: &BTreeSet<u64>) -> Result<(), OutcomeMismatch> {
         let next = self.state.next_index();
         for archived in &archive.entries {
-            let ReplayEntry { id, head, entry, .. } = archived;
+            let ReplayEntry {
+                id, head, entry, ..
+            } = archived;
             if id.index >= next {
                 let applied = self.state.apply(*id, entry);
                 archived.check_outcomes(&self.state, &applied)?;
                 self.live.apply(&applied);
                 if ends.contains(&id.index) {
-                    self.digests.insert(id.index, archive::digest(id.term, head));
+                    self.digests
+                        .insert(id.index, archive::digest(id.term, head));
                 }
             }
         }
@@ -515,19 +616,34 @@ impl Replay {
         &self,
         scanner: &BucketScanner,
         listing: &BucketListing,
-        Rest { unreadable, forged, conflicting, unreached, mismatch }: Rest,
+        Rest {
+            unreadable,
+            forged,
+            conflicting,
+            unreached,
+            mismatch,
+        }: Rest,
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
         let (names, next) = (&scanner.chunks.names, self.state.next_index());
         let epoch = self.state.epoch();
         report.losses.extend(mismatch.map(|(_, loss)| loss));
-        let newest =
-            listing.snapshots.last().filter(|(it, _)| (it.epoch, it.index) >= (epoch, next));
+        let newest = listing
+            .snapshots
+            .last()
+            .filter(|(it, _)| (it.epoch, it.index) >= (epoch, next));
         let mut newest = newest.map(|(name, _)| (name.index + 1, scanner.snapshot_key(name)));
         // The entries up to here are in objects that are present, but cannot be used.
-        let ends = unreadable.iter().map(|it| it.0).filter(|end| end.0 >= epoch);
+        let ends = unreadable
+            .iter()
+            .map(|it| it.0)
+            .filter(|end| end.0 >= epoch);
         let present_end = ends.map(|end| end.1.saturating_add(1)).fold(next, u64::max);
-        for (end, skipped) in unreadable.into_iter().map(skip).chain(self.unreadable.clone()) {
+        for (end, skipped) in unreadable
+            .into_iter()
+            .map(skip)
+            .chain(self.unreadable.clone())
+        {
             newest.take_if(|(_, newest)| *newest == skipped.key);
             if end.0 > epoch || (end.0 == epoch && end.1 >= next) {
                 report.losses.push(Loss::Unusable(skipped));
@@ -536,16 +652,30 @@ impl Replay {
             }
         }
         let reason = "a rotation had already retired its key, so it is forged";
-        let forged = forged.into_iter().map(|key| SkippedObject { key, reason: reason.to_owned() });
+        let forged = forged.into_iter().map(|key| SkippedObject {
+            key,
+            reason: reason.to_owned(),
+        });
         report.ignored_objects.extend(forged);
         let other = conflicting.first().map(|it| names.archive(&it.name));
-        report.losses.extend(other.map(|key| Loss::OtherHistory { key, epoch }));
+        report
+            .losses
+            .extend(other.map(|key| Loss::OtherHistory { key, epoch }));
         // A snapshot is stored only once the archive has reached it.
         let has_later_snapshot = newest.is_some();
-        let after = unreached.first().map(|it| (it.name.first, names.archive(&it.name))).or(newest);
-        let Some((end, key)) = after else { return Ok(()) };
-        let Inspected { streams, newest_ms, unconfirmed_index, unreadable } =
-            inspect(scanner, &unreached).await?;
+        let after = unreached
+            .first()
+            .map(|it| (it.name.first, names.archive(&it.name)))
+            .or(newest);
+        let Some((end, key)) = after else {
+            return Ok(());
+        };
+        let Inspected {
+            streams,
+            newest_ms,
+            unconfirmed_index,
+            unreadable,
+        } = inspect(scanner, &unreached).await?;
         report.newest_ms = report.newest_ms.max(newest_ms);
         let has_later_epoch = listing.epoch_max() > epoch;
         // An object with a mismatch continues the log, although it is not applied.
@@ -559,11 +689,18 @@ impl Replay {
         // Nothing shows how far such an object reaches, and it may need a newer key file.
         report.losses.extend(unreadable.map(Loss::Unusable));
         // A newer epoch has readers and producers that this history does not know, however short it is.
-        let list = if has_later_epoch { &mut report.losses } else { &mut report.tail };
+        let list = if has_later_epoch {
+            &mut report.losses
+        } else {
+            &mut report.tail
+        };
         if is_unfinished {
             list.push(Loss::UnfinishedUpload { entries: next..end });
         } else if has_gap && (present_end == next || present_end < end) {
-            list.push(Loss::ArchiveGap { entries: present_end..end, next: key });
+            list.push(Loss::ArchiveGap {
+                entries: present_end..end,
+                next: key,
+            });
         }
         list.extend(self.left_out(&streams, epoch));
         Ok(())
@@ -609,23 +746,36 @@ impl Replay {
         let (mut late, mut previous_epoch) = (Vec::new(), 0);
         for start in self.state.epoch_starts() {
             let range = (previous_epoch, start.previous_index.saturating_add(1))..(start.epoch, 0);
-            let listed =
-                log_listing::archive_in(&scanner.chunks, range).await.map_err(Error::Store)?;
-            late.extend(listed.into_iter().filter(|it| it.name.last > start.previous_index));
+            let listed = log_listing::archive_in(&scanner.chunks, range)
+                .await
+                .map_err(Error::Store)?;
+            late.extend(
+                listed
+                    .into_iter()
+                    .filter(|it| it.name.last > start.previous_index),
+            );
             previous_epoch = start.epoch;
         }
         for late in late.chunk_by(|a, b| a.name.epoch == b.name.epoch) {
-            let Some((first, last)) = late.first().zip(late.last()) else { continue };
+            let Some((first, last)) = late.first().zip(late.last()) else {
+                continue;
+            };
             let has_cluster_file = file.is_some_and(|file| file.epoch == last.name.epoch);
             let may_have_continued = has_cluster_file || last.name.first > first.name.last;
             let inspected = if may_have_continued { late } else { &[] };
-            let Inspected { streams, newest_ms, unconfirmed_index, .. } =
-                inspect(scanner, inspected).await?;
+            let Inspected {
+                streams,
+                newest_ms,
+                unconfirmed_index,
+                ..
+            } = inspect(scanner, inspected).await?;
             let has_continued = unconfirmed_index > first.name.last;
             if has_cluster_file || (has_continued && newest_ms > self.state.time_ms()) {
                 let (key, epoch) = (scanner.chunks.names.archive(&last.name), self.state.epoch());
                 report.losses.push(Loss::OtherHistory { key, epoch });
-                report.losses.extend(self.left_out(&streams, last.name.epoch));
+                report
+                    .losses
+                    .extend(self.left_out(&streams, last.name.epoch));
             } else {
                 report.late_objects += late.len();
             }
@@ -635,13 +785,18 @@ impl Replay {
 
     /// Returns where these streams, as they were in `epoch`, have records that this history lacks.
     fn left_out(&self, streams: &BTreeMap<StreamId, String>, epoch: u32) -> Vec<Loss> {
-        let losses = streams.iter().map(|(id, name)| match self.state.stream(*id) {
-            Some(stream) => Loss::LeftOut {
-                stream: stream.name.to_string(),
-                from: stream.safe_since(epoch).unwrap_or(stream.next),
-            },
-            None => Loss::LeftOut { stream: name.clone(), from: Offset::START },
-        });
+        let losses = streams
+            .iter()
+            .map(|(id, name)| match self.state.stream(*id) {
+                Some(stream) => Loss::LeftOut {
+                    stream: stream.name.to_string(),
+                    from: stream.safe_since(epoch).unwrap_or(stream.next),
+                },
+                None => Loss::LeftOut {
+                    stream: name.clone(),
+                    from: Offset::START,
+                },
+            });
         losses.collect()
     }
 }
@@ -654,9 +809,13 @@ async fn has_arrived(
     (epoch, index): LogPosition,
 ) -> Result<bool, Error> {
     let range = (epoch, index)..(epoch, index.saturating_add(1));
-    let listed = log_listing::archive_around(&scanner.chunks, range).await.map_err(Error::Store)?;
+    let listed = log_listing::archive_around(&scanner.chunks, range)
+        .await
+        .map_err(Error::Store)?;
     // The object of a retry or of the next leader can start before the gap.
-    let mut covering = listed.iter().filter(|it| it.name.epoch == epoch && it.name.last >= index);
+    let mut covering = listed
+        .iter()
+        .filter(|it| it.name.epoch == epoch && it.name.last >= index);
     Ok(covering.any(|it| !listing.archive.contains(it)))
 }
 
@@ -673,7 +832,9 @@ struct Inspected {
 }
 
 async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<Inspected, Error> {
-    let last = objects.iter().skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
+    let last = objects
+        .iter()
+        .skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
     let mut reader = ArchiveReader::new(scanner, last.copied().collect());
     let (mut names, mut ids, mut newest_ms) = (BTreeMap::new(), BTreeSet::new(), 0);
     let (mut unconfirmed_index, mut unreadable) = (0, None);
@@ -681,22 +842,42 @@ async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<I
         let archive = match opened {
             Ok((archive, _)) => archive,
             Err(error) => {
-                unreadable = Some(SkippedObject { key, reason: error.to_string() });
+                unreadable = Some(SkippedObject {
+                    key,
+                    reason: error.to_string(),
+                });
                 continue;
             }
         };
         unconfirmed_index = archive.unconfirmed_index.max(unconfirmed_index);
         for ReplayEntry { head, entry, .. } in archive.entries {
-            newest_ms = entry::stamp_of(&head).map_or(0, |stamp| stamp.time_ms).max(newest_ms);
+            newest_ms = entry::stamp_of(&head)
+                .map_or(0, |stamp| stamp.time_ms)
+                .max(newest_ms);
             if let Entry::Batch { ops, .. } = entry {
                 ids.extend(ops.iter().map(|op| op.stream_id));
-            } else if let Entry::Control { command: Command::CreateStream(create), .. } = entry {
+            } else if let Entry::Control {
+                command: Command::CreateStream(create),
+                ..
+            } = entry
+            {
                 names.insert(create.stream_id, create.name);
             }
         }
     }
-    let name =
-        |id: StreamId| (id, names.remove(&id.get()).unwrap_or_else(|| format!("stream {id}")));
+    let name = |id: StreamId| {
+        (
+            id,
+            names
+                .remove(&id.get())
+                .unwrap_or_else(|| format!("stream {id}")),
+        )
+    };
     let streams = ids.into_iter().map(name).collect();
-    Ok(Inspected { streams, newest_ms, unconfirmed_index, unreadable })
+    Ok(Inspected {
+        streams,
+        newest_ms,
+        unconfirmed_index,
+        unreadable,
+    })
 }

@@ -65,18 +65,27 @@ impl RecoveryReport {
 
     /// Returns whether the recovery ends before an upload that had not finished.
     pub(super) fn has_unfinished_upload(&self) -> bool {
-        self.tail.iter().any(|it| matches!(it, Loss::UnfinishedUpload { .. }))
+        self.tail
+            .iter()
+            .any(|it| matches!(it, Loss::UnfinishedUpload { .. }))
     }
 
     /// Returns what avoids the losses, as long as the recovery has not run.
     #[must_use]
     pub fn advice(&self) -> &'static str {
-        if self.losses.iter().any(|it| matches!(it, Loss::GoesBack { .. })) {
+        if self
+            .losses
+            .iter()
+            .any(|it| matches!(it, Loss::GoesBack { .. }))
+        {
             "--until takes all streams back, whereas `pyramid export` only reads one"
         } else if self.losses.iter().any(Loss::is_mismatch) {
             "use the version that wrote the archive"
         } else if self.has_unfinished_upload()
-            && self.losses.iter().all(|it| matches!(it, Loss::EndsEarly { .. }))
+            && self
+                .losses
+                .iter()
+                .all(|it| matches!(it, Loss::EndsEarly { .. }))
         {
             "wait if the Writer still runs or the bucket is a copy"
         } else if self.lacks_late_objects() {
@@ -89,7 +98,9 @@ impl RecoveryReport {
     /// Returns whether the [notes](RecoveredStream::notes) of a stream already state this loss.
     #[must_use]
     pub fn is_in_notes(&self, loss: &Loss) -> bool {
-        let Loss::LeftOut { stream, from } = loss else { return false };
+        let Loss::LeftOut { stream, from } = loss else {
+            return false;
+        };
         let at = self.streams.binary_search_by(|it| it.name.cmp(stream)).ok();
         let found = at.and_then(|at| self.streams.get(at));
         found.is_some_and(|it| it.next_offset == *from && it.known_offset > *from)
@@ -100,13 +111,19 @@ impl RecoveryReport {
         let all = self.losses.iter().chain(&self.tail);
         let first = all.take(SUMMARY_LOSSES_MAX).map(Loss::to_string);
         let rest = (self.losses.len() + self.tail.len()).saturating_sub(SUMMARY_LOSSES_MAX);
-        first.chain((rest > 0).then(|| format!("{rest} more"))).collect::<Vec<_>>().join("; ")
+        first
+            .chain((rest > 0).then(|| format!("{rest} more")))
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     /// Sets the position and the streams from the recovered State.
     pub(super) fn describe(&mut self, state: &State) {
         (self.index, self.time_ms) = (state.applied().map(|at| at.index), state.time_ms());
-        self.streams = state.streams_by_name("", None).map(|it| RecoveredStream::of(it)).collect();
+        self.streams = state
+            .streams_by_name("", None)
+            .map(|it| RecoveredStream::of(it))
+            .collect();
     }
 }
 
@@ -121,7 +138,10 @@ pub enum Loss {
         offsets.start,
         offsets.end
     )]
-    MissingRecords { stream: String, offsets: Range<Offset> },
+    MissingRecords {
+        stream: String,
+        offsets: Range<Offset>,
+    },
     /// The bucket has intact records of a stream that the recovery cannot use.
     #[error("{stream}: intact records from offset {from} on are left out")]
     LeftOut { stream: String, from: Offset },
@@ -142,7 +162,10 @@ pub enum Loss {
         entries.start,
         entries.end
     )]
-    ArchiveGap { entries: Range<u64>, next: ObjectKey },
+    ArchiveGap {
+        entries: Range<u64>,
+        next: ObjectKey,
+    },
     /// A chunk or a page of the newest minutes is missing, and cannot be rebuilt.
     #[error("{key} is missing or damaged, so the recovery ends before it")]
     MissingObject { key: ObjectKey },
@@ -277,7 +300,11 @@ impl RecoveredStream {
     pub(super) fn add_missing(&mut self, range: Range<u64>, key: Option<ObjectKey>) {
         let range = Offset::new(range.start)..Offset::new(range.end);
         self.missing_objects.push((range.clone(), key));
-        if let Some(last) = self.missing.last_mut().filter(|last| last.end == range.start) {
+        if let Some(last) = self
+            .missing
+            .last_mut()
+            .filter(|last| last.end == range.start)
+        {
             last.end = range.end;
         } else if range.start < range.end {
             self.missing.push(range);
@@ -287,7 +314,10 @@ impl RecoveredStream {
     /// Returns a loss for each missing range.
     pub fn losses(&self) -> impl Iterator<Item = Loss> {
         let ranges = self.missing.iter().cloned();
-        ranges.map(|offsets| Loss::MissingRecords { stream: self.name.clone(), offsets })
+        ranges.map(|offsets| Loss::MissingRecords {
+            stream: self.name.clone(),
+            offsets,
+        })
     }
 
     /// Describes each accepted loss.
@@ -299,7 +329,11 @@ impl RecoveredStream {
 
     /// Describes what is worth knowing, but needs no decision.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        let Self { next_offset, known_offset, .. } = self;
+        let Self {
+            next_offset,
+            known_offset,
+            ..
+        } = self;
         let later = (known_offset > next_offset).then(|| {
             format!(
                 "the records from offset {next_offset} on are left out; the stream had reached at \
@@ -312,9 +346,18 @@ impl RecoveredStream {
                  name: delete it unless you need its records"
             )
         });
-        let objects = self.missing_objects.iter().filter_map(|(Range { start, end }, key)| {
-            Some(format!("offsets {start} to {end} (exclusive) need {}", key.as_ref()?))
-        });
-        renamed.chain(later).chain(objects).chain(self.accepted_notes())
+        let objects = self
+            .missing_objects
+            .iter()
+            .filter_map(|(Range { start, end }, key)| {
+                Some(format!(
+                    "offsets {start} to {end} (exclusive) need {}",
+                    key.as_ref()?
+                ))
+            });
+        renamed
+            .chain(later)
+            .chain(objects)
+            .chain(self.accepted_notes())
     }
 }

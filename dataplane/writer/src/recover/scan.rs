@@ -71,12 +71,20 @@ pub(super) struct BucketScanner {
 
 impl BucketScanner {
     pub(super) fn new(chunks: ChunkStore, progress: watch::Sender<RecoveryProgress>) -> Self {
-        Self { chunks, progress, gets: Semaphore::new(GETS_MAX) }
+        Self {
+            chunks,
+            progress,
+            gets: Semaphore::new(GETS_MAX),
+        }
     }
 
     /// Reports the start of a phase with `total` steps, or 0 if their number is unknown.
     pub(super) fn start(&self, phase: RecoveryPhase, total: usize) {
-        self.progress.send_replace(RecoveryProgress { phase, done: 0, total });
+        self.progress.send_replace(RecoveryProgress {
+            phase,
+            done: 0,
+            total,
+        });
     }
 
     pub(super) fn count_step(&self) {
@@ -108,7 +116,9 @@ impl BucketScanner {
     }
 
     pub(super) fn snapshot_key(&self, name: &SnapshotName) -> ObjectKey {
-        self.chunks.names.snapshot(name.epoch, name.index, name.term, name.r)
+        self.chunks
+            .names
+            .snapshot(name.epoch, name.index, name.term, name.r)
     }
 
     pub(super) async fn snapshot(
@@ -117,8 +127,13 @@ impl BucketScanner {
         len: u64,
     ) -> Result<Result<State, OpenError>, Error> {
         let (key, cluster_id) = (self.snapshot_key(name), self.chunks.names.cluster_id());
-        let (place, keks) =
-            (SnapshotId { index: name.index, term: name.term }, self.chunks.keks.loaded());
+        let (place, keks) = (
+            SnapshotId {
+                index: name.index,
+                term: name.term,
+            },
+            self.chunks.keks.loaded(),
+        );
         let open =
             |bytes: &Bytes| snapshot_object::open(key.as_str(), bytes, cluster_id, place, &keks);
         let image = match self.read(&key, len, open).await? {
@@ -131,8 +146,14 @@ impl BucketScanner {
         // An authentic image that does not decode was written by a newer version.
         match State::decode(&image) {
             Ok(state) if state.epoch() == name.epoch => Ok(Ok(state)),
-            Ok(_) => Ok(Err(DamagedError { object: key.to_string() }.into())),
-            Err(error) => Err(Error::UnsupportedVersion { key, reason: error.to_string() }),
+            Ok(_) => Ok(Err(DamagedError {
+                object: key.to_string(),
+            }
+            .into())),
+            Err(error) => Err(Error::UnsupportedVersion {
+                key,
+                reason: error.to_string(),
+            }),
         }
     }
 
@@ -150,7 +171,12 @@ impl BucketScanner {
             let open = |bytes: &Bytes| {
                 let object = KeyObject::open(key.as_str(), bytes, names.cluster_id(), id, &keks)?;
                 let kek_id = key_object::sealing_kek_id(bytes).unwrap_or_default();
-                Ok(FoundKey { object, r, kek_id, older_r: None })
+                Ok(FoundKey {
+                    object,
+                    r,
+                    kek_id,
+                    older_r: None,
+                })
             };
             // Read one byte more than the maximum length to detect an oversized object.
             match self.read(&key, KEY_OBJECT_BYTES_MAX + 1, open).await? {
@@ -163,7 +189,10 @@ impl BucketScanner {
         }
         opened.sort_by_key(|it| (it.object.origin.stored_epoch, it.object.key.generation()));
         let newest = opened.pop().ok_or(failure);
-        Ok(newest.map(|newest| FoundKey { older_r: opened.pop().map(|it| it.r), ..newest }))
+        Ok(newest.map(|newest| FoundKey {
+            older_r: opened.pop().map(|it| it.r),
+            ..newest
+        }))
     }
 
     /// Reads and authenticates the head of a chunk that no State refers to.
@@ -175,11 +204,15 @@ impl BucketScanner {
         let object = self.chunks.names.chunk(name);
         let (mut len, mut rejected) = (HEAD_BYTES, RejectedChunk::Unauthentic);
         for _ in 0..READS_MAX {
-            let Some(found) = self.get(&object, len).await? else { continue };
+            let Some(found) = self.get(&object, len).await? else {
+                continue;
+            };
             if let Some(link) = self.open_head(name, key, &found) {
                 return Ok(Ok(link));
             }
-            let header = chunk::outline("", &found.bytes).ok().map(|outline| outline.header);
+            let header = chunk::outline("", &found.bytes)
+                .ok()
+                .map(|outline| outline.header);
             rejected = header
                 .filter(|header| header.needs_newer_key(key))
                 .map_or(RejectedChunk::Unauthentic, |header| {
@@ -203,7 +236,11 @@ impl BucketScanner {
             && (header.stream_id, header.base_offset) == (name.stream_id, name.base_offset)
             && (header.intent, header.total_len) == (name.intent, found.total_len);
         let Digests { before, after } = header.digests(key).filter(|_| is_named)?;
-        Some(ChainLink { chunk: chunk.to_ref(&found.bytes, name.r)?, before, after })
+        Some(ChainLink {
+            chunk: chunk.to_ref(&found.bytes, name.r)?,
+            before,
+            after,
+        })
     }
 
     /// Reads an object until it opens, at most [`READS_MAX`] times.
@@ -223,7 +260,11 @@ impl BucketScanner {
 
     /// Returns the first `len` bytes of an object, or none if it does not exist.
     async fn bytes(&self, key: &ObjectKey, len: u64) -> Result<Bytes, Error> {
-        Ok(self.get(key, len.max(1)).await?.map(|object| object.bytes).unwrap_or_default())
+        Ok(self
+            .get(key, len.max(1))
+            .await?
+            .map(|object| object.bytes)
+            .unwrap_or_default())
     }
 
     async fn get(&self, key: &ObjectKey, len: u64) -> Result<Option<Object>, Error> {
@@ -254,7 +295,11 @@ pub(super) struct ArchiveReader<'a> {
 
 impl<'a> ArchiveReader<'a> {
     pub(super) fn new(scanner: &'a BucketScanner, objects: Vec<ListedArchive>) -> Self {
-        Self { scanner, unread: objects.into(), fetched: VecDeque::new() }
+        Self {
+            scanner,
+            unread: objects.into(),
+            fetched: VecDeque::new(),
+        }
     }
 
     pub(super) fn peek(&self) -> Option<&ListedArchive> {
@@ -285,7 +330,11 @@ impl<'a> ArchiveReader<'a> {
                     return Err(Error::unknown_format(key, is_authentic));
                 }
                 self.scanner.count_step();
-                return Ok(Some(ReadArchive { listed, key, opened }));
+                return Ok(Some(ReadArchive {
+                    listed,
+                    key,
+                    opened,
+                }));
             }
             (bytes, reads) = (self.fetch(listed).await?, reads + 1);
         }
@@ -293,7 +342,9 @@ impl<'a> ArchiveReader<'a> {
 
     async fn fetch(&self, listed: ListedArchive) -> Result<Bytes, Error> {
         let key = self.scanner.chunks.names.archive(&listed.name);
-        self.scanner.bytes(&key, listed.len.min(archive_object::OBJECT_BYTES_MAX)).await
+        self.scanner
+            .bytes(&key, listed.len.min(archive_object::OBJECT_BYTES_MAX))
+            .await
     }
 
     async fn open(
@@ -302,7 +353,12 @@ impl<'a> ArchiveReader<'a> {
         key: ObjectKey,
         bytes: Bytes,
     ) -> Result<Result<(Archive, String), OpenError>, Error> {
-        let ChunkStore { names, keks, threads, .. } = &self.scanner.chunks;
+        let ChunkStore {
+            names,
+            keks,
+            threads,
+            ..
+        } = &self.scanner.chunks;
         let (cluster_id, keks) = (names.cluster_id(), keks.loaded());
         let opening = threads.spawn_blocking(move || {
             let content = match archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks)
@@ -313,10 +369,18 @@ impl<'a> ArchiveReader<'a> {
             let kek_id = key_object::sealing_kek_id(&bytes).unwrap_or_default();
             match Archive::decode(&name, content) {
                 Ok(Some(archive)) => Ok(Ok((archive, kek_id))),
-                Ok(None) => Ok(Err(DamagedError { object: key.to_string() }.into())),
-                Err(error) => Err(Error::UnsupportedVersion { key, reason: error.to_string() }),
+                Ok(None) => Ok(Err(DamagedError {
+                    object: key.to_string(),
+                }
+                .into())),
+                Err(error) => Err(Error::UnsupportedVersion {
+                    key,
+                    reason: error.to_string(),
+                }),
             }
         });
-        opening.await.expect("opening an archive object does not panic")
+        opening
+            .await
+            .expect("opening an archive object does not panic")
     }
 }

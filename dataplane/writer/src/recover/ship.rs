@@ -57,16 +57,30 @@ struct PendingRange {
 
 impl PendingRange {
     fn new(stream: &Arc<Stream>, replaces: Option<Arc<ArchivedChunk>>) -> Self {
-        let digest = replaces.as_ref().map_or(stream.last_digest, |it| it.digests[0]);
-        let shipped =
-            ShippedStream { chunks: Vec::new(), digest, key_object_r: stream.key_object_r };
-        Self { stream: Arc::clone(stream), replaces, batches: Vec::new(), len_bytes: 0, shipped }
+        let digest = replaces
+            .as_ref()
+            .map_or(stream.last_digest, |it| it.digests[0]);
+        let shipped = ShippedStream {
+            chunks: Vec::new(),
+            digest,
+            key_object_r: stream.key_object_r,
+        };
+        Self {
+            stream: Arc::clone(stream),
+            replaces,
+            batches: Vec::new(),
+            len_bytes: 0,
+            shipped,
+        }
     }
 
     /// Returns the first batch of the range that starts at or after `offset`.
     fn batch_from(&self, live: &LiveIndex, offset: Offset) -> Option<LiveBatch> {
         match &self.replaces {
-            Some(it) => it.batches.get(it.batches.partition_point(|it| it.base < offset)).copied(),
+            Some(it) => it
+                .batches
+                .get(it.batches.partition_point(|it| it.base < offset))
+                .copied(),
             None => live.batch_at(self.stream.id, offset.max(self.stream.shipped)),
         }
     }
@@ -88,9 +102,17 @@ pub(super) async fn run(
     epoch: &NewEpoch,
     buffer_bytes: u64,
 ) -> Result<ShippedChunks, Error> {
-    let uploader = Uploader { chunks: &scanner.chunks, entropy, epoch };
+    let uploader = Uploader {
+        chunks: &scanner.chunks,
+        entropy,
+        epoch,
+    };
     let (mut pending, mut objects) = (Vec::new(), replay.live_objects());
-    for stream in replay.state.streams().filter(|stream| stream.shipped < stream.next) {
+    for stream in replay
+        .state
+        .streams()
+        .filter(|stream| stream.shipped < stream.next)
+    {
         pending.push(PendingRange::new(stream, None));
     }
     for ((id, _), chunk) in &replay.rebuilt {
@@ -109,7 +131,9 @@ pub(super) async fn run(
     scanner.start(RecoveryPhase::Shipping, objects.len());
     let (mut reader, mut buffered) = (ArchiveReader::new(scanner, objects), 0);
     while let Some(read) = reader.next().await? {
-        let (archive, _) = read.opened.map_err(|error| Error::Changed(error.to_string()))?;
+        let (archive, _) = read
+            .opened
+            .map_err(|error| Error::Changed(error.to_string()))?;
         for entry in archive.entries {
             let mut has_full_chunk = false;
             for op in (0_u32..).take(entry.records.len()) {
@@ -128,14 +152,21 @@ pub(super) async fn run(
                 }
             }
             if buffered >= buffer_bytes {
-                buffered = uploader.ship_largest(&mut pending, buffered, buffer_bytes / 2).await?;
+                buffered = uploader
+                    .ship_largest(&mut pending, buffered, buffer_bytes / 2)
+                    .await?;
             } else if has_full_chunk {
-                buffered = uploader.ship_largest(&mut pending, buffered, buffered).await?;
+                buffered = uploader
+                    .ship_largest(&mut pending, buffered, buffered)
+                    .await?;
             }
         }
     }
     if let Some(range) = wanted.values().find_map(|(at, _)| pending.get(*at)) {
-        return Err(Error::Changed(format!("the archive lacks records of {}", range.stream.name)));
+        return Err(Error::Changed(format!(
+            "the archive lacks records of {}",
+            range.stream.name
+        )));
     }
     uploader.ship_largest(&mut pending, buffered, 0).await?;
     finish(pending)
@@ -144,7 +175,13 @@ pub(super) async fn run(
 /// Checks that each rebuilt chunk has the records that the log committed.
 fn finish(ranges: Vec<PendingRange>) -> Result<ShippedChunks, Error> {
     let mut all = ShippedChunks::default();
-    for PendingRange { stream, replaces, shipped, .. } in ranges {
+    for PendingRange {
+        stream,
+        replaces,
+        shipped,
+        ..
+    } in ranges
+    {
         let Some(missing) = replaces else {
             all.streams.insert(stream.id, shipped);
             continue;
@@ -155,9 +192,17 @@ fn finish(ranges: Vec<PendingRange>) -> Result<ShippedChunks, Error> {
                 stream.name
             )));
         }
-        let ChunkRef { base_offset, sealed_running_ms, .. } = missing.chunk;
-        let chunks = shipped.chunks.into_iter().map(|it| ChunkRef { sealed_running_ms, ..it });
-        all.rebuilt.insert((stream.id, base_offset), chunks.collect());
+        let ChunkRef {
+            base_offset,
+            sealed_running_ms,
+            ..
+        } = missing.chunk;
+        let chunks = shipped.chunks.into_iter().map(|it| ChunkRef {
+            sealed_running_ms,
+            ..it
+        });
+        all.rebuilt
+            .insert((stream.id, base_offset), chunks.collect());
     }
     Ok(all)
 }
@@ -181,12 +226,20 @@ impl Uploader<'_> {
             buffered -= std::mem::take(&mut stream.len_bytes);
             uploads.push(self.ship(stream));
         }
-        let uploaded = stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();
+        let uploaded = stream::iter(uploads)
+            .buffer_unordered(UPLOADS_MAX)
+            .try_collect::<()>();
         uploaded.await.map(|()| buffered).map_err(Error::Upload)
     }
 
     async fn ship(&self, pending: &mut PendingRange) -> Result<(), UploadError> {
-        let PendingRange { stream, replaces, batches, shipped, .. } = pending;
+        let PendingRange {
+            stream,
+            replaces,
+            batches,
+            shipped,
+            ..
+        } = pending;
         let (chunks, epoch, intent) = (self.chunks, self.epoch.fence.epoch, self.epoch.at.index);
         if shipped.key_object_r.is_none() && replaces.is_none() {
             let (entropy, r) = (&**self.entropy, self.entropy.u64());
@@ -195,9 +248,9 @@ impl Uploader<'_> {
         }
         let key = chunks.stream_key(stream).map_err(UploadError::Key)?;
         // Epochs and key generations never decrease along a stream.
-        let (epoch, generation) = replaces
-            .as_ref()
-            .map_or((epoch, key.generation()), |it| (it.chunk.epoch, it.chunk.key_generation));
+        let (epoch, generation) = replaces.as_ref().map_or((epoch, key.generation()), |it| {
+            (it.chunk.epoch, it.chunk.key_generation)
+        });
         let key = key.at_generation(generation).unwrap_or(key);
         let (names, entropy) = (chunks.names.clone(), Arc::clone(self.entropy));
         let (stream_id, digest_before, batches) =
@@ -214,15 +267,22 @@ impl Uploader<'_> {
                 digest_before,
             };
             let sealed = chunk::seal(&identity, batches, &*entropy).map_err(UploadError::Seal)?;
-            sealed.verify(&identity).map_err(UploadError::Damaged).map(|()| sealed)
+            sealed
+                .verify(&identity)
+                .map_err(UploadError::Damaged)
+                .map(|()| sealed)
         });
         let sealed = sealing.await.expect("sealing does not panic")?;
         retry(|| async {
-            let put = chunks.store.put(sealed.key(), sealed.bytes().clone(), Condition::None);
+            let put = chunks
+                .store
+                .put(sealed.key(), sealed.bytes().clone(), Condition::None);
             put.await.map_err(UploadError::Store)?;
             let head = chunks.store.get(sealed.key(), 0..sealed.head_len()).await;
             let head = head.map_err(UploadError::Store)?;
-            sealed.verify_read_back(&head.bytes, head.total_len).map_err(UploadError::Damaged)
+            sealed
+                .verify_read_back(&head.bytes, head.total_len)
+                .map_err(UploadError::Damaged)
         })
         .await?;
         shipped.chunks.push(sealed.chunk_ref().clone());

@@ -140,14 +140,32 @@ impl Survivor {
         self,
         set_step: impl Fn(&str),
     ) -> Result<Vec<pb::RecoveredStream>, Error> {
-        let store = Arc::new(RetryingStore::new(Arc::clone(&self.chunks.store), TRIES_MAX));
-        let chunks = ChunkStore { store, ..self.chunks.clone() };
-        let fencer = Fencer { chunks, entropy: Arc::clone(&self.entropy) };
-        let (wal, view, level_max) =
-            (self.wal.clone(), Arc::clone(&self.view), self.feature_level_max);
-        let replay = self.chunks.threads.spawn_blocking(move || replay(&wal, &view, level_max));
+        let store = Arc::new(RetryingStore::new(
+            Arc::clone(&self.chunks.store),
+            TRIES_MAX,
+        ));
+        let chunks = ChunkStore {
+            store,
+            ..self.chunks.clone()
+        };
+        let fencer = Fencer {
+            chunks,
+            entropy: Arc::clone(&self.entropy),
+        };
+        let (wal, view, level_max) = (
+            self.wal.clone(),
+            Arc::clone(&self.view),
+            self.feature_level_max,
+        );
+        let replay = self
+            .chunks
+            .threads
+            .spawn_blocking(move || replay(&wal, &view, level_max));
         let mut log = replay.await.map_err(io::Error::other)??;
-        let is_complete = self.view.snapshot().is_none_or(|it| it.complete_at <= log.last.index);
+        let is_complete = self
+            .view
+            .snapshot()
+            .is_none_or(|it| it.complete_at <= log.last.index);
         if !is_complete || !log.whole.is_member(self.identity.node_id) {
             return Err(Error::Incomplete);
         }
@@ -163,7 +181,13 @@ impl Survivor {
         let fork = self.compare(&fencer.chunks, &log).await?;
         fencer.check(&fence).await?;
         let archive_from = fork.as_ref().map(|fork| fork.archive_from);
-        if let Some(Fork { later_records, other_archive, other_snapshots, .. }) = fork {
+        if let Some(Fork {
+            later_records,
+            other_archive,
+            other_snapshots,
+            ..
+        }) = fork
+        {
             log.disputed_records = later_records;
             if let Some(key) = other_archive {
                 tracing::warn!(%key, "giving up the archive of another history from this object on");
@@ -171,11 +195,19 @@ impl Survivor {
             // A later recovery would start from these snapshots. They hold no records.
             for key in &other_snapshots {
                 tracing::warn!(%key, "deleting a snapshot of another history");
-                fencer.chunks.store.delete(key).await.map_err(recover::Error::Store)?;
+                fencer
+                    .chunks
+                    .store
+                    .delete(key)
+                    .await
+                    .map_err(recover::Error::Store)?;
             }
         }
         let entries = self.epoch_entries(&log, fence);
-        let history = History { epoch: fence.epoch, id: history_id(fence.incarnation) };
+        let history = History {
+            epoch: fence.epoch,
+            id: history_id(fence.incarnation),
+        };
         self.archive(&fencer.chunks, history, archive_from, &entries)
             .await
             .map_err(recover::Error::Upload)?;
@@ -194,11 +226,23 @@ impl Survivor {
         if !log.is_single() {
             return Ok(None);
         }
-        let (oldest, next) = self.view.snapshot().map_or((0, 0), |it| (it.epoch, it.index + 1));
+        let (oldest, next) = self
+            .view
+            .snapshot()
+            .map_or((0, 0), |it| (it.epoch, it.index + 1));
         let epochs = oldest..log.whole.epoch().saturating_add(1);
-        let fork =
-            Box::pin(Fork::find(chunks, &self.wal, epochs, next..log.whole.next_index())).await?;
-        let other = fork.other_archive.as_ref().or(fork.other_snapshots.first()).cloned();
+        let fork = Box::pin(Fork::find(
+            chunks,
+            &self.wal,
+            epochs,
+            next..log.whole.next_index(),
+        ))
+        .await?;
+        let other = fork
+            .other_archive
+            .as_ref()
+            .or(fork.other_snapshots.first())
+            .cloned();
         match other.filter(|_| !self.allow_loss) {
             Some(key) => Err(Error::Loss { key }),
             None => Ok(Some(fork)),
@@ -214,20 +258,36 @@ impl Survivor {
             compare((epoch, entry), term_at(&self.wal, index), end) == Comparison::Contained
         };
         let is_foreign = |key: &ObjectKey| {
-            let snapshot = names.parse_snapshot(key).map(|it| (it.epoch, it.index, it.term));
+            let snapshot = names
+                .parse_snapshot(key)
+                .map(|it| (it.epoch, it.index, it.term));
             // An archive object of a later epoch is from an earlier attempt of this replica.
-            let archived = names.parse_archive(key).filter(|it| it.epoch <= log.whole.epoch());
+            let archived = names
+                .parse_archive(key)
+                .filter(|it| it.epoch <= log.whole.epoch());
             let last = snapshot.or(archived.map(|it| (it.epoch, it.last, it.term)));
             last.is_some_and(|last| !has_entry(last))
-                || names.parse_chunk(key).is_some_and(|name| !log.has_chunk(&name))
+                || names
+                    .parse_chunk(key)
+                    .is_some_and(|name| !log.has_chunk(&name))
         };
         // The pages stand for their chunks, which the sweep checks later.
         let committed = log.whole.streams().flat_map(|stream| {
-            let pages = stream.pages.iter().map(|page| names.page_of(stream.id, page));
-            pages.chain(stream.chunks.iter().map(|chunk| names.chunk_of(stream.id, chunk)))
+            let pages = stream
+                .pages
+                .iter()
+                .map(|page| names.page_of(stream.id, page));
+            pages.chain(
+                stream
+                    .chunks
+                    .iter()
+                    .map(|chunk| names.chunk_of(stream.id, chunk)),
+            )
         });
-        let snapshot =
-            self.view.snapshot().map(|it| names.snapshot(it.epoch, it.index, it.term, it.r));
+        let snapshot = self
+            .view
+            .snapshot()
+            .map(|it| names.snapshot(it.epoch, it.index, it.term, it.r));
         let mut missing: BTreeSet<ObjectKey> = committed.chain(snapshot).collect();
         let prefix = names.root_prefix();
         let mut pages = ListPaginator::new(&**store, &prefix);
@@ -245,28 +305,53 @@ impl Survivor {
                 missing.remove(&key);
             }
         }
-        missing.pop_first().map_or(Ok(()), |key| Err(Error::MissingObject { key }))
+        missing
+            .pop_first()
+            .map_or(Ok(()), |key| Err(Error::MissingObject { key }))
     }
 
     /// Returns the entries that start the epoch, in a term of their own.
     fn epoch_entries(&self, log: &SurvivingLog, fence: RecoveryFence) -> Vec<LogEntry> {
         let (wal, node_id) = (&self.wal, self.identity.node_id);
-        let term = wal.log_state().vote.map_or(0, |vote| vote.term).max(log.last.term) + 1;
+        let term = wal
+            .log_state()
+            .vote
+            .map_or(0, |vote| vote.term)
+            .max(log.last.term)
+            + 1;
         let (time_ms, running_ms) = (log.whole.time_ms(), log.whole.running_ms());
         let command = Command::StartEpoch(stored::StartEpoch {
             epoch: fence.epoch,
             incarnation: fence.incarnation.to_vec().into(),
             streams: log.uncertain_streams(),
         });
-        let mut nodes = log.whole.membership().into_iter().flat_map(|(_, it)| &it.nodes);
-        let own = nodes.find(|node| node.id == node_id).cloned().unwrap_or_default();
+        let mut nodes = log
+            .whole
+            .membership()
+            .into_iter()
+            .flat_map(|(_, it)| &it.nodes);
+        let own = nodes
+            .find(|node| node.id == node_id)
+            .cloned()
+            .unwrap_or_default();
         let entries = [
-            Entry::Control { stamp: Stamp { term, number: 1, time_ms, running_ms }, command },
+            Entry::Control {
+                stamp: Stamp {
+                    term,
+                    number: 1,
+                    time_ms,
+                    running_ms,
+                },
+                command,
+            },
             Entry::Membership(Members::single(own).to_stored()),
         ];
         let entries = (log.last.index + 1..).zip(entries);
         entries
-            .map(|(index, it)| LogEntry { id: LogId { term, index }, payload: it.encode() })
+            .map(|(index, it)| LogEntry {
+                id: LogId { term, index },
+                payload: it.encode(),
+            })
             .collect()
     }
 
@@ -297,15 +382,28 @@ impl Survivor {
     /// Appends and commits the entries that start the epoch.
     async fn append(&self, entries: Vec<LogEntry>) -> io::Result<()> {
         let (wal, node_id) = (&self.wal, self.identity.node_id);
-        let Some(last @ LogId { term, .. }) = entries.last().map(|it| it.id) else { return Ok(()) };
+        let Some(last @ LogId { term, .. }) = entries.last().map(|it| it.id) else {
+            return Ok(());
+        };
         // The log has been compared with the objects, and the next start finds its own ones there.
         wal.mark_verified(Box::new(drop))?;
-        wal.save_vote(Vote { term, node_id, committed: false }, Box::new(drop))?;
+        wal.save_vote(
+            Vote {
+                term,
+                node_id,
+                committed: false,
+            },
+            Box::new(drop),
+        )?;
         wal.append(entries, Box::new(drop))?;
         wal.save_committed(last)?;
         // The commit mark is written with the next request that is flushed.
         let (done, flushed) = oneshot::channel();
-        let vote = Vote { term: term + 1, node_id, committed: false };
+        let vote = Vote {
+            term: term + 1,
+            node_id,
+            committed: false,
+        };
         wal.save_vote(vote, Box::new(move |result| drop(done.send(result))))?;
         flushed.await.map_err(io::Error::other)?
     }
@@ -315,8 +413,13 @@ impl Survivor {
 /// incarnation may be that of a leader which this replica has missed.
 async fn check_owner(fencer: &Fencer, state: &State, place: [u8; 32]) -> Result<(), Error> {
     let key = fencer.chunks.names.cluster_file();
-    let Some((file, _)) = fencer.read_file().await? else { return Err(Error::OtherStore { key }) };
-    match state.incarnation().map(|own| FileOwner::of(&file, state.epoch(), own)) {
+    let Some((file, _)) = fencer.read_file().await? else {
+        return Err(Error::OtherStore { key });
+    };
+    match state
+        .incarnation()
+        .map(|own| FileOwner::of(&file, state.epoch(), own))
+    {
         _ if file.holder.place == place => Ok(()),
         Some(FileOwner::Own | FileOwner::Other) => Ok(()),
         Some(FileOwner::Outdated) => Err(Error::OtherStore { key }),
@@ -340,7 +443,11 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
             view.apply(id, &entry);
             if log.committed == Some(id) {
                 (known, uncertain_seals) = (view.image().state, BTreeSet::new());
-            } else if let Entry::Control { command: Command::Seal(seal), .. } = entry {
+            } else if let Entry::Control {
+                command: Command::Seal(seal),
+                ..
+            } = entry
+            {
                 uncertain_seals.insert((id.index, seal.stream_id, seal.base_offset));
             }
             last = Some(id);
@@ -348,19 +455,32 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
     }
     let last = last.unwrap_or(LogId { term: 0, index: 0 });
     let (whole, disputed_records) = (view.image().state, BTreeMap::new());
-    Ok(SurvivingLog { known, whole, last, uncertain_seals, disputed_records })
+    Ok(SurvivingLog {
+        known,
+        whole,
+        last,
+        uncertain_seals,
+        disputed_records,
+    })
 }
 
 impl SurvivingLog {
     fn is_single(&self) -> bool {
-        self.whole.membership().into_iter().flat_map(|(_, it)| &it.nodes).count() == 1
+        self.whole
+            .membership()
+            .into_iter()
+            .flat_map(|(_, it)| &it.nodes)
+            .count()
+            == 1
     }
 
     /// Returns whether the log has the seal of a chunk. A seal is committed before its upload. A
     /// merged chunk has no seal, and only records that were shipped before.
     fn has_chunk(&self, name: &ChunkName) -> bool {
-        let is_shipped =
-            self.whole.stream(name.stream_id).is_some_and(|it| name.base_offset < it.shipped);
+        let is_shipped = self
+            .whole
+            .stream(name.stream_id)
+            .is_some_and(|it| name.base_offset < it.shipped);
         Some(name.intent) <= self.known.applied().map(|id| id.index)
             || (is_shipped && name.intent <= self.last.index)
             || self.uncertain_seals.contains(&(
@@ -377,7 +497,10 @@ impl SurvivingLog {
     }
 
     fn uncertain_streams(&self) -> Vec<UncertainStream> {
-        let streams = self.whole.streams().filter(|it| self.safe_offset(it.id) < it.next);
+        let streams = self
+            .whole
+            .streams()
+            .filter(|it| self.safe_offset(it.id) < it.next);
         let mut streams: Vec<_> = streams
             .map(|it| UncertainStream {
                 stream_id: it.id.get(),

@@ -33,7 +33,10 @@ pub struct RecoverySource {
 }
 
 /// The administrator's choices for a recovery.
-#[expect(clippy::struct_excessive_bools, reason = "each one is an independent flag")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each one is an independent flag"
+)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// Take over the objects even if their Writer is still running or `cluster.json` is missing.
@@ -99,7 +102,11 @@ impl fmt::Display for RecoveryProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { phase, done, total } = self;
         f.write_str(phase.text())?;
-        if *total > 0 { write!(f, ": {done} of {total}") } else { Ok(()) }
+        if *total > 0 {
+            write!(f, ": {done} of {total}")
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -251,9 +258,15 @@ impl From<index::Error> for Error {
 impl Error {
     pub(super) fn unknown_format(key: ObjectKey, is_authentic: bool) -> Self {
         if is_authentic {
-            Self::UnsupportedVersion { key, reason: "it has an unknown field or format".to_owned() }
+            Self::UnsupportedVersion {
+                key,
+                reason: "it has an unknown field or format".to_owned(),
+            }
         } else {
-            Self::UnknownHeader { key, reason: "it has an unknown format".to_owned() }
+            Self::UnknownHeader {
+                key,
+                reason: "it has an unknown format".to_owned(),
+            }
         }
     }
 
@@ -261,7 +274,10 @@ impl Error {
     #[must_use]
     pub fn is_store_failure(&self) -> bool {
         self.is_write_failure()
-            || matches!(self, Self::ClusterFile(cluster_file::Error::Store(_)) | Self::Store(_))
+            || matches!(
+                self,
+                Self::ClusterFile(cluster_file::Error::Store(_)) | Self::Store(_)
+            )
     }
 
     /// Returns whether the objects could be read, but a new one could not be stored.

@@ -81,7 +81,10 @@ pub struct Finding {
 
 impl Finding {
     fn of(key: &ObjectKey, problem: &str) -> Self {
-        Self { object: Some(key.clone()), message: format!("{key} {problem}") }
+        Self {
+            object: Some(key.clone()),
+            message: format!("{key} {problem}"),
+        }
     }
 
     /// The Writer may not know of the loss yet, and only a known one can be accepted.
@@ -92,11 +95,17 @@ impl Finding {
              cannot be read: restore it, or run `pyramid stream read {stream} --from-offset {from}` \
              so that the Writer notices, and then `pyramid stream accept-loss {stream}`"
         );
-        Self { object: key.cloned(), message }
+        Self {
+            object: key.cloned(),
+            message,
+        }
     }
 
     fn general(message: String) -> Self {
-        Self { object: None, message }
+        Self {
+            object: None,
+            message,
+        }
     }
 }
 
@@ -109,12 +118,21 @@ struct Sample {
 }
 
 impl Sample {
-    const ALL: Self = Self { stride: 1, number: 0 };
-    const NONE: Self = Self { stride: u64::MAX, number: 1 };
+    const ALL: Self = Self {
+        stride: 1,
+        number: 0,
+    };
+    const NONE: Self = Self {
+        stride: u64::MAX,
+        number: 1,
+    };
 
     fn new(chunk_count: u64, random: u64) -> Self {
         let stride = chunk_count.div_ceil(SAMPLE_CHUNKS_MAX).max(1);
-        Self { stride, number: random % stride }
+        Self {
+            stride,
+            number: random % stride,
+        }
     }
 
     /// Returns whether one of the next `count` chunks is in the sample, and moves past them.
@@ -149,15 +167,24 @@ impl Recovery {
     /// Fails if the object store does.
     pub async fn verify(&self, options: VerifyOptions) -> Result<Verification, Error> {
         let (report, mut result) = (self.report(), Verification::default());
-        let losses = report.losses.iter().filter(|it| !matches!(it, Loss::MissingRecords { .. }));
-        result.findings.extend(losses.map(|it| Finding::general(it.to_string())));
+        let losses = report
+            .losses
+            .iter()
+            .filter(|it| !matches!(it, Loss::MissingRecords { .. }));
+        result
+            .findings
+            .extend(losses.map(|it| Finding::general(it.to_string())));
         for stream in &report.streams {
             let name = &stream.name;
-            result.findings.extend(stream.missing_objects.iter().map(|(offsets, key)| {
-                Finding::lost(key.as_ref(), name, offsets.start.get(), offsets.end.get())
-            }));
+            result
+                .findings
+                .extend(stream.missing_objects.iter().map(|(offsets, key)| {
+                    Finding::lost(key.as_ref(), name, offsets.start.get(), offsets.end.get())
+                }));
             let notes = stream.accepted_notes();
-            result.notes.extend(notes.map(|note| Finding::general(format!("{name}: {note}"))));
+            result
+                .notes
+                .extend(notes.map(|note| Finding::general(format!("{name}: {note}"))));
         }
         if self.file.is_none() {
             let key = self.scanner.chunks.names.cluster_file();
@@ -165,7 +192,9 @@ impl Recovery {
                            once with --restore-cluster-file";
             result.findings.push(Finding::of(&key, problem));
         }
-        if let Some(behind_ms) = options.end_ms_min.map(|min| min.saturating_sub(report.time_ms))
+        if let Some(behind_ms) = options
+            .end_ms_min
+            .map(|min| min.saturating_sub(report.time_ms))
             && behind_ms > 0
         {
             result.findings.push(Finding::general(format!(
@@ -177,15 +206,28 @@ impl Recovery {
         let (mut late, is_uploading) = (Vec::new(), report.has_unfinished_upload());
         for loss in &report.tail {
             let is_normal = is_uploading && !matches!(loss, Loss::MissingObject { .. });
-            let list = if is_normal { &mut result.notes } else { &mut late };
+            let list = if is_normal {
+                &mut result.notes
+            } else {
+                &mut late
+            };
             list.push(Finding::general(loss.to_string()));
         }
         let problem = "is missing or damaged, but a recovery can still rebuild it";
-        late.extend(report.rebuilt_objects.iter().map(|key| Finding::of(key, problem)));
+        late.extend(
+            report
+                .rebuilt_objects
+                .iter()
+                .map(|key| Finding::of(key, problem)),
+        );
         late.extend(self.verify_key_objects().await?);
         let log = WindowLog::list(&self.scanner.chunks, &self.survey.listing, self.state()).await?;
         let (missing, is_confirmed) = Box::pin(self.confirm_missing(log.missing.clone())).await?;
-        let list = if is_confirmed { &mut late } else { &mut result.notes };
+        let list = if is_confirmed {
+            &mut late
+        } else {
+            &mut result.notes
+        };
         list.extend(missing.iter().map(|it| Finding::general(it.to_string())));
         late.extend(Box::pin(self.verify_log(log, options.reads_all, &mut result)).await?);
         if options.end_ms_min.is_some() {
@@ -198,15 +240,20 @@ impl Recovery {
             result.notes.push(Finding::of(&ignored.key, &problem));
         }
         let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
-        result.findings.extend(Box::pin(self.confirm(failed)).await?);
+        result
+            .findings
+            .extend(Box::pin(self.confirm(failed)).await?);
         Ok(result)
     }
 
     /// Only a rebuild from chunks needs the key objects.
     async fn verify_key_objects(&self) -> Result<Vec<Finding>, Error> {
         let scanner = &self.scanner;
-        let stored: Vec<_> =
-            self.state().streams().filter_map(|it| Some((it.id, it.key_object_r?))).collect();
+        let stored: Vec<_> = self
+            .state()
+            .streams()
+            .filter_map(|it| Some((it.id, it.key_object_r?)))
+            .collect();
         scanner.start(RecoveryPhase::Checking, stored.len());
         let reads = stream::iter(stored).map(|(id, r)| async move {
             let is_lost = scanner.stream_key(id, &[r]).await?.is_err();
@@ -215,7 +262,11 @@ impl Recovery {
         });
         let lost: Vec<Option<ObjectKey>> = reads.buffered(GETS_MAX).try_collect().await?;
         let problem = "is missing or damaged: restore it, or let the running Writer store it again";
-        Ok(lost.iter().flatten().map(|key| Finding::of(key, problem)).collect())
+        Ok(lost
+            .iter()
+            .flatten()
+            .map(|key| Finding::of(key, problem))
+            .collect())
     }
 
     /// Lists the window again until the same objects are missing twice, because the pruner may be at
@@ -233,7 +284,9 @@ impl Recovery {
             let mut listing = BucketListing::new(&scanner.chunks).await?;
             let newest = replay::up_to(scanner, &mut listing, &Limit::NONE).await?;
             let state = newest.as_ref().map_or(self.state(), |replay| &replay.state);
-            let again = WindowLog::list(&scanner.chunks, &listing, state).await?.missing;
+            let again = WindowLog::list(&scanner.chunks, &listing, state)
+                .await?
+                .missing;
             if again == missing {
                 return Ok((missing, true));
             }
@@ -251,7 +304,11 @@ impl Recovery {
         result: &mut Verification,
     ) -> Result<Vec<Finding>, Error> {
         let (scanner, state, mut failed) = (&self.scanner, self.state(), Vec::new());
-        let WindowLog { mut snapshots, archive: mut objects, .. } = log;
+        let WindowLog {
+            mut snapshots,
+            archive: mut objects,
+            ..
+        } = log;
         objects.retain(|it| it.name.first < state.next_index());
         let mut starts = Vec::new();
         while let Some((name, len)) = snapshots.pop() {
@@ -292,7 +349,10 @@ impl Recovery {
         for (key, error) in failed {
             // A running Writer may have deleted the object since it was listed.
             if !needs_retired_key(&error, state) && scanner.chunks.get(&key, 1).await?.is_some() {
-                result.findings.push(Finding { object: Some(key), message: error.to_string() });
+                result.findings.push(Finding {
+                    object: Some(key),
+                    message: error.to_string(),
+                });
             }
         }
         Ok(findings)
@@ -313,8 +373,9 @@ impl Recovery {
             for section in removal.sections() {
                 reads.push(async move {
                     let (stream, chunks) = (&removal.before, removal.chunks(store, &section).await);
-                    let mut read =
-                        self.verify_section(stream, chunks, (window, sample), permits).await?;
+                    let mut read = self
+                        .verify_section(stream, chunks, (window, sample), permits)
+                        .await?;
                     // The window of a running Writer may have moved on.
                     if !read.failed.is_empty() && store.get(&removal.archive, 1).await?.is_none() {
                         read.failed.clear();
@@ -325,7 +386,13 @@ impl Recovery {
         }
         let mut reads = stream::iter(reads).buffered(GETS_MAX);
         while let Some(read) = reads.try_next().await? {
-            for FailedObject { stream, key, from, to } in result.add(read) {
+            for FailedObject {
+                stream,
+                key,
+                from,
+                to,
+            } in result.add(read)
+            {
                 let problem = format!(
                     "is missing or damaged, and --until needs it for offsets {from} to {to} \
                      (exclusive) of {}: restore it",
@@ -344,8 +411,11 @@ impl Recovery {
     ) -> Result<Vec<FailedObject>, Error> {
         let window = Window::new(&self.survey.listing, self.state());
         let total: u64 = self.state().streams().map(|it| it.chunk_count()).sum();
-        let mut sample =
-            if reads_all { Sample::ALL } else { Sample::new(total, self.fencer.entropy.u64()) };
+        let mut sample = if reads_all {
+            Sample::ALL
+        } else {
+            Sample::new(total, self.fencer.entropy.u64())
+        };
         let mut selected = Vec::new();
         for stream in self.state().streams() {
             for section in sections(stream, 0..u64::MAX) {
@@ -361,7 +431,8 @@ impl Recovery {
         let (permits, mut failed) = (&Semaphore::new(CHUNK_READS_MAX), Vec::new());
         let reads = stream::iter(selected).map(|(stream, section, sample)| async move {
             let chunks = self.chunks_of(&stream, &section).await;
-            self.verify_section(&stream, chunks, (window, sample), permits).await
+            self.verify_section(&stream, chunks, (window, sample), permits)
+                .await
         });
         let mut reads = reads.buffered(GETS_MAX);
         while let Some(read) = reads.try_next().await? {
@@ -379,7 +450,12 @@ impl Recovery {
         permits: &Semaphore,
     ) -> Result<ReadSection, Error> {
         let (store, mut read) = (&self.scanner.chunks, ReadSection::default());
-        let failure = |key, from, to| FailedObject { stream: Arc::clone(stream), key, from, to };
+        let failure = |key, from, to| FailedObject {
+            stream: Arc::clone(stream),
+            key,
+            from,
+            to,
+        };
         let mut chunks = match chunks {
             Err(index::Error::LostPage { key, offsets }) => {
                 read.failed.push(failure(key, offsets.start, offsets.end));
@@ -388,8 +464,13 @@ impl Recovery {
             chunks => chunks?,
         };
         // The recovery has reported these, or their loss is accepted.
-        chunks
-            .retain(|it| !self.survey.replay.absent.contains(&store.names.chunk_of(stream.id, it)));
+        chunks.retain(|it| {
+            !self
+                .survey
+                .replay
+                .absent
+                .contains(&store.names.chunk_of(stream.id, it))
+        });
         let count = chunks.len();
         chunks.retain(|it| sample.advance(1) || window.has_chunk(it));
         (read.chunks_read, read.chunks_skipped) =
@@ -404,9 +485,14 @@ impl Recovery {
             });
         }
         let are_intact = try_join_all(checks).await?;
-        for (chunk, _) in chunks.iter().zip(are_intact).filter(|(_, is_intact)| !is_intact) {
+        for (chunk, _) in chunks
+            .iter()
+            .zip(are_intact)
+            .filter(|(_, is_intact)| !is_intact)
+        {
             let key = store.names.chunk_of(stream.id, chunk);
-            read.failed.push(failure(key, chunk.base_offset, chunk.next_offset));
+            read.failed
+                .push(failure(key, chunk.base_offset, chunk.next_offset));
         }
         Ok(read)
     }
@@ -422,7 +508,12 @@ impl Recovery {
         let state = newest.as_ref().map_or(self.state(), |replay| &replay.state);
         for object in failed {
             if self.is_referenced(state, &object).await? {
-                let FailedObject { stream, key, from, to } = object;
+                let FailedObject {
+                    stream,
+                    key,
+                    from,
+                    to,
+                } = object;
                 findings.push(Finding::lost(Some(&key), stream.name.as_str(), from, to));
             }
         }
@@ -431,8 +522,12 @@ impl Recovery {
 
     async fn is_referenced(&self, state: &State, object: &FailedObject) -> Result<bool, Error> {
         let (store, id) = (&self.scanner.chunks, object.stream.id);
-        let stream = state.stream(id).filter(|it| it.first < Offset::new(object.to));
-        let Some(stream) = stream else { return Ok(false) };
+        let stream = state
+            .stream(id)
+            .filter(|it| it.first < Offset::new(object.to));
+        let Some(stream) = stream else {
+            return Ok(false);
+        };
         if stream.index_revision == object.stream.index_revision {
             return Ok(true);
         }
@@ -461,7 +556,10 @@ mod tests {
             let mut sample = Sample::new(count, random);
             (0..count).filter(|_| sample.advance(1)).count()
         };
-        assert_eq!([(200, 1), (201, 0), (201, 1), (400, 1)].map(len), [200, 101, 100, 200]);
+        assert_eq!(
+            [(200, 1), (201, 0), (201, 1), (400, 1)].map(len),
+            [200, 101, 100, 200]
+        );
     }
 
     #[test]

@@ -51,17 +51,32 @@ impl WindowLog {
         state: &State,
     ) -> Result<Self, Error> {
         let (epoch, starts) = (state.epoch(), ReplayStarts::new(listing, state));
-        let from = starts.indexes.first().map_or(state.next_index(), |it| it.saturating_sub(1));
+        let from = starts
+            .indexes
+            .first()
+            .map_or(state.next_index(), |it| it.saturating_sub(1));
         let range = (epoch, from)..(epoch, state.next_index());
-        let mut snapshots =
-            log_listing::snapshots_in(chunks, range.clone()).await.map_err(Error::Store)?;
+        let mut snapshots = log_listing::snapshots_in(chunks, range.clone())
+            .await
+            .map_err(Error::Store)?;
         snapshots.retain(|(it, _)| starts.indexes.contains(&it.index.saturating_add(1)));
-        let mut archive = log_listing::archive_around(chunks, range).await.map_err(Error::Store)?;
+        let mut archive = log_listing::archive_around(chunks, range)
+            .await
+            .map_err(Error::Store)?;
         archive.retain(|it| it.name.epoch == epoch && it.name.last >= from);
-        let stored: Vec<_> = snapshots.iter().map(|(it, _)| it.index.saturating_add(1)).collect();
-        let archived = archive.iter().map(|it| it.name.first..it.name.last.saturating_add(1));
+        let stored: Vec<_> = snapshots
+            .iter()
+            .map(|(it, _)| it.index.saturating_add(1))
+            .collect();
+        let archived = archive
+            .iter()
+            .map(|it| it.name.first..it.name.last.saturating_add(1));
         let missing = starts.missing(&stored, &archived.collect::<Vec<_>>());
-        Ok(Self { snapshots, archive, missing })
+        Ok(Self {
+            snapshots,
+            archive,
+            missing,
+        })
     }
 }
 
@@ -78,7 +93,11 @@ struct ReplayStarts {
 impl ReplayStarts {
     fn new(listing: &BucketListing, state: &State) -> Self {
         let epoch = state.epoch();
-        let retained = state.recovery_window().snapshots.iter().filter(|it| it.epoch == epoch);
+        let retained = state
+            .recovery_window()
+            .snapshots
+            .iter()
+            .filter(|it| it.epoch == epoch);
         let mut indexes: Vec<u64> = retained.map(|it| it.index.saturating_add(1)).collect();
         let listed = listing.snapshots.iter().filter(|(it, _)| it.epoch == epoch);
         let listed: Vec<u64> = listed.map(|(it, _)| it.index.saturating_add(1)).collect();
@@ -101,18 +120,25 @@ impl ReplayStarts {
             [.., _, middle, _] if unpublished.is_some() => Some(middle.index.saturating_add(1)),
             _ => None,
         };
-        Self { indexes, thinned, base_index: state.recovery_window().base_index }
+        Self {
+            indexes,
+            thinned,
+            base_index: state.recovery_window().base_index,
+        }
     }
 
     /// `stored` has the starts whose snapshots are listed, and `archived` the entries of each archive
     /// object, sorted by the first.
     fn missing(&self, stored: &[u64], archived: &[Range<u64>]) -> Vec<MissingLog> {
         let indexes = &self.indexes;
-        let first = indexes.iter().zip(indexes.iter().skip(1)).position(|(start, next)| {
-            self.base_index <= start.saturating_sub(1)
-                || stored.contains(start)
-                || archived.iter().any(|it| (*start..*next).contains(&it.end))
-        });
+        let first = indexes
+            .iter()
+            .zip(indexes.iter().skip(1))
+            .position(|(start, next)| {
+                self.base_index <= start.saturating_sub(1)
+                    || stored.contains(start)
+                    || archived.iter().any(|it| (*start..*next).contains(&it.end))
+            });
         let first = first.unwrap_or(indexes.len().saturating_sub(2));
         let mut missing = Vec::new();
         for start in indexes.iter().skip(first) {
@@ -143,14 +169,23 @@ mod tests {
     fn missing(thinned: Option<u64>, stored: &[u64], firsts: &[u64]) -> Vec<MissingLog> {
         let archived: Vec<_> = firsts.iter().map(|first| *first..first + 5).collect();
         let indexes = vec![0, 10, 20, 30, 40];
-        ReplayStarts { indexes, thinned, base_index: 29 }.missing(stored, &archived)
+        ReplayStarts {
+            indexes,
+            thinned,
+            base_index: 29,
+        }
+        .missing(stored, &archived)
     }
 
     #[test]
     fn nothing_from_the_logged_base_on_is_pruned() {
         let missing = |base_index| {
             let indexes = vec![0, 10, 20, 30];
-            let starts = ReplayStarts { indexes, thinned: None, base_index };
+            let starts = ReplayStarts {
+                indexes,
+                thinned: None,
+                base_index,
+            };
             starts.missing(&[20, 30], &[15..20, 20..30])
         };
         assert_eq!(missing(19), []);
@@ -160,7 +195,10 @@ mod tests {
 
     #[test]
     fn pruned_objects_are_not_missing() {
-        assert_eq!(missing(None, &[10, 20, 30, 40], &[0, 5, 10, 15, 20, 25, 30, 35]), []);
+        assert_eq!(
+            missing(None, &[10, 20, 30, 40], &[0, 5, 10, 15, 20, 25, 30, 35]),
+            []
+        );
         assert_eq!(missing(None, &[20, 30, 40], &[15, 20, 25, 30, 35]), []);
         assert_eq!(missing(None, &[30, 40], &[25, 30, 35]), []);
         assert_eq!(missing(None, &[40], &[35]), [Snapshot(29), Entries(30..35)]);
@@ -168,13 +206,22 @@ mod tests {
 
     #[test]
     fn base_is_missing_if_a_part_of_it_is_left() {
-        assert_eq!(missing(None, &[30, 40], &[15, 20, 25, 30, 35]), [Snapshot(19)]);
-        assert_eq!(missing(None, &[20, 30, 40], &[25, 30]), [Entries(20..25), Entries(35..40)]);
+        assert_eq!(
+            missing(None, &[30, 40], &[15, 20, 25, 30, 35]),
+            [Snapshot(19)]
+        );
+        assert_eq!(
+            missing(None, &[20, 30, 40], &[25, 30]),
+            [Entries(20..25), Entries(35..40)]
+        );
     }
 
     #[test]
     fn publication_that_is_not_archived_may_thin_out_a_snapshot() {
         let thinned = |it| missing(it, &[10, 30, 40], &[5, 10, 15, 20, 25, 30, 35]);
-        assert_eq!([thinned(Some(20)), thinned(None)], [vec![], vec![Snapshot(19)]]);
+        assert_eq!(
+            [thinned(Some(20)), thinned(None)],
+            [vec![], vec![Snapshot(19)]]
+        );
     }
 }

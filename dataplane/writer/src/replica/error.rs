@@ -108,5 +108,8 @@ where
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let what = what.into();
-    move |source| Error::Settings { what, source: source.into() }
+    move |source| Error::Settings {
+        what,
+        source: source.into(),
+    }
 }

@@ -41,7 +41,8 @@ impl Lifecycle {
         self.phase.send_replace(MemberPhase::Starting(identity));
         self.found.send_replace(Vec::new());
         let running = RunningMember::start(&self.parts, identity, &self.shutdown).await?;
-        self.phase.send_replace(MemberPhase::Serving(Arc::clone(&running.member)));
+        self.phase
+            .send_replace(MemberPhase::Serving(Arc::clone(&running.member)));
         self.running = Some(running);
         Ok(())
     }
@@ -52,16 +53,28 @@ impl Lifecycle {
         call: BootstrapCall,
         later: &mut mpsc::Receiver<BootstrapCall>,
     ) -> Result<(), Error> {
-        let BootstrapCall { cluster_id, kind, reply } = call;
+        let BootstrapCall {
+            cluster_id,
+            kind,
+            reply,
+        } = call;
         let is_empty = self.directory.contents() == DataDirState::Empty;
         if is_empty {
             // The keys of a lost Writer may have been restored since this process started.
             self.parts.keks.reload_unchecked(self.parts.threads).await;
         }
-        if is_empty && let BootstrapKind::NewCluster { ignore_other_clusters } = kind {
+        if is_empty
+            && let BootstrapKind::NewCluster {
+                ignore_other_clusters,
+            } = kind
+        {
             let (parts, new) = (&self.parts, ClusterId::new(cluster_id));
-            let checking =
-                Box::pin(prefix::check_bootstrap(parts, new, ignore_other_clusters, &self.found));
+            let checking = Box::pin(prefix::check_bootstrap(
+                parts,
+                new,
+                ignore_other_clusters,
+                &self.found,
+            ));
             let Some(checked) = self.shutdown.run_until_cancelled(checking).await else {
                 return Ok(());
             };
@@ -80,9 +93,17 @@ impl Lifecycle {
             Bootstrapped::Refused(refusal) => drop(reply.send(Err(refusal))),
             Bootstrapped::Recover(request) => {
                 self.recovery.send_replace(recovery::first_step());
-                self.phase.send_replace(initial_phase(self.directory.contents()));
+                self.phase
+                    .send_replace(initial_phase(self.directory.contents()));
                 drop(reply.send(Ok(None)));
-                let Self { directory, parts, recovery: status, running, shutdown, .. } = self;
+                let Self {
+                    directory,
+                    parts,
+                    recovery: status,
+                    running,
+                    shutdown,
+                    ..
+                } = self;
                 let recovering = recovery::run(request, running.take(), directory, parts, status);
                 let outcome = tokio::select! {
                     biased;
@@ -90,7 +111,8 @@ impl Lifecycle {
                     outcome = Box::pin(recovering) => outcome?,
                     never = report_busy(later) => match never {},
                 };
-                self.phase.send_replace(initial_phase(self.directory.contents()));
+                self.phase
+                    .send_replace(initial_phase(self.directory.contents()));
                 // Publish the report first, so that it is visible as soon as the replica serves.
                 self.recovery.send_replace(outcome);
                 self.start().await?;
@@ -159,7 +181,10 @@ fn bootstrap(
             {
                 let allowed = recovery::check_survivor(member);
                 Ok(allowed.map_or_else(Bootstrapped::Refused, |()| {
-                    Bootstrapped::Recover(RecoveryRequest::Survivor { identity, allow_loss })
+                    Bootstrapped::Recover(RecoveryRequest::Survivor {
+                        identity,
+                        allow_loss,
+                    })
                 }))
             }
             BootstrapKind::NewCluster { .. }
@@ -170,7 +195,9 @@ fn bootstrap(
     }
     let node_id = match kind {
         BootstrapKind::Recover(options) => {
-            return Ok(Bootstrapped::Recover(RecoveryRequest::Bucket(cluster_id, options)));
+            return Ok(Bootstrapped::Recover(RecoveryRequest::Bucket(
+                cluster_id, options,
+            )));
         }
         BootstrapKind::Survive { .. } => {
             return refuse(Reason::Invalid, "this replica has no data");

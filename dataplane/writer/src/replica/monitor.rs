@@ -26,14 +26,26 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps the report of this replica current. Never returns.
 pub(super) async fn announce(member: Arc<Member>) {
-    let Member { view, consensus, chunks, memory, .. } = &*member;
+    let Member {
+        view,
+        consensus,
+        chunks,
+        memory,
+        ..
+    } = &*member;
     let mut checked: Option<(Arc<Keks>, u64)> = None;
     loop {
         let (keks, state) = (chunks.keks.loaded(), view.read(|state, _| state.clone()));
-        let (current, before) = state.incarnation().map(|it| it.to_bytes()).unwrap_or_default();
+        let (current, before) = state
+            .incarnation()
+            .map(|it| it.to_bytes())
+            .unwrap_or_default();
         consensus.update_report(|it| (it.incarnation, it.incarnation_before) = (current, before));
         let changed = state.keys_changed_index();
-        if checked.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.0, &keks) || it.1 != changed) {
+        if checked
+            .as_ref()
+            .is_none_or(|it| !Arc::ptr_eq(&it.0, &keks) || it.1 != changed)
+        {
             consensus.update_report(|report| report.keks = fingerprints(&keks));
             let fault = check_keys_in_use(&keks, &state).err().map(|error| {
                 // The text of the error has its own advice, which is for a single replica.
@@ -56,17 +68,30 @@ pub(super) async fn announce(member: Arc<Member>) {
             consensus.set_removed();
         }
         drop(state);
-        sleep(if consensus.is_replicated() { REPORT_INTERVAL } else { CHECK_INTERVAL }).await;
+        sleep(if consensus.is_replicated() {
+            REPORT_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        })
+        .await;
     }
 }
 
 /// Hashes State after each published snapshot, and compares the hashes of all replicas. Never
 /// returns.
 pub(super) async fn compare_states(member: Arc<Member>) {
-    let Member { view, consensus, chunks, .. } = &*member;
+    let Member {
+        view,
+        consensus,
+        chunks,
+        ..
+    } = &*member;
     loop {
         sleep(CHECK_INTERVAL).await;
-        if let Some(state) = view.take_state_to_hash().filter(|_| consensus.is_replicated()) {
+        if let Some(state) = view
+            .take_state_to_hash()
+            .filter(|_| consensus.is_replicated())
+        {
             let index = state.applied().map_or(0, |id| id.index);
             if let Ok(hash) = chunks.threads.spawn_blocking(move || state.hash()).await {
                 consensus.set_state_hash(index, hash);
@@ -78,7 +103,13 @@ pub(super) async fn compare_states(member: Arc<Member>) {
 
 /// Records the WAL budgets of the voters in State while this replica leads. Never returns.
 pub(super) async fn record_budgets(member: Arc<Member>) {
-    let Member { view, consensus, appender, shipper, .. } = &*member;
+    let Member {
+        view,
+        consensus,
+        appender,
+        shipper,
+        ..
+    } = &*member;
     loop {
         sleep(REPORT_INTERVAL).await;
         if appender.leadership().is_none() || member.check_serving().is_err() {
@@ -90,7 +121,11 @@ pub(super) async fn record_budgets(member: Arc<Member>) {
         }
         if view.read(|state, _| state.wal_budgets() != budgets.as_slice()) {
             // The next round retries.
-            drop(appender.command(Command::SetWalBudgets(SetWalBudgets { budgets })).await);
+            drop(
+                appender
+                    .command(Command::SetWalBudgets(SetWalBudgets { budgets }))
+                    .await,
+            );
         }
     }
 }

@@ -56,8 +56,13 @@ pub(super) async fn check_bootstrap(
     found: &watch::Sender<Vec<pb::FoundCluster>>,
 ) -> Result<(), Refusal> {
     let ids = find_clusters(&parts.store, &parts.config.store_prefix).await?;
-    let obstacle = ids.iter().copied().find(|id| *id == new || !ignore_other_clusters);
-    let Some(obstacle) = obstacle else { return Ok(()) };
+    let obstacle = ids
+        .iter()
+        .copied()
+        .find(|id| *id == new || !ignore_other_clusters);
+    let Some(obstacle) = obstacle else {
+        return Ok(());
+    };
     let described = describe_all(parts, &ids).await;
     found.send_replace(described);
     Err(prefix_in_use(obstacle))
@@ -148,10 +153,17 @@ async fn describe(parts: &MemberParts, id: ClusterId) -> pb::FoundCluster {
 
 /// Returns the log time at which the newest archive object ends, or why it cannot be decrypted.
 async fn read_archive_end(chunks: &ChunkStore) -> Option<Result<u64, OpenError>> {
-    let listed = log_listing::newest(chunks, Directory::Archive, None).await.ok()?;
-    let (name, len) =
-        listed.iter().rev().find_map(|it| Some((chunks.names.parse_archive(&it.key)?, it.len)))?;
-    let (key, len) = (chunks.names.archive(&name), len.clamp(1, archive_object::OBJECT_BYTES_MAX));
+    let listed = log_listing::newest(chunks, Directory::Archive, None)
+        .await
+        .ok()?;
+    let (name, len) = listed
+        .iter()
+        .rev()
+        .find_map(|it| Some((chunks.names.parse_archive(&it.key)?, it.len)))?;
+    let (key, len) = (
+        chunks.names.archive(&name),
+        len.clamp(1, archive_object::OBJECT_BYTES_MAX),
+    );
     let bytes = chunks.store.get(&key, 0..len).await.ok()?.bytes;
     let (cluster_id, keks) = (chunks.names.cluster_id(), chunks.keks.loaded());
     let opening = chunks.threads.spawn_blocking(move || {
@@ -160,7 +172,11 @@ async fn read_archive_end(chunks: &ChunkStore) -> Option<Result<u64, OpenError>>
             Err(error) => return Some(Err(error)),
         };
         let archive = Archive::decode(&name, content).ok()??;
-        let stamp = archive.entries.iter().rev().find_map(|entry| stamp_of(&entry.head))?;
+        let stamp = archive
+            .entries
+            .iter()
+            .rev()
+            .find_map(|entry| stamp_of(&entry.head))?;
         Some(Ok(stamp.time_ms))
     });
     opening.await.ok()?

@@ -38,12 +38,18 @@ pub(super) enum RecoveryRequest {
     /// The objects of this cluster, for an empty directory.
     Bucket([u8; 16], Options),
     /// This replica's own log.
-    Survivor { identity: WalIdentity, allow_loss: bool },
+    Survivor {
+        identity: WalIdentity,
+        allow_loss: bool,
+    },
 }
 
 /// Returns the status of a recovery that has just been requested.
 pub(super) fn first_step() -> pb::Recovery {
-    pb::Recovery { step: "starting".to_owned(), ..pb::Recovery::default() }
+    pb::Recovery {
+        step: "starting".to_owned(),
+        ..pb::Recovery::default()
+    }
 }
 
 /// Checks that a replica has lost its majority, as far as it can tell by itself, or that it is a
@@ -62,7 +68,9 @@ pub(super) fn check_survivor(member: &Member) -> Result<(), Refusal> {
         "this replica is already the only member, and was not refused".to_owned()
     } else if let Some(leader) = consensus.leader().filter(|_| !is_own_attempt) {
         let advice = consensus.full_voter_advice();
-        let advice = advice.as_deref().unwrap_or("replace the lost replicas instead");
+        let advice = advice
+            .as_deref()
+            .unwrap_or("replace the lost replicas instead");
         format!("replica {leader} leads a majority; {advice}")
     } else {
         return Ok(());
@@ -90,9 +98,10 @@ pub(super) async fn run(
         RecoveryRequest::Bucket(cluster_id, options) => {
             Ok(recover(cluster_id, options, directory, parts, status).await)
         }
-        RecoveryRequest::Survivor { identity, allow_loss } => {
-            survive(identity, allow_loss, parts, status).await
-        }
+        RecoveryRequest::Survivor {
+            identity,
+            allow_loss,
+        } => survive(identity, allow_loss, parts, status).await,
     }
 }
 
@@ -120,7 +129,10 @@ async fn survive(
         |error| {
             let error = error_chain(&error);
             tracing::error!(error, "this replica cannot continue alone");
-            pb::Recovery { error, ..pb::Recovery::default() }
+            pb::Recovery {
+                error,
+                ..pb::Recovery::default()
+            }
         },
         |streams| shorten(streams.len(), streams),
     ))
@@ -154,7 +166,10 @@ async fn recover(
                 error = causes,
                 "the recovery failed; fix the cause and request it again"
             );
-            return pb::Recovery { error: causes, ..pb::Recovery::default() };
+            return pb::Recovery {
+                error: causes,
+                ..pb::Recovery::default()
+            };
         }
         tracing::warn!(error = causes, "the recovery failed, retrying");
         status.send_modify(|recovery| recovery.error = causes);
@@ -169,7 +184,15 @@ async fn try_recover(
     parts: &MemberParts,
     status: &watch::Sender<pb::Recovery>,
 ) -> Result<RecoveryReport, recover::Error> {
-    let MemberParts { config, store, keks, entropy, threads, wal, .. } = parts;
+    let MemberParts {
+        config,
+        store,
+        keks,
+        entropy,
+        threads,
+        wal,
+        ..
+    } = parts;
     let names = ObjectNames::new(&config.store_prefix, ClusterId::new(cluster_id));
     let source = RecoverySource {
         store: Arc::clone(store),
@@ -189,8 +212,12 @@ async fn try_recover(
             publish(*changes.borrow_and_update());
         }
     };
-    let recover =
-        async { Recovery::open(source, options, progress).await?.run(directory, wal).await };
+    let recover = async {
+        Recovery::open(source, options, progress)
+            .await?
+            .run(directory, wal)
+            .await
+    };
     let ((), recovered) = tokio::join!(follow, recover);
     recovered
 }
@@ -203,7 +230,10 @@ fn log_findings(report: &RecoveryReport) {
         tracing::warn!(%left_out, "the recovery ends before the newest objects");
     }
     for warning in &report.warnings {
-        tracing::warn!(warning = warning.message.as_str(), "the recovery undoes a change");
+        tracing::warn!(
+            warning = warning.message.as_str(),
+            "the recovery undoes a change"
+        );
     }
     for key in &report.rebuilt_objects {
         tracing::warn!(%key, "the recovery rebuilds a missing or damaged object");
@@ -221,14 +251,26 @@ fn log_findings(report: &RecoveryReport) {
 fn summary(report: &RecoveryReport) -> pb::Recovery {
     log_findings(report);
     let mut losses = BTreeMap::<&str, Vec<String>>::new();
-    for loss in report.losses.iter().chain(&report.tail).filter(|it| !report.is_in_notes(it)) {
+    for loss in report
+        .losses
+        .iter()
+        .chain(&report.tail)
+        .filter(|it| !report.is_in_notes(it))
+    {
         let (stream, text) = (loss.stream().unwrap_or(ALL_STREAMS), loss.to_string());
-        let text = text.strip_prefix(&format!("{stream}: ")).unwrap_or(&text).to_owned();
+        let text = text
+            .strip_prefix(&format!("{stream}: "))
+            .unwrap_or(&text)
+            .to_owned();
         losses.entry(stream).or_default().push(text);
     }
     let mut streams = Vec::new();
     for stream in &report.streams {
-        let own = losses.remove(&*stream.name).into_iter().flatten().chain(stream.notes());
+        let own = losses
+            .remove(&*stream.name)
+            .into_iter()
+            .flatten()
+            .chain(stream.notes());
         streams.push(pb::RecoveredStream {
             name: stream.name.clone(),
             first_offset: stream.first_offset.get(),
@@ -237,25 +279,44 @@ fn summary(report: &RecoveryReport) -> pb::Recovery {
             loss: own.collect::<Vec<_>>().join("; "),
         });
     }
-    let others = losses.into_iter().map(|(name, losses)| pb::RecoveredStream {
-        name: name.to_owned(),
-        loss: losses.join("; "),
-        ..pb::RecoveredStream::default()
-    });
+    let others = losses
+        .into_iter()
+        .map(|(name, losses)| pb::RecoveredStream {
+            name: name.to_owned(),
+            loss: losses.join("; "),
+            ..pb::RecoveredStream::default()
+        });
     shorten(report.streams.len(), others.chain(streams).collect())
 }
 
 /// Logs every stream and returns a summary, with the streams that lost data first.
 fn shorten(stream_count: usize, mut streams: Vec<pb::RecoveredStream>) -> pb::Recovery {
-    for pb::RecoveredStream { name, first_offset, next_offset, loss, .. } in &streams {
-        tracing::info!(stream = name, first_offset, next_offset, loss, "recovered a stream");
+    for pb::RecoveredStream {
+        name,
+        first_offset,
+        next_offset,
+        loss,
+        ..
+    } in &streams
+    {
+        tracing::info!(
+            stream = name,
+            first_offset,
+            next_offset,
+            loss,
+            "recovered a stream"
+        );
     }
     streams.sort_by_key(|stream| stream.loss.is_empty());
     streams.truncate(SUMMARY_STREAMS_MAX);
     for pb::RecoveredStream { loss, .. } in &mut streams {
         loss.truncate(loss.floor_char_boundary(LOSS_TEXT_LEN_MAX));
     }
-    pb::Recovery { stream_count: stream_count as u64, streams, ..pb::Recovery::default() }
+    pb::Recovery {
+        stream_count: stream_count as u64,
+        streams,
+        ..pb::Recovery::default()
+    }
 }
 
 #[cfg(test)]
@@ -284,10 +345,21 @@ mod tests {
         };
         let streams: Vec<_> = (1..=200).map(stream).collect();
         let losses = streams.iter().flat_map(RecoveredStream::losses).collect();
-        let report = RecoveryReport { streams, losses, ..RecoveryReport::default() };
+        let report = RecoveryReport {
+            streams,
+            losses,
+            ..RecoveryReport::default()
+        };
         let summary = summary(&report);
-        assert_eq!((summary.stream_count, summary.streams.len()), (200, SUMMARY_STREAMS_MAX));
-        assert!(summary.streams[0].loss.starts_with("offsets 0 to 1 (exclusive) are missing"));
+        assert_eq!(
+            (summary.stream_count, summary.streams.len()),
+            (200, SUMMARY_STREAMS_MAX)
+        );
+        assert!(
+            summary.streams[0]
+                .loss
+                .starts_with("offsets 0 to 1 (exclusive) are missing")
+        );
         let len = summary.encoded_len();
         assert!(len < 60 << 10, "{len}");
     }

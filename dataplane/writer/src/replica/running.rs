@@ -103,7 +103,11 @@ impl OpenLog {
         while self.driver.join_next().await.is_some() {}
         let (threads, wal) = (self.wal.threads(), self.wal);
         // A blocking task is cancelled only when the process is exiting.
-        threads.spawn_blocking(move || wal.close()).await.unwrap_or(Ok(())).map_err(Error::Log)
+        threads
+            .spawn_blocking(move || wal.close())
+            .await
+            .unwrap_or(Ok(()))
+            .map_err(Error::Log)
     }
 }
 
@@ -114,7 +118,10 @@ pub(super) async fn load(parts: &MemberParts, identity: WalIdentity) -> Result<L
     let reading = threads.spawn_blocking(move || {
         let checkpoints =
             checkpoint::find(&*disk, &identity.cluster_id).map_err(Error::OpenCheckpoint)?;
-        let level = checkpoints.newest.as_ref().map_or(0, |it| it.image.state.feature_level());
+        let level = checkpoints
+            .newest
+            .as_ref()
+            .map_or(0, |it| it.image.state.feature_level());
         if level > level_max {
             return Err(Error::FeatureLevel { level, level_max });
         }
@@ -132,13 +139,17 @@ pub(super) async fn load(parts: &MemberParts, identity: WalIdentity) -> Result<L
         let purged = opened.purged.map(|purged| purged.upto.index);
         if covers < purged {
             let what = "no intact checkpoint covers the purged entries".to_owned();
-            return Err(Error::OpenLog(wal::OpenError::Quarantined { at_lsn: 0, what }));
+            return Err(Error::OpenLog(wal::OpenError::Quarantined {
+                at_lsn: 0,
+                what,
+            }));
         }
         Ok((checkpoints, fence, wal, opened, driver))
     });
     // The task fails only by panicking, which terminates the process.
-    let (checkpoints, fence, wal, opened, driver) =
-        reading.await.expect("reading the data directory does not panic")?;
+    let (checkpoints, fence, wal, opened, driver) = reading
+        .await
+        .expect("reading the data directory does not panic")?;
     tracing::info!(
         checkpoint = checkpoints.newest.as_ref().map(|newest| newest.base.covers.index),
         last = opened.last.map(|last| last.index),
@@ -153,9 +164,16 @@ pub(super) async fn load(parts: &MemberParts, identity: WalIdentity) -> Result<L
              and otherwise the disk may have lost acknowledged records"
         );
     }
-    let driver = driver.into_iter().map(|driver| driver.run(SIMULATED_FLUSH_TIME)).collect();
-    let view =
-        Arc::new(View::new(checkpoints.newest.map(|newest| newest.image).unwrap_or_default()));
+    let driver = driver
+        .into_iter()
+        .map(|driver| driver.run(SIMULATED_FLUSH_TIME))
+        .collect();
+    let view = Arc::new(View::new(
+        checkpoints
+            .newest
+            .map(|newest| newest.image)
+            .unwrap_or_default(),
+    ));
     Ok(LoadedData {
         view,
         checkpoints: checkpoints.on_disk,
@@ -199,7 +217,9 @@ async fn start_raft(
         timing: config.timing,
         seed: parts.entropy.u64(),
     };
-    let consensus = raft::start(&thread, raft_parts).await.map_err(Error::Raft)?;
+    let consensus = raft::start(&thread, raft_parts)
+        .await
+        .map_err(Error::Raft)?;
     Ok((thread, consensus, requests))
 }
 
@@ -209,7 +229,14 @@ pub(super) fn chunks(
     identity: WalIdentity,
     wal: &Wal,
 ) -> Result<ChunkStore, Error> {
-    let MemberParts { config, disk, store, keks, threads, .. } = parts;
+    let MemberParts {
+        config,
+        disk,
+        store,
+        keks,
+        threads,
+        ..
+    } = parts;
     let names = ObjectNames::new(&config.store_prefix, ClusterId::new(identity.cluster_id))
         .map_err(settings("--store-prefix"))?;
     let store = SharedVolume {
@@ -269,7 +296,15 @@ impl RunningMember {
         identity: WalIdentity,
         shutdown: &CancellationToken,
     ) -> Result<Self, Error> {
-        let MemberParts { config, disk, entropy, threads, metrics, health_sampler, .. } = parts;
+        let MemberParts {
+            config,
+            disk,
+            entropy,
+            threads,
+            metrics,
+            health_sampler,
+            ..
+        } = parts;
         let shutdown = shutdown.child_token();
         drop(threads.spawn_blocking(raft::prepare));
         let data = load(parts, identity).await?;
@@ -282,8 +317,13 @@ impl RunningMember {
         // The heartbeat task stops with the thread.
         drop(raft_thread.spawn(heartbeat.run_heartbeat()));
         let (cluster_id, space) = (identity.cluster_id, wal.space());
-        let (appender, handle) =
-            Appender::new(cluster_id, consensus.clone(), Arc::clone(&view), space, metrics.clone());
+        let (appender, handle) = Appender::new(
+            cluster_id,
+            consensus.clone(),
+            Arc::clone(&view),
+            space,
+            metrics.clone(),
+        );
 
         // The canary is a deliberate bug for `make canaries`.
         let must_compare = consensus.is_replicated() && !Canary::ServesBeforeComparing.is_planted();
@@ -334,8 +374,12 @@ impl RunningMember {
         if config.read_only {
             return Ok(running);
         }
-        running.fence_keeper.spawn(monitor::keep_fence(Arc::clone(&running.member), data.fence));
-        let mut running = running.serve_or_stop(parts, data.opened.last.is_none()).await?;
+        running
+            .fence_keeper
+            .spawn(monitor::keep_fence(Arc::clone(&running.member), data.fence));
+        let mut running = running
+            .serve_or_stop(parts, data.opened.last.is_none())
+            .await?;
         running.spawn_tasks(parts, data.checkpoints, installs);
         Ok(running)
     }
@@ -358,17 +402,41 @@ impl RunningMember {
         checkpoints: Vec<CheckpointInfo>,
         installs: mpsc::Receiver<InstallRequest>,
     ) {
-        let MemberParts { config, keks, threads, tasks, .. } = parts;
+        let MemberParts {
+            config,
+            keks,
+            threads,
+            tasks,
+            ..
+        } = parts;
         let member = Arc::clone(&self.member);
-        let Member { view, wal, consensus, appender, shipper, shutdown, .. } = &*member;
+        let Member {
+            view,
+            wal,
+            consensus,
+            appender,
+            shipper,
+            shutdown,
+            ..
+        } = &*member;
         self.tasks.spawn(keks.clone().reload_periodically(
             Arc::clone(view),
             *threads,
             shutdown.clone(),
         ));
-        self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
-        self.spawn(leader::run(shipper.clone(), Arc::clone(&member.metrics), tasks));
-        self.spawn(member.attachments.clone().follow_leadership(appender.clone()));
+        self.tasks
+            .spawn(Arc::clone(&member).sample_free_disk(*threads));
+        self.spawn(leader::run(
+            shipper.clone(),
+            Arc::clone(&member.metrics),
+            tasks,
+        ));
+        self.spawn(
+            member
+                .attachments
+                .clone()
+                .follow_leadership(appender.clone()),
+        );
         self.spawn(revocation::run(Arc::clone(&member)));
         if tasks.contains(&Task::PositionRecorder) {
             self.spawn(recorder::run(Arc::clone(&member)));
@@ -409,14 +477,24 @@ impl RunningMember {
 
     /// Runs `task` until shutdown.
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(self.member.shutdown.clone().run_until_cancelled_owned(task).map(drop));
+        self.tasks.spawn(
+            self.member
+                .shutdown
+                .clone()
+                .run_until_cancelled_owned(task)
+                .map(drop),
+        );
     }
 
     /// Waits until a single replica is the leader, the cluster is bootstrapped in its log, and the
     /// bucket is claimed or has not responded within `bucket_wait`. A replica of a replicated Writer
     /// only looks for a fence in that time, and then serves as a follower.
     async fn serve(&mut self, parts: &MemberParts, is_log_new: bool) -> Result<(), Error> {
-        let bucket_wait = if is_log_new { NEW_LOG_BUCKET_WAIT } else { BUCKET_WAIT };
+        let bucket_wait = if is_log_new {
+            NEW_LOG_BUCKET_WAIT
+        } else {
+            BUCKET_WAIT
+        };
         let member = Arc::clone(&self.member);
         self.spawn(Arc::clone(&member.shipper.parts).compare_at_startup());
         let is_replicated = member.consensus.is_replicated();
@@ -459,8 +537,13 @@ impl RunningMember {
         }
         let chunks = &self.member.chunks;
         let state = self.member.view.image().state;
-        let opened = state.streams().try_for_each(|stream| chunks.stream_key(stream).map(|_| ()));
-        opened.map_err(settings(format!("--kek-file {}", config.kek_file.display())))
+        let opened = state
+            .streams()
+            .try_for_each(|stream| chunks.stream_key(stream).map(|_| ()));
+        opened.map_err(settings(format!(
+            "--kek-file {}",
+            config.kek_file.display()
+        )))
     }
 
     /// Waits for the entries in flight, but not for followers that have no space for them.
@@ -493,7 +576,9 @@ impl RunningMember {
         }
         self.member.shipper.release().await;
         let consensus = self.member.consensus.clone();
-        let raft_stops = self.raft_thread.run(async move { consensus.shutdown().await });
+        let raft_stops = self
+            .raft_thread
+            .run(async move { consensus.shutdown().await });
         or_stop_log(&self.log.wal, raft_stops).await;
         self.raft_thread.stop();
         if let Some(Ok(checkpointer)) = checkpointer {
@@ -520,11 +605,22 @@ async fn or_stop_log<T>(wal: &Wal, work: impl Future<Output = T>) -> T {
 
 /// Waits until the log, the bucket claim or Raft fails. Never completes without a member.
 pub(super) async fn wait_for_failure(running: Option<&mut RunningMember>) -> Error {
-    let Some(RunningMember { member, fence_keeper, .. }) = running else { return pending().await };
+    let Some(RunningMember {
+        member,
+        fence_keeper,
+        ..
+    }) = running
+    else {
+        return pending().await;
+    };
     // A leader could neither ship nor replicate damaged entries, but the next one has a copy.
     let damaged = async {
         let lsn = member.wal.damaged().await;
-        if member.consensus.members().is_quorum(|id| id == member.node_id) {
+        if member
+            .consensus
+            .members()
+            .is_quorum(|id| id == member.node_id)
+        {
             pending().await
         } else {
             lsn

@@ -36,7 +36,10 @@ const SESSION_BROKEN: (Reason, Effect, bool) = (Reason::SessionBroken, Effect::N
 /// Returns an append to the stream `a` that expects `offset` in the epoch of `start`.
 fn conditional_append(start: pb::Position, values: &[&str], offset: u64) -> pb::AppendRequest {
     let expected_next = Some(pb::Position { offset, ..start });
-    pb::AppendRequest { expected_next, ..append("a", values) }
+    pb::AppendRequest {
+        expected_next,
+        ..append("a", values)
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,7 +55,9 @@ async fn responses_are_in_request_order() {
     for number in 0..1_000_usize {
         let stream = (number * number) % 3;
         let count = 1 + number % 4;
-        session.send(append(streams[stream], &vec!["x"; count])).await;
+        session
+            .send(append(streams[stream], &vec!["x"; count]))
+            .await;
         expected.push((next[stream], next[stream] + count as u64));
         next[stream] += count as u64;
     }
@@ -72,21 +77,44 @@ async fn failed_expectation_writes_nothing() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let start = writer.position("a", 0).await;
     let mut session = writer.session().await;
-    assert_eq!(offsets(session.append(conditional_append(start, &["x", "y"], 0)).await), (0, 2));
-    assert_eq!(offsets(session.append(conditional_append(start, &["z"], 2)).await), (2, 3));
+    assert_eq!(
+        offsets(
+            session
+                .append(conditional_append(start, &["x", "y"], 0))
+                .await
+        ),
+        (0, 2)
+    );
+    assert_eq!(
+        offsets(session.append(conditional_append(start, &["z"], 2)).await),
+        (2, 3)
+    );
     for wrong in [0, 2, 4] {
         let mut session = writer.session().await;
-        let refusal = session.append(conditional_append(start, &["no"], wrong)).await.unwrap_err();
+        let refusal = session
+            .append(conditional_append(start, &["no"], wrong))
+            .await
+            .unwrap_err();
         assert_eq!(
             (refusal.reason(), refusal.effect(), refusal.detail),
-            (Reason::WrongOffset, Effect::NoEffect, Some(Detail::NextOffset(3)))
+            (
+                Reason::WrongOffset,
+                Effect::NoEffect,
+                Some(Detail::NextOffset(3))
+            )
         );
     }
     let of_later_epoch = conditional_append(pb::Position { epoch: 1, ..start }, &["no"], 3);
     let response = writer.session().await.append(of_later_epoch).await;
     let message = response.clone().unwrap_err().message;
-    assert!(message.contains("has epoch 1, but this Writer is in epoch 0"), "{message}");
-    assert_eq!(refusal_kind(response), (Reason::EpochAhead, Effect::NoEffect, false));
+    assert!(
+        message.contains("has epoch 1, but this Writer is in epoch 0"),
+        "{message}"
+    );
+    assert_eq!(
+        refusal_kind(response),
+        (Reason::EpochAhead, Effect::NoEffect, false)
+    );
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
@@ -106,7 +134,10 @@ async fn appends_wait_for_an_earlier_expectation() {
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(offsets(session.response().await), (1, 2));
     assert_eq!(offsets(session.response().await), (2, 3));
-    assert_eq!(session.refusal().await, (Reason::WrongOffset, Effect::NoEffect, false));
+    assert_eq!(
+        session.refusal().await,
+        (Reason::WrongOffset, Effect::NoEffect, false)
+    );
     assert_eq!(session.refusal().await, SESSION_BROKEN);
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(writer.info("a").await.next_offset, 3);
@@ -117,14 +148,28 @@ async fn appends_wait_for_an_earlier_expectation() {
 async fn mismatched_stream_id_is_refused() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let id = writer.put_stream("a").await.stream_id;
-    let with_id = |id| pb::AppendRequest { stream_id: Some(id), ..append("a", &["x"]) };
-    assert_eq!(offsets(writer.session().await.append(with_id(id)).await), (0, 1));
-    let other = pb::Position { stream_id: id ^ 1, epoch: 0, offset: 0 };
+    let with_id = |id| pb::AppendRequest {
+        stream_id: Some(id),
+        ..append("a", &["x"])
+    };
+    assert_eq!(
+        offsets(writer.session().await.append(with_id(id)).await),
+        (0, 1)
+    );
+    let other = pb::Position {
+        stream_id: id ^ 1,
+        epoch: 0,
+        offset: 0,
+    };
     for request in [with_id(id ^ 1), conditional_append(other, &["x"], 1)] {
         let refusal = writer.session().await.append(request).await.unwrap_err();
         assert_eq!(
             (refusal.reason(), refusal.effect(), refusal.detail),
-            (Reason::StreamRecreated, Effect::NoEffect, Some(Detail::NewStreamId(id)))
+            (
+                Reason::StreamRecreated,
+                Effect::NoEffect,
+                Some(Detail::NewStreamId(id))
+            )
         );
     }
     writer.stop().await;
@@ -147,13 +192,28 @@ async fn request_with_an_unknown_field_is_refused() {
 
     let mut channel = channel(tenants.writer_connector(), "in-memory:1").unwrap();
     poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-    let body = channel.call(call).await.unwrap().into_body().collect().await.unwrap().to_bytes();
+    let body = channel
+        .call(call)
+        .await
+        .unwrap()
+        .into_body()
+        .collect()
+        .await
+        .unwrap()
+        .to_bytes();
     let response = pb::AppendResponse::decode(body.slice(5..)).unwrap();
     let Some(pb::append_response::Result::Refused(refusal)) = response.result else {
         panic!("the append was written");
     };
-    assert_eq!(kind_of(&refusal), (Reason::Invalid, Effect::NoEffect, false));
-    assert!(refusal.message.contains("field 15 of AppendRequest"), "{}", refusal.message);
+    assert_eq!(
+        kind_of(&refusal),
+        (Reason::Invalid, Effect::NoEffect, false)
+    );
+    assert!(
+        refusal.message.contains("field 15 of AppendRequest"),
+        "{}",
+        refusal.message
+    );
     assert_eq!(writer.info("a").await.next_offset, 0);
     writer.stop().await;
 }
@@ -168,9 +228,15 @@ async fn session_does_not_follow_a_recreated_stream() {
 
     writer.delete_stream("a").await;
     let response = session.append(append("a", &["to the deleted one"])).await;
-    assert_eq!(refusal_kind(response), (Reason::NotFound, Effect::NoEffect, false));
+    assert_eq!(
+        refusal_kind(response),
+        (Reason::NotFound, Effect::NoEffect, false)
+    );
     let id = writer.put_stream("a").await.stream_id;
-    let refusal = idle.append(append("a", &["to the deleted one"])).await.unwrap_err();
+    let refusal = idle
+        .append(append("a", &["to the deleted one"]))
+        .await
+        .unwrap_err();
     assert_eq!(
         (refusal.reason(), refusal.detail),
         (Reason::StreamRecreated, Some(Detail::NewStreamId(id)))
@@ -185,12 +251,30 @@ async fn creating_the_stream_does_not_repair_a_session() {
     writer.put_stream("there").await;
     let mut session = writer.session().await;
     let response = session.append(append("missing", &["first"])).await;
-    assert_eq!(refusal_kind(response), (Reason::NotFound, Effect::NoEffect, false));
+    assert_eq!(
+        refusal_kind(response),
+        (Reason::NotFound, Effect::NoEffect, false)
+    );
     writer.put_stream("missing").await;
-    assert_eq!(refusal_kind(session.append(append("missing", &["second"])).await), SESSION_BROKEN);
-    assert_eq!(offsets(session.append(append("there", &["x"])).await), (0, 1));
+    assert_eq!(
+        refusal_kind(session.append(append("missing", &["second"])).await),
+        SESSION_BROKEN
+    );
+    assert_eq!(
+        offsets(session.append(append("there", &["x"])).await),
+        (0, 1)
+    );
     assert_eq!(writer.info("missing").await.next_offset, 0);
-    assert_eq!(offsets(writer.session().await.append(append("missing", &["x"])).await), (0, 1));
+    assert_eq!(
+        offsets(
+            writer
+                .session()
+                .await
+                .append(append("missing", &["x"]))
+                .await
+        ),
+        (0, 1)
+    );
     writer.stop().await;
 }
 
@@ -201,12 +285,24 @@ async fn reopened_stream_needs_a_new_session() {
     assert_eq!(offsets(before.append(append("a", &["x"])).await), (0, 1));
     writer.set_closed("a", true).await;
     let response = writer.session().await.append(append("a", &["y"])).await;
-    assert_eq!(refusal_kind(response), (Reason::Closed, Effect::NoEffect, false));
+    assert_eq!(
+        refusal_kind(response),
+        (Reason::Closed, Effect::NoEffect, false)
+    );
     writer.set_closed("a", false).await;
     let response = before.append(append("a", &["y"])).await;
-    assert_eq!(refusal_kind(response), (Reason::Dropped, Effect::NoEffect, true));
-    assert_eq!(refusal_kind(before.append(append("a", &["z"])).await), SESSION_BROKEN);
-    assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (1, 2));
+    assert_eq!(
+        refusal_kind(response),
+        (Reason::Dropped, Effect::NoEffect, true)
+    );
+    assert_eq!(
+        refusal_kind(before.append(append("a", &["z"])).await),
+        SESSION_BROKEN
+    );
+    assert_eq!(
+        offsets(writer.session().await.append(append("a", &["y"])).await),
+        (1, 2)
+    );
     writer.stop().await;
 }
 
@@ -216,7 +312,11 @@ fn encode_unchecked(record: pb::Record) -> Bytes {
         #[prost(message, repeated, tag = "5")]
         records: Vec<pb::Record>,
     }
-    Records { records: vec![record] }.encode_to_vec().into()
+    Records {
+        records: vec![record],
+    }
+    .encode_to_vec()
+    .into()
 }
 
 #[tokio::test(start_paused = true)]
@@ -225,17 +325,32 @@ async fn invalid_appends_are_refused_on_admission() {
     let start = writer.position("a", 0).await;
     writer.put_stream("b").await;
     let good = append("a", &["x"]);
-    let reserved = pb::Header { name: format!("{RESERVED_HEADER_PREFIX}x"), value: Bytes::new() };
-    let with_records = |records| pb::AppendRequest { records, ..good.clone() };
+    let reserved = pb::Header {
+        name: format!("{RESERVED_HEADER_PREFIX}x"),
+        value: Bytes::new(),
+    };
+    let with_records = |records| pb::AppendRequest {
+        records,
+        ..good.clone()
+    };
     let with_producer = |id| pb::AppendRequest {
-        producer: Some(pb::Producer { id, epoch: 1, sequence: 0 }),
+        producer: Some(pb::Producer {
+            id,
+            epoch: 1,
+            sequence: 0,
+        }),
         ..good.clone()
     };
     let one = Bytes::from(vec![0; 1 << 20]);
-    let large = pb::Record { value: one.clone(), ..pb::Record::default() };
-    let mut three =
-        encode_unchecked(pb::Record { value: one.slice(..1_000_000), ..pb::Record::default() })
-            .to_vec();
+    let large = pb::Record {
+        value: one.clone(),
+        ..pb::Record::default()
+    };
+    let mut three = encode_unchecked(pb::Record {
+        value: one.slice(..1_000_000),
+        ..pb::Record::default()
+    })
+    .to_vec();
     three.extend(three.clone());
     three.extend(three.clone());
     let many = encode_unchecked(pb::Record::default()).repeat(APPEND_RECORDS_MAX as usize + 1);
@@ -251,9 +366,18 @@ async fn invalid_appends_are_refused_on_admission() {
             headers: vec![reserved],
             ..pb::Record::default()
         })),
-        pb::AppendRequest { records_crc32c: Some(1), ..good.clone() },
-        pb::AppendRequest { stream: String::new(), ..good.clone() },
-        pb::AppendRequest { stream: "n".repeat(513), ..good.clone() },
+        pb::AppendRequest {
+            records_crc32c: Some(1),
+            ..good.clone()
+        },
+        pb::AppendRequest {
+            stream: String::new(),
+            ..good.clone()
+        },
+        pb::AppendRequest {
+            stream: "n".repeat(513),
+            ..good.clone()
+        },
         conditional_append(start, &["x"], u64::MAX),
         conditional_append(pb::Position::default(), &["x"], 0),
         with_producer(0),
@@ -269,12 +393,21 @@ async fn invalid_appends_are_refused_on_admission() {
         );
         let again = refusal_kind(session.append(request.clone()).await);
         assert_eq!(again, SESSION_BROKEN);
-        assert!(session.append(append("b", &["x"])).await.is_ok(), "the session stays open");
+        assert!(
+            session.append(append("b", &["x"])).await.is_ok(),
+            "the session stays open"
+        );
     }
     assert_eq!(writer.info("a").await.next_offset, 0);
     let crc32c = Some(records(&["x"]).crc32c());
-    let checked = pb::AppendRequest { records_crc32c: crc32c, ..good };
-    assert_eq!(offsets(writer.session().await.append(checked).await), (0, 1));
+    let checked = pb::AppendRequest {
+        records_crc32c: crc32c,
+        ..good
+    };
+    assert_eq!(
+        offsets(writer.session().await.append(checked).await),
+        (0, 1)
+    );
     writer.stop().await;
 }
 
@@ -290,21 +423,34 @@ async fn oversized_message_closes_session_after_earlier_responses() {
         assert_eq!(offsets(session.response().await), (number, number + 1));
     }
     let refusal = session.response().await.unwrap_err();
-    assert_eq!(kind_of(&refusal), (Reason::Invalid, Effect::NoEffect, false));
-    assert!(refusal.message.contains("at most 2097152 bytes"), "{}", refusal.message);
+    assert_eq!(
+        kind_of(&refusal),
+        (Reason::Invalid, Effect::NoEffect, false)
+    );
+    assert!(
+        refusal.message.contains("at most 2097152 bytes"),
+        "{}",
+        refusal.message
+    );
     assert_closed_without_effect(&mut session).await;
     writer.stop().await;
 }
 
 /// Asserts that the Writer closed the session without writing any unacknowledged append.
 async fn assert_closed_without_effect(session: &mut Session) {
-    let end = timeout(DEADLINE, session.responses.message()).await.unwrap().unwrap_err();
+    let end = timeout(DEADLINE, session.responses.message())
+        .await
+        .unwrap()
+        .unwrap_err();
     let end = Refusal::from_trailer(&end).unwrap();
     assert_eq!((end.effect(), end.retry), (Effect::NoEffect, true));
 }
 
 fn append_bytes(stream: &str, len: usize) -> pb::AppendRequest {
-    pb::AppendRequest { records: vec![0; len].into(), ..append(stream, &["x"]) }
+    pb::AppendRequest {
+        records: vec![0; len].into(),
+        ..append(stream, &["x"])
+    }
 }
 
 /// A limit below the grace period after which Kubernetes kills a pod.
@@ -338,9 +484,14 @@ async fn shutdown_responds_to_appends_in_flight() {
         }
         written
     };
-    let ((), written) =
-        timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
-    assert!(started.elapsed() < SHUTDOWN_TIME_MAX, "{:?}", started.elapsed());
+    let ((), written) = timeout(DEADLINE, async { tokio::join!(stopped, responses) })
+        .await
+        .unwrap();
+    assert!(
+        started.elapsed() < SHUTDOWN_TIME_MAX,
+        "{:?}",
+        started.elapsed()
+    );
     let writer = machine.start(&[]).await;
     assert_eq!(writer.info("a").await.next_offset, written);
     writer.stop().await;
@@ -353,8 +504,11 @@ async fn held_back_append_does_not_block_other_streams() {
     let start = writer.position("a", 0).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    for request in [conditional_append(start, &["0"], 0), append("a", &["1"]), append("b", &["0"])]
-    {
+    for request in [
+        conditional_append(start, &["0"], 0),
+        append("a", &["1"]),
+        append("b", &["0"]),
+    ] {
         session.send(request).await;
     }
     sleep(Duration::from_secs(1)).await;
@@ -365,7 +519,10 @@ async fn held_back_append_does_not_block_other_streams() {
     }
     let offsets = responses.iter().map(|appended| appended.first_offset);
     assert_eq!(offsets.collect::<Vec<_>>(), [Some(0), Some(1), Some(0)]);
-    let times: Vec<_> = responses.iter().map(|appended| appended.append_time_ms).collect();
+    let times: Vec<_> = responses
+        .iter()
+        .map(|appended| appended.append_time_ms)
+        .collect();
     assert!(times[2] < times[1], "b waited for a: {times:?}");
     writer.stop().await;
 }
@@ -411,7 +568,10 @@ async fn held_back_appends_share_flushes_across_streams() {
     let started = Instant::now();
     for (name, start) in names.iter().zip(starts) {
         session
-            .send(pb::AppendRequest { expected_next: Some(start), ..append(name, &["0"]) })
+            .send(pb::AppendRequest {
+                expected_next: Some(start),
+                ..append(name, &["0"])
+            })
             .await;
         session.send(append(name, &["1"])).await;
     }
@@ -421,7 +581,10 @@ async fn held_back_appends_share_flushes_across_streams() {
     }
     // On the simulated machine a flush takes one millisecond.
     let took = started.elapsed();
-    assert!(took < Duration::from_millis(STREAMS / 2), "{took:?} for {STREAMS} streams");
+    assert!(
+        took < Duration::from_millis(STREAMS / 2),
+        "{took:?} for {STREAMS} streams"
+    );
     writer.stop().await;
 }
 
@@ -442,11 +605,16 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
     let responses = async {
         assert_eq!(offsets(session.response().await), (0, 1));
         let refused = session.response().await;
-        assert_eq!(refusal_kind(refused), (Reason::NotLeader, Effect::NoEffect, true));
+        assert_eq!(
+            refusal_kind(refused),
+            (Reason::NotLeader, Effect::NoEffect, true)
+        );
         assert_eq!(session.refusal().await, SESSION_BROKEN);
         assert_closed_without_effect(&mut session).await;
     };
-    timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
+    timeout(DEADLINE, async { tokio::join!(stopped, responses) })
+        .await
+        .unwrap();
 }
 
 // After a refusal, a session writes nothing more to that stream, even if it was already sent.
@@ -458,8 +626,15 @@ fn producer_append(
     sequence: u64,
     count: usize,
 ) -> pb::AppendRequest {
-    let producer = Some(pb::Producer { id, epoch, sequence });
-    pb::AppendRequest { producer, ..append(stream, &vec!["x"; count]) }
+    let producer = Some(pb::Producer {
+        id,
+        epoch,
+        sequence,
+    });
+    pb::AppendRequest {
+        producer,
+        ..append(stream, &vec!["x"; count])
+    }
 }
 
 /// Returns test cases: a reason, an append that is refused for it, and a valid append. The stream
@@ -471,11 +646,21 @@ fn refusal_cases(
 ) -> Vec<(Reason, pb::AppendRequest, pb::AppendRequest)> {
     let plain = append(stream, &["x"]);
     let expecting_end = |epoch, offset| pb::AppendRequest {
-        expected_next: Some(pb::Position { stream_id, epoch, offset }),
+        expected_next: Some(pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        }),
         ..plain.clone()
     };
-    let other_id = pb::AppendRequest { stream_id: Some(stream_id ^ 1), ..plain.clone() };
-    let damaged = pb::AppendRequest { records_crc32c: Some(1), ..plain.clone() };
+    let other_id = pb::AppendRequest {
+        stream_id: Some(stream_id ^ 1),
+        ..plain.clone()
+    };
+    let damaged = pb::AppendRequest {
+        records_crc32c: Some(1),
+        ..plain.clone()
+    };
     let of = |epoch, sequence| producer_append(stream, (producer_id, epoch), sequence, 1);
     vec![
         (Reason::OutOfOrder, of(2, 5), of(2, 0)),
@@ -483,7 +668,11 @@ fn refusal_cases(
         (Reason::UnknownProducer, of(3, 0), of(2, 0)),
         (Reason::OutOfOrder, of(2, 5), plain.clone()),
         (Reason::WrongOffset, expecting_end(0, 7), plain.clone()),
-        (Reason::WrongOffset, expecting_end(0, 7), expecting_end(0, 1)),
+        (
+            Reason::WrongOffset,
+            expecting_end(0, 7),
+            expecting_end(0, 1),
+        ),
         (Reason::EpochAhead, expecting_end(9, 1), plain.clone()),
         (Reason::StreamRecreated, other_id, plain.clone()),
         (Reason::Invalid, damaged, plain),
@@ -499,15 +688,23 @@ async fn nothing_sent_after_a_refused_append_is_written() {
         writer.append(&stream, &["first"]).await;
         writer.init_producer(&stream, "p", None).await.unwrap();
         let producer = writer.init_producer(&stream, "p", None).await.unwrap();
-        let case = refusal_cases(&stream, stream_id, producer.id).into_iter().nth(number);
-        let Some((reason, refused, later)) = case else { break };
+        let case = refusal_cases(&stream, stream_id, producer.id)
+            .into_iter()
+            .nth(number);
+        let Some((reason, refused, later)) = case else {
+            break;
+        };
         let what = format!("{refused:?}, then {later:?}");
 
         let mut session = writer.session().await;
         for request in [&refused, &later, &later] {
             session.send(request.clone()).await;
         }
-        assert_eq!(session.response().await.unwrap_err().reason(), reason, "{what}");
+        assert_eq!(
+            session.response().await.unwrap_err().reason(),
+            reason,
+            "{what}"
+        );
         for _ in 0..2 {
             let response = session.response().await;
             assert!(response.is_err(), "written: {what}");
@@ -534,7 +731,10 @@ async fn retry_with_different_batching_leaves_no_gap() {
         session.send(request).await;
     }
     assert!(session.response().await.unwrap().duplicate);
-    assert_eq!(session.refusal().await, (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(
+        session.refusal().await,
+        (Reason::OutOfOrder, Effect::NoEffect, false)
+    );
     assert_eq!(session.refusal().await, SESSION_BROKEN);
     assert_eq!(session.refusal().await, SESSION_BROKEN);
     assert_eq!(writer.info("a").await.next_offset, 4);
@@ -565,7 +765,10 @@ async fn session_stays_broken_after_the_cause_is_gone() {
     writer.set_closed("numbered", false).await;
     writer.put_stream("deleted").await;
     for request in &requests {
-        assert_eq!(refusal_kind(session.append(request.clone()).await), SESSION_BROKEN);
+        assert_eq!(
+            refusal_kind(session.append(request.clone()).await),
+            SESSION_BROKEN
+        );
         assert_eq!(writer.info(&request.stream).await.next_offset, 0);
     }
     writer.stop().await;
@@ -589,7 +792,10 @@ struct SentAppend {
 fn incompressible_text() -> String {
     let mut bytes = vec![0; 1_000_000];
     SeededEntropy::new(1).fill(&mut bytes);
-    bytes.into_iter().map(|byte| char::from(byte & 0x7F)).collect()
+    bytes
+        .into_iter()
+        .map(|byte| char::from(byte & 0x7F))
+        .collect()
 }
 
 /// Sends an append for each number.
@@ -603,7 +809,11 @@ async fn send(
     for number in numbers {
         let value = format!("{number}{padding}");
         let response = session.append(append(stream, &[&value])).await;
-        sent.push(SentAppend { stream, value, response });
+        sent.push(SentAppend {
+            stream,
+            value,
+            response,
+        });
     }
     sent
 }
@@ -621,7 +831,10 @@ async fn append_reported_as_unsent_is_never_written() {
         connect: tenants.writer_connector(),
         ..connection::Options::tcp(vec!["in-memory:1".to_owned()])
     });
-    let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
+    let options = Options {
+        in_flight_bytes_max: 64 << 20,
+        ..Options::default()
+    };
     let timeout = options.timeout;
     let session = AppendSession::new(client.unwrap(), options);
 
@@ -629,7 +842,11 @@ async fn append_reported_as_unsent_is_never_written() {
     machine.disk.set_stalled(true);
     let large = incompressible_text();
     let response = session.append(first).await;
-    let mut sent = vec![SentAppend { stream: "a", value: "first".to_owned(), response }];
+    let mut sent = vec![SentAppend {
+        stream: "a",
+        value: "first".to_owned(),
+        response,
+    }];
     sent.extend(send(&session, "a", 0..1, "").await);
     sent.extend(send(&session, "b", 0..APPENDS_TO_FILL_BUFFERS, &large).await);
     sent.extend(send(&session, "c", 0..3, "").await);
@@ -637,13 +854,24 @@ async fn append_reported_as_unsent_is_never_written() {
     sleep(Duration::from_secs(1)).await;
     sent.extend(send(&session, "d", 0..3, "").await);
     sent.extend(
-        send(&session, "b", APPENDS_TO_FILL_BUFFERS..APPENDS_TO_FILL_BUFFERS + 4, &large).await,
+        send(
+            &session,
+            "b",
+            APPENDS_TO_FILL_BUFFERS..APPENDS_TO_FILL_BUFFERS + 4,
+            &large,
+        )
+        .await,
     );
     sleep(timeout - Duration::from_millis(500)).await;
     machine.disk.set_stalled(false);
 
     let mut responses = Vec::new();
-    for SentAppend { stream, value, response } in sent {
+    for SentAppend {
+        stream,
+        value,
+        response,
+    } in sent
+    {
         responses.push((stream, value, response.await));
     }
     drop(session);
@@ -682,7 +910,10 @@ async fn append_reported_as_unsent_is_never_written() {
 /// Encodes `count` records, each with a value of `len` bytes.
 fn encode_records(count: usize, len: usize) -> Bytes {
     let value = [&[0x0a][..], &varint(len), &vec![b'x'; len]].concat();
-    [&[0x2a][..], &varint(value.len()), &value].concat().repeat(count).into()
+    [&[0x2a][..], &varint(value.len()), &value]
+        .concat()
+        .repeat(count)
+        .into()
 }
 
 fn varint(number: usize) -> Vec<u8> {
@@ -699,15 +930,33 @@ async fn append_refusals_include_advice() {
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let second = writer.init_producer("a", "p", None).await.unwrap();
     let good = append("a", &["x"]);
-    let with_records = |records| pb::AppendRequest { records, ..good.clone() };
+    let with_records = |records| pb::AppendRequest {
+        records,
+        ..good.clone()
+    };
     let of = |id, epoch, sequence| {
-        let producer = Some(pb::Producer { id, epoch, sequence });
-        pb::AppendRequest { producer, ..good.clone() }
+        let producer = Some(pb::Producer {
+            id,
+            epoch,
+            sequence,
+        });
+        pb::AppendRequest {
+            producer,
+            ..good.clone()
+        }
     };
     let expecting = conditional_append(start, &["x"], 7);
     for (request, reason, advice) in [
-        (append("missing", &["x"]), Reason::NotFound, "stream \"missing\" does not exist"),
-        (append(&"n".repeat(513), &["x"]), Reason::Invalid, "; choose a shorter one"),
+        (
+            append("missing", &["x"]),
+            Reason::NotFound,
+            "stream \"missing\" does not exist",
+        ),
+        (
+            append(&"n".repeat(513), &["x"]),
+            Reason::Invalid,
+            "; choose a shorter one",
+        ),
         (
             expecting,
             Reason::WrongOffset,
@@ -733,7 +982,11 @@ async fn append_refusals_include_advice() {
             Reason::Invalid,
             "encode it with code generated",
         ),
-        (of(first.id, first.epoch, 0), Reason::ProducerFenced, "took over with epoch 2; stop"),
+        (
+            of(first.id, first.epoch, 0),
+            Reason::ProducerFenced,
+            "took over with epoch 2; stop",
+        ),
         (
             of(second.id, second.epoch, 5),
             Reason::OutOfOrder,
@@ -756,13 +1009,30 @@ async fn append_refusals_include_advice() {
 async fn producer_limit_refusal_includes_advice() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     for number in 0..PRODUCERS_PER_STREAM_MAX {
-        writer.init_producer("a", &number.to_string(), None).await.unwrap();
+        writer
+            .init_producer("a", &number.to_string(), None)
+            .await
+            .unwrap();
     }
-    let refusal = writer.init_producer("a", "one more", None).await.unwrap_err();
+    let refusal = writer
+        .init_producer("a", "one more", None)
+        .await
+        .unwrap_err();
     assert_eq!(refusal.reason(), Reason::TooManyProducers);
-    assert!(refusal.message.contains("its limit of 1024 producers"), "{refusal:?}");
-    assert!(refusal.message.contains("; reuse a producer name, or append without"), "{refusal:?}");
-    assert!(writer.init_producer("a", "7", None).await.is_ok(), "an existing name still works");
+    assert!(
+        refusal.message.contains("its limit of 1024 producers"),
+        "{refusal:?}"
+    );
+    assert!(
+        refusal
+            .message
+            .contains("; reuse a producer name, or append without"),
+        "{refusal:?}"
+    );
+    assert!(
+        writer.init_producer("a", "7", None).await.is_ok(),
+        "an existing name still works"
+    );
     writer.append("a", &["without a producer"]).await;
     writer.stop().await;
 }
@@ -775,8 +1045,15 @@ fn from_producer(
     values: &[&str],
 ) -> pb::AppendRequest {
     let (id, epoch) = (producer.id, producer.epoch);
-    let producer = Some(pb::Producer { id, epoch, sequence });
-    pb::AppendRequest { producer, ..append("a", values) }
+    let producer = Some(pb::Producer {
+        id,
+        epoch,
+        sequence,
+    });
+    pb::AppendRequest {
+        producer,
+        ..append("a", values)
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -793,9 +1070,18 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     };
     assert_eq!(first, expected);
     let mut session = writer.session().await;
-    assert_eq!(offsets(session.append(from_producer(&first, 0, &["x", "y"])).await), (0, 2));
-    assert_eq!(offsets(session.append(from_producer(&first, 2, &["z"])).await), (2, 3));
-    let second = writer.init_producer("a", "p", Some(first.id)).await.unwrap();
+    assert_eq!(
+        offsets(session.append(from_producer(&first, 0, &["x", "y"])).await),
+        (0, 2)
+    );
+    assert_eq!(
+        offsets(session.append(from_producer(&first, 2, &["z"])).await),
+        (2, 3)
+    );
+    let second = writer
+        .init_producer("a", "p", Some(first.id))
+        .await
+        .unwrap();
     let expected = pb::InitProducerResponse {
         epoch: 2,
         next_sequence: 3,
@@ -807,10 +1093,20 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
     let other = writer.init_producer("a", "q", None).await.unwrap();
     assert_ne!(other.id, first.id);
 
-    let fenced = writer.session().await.append(from_producer(&first, 3, &["!"])).await;
-    assert_eq!(refusal_kind(fenced), (Reason::ProducerFenced, Effect::NoEffect, false));
+    let fenced = writer
+        .session()
+        .await
+        .append(from_producer(&first, 3, &["!"]))
+        .await;
+    assert_eq!(
+        refusal_kind(fenced),
+        (Reason::ProducerFenced, Effect::NoEffect, false)
+    );
     let mut session = writer.session().await;
-    assert_eq!(offsets(session.append(from_producer(&second, 3, &["!"])).await), (3, 4));
+    assert_eq!(
+        offsets(session.append(from_producer(&second, 3, &["!"])).await),
+        (3, 4)
+    );
     writer.stop().await;
 }
 
@@ -818,21 +1114,50 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
 async fn unknown_producer_is_never_created_implicitly() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     for resume in [0, 7] {
-        let refusal = writer.init_producer("a", "p", Some(resume)).await.unwrap_err();
-        assert_eq!(kind_of(&refusal), (Reason::UnknownProducer, Effect::NoEffect, false));
+        let refusal = writer
+            .init_producer("a", "p", Some(resume))
+            .await
+            .unwrap_err();
+        assert_eq!(
+            kind_of(&refusal),
+            (Reason::UnknownProducer, Effect::NoEffect, false)
+        );
     }
-    let unknown = pb::InitProducerResponse { id: 5, epoch: 1, ..Default::default() };
+    let unknown = pb::InitProducerResponse {
+        id: 5,
+        epoch: 1,
+        ..Default::default()
+    };
     for sequence in [0, 3] {
-        let response =
-            writer.session().await.append(from_producer(&unknown, sequence, &["x"])).await;
-        assert_eq!(refusal_kind(response), (Reason::UnknownProducer, Effect::NoEffect, false));
+        let response = writer
+            .session()
+            .await
+            .append(from_producer(&unknown, sequence, &["x"]))
+            .await;
+        assert_eq!(
+            refusal_kind(response),
+            (Reason::UnknownProducer, Effect::NoEffect, false)
+        );
     }
-    for (stream, name) in [("a", String::new()), ("a", "n".repeat(257)), ("missing", "p".into())] {
+    for (stream, name) in [
+        ("a", String::new()),
+        ("a", "n".repeat(257)),
+        ("missing", "p".into()),
+    ] {
         let refusal = writer.init_producer(stream, &name, None).await.unwrap_err();
-        let expected = if stream == "a" { Reason::Invalid } else { Reason::NotFound };
+        let expected = if stream == "a" {
+            Reason::Invalid
+        } else {
+            Reason::NotFound
+        };
         assert_eq!(refusal.reason(), expected);
     }
-    assert!(writer.init_producer("a", &"n".repeat(256), None).await.is_ok());
+    assert!(
+        writer
+            .init_producer("a", &"n".repeat(256), None)
+            .await
+            .is_ok()
+    );
     writer.stop().await;
 }
 
@@ -846,24 +1171,50 @@ async fn retry_gets_original_response_even_after_restart() {
 async fn check_retry_after_restart(tasks: &'static [Task]) {
     let (machine, mut writer) = Machine::with_stream_a(tasks, &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
-    let first =
-        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
-    let retried = pb::Appended { duplicate: true, ..first };
-    let again =
-        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    let first = writer
+        .session()
+        .await
+        .append(from_producer(&producer, 0, &["x", "y"]))
+        .await
+        .unwrap();
+    let retried = pb::Appended {
+        duplicate: true,
+        ..first
+    };
+    let again = writer
+        .session()
+        .await
+        .append(from_producer(&producer, 0, &["x", "y"]))
+        .await
+        .unwrap();
     assert_eq!(again, retried);
     writer.stop().await;
 
     let mut writer = machine.start(&[]).await;
-    let again =
-        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    let again = writer
+        .session()
+        .await
+        .append(from_producer(&producer, 0, &["x", "y"]))
+        .await
+        .unwrap();
     assert_eq!(again, retried);
     writer.set_closed("a", true).await;
-    let again =
-        writer.session().await.append(from_producer(&producer, 0, &["x", "y"])).await.unwrap();
+    let again = writer
+        .session()
+        .await
+        .append(from_producer(&producer, 0, &["x", "y"]))
+        .await
+        .unwrap();
     assert_eq!(again, retried, "a closed stream still detects duplicates");
-    let response = writer.session().await.append(from_producer(&producer, 2, &["z"])).await;
-    assert_eq!(refusal_kind(response), (Reason::Closed, Effect::NoEffect, false));
+    let response = writer
+        .session()
+        .await
+        .append(from_producer(&producer, 2, &["z"]))
+        .await;
+    assert_eq!(
+        refusal_kind(response),
+        (Reason::Closed, Effect::NoEffect, false)
+    );
     assert_eq!(writer.info("a").await.next_offset, 2);
     writer.stop().await;
 }
@@ -873,21 +1224,41 @@ async fn sequence_gap_or_rewind_reports_expected_sequence() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
-    assert!(session.append(from_producer(&producer, 0, &["0", "1"])).await.is_ok());
-    for (sequence, values) in [(3, &["x"][..]), (1, &["x"]), (0, &["x"]), (0, &["x", "y", "z"])] {
+    assert!(
+        session
+            .append(from_producer(&producer, 0, &["0", "1"]))
+            .await
+            .is_ok()
+    );
+    for (sequence, values) in [
+        (3, &["x"][..]),
+        (1, &["x"]),
+        (0, &["x"]),
+        (0, &["x", "y", "z"]),
+    ] {
         let request = from_producer(&producer, sequence, values);
         let refusal = writer.session().await.append(request).await.unwrap_err();
         assert_eq!(
             (refusal.reason(), refusal.effect(), refusal.detail),
-            (Reason::OutOfOrder, Effect::NoEffect, Some(Detail::ExpectedSequence(2)))
+            (
+                Reason::OutOfOrder,
+                Effect::NoEffect,
+                Some(Detail::ExpectedSequence(2))
+            )
         );
     }
     session.send(from_producer(&producer, 2, &["2"])).await;
     session.send(from_producer(&producer, 4, &["4"])).await;
     session.send(from_producer(&producer, 3, &["3"])).await;
     assert_eq!(offsets(session.response().await), (2, 3));
-    assert_eq!(session.refusal().await, (Reason::OutOfOrder, Effect::NoEffect, false));
-    assert_eq!(session.refusal().await, (Reason::SessionBroken, Effect::NoEffect, true));
+    assert_eq!(
+        session.refusal().await,
+        (Reason::OutOfOrder, Effect::NoEffect, false)
+    );
+    assert_eq!(
+        session.refusal().await,
+        (Reason::SessionBroken, Effect::NoEffect, true)
+    );
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
@@ -898,15 +1269,29 @@ async fn last_sixteen_appends_are_remembered() {
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
     for sequence in 0..17 {
-        session.send(from_producer(&producer, sequence, &["x"])).await;
+        session
+            .send(from_producer(&producer, sequence, &["x"]))
+            .await;
     }
     for sequence in 0..17 {
         assert_eq!(offsets(session.response().await), (sequence, sequence + 1));
     }
-    let again = session.append(from_producer(&producer, 1, &["x"])).await.unwrap();
-    assert_eq!((again.first_offset, again.next_offset, again.duplicate), (Some(1), Some(2), true));
-    let again = session.append(from_producer(&producer, 0, &["x"])).await.unwrap();
-    assert_eq!((again.first_offset, again.next_offset, again.duplicate), (None, None, true));
+    let again = session
+        .append(from_producer(&producer, 1, &["x"]))
+        .await
+        .unwrap();
+    assert_eq!(
+        (again.first_offset, again.next_offset, again.duplicate),
+        (Some(1), Some(2), true)
+    );
+    let again = session
+        .append(from_producer(&producer, 0, &["x"]))
+        .await
+        .unwrap();
+    assert_eq!(
+        (again.first_offset, again.next_offset, again.duplicate),
+        (None, None, true)
+    );
     writer.stop().await;
 }
 
@@ -918,11 +1303,22 @@ async fn append_does_not_overtake_a_refused_producer_append() {
     session.send(append("a", &["0"])).await;
     session.send(from_producer(&producer, 0, &["1"])).await;
     session.send(from_producer(&producer, 5, &["no"])).await;
-    session.send(append("a", &["never: it must not overtake the refused one"])).await;
+    session
+        .send(append(
+            "a",
+            &["never: it must not overtake the refused one"],
+        ))
+        .await;
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(offsets(session.response().await), (1, 2));
-    assert_eq!(session.refusal().await, (Reason::OutOfOrder, Effect::NoEffect, false));
-    assert_eq!(session.refusal().await, (Reason::SessionBroken, Effect::NoEffect, true));
+    assert_eq!(
+        session.refusal().await,
+        (Reason::OutOfOrder, Effect::NoEffect, false)
+    );
+    assert_eq!(
+        session.refusal().await,
+        (Reason::SessionBroken, Effect::NoEffect, true)
+    );
     assert_eq!(writer.info("a").await.next_offset, 2);
     writer.stop().await;
 }
@@ -937,7 +1333,10 @@ async fn acknowledged_record_survives_power_cut() {
         machine.disk.set_stalled(true);
         session.send(append("a", &["x"])).await;
         let early = timeout(Duration::from_secs(1), session.response()).await;
-        assert!(early.is_err(), "the response came before the flush: {early:?}");
+        assert!(
+            early.is_err(),
+            "the response came before the flush: {early:?}"
+        );
         machine.disk.set_stalled(false);
         session.response().await.unwrap();
         let disk = machine.disk.after_power_cut(|_| false);
@@ -970,11 +1369,20 @@ pub(crate) async fn assert_one_sync_per_append(mut session: Session, disks: &[Si
             let took = started.elapsed();
             assert!(took < 2 * SYNC_TIME, "{took:?} after a pause of {pause:?}");
         }
-        let syncs = disks.iter().zip(before).map(|(disk, before)| disk.segment_syncs() - before);
+        let syncs = disks
+            .iter()
+            .zip(before)
+            .map(|(disk, before)| disk.segment_syncs() - before);
         let syncs: Vec<usize> = syncs.collect();
-        assert!(syncs.iter().all(|it| *it <= APPENDS), "{syncs:?} with pauses of {pause:?}");
+        assert!(
+            syncs.iter().all(|it| *it <= APPENDS),
+            "{syncs:?} with pauses of {pause:?}"
+        );
         let majority = disks.len() / 2 + 1;
-        assert!(syncs.iter().sum::<usize>() >= majority * APPENDS, "{syncs:?}");
+        assert!(
+            syncs.iter().sum::<usize>() >= majority * APPENDS,
+            "{syncs:?}"
+        );
     }
 }
 

@@ -21,10 +21,15 @@ use crate::machine::Machine;
 async fn next_update(
     watch: &mut Streaming<pb::WatchResponse>,
 ) -> Vec<(String, Option<(u64, u64)>)> {
-    let response = timeout(DEADLINE, watch.message()).await.expect("a response arrives");
+    let response = timeout(DEADLINE, watch.message())
+        .await
+        .expect("a response arrives");
     let streams = response.unwrap().expect("the watch stays open").streams;
     let next = |next: Option<pb::Position>| next.map(|next| (next.stream_id, next.offset));
-    streams.into_iter().map(|watched| (watched.stream, next(watched.next))).collect()
+    streams
+        .into_iter()
+        .map(|watched| (watched.stream, next(watched.next)))
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -33,9 +38,14 @@ async fn watch_sends_all_streams_and_then_changes() {
     let a = writer.put_stream("a").await.stream_id;
     let unwatched = writer.put_stream("c").await;
     writer.append("a", &["x", "y"]).await;
-    let request = pb::WatchRequest { streams: vec!["b".into(), "a".into()] };
+    let request = pb::WatchRequest {
+        streams: vec!["b".into(), "a".into()],
+    };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
-    assert_eq!(next_update(&mut watch).await, [("a".into(), Some((a, 2))), ("b".into(), None)]);
+    assert_eq!(
+        next_update(&mut watch).await,
+        [("a".into(), Some((a, 2))), ("b".into(), None)]
+    );
     writer.append("a", &["z"]).await;
     assert_eq!(next_update(&mut watch).await, [("a".into(), Some((a, 3)))]);
     // None of these changes the next offset of a or b.
@@ -50,7 +60,10 @@ async fn watch_sends_all_streams_and_then_changes() {
     writer.delete_stream("a").await;
     assert_eq!(next_update(&mut watch).await, [("a".into(), None)]);
     let recreated = writer.put_stream("a").await.stream_id;
-    assert_eq!(next_update(&mut watch).await, [("a".into(), Some((recreated, 0)))]);
+    assert_eq!(
+        next_update(&mut watch).await,
+        [("a".into(), Some((recreated, 0)))]
+    );
     writer.stop().await;
 }
 
@@ -59,7 +72,9 @@ async fn watch_of_longest_names_fits_in_one_message() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let longest = |number: usize| format!("{number:05}{}", "n".repeat(STREAM_NAME_BYTES_MAX - 5));
     let names: Vec<String> = (0..WATCH_STREAMS_MAX).map(longest).collect();
-    let request = pb::WatchRequest { streams: names.clone() };
+    let request = pb::WatchRequest {
+        streams: names.clone(),
+    };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
     let expected: Vec<_> = names.into_iter().map(|name| (name, None)).collect();
     assert_eq!(next_update(&mut watch).await, expected);
@@ -71,7 +86,9 @@ async fn watch_stream_count_is_limited() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
     let mut streams = vec!["a".to_owned(); WATCH_STREAMS_MAX];
-    let request = pb::WatchRequest { streams: streams.clone() };
+    let request = pb::WatchRequest {
+        streams: streams.clone(),
+    };
     let mut watch = writer.calls.watch(request).await.unwrap().into_inner();
     assert_eq!(
         next_update(&mut watch).await,
@@ -79,7 +96,11 @@ async fn watch_stream_count_is_limited() {
         "each stream is reported once"
     );
     streams.push("a".into());
-    let refused = writer.calls.watch(pb::WatchRequest { streams }).await.unwrap_err();
+    let refused = writer
+        .calls
+        .watch(pb::WatchRequest { streams })
+        .await
+        .unwrap_err();
     let refusal = pb::Refusal::from_status(&refused);
     assert_eq!((refusal.reason(), refusal.retry), (Reason::Invalid, false));
     writer.stop().await;
@@ -91,23 +112,33 @@ async fn watch_calls_share_a_memory_limit() {
     let mut config = machine.dir.config(&[]);
     config.memory.reads = 4 << 20;
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
-    let streams: Vec<String> = (0..WATCH_STREAMS_MAX).map(|number| number.to_string()).collect();
+    let streams: Vec<String> = (0..WATCH_STREAMS_MAX)
+        .map(|number| number.to_string())
+        .collect();
     let mut open = Vec::new();
     let refused = loop {
         assert!(open.len() < 100, "no watch was refused");
-        let request = pb::WatchRequest { streams: streams.clone() };
+        let request = pb::WatchRequest {
+            streams: streams.clone(),
+        };
         match writer.calls.watch(request).await {
             Ok(watch) => open.push(watch),
             Err(status) => break refusal(status),
         }
     };
-    assert_eq!((refused.reason(), refused.retry), (Reason::ResourceExhausted, true));
+    assert_eq!(
+        (refused.reason(), refused.retry),
+        (Reason::ResourceExhausted, true)
+    );
     assert!(!open.is_empty());
     writer.put_stream("a").await;
     writer.append("a", &["appends still have memory"]).await;
     drop(open);
     let request = pb::WatchRequest { streams };
-    wait_until("a free slot", async || writer.calls.watch(request.clone()).await.is_ok()).await;
+    wait_until("a free slot", async || {
+        writer.calls.watch(request.clone()).await.is_ok()
+    })
+    .await;
     writer.stop().await;
 }
 
@@ -121,9 +152,17 @@ struct Pusher {
 impl Pusher {
     async fn new(writer: &mut Writer) -> Self {
         let (to_writer, requests) = mpsc::channel(8);
-        let from_writer =
-            writer.calls.attach(ReceiverStream::new(requests)).await.unwrap().into_inner();
-        Self { to_writer, from_writer, health: ApplicationHealth::Unspecified }
+        let from_writer = writer
+            .calls
+            .attach(ReceiverStream::new(requests))
+            .await
+            .unwrap()
+            .into_inner();
+        Self {
+            to_writer,
+            from_writer,
+            health: ApplicationHealth::Unspecified,
+        }
     }
 
     async fn hello(writer: &mut Writer) -> Self {
@@ -133,12 +172,18 @@ impl Pusher {
     }
 
     async fn send(&self, message: ToWriter) {
-        self.to_writer.send(pb::AttachRequest { message: Some(message) }).await.unwrap();
+        self.to_writer
+            .send(pb::AttachRequest {
+                message: Some(message),
+            })
+            .await
+            .unwrap();
     }
 
     async fn receive(&mut self) -> Option<FromWriter> {
-        let response =
-            timeout(DEADLINE, self.from_writer.message()).await.expect("a response arrives");
+        let response = timeout(DEADLINE, self.from_writer.message())
+            .await
+            .expect("a response arrives");
         response.unwrap().map(|response| response.message.unwrap())
     }
 
@@ -153,7 +198,11 @@ impl Pusher {
 
 fn hello() -> ToWriter {
     let (subscription, pod) = ("s".to_owned(), "pod-0".to_owned());
-    ToWriter::Hello(pb::AttachHello { subscription, pod, ..Default::default() })
+    ToWriter::Hello(pb::AttachHello {
+        subscription,
+        pod,
+        ..Default::default()
+    })
 }
 
 fn report() -> ToWriter {
@@ -161,22 +210,36 @@ fn report() -> ToWriter {
 }
 
 fn report_on(stream: &str) -> ToWriter {
-    let report = pb::StreamReport { stream: stream.into(), ..Default::default() };
-    ToWriter::Report(pb::AttachReport { streams: vec![report], ..Default::default() })
+    let report = pb::StreamReport {
+        stream: stream.into(),
+        ..Default::default()
+    };
+    ToWriter::Report(pb::AttachReport {
+        streams: vec![report],
+        ..Default::default()
+    })
 }
 
 /// Waits until a pusher has reported `stream`, and returns all reported streams.
 async fn wait_for_report(writer: &Writer, stream: &str) -> Vec<String> {
-    let streams = lag::wait_for_report(writer, stream).await.streams.into_iter();
-    streams.filter(|it| !it.pod.is_empty()).map(|it| it.report.unwrap().stream).collect()
+    let streams = lag::wait_for_report(writer, stream)
+        .await
+        .streams
+        .into_iter();
+    streams
+        .filter(|it| !it.pod.is_empty())
+        .map(|it| it.report.unwrap().stream)
+        .collect()
 }
 
 fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
-    let streams = streams.iter().map(|(stream, stream_id)| pb::AssignedStream {
-        stream: (*stream).to_owned(),
-        stream_id: *stream_id,
-        ..Default::default()
-    });
+    let streams = streams
+        .iter()
+        .map(|(stream, stream_id)| pb::AssignedStream {
+            stream: (*stream).to_owned(),
+            stream_id: *stream_id,
+            ..Default::default()
+        });
     FromWriter::Assignment(pb::Assignment {
         streams: streams.collect(),
         start_from: pb::StartFrom::Latest.into(),
@@ -197,7 +260,10 @@ async fn assignment_follows_streams_and_subscription() {
         paused,
         ..subscription("s", generation, streams)
     };
-    writer.put_subscription(put(1, &["b", "a"], false)).await.unwrap();
+    writer
+        .put_subscription(put(1, &["b", "a"], false))
+        .await
+        .unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     let expected = assignment(&[("a", Some(a)), ("b", None)], false);
     assert_eq!(pusher.receive().await, Some(expected));
@@ -207,9 +273,15 @@ async fn assignment_follows_streams_and_subscription() {
     assert_eq!(pusher.receive().await, Some(expected));
     writer.put_stream("not in it").await;
     writer.put_subscription(put(2, &["b"], true)).await.unwrap();
-    assert_eq!(pusher.receive().await, Some(assignment(&[("b", Some(b))], true)));
+    assert_eq!(
+        pusher.receive().await,
+        Some(assignment(&[("b", Some(b))], true))
+    );
     writer.delete_stream("b").await;
-    assert_eq!(pusher.receive().await, Some(assignment(&[("b", None)], true)));
+    assert_eq!(
+        pusher.receive().await,
+        Some(assignment(&[("b", None)], true))
+    );
     let object = subscription("s", 2, &["b"]).object;
     let gone = |object| pb::DeleteSubscriptionRequest {
         cluster_id: CLUSTER.to_vec().into(),
@@ -218,29 +290,49 @@ async fn assignment_follows_streams_and_subscription() {
     };
     let other = Some(object_ref("another object", 9));
     for mismatched in [other, None] {
-        let refused = writer.admin.delete_subscription(gone(mismatched)).await.unwrap_err();
+        let refused = writer
+            .admin
+            .delete_subscription(gone(mismatched))
+            .await
+            .unwrap_err();
         assert_eq!(pb::Refusal::from_status(&refused).reason(), Reason::Invalid);
     }
-    writer.admin.delete_subscription(gone(object)).await.unwrap();
-    assert_eq!(pusher.expect_refusal().await, (Reason::NotFound, Effect::NoEffect, true));
+    writer
+        .admin
+        .delete_subscription(gone(object))
+        .await
+        .unwrap();
+    assert_eq!(
+        pusher.expect_refusal().await,
+        (Reason::NotFound, Effect::NoEffect, true)
+    );
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn report_is_dropped_when_stream_leaves_subscription() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    writer.put_subscription(subscription("s", 1, &["a", "b"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a", "b"]))
+        .await
+        .unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     pusher.receive().await;
     pusher.send(report_on("a")).await;
     assert_eq!(wait_for_report(&writer, "a").await, ["a"]);
-    writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 2, &["b"]))
+        .await
+        .unwrap();
     // This report races with the new assignment.
     pusher.send(report_on("a")).await;
     pusher.receive().await;
     pusher.send(report_on("b")).await;
     assert_eq!(wait_for_report(&writer, "b").await, ["b"]);
-    writer.put_subscription(subscription("s", 3, &["a", "b"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 3, &["a", "b"]))
+        .await
+        .unwrap();
     assert_eq!(wait_for_report(&writer, "b").await, ["b"]);
     writer.stop().await;
 }
@@ -250,24 +342,46 @@ async fn hello_must_be_first_and_sent_once() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let mut pusher = Pusher::hello(&mut writer).await;
     let unknown = pusher.expect_refusal().await;
-    assert_eq!(unknown, (Reason::NotFound, Effect::NoEffect, true), "it may be declared later");
+    assert_eq!(
+        unknown,
+        (Reason::NotFound, Effect::NoEffect, true),
+        "it may be declared later"
+    );
     let mut pusher = Pusher::new(&mut writer).await;
     pusher.send(report()).await;
-    assert_eq!(pusher.expect_refusal().await, (Reason::Invalid, Effect::NoEffect, false));
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    assert_eq!(
+        pusher.expect_refusal().await,
+        (Reason::Invalid, Effect::NoEffect, false)
+    );
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
+    assert!(matches!(
+        pusher.receive().await,
+        Some(FromWriter::Assignment(_))
+    ));
     pusher.send(hello()).await;
-    assert_eq!(pusher.expect_refusal().await, (Reason::Invalid, Effect::NoEffect, false));
+    assert_eq!(
+        pusher.expect_refusal().await,
+        (Reason::Invalid, Effect::NoEffect, false)
+    );
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn pusher_is_notified_of_shutdown() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
+    assert!(matches!(
+        pusher.receive().await,
+        Some(FromWriter::Assignment(_))
+    ));
     let ((), refused) = tokio::join!(writer.stop(), pusher.expect_refusal());
     assert_eq!(refused, (Reason::Unavailable, Effect::NoEffect, true));
 }
@@ -276,12 +390,18 @@ async fn pusher_is_notified_of_shutdown() {
 async fn stats_include_pusher_reports_and_stream_offsets() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     writer.append("a", &["x", "y"]).await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     pusher.receive().await;
     pusher.send(report()).await;
     let streams = lag::wait_for_report(&writer, "a").await.streams;
-    let streams: Vec<_> = streams.iter().map(|it| (it.pod.as_str(), it.next_offset)).collect();
+    let streams: Vec<_> = streams
+        .iter()
+        .map(|it| (it.pod.as_str(), it.next_offset))
+        .collect();
     assert_eq!(streams, [("pod-0", Some(2))]);
     writer.stop().await;
 }
@@ -296,13 +416,20 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(5);
 
 fn exclusive_subscription(generation: u64, streams: &[&str]) -> pb::PutSubscription {
     let mode = pb::DeliveryMode::Exclusive.into();
-    pb::PutSubscription { mode, ..subscription("s", generation, streams) }
+    pb::PutSubscription {
+        mode,
+        ..subscription("s", generation, streams)
+    }
 }
 
 async fn attach(writer: &mut Writer, pod: &str) -> Pusher {
     let pusher = Pusher::new(writer).await;
     let (subscription, pod) = ("s".to_owned(), pod.to_owned());
-    let hello = pb::AttachHello { subscription, pod, ..Default::default() };
+    let hello = pb::AttachHello {
+        subscription,
+        pod,
+        ..Default::default()
+    };
     pusher.send(ToWriter::Hello(hello)).await;
     pusher
 }
@@ -318,15 +445,26 @@ impl Pusher {
         let report = |stream: &pb::AssignedStream| pb::StreamReport {
             stream: stream.stream.clone(),
             shard: stream.shard,
-            state: if stream.leased { PushState::Pushing } else { PushState::Standby }.into(),
+            state: if stream.leased {
+                PushState::Pushing
+            } else {
+                PushState::Standby
+            }
+            .into(),
             ..Default::default()
         };
         let streams = received.streams.iter().map(report).collect();
         let health = self.health.into();
-        self.send(ToWriter::Report(pb::AttachReport { streams, health, ..Default::default() }))
-            .await;
+        self.send(ToWriter::Report(pb::AttachReport {
+            streams,
+            health,
+            ..Default::default()
+        }))
+        .await;
         let leased = received.streams.into_iter().filter(|stream| stream.leased);
-        leased.map(|it| (cursor_name(&it.stream, it.shard), it.lease_ms)).collect()
+        leased
+            .map(|it| (cursor_name(&it.stream, it.shard), it.lease_ms))
+            .collect()
     }
 
     /// Keeps reporting until the pusher holds the leases of exactly these streams.
@@ -340,7 +478,9 @@ impl Pusher {
                 }
             }
         };
-        let received = timeout(DEADLINE, held).await.expect("the pusher gets its leases in time");
+        let received = timeout(DEADLINE, held)
+            .await
+            .expect("the pusher gets its leases in time");
         for (name, lease_ms) in received {
             assert!((1..=3_000).contains(&lease_ms), "{name} for {lease_ms} ms");
         }
@@ -366,7 +506,10 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     let bootstrapped = Instant::now();
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
-    writer.put_subscription(exclusive_subscription(1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(exclusive_subscription(1, &["a"]))
+        .await
+        .unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     let mut second = attach(&mut writer, "pod-2").await;
     while_reporting(&mut second, first.wait_for_leases("a")).await;
@@ -376,21 +519,33 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     );
     for _ in 0..2 {
         let received = while_reporting(&mut first, second.renew()).await;
-        assert_eq!(received, [], "the second pusher stands by while the first reports");
+        assert_eq!(
+            received,
+            [],
+            "the second pusher stands by while the first reports"
+        );
     }
 
     // A clean disconnect releases the lease immediately.
     let stopped = Instant::now();
     drop(first.to_writer);
     second.wait_for_leases("a").await;
-    assert!(stopped.elapsed() < LEASE_DURATION / 2, "{:?}", stopped.elapsed());
+    assert!(
+        stopped.elapsed() < LEASE_DURATION / 2,
+        "{:?}",
+        stopped.elapsed()
+    );
 
     // The second pusher goes silent but stays connected.
     let mut third = attach(&mut writer, "pod-3").await;
     let silent = Instant::now();
     third.wait_for_leases("a").await;
     // The second pusher last reported after the first one had stopped.
-    assert!(stopped.elapsed() >= LEASE_DURATION, "{:?}", stopped.elapsed());
+    assert!(
+        stopped.elapsed() >= LEASE_DURATION,
+        "{:?}",
+        stopped.elapsed()
+    );
     assert!(silent.elapsed() < TAKEOVER_MAX, "{:?}", silent.elapsed());
     // The second pusher resumes reporting, and stands by.
     while_reporting(&mut third, second.wait_for_leases("")).await;
@@ -407,17 +562,26 @@ async fn leases_are_balanced_and_follow_the_subscription() {
     for name in ["a", "b", "c"] {
         writer.put_stream(name).await;
     }
-    writer.put_subscription(exclusive_subscription(1, &["a", "b", "c"])).await.unwrap();
+    writer
+        .put_subscription(exclusive_subscription(1, &["a", "b", "c"]))
+        .await
+        .unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     first.renew().await;
     let mut second = attach(&mut writer, "pod-2").await;
     second.renew().await;
     while_reporting(&mut second, first.wait_for_leases("ac")).await;
     while_reporting(&mut first, second.wait_for_leases("b")).await;
-    writer.put_subscription(exclusive_subscription(2, &["b", "c", "d"])).await.unwrap();
+    writer
+        .put_subscription(exclusive_subscription(2, &["b", "c", "d"]))
+        .await
+        .unwrap();
     while_reporting(&mut second, first.wait_for_leases("cd")).await;
     while_reporting(&mut first, second.wait_for_leases("b")).await;
-    writer.put_subscription(subscription("s", 3, &["b"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 3, &["b"]))
+        .await
+        .unwrap();
     let broadcast = async {
         loop {
             let Some(FromWriter::Assignment(received)) = first.receive().await else {
@@ -429,7 +593,9 @@ async fn leases_are_balanced_and_follow_the_subscription() {
         }
     };
     assert!(
-        !timeout(DEADLINE, broadcast).await.expect("the mode changes"),
+        !timeout(DEADLINE, broadcast)
+            .await
+            .expect("the mode changes"),
         "Broadcast has no leases"
     );
     writer.stop().await;
@@ -438,7 +604,10 @@ async fn leases_are_balanced_and_follow_the_subscription() {
 #[tokio::test(start_paused = true)]
 async fn leases_follow_load_and_health_without_expiring() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    writer.put_subscription(exclusive_subscription(1, &["a", "b"])).await.unwrap();
+    writer
+        .put_subscription(exclusive_subscription(1, &["a", "b"]))
+        .await
+        .unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     first.health = ApplicationHealth::Healthy;
     first.wait_for_leases("ab").await;
@@ -451,7 +620,11 @@ async fn leases_follow_load_and_health_without_expiring() {
     while_reporting(&mut second, first.wait_for_leases("b")).await;
     let released = Instant::now();
     second.wait_for_leases("a").await;
-    assert!(released.elapsed() < Duration::from_millis(100), "{:?}", released.elapsed());
+    assert!(
+        released.elapsed() < Duration::from_millis(100),
+        "{:?}",
+        released.elapsed()
+    );
 
     first.health = ApplicationHealth::Down;
     let failed = Instant::now();
@@ -463,15 +636,29 @@ async fn leases_follow_load_and_health_without_expiring() {
 #[tokio::test(start_paused = true)]
 async fn new_leader_leaves_a_stream_with_its_holder() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    writer.put_subscription(exclusive_subscription(1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(exclusive_subscription(1, &["a"]))
+        .await
+        .unwrap();
     let mut standby = attach(&mut writer, "pod-1").await;
     standby.renew().await;
     let mut holder = Pusher::new(&mut writer).await;
-    let leases = vec![pb::LeaseClaim { stream: "a".into(), ..Default::default() }];
-    let hello = pb::AttachHello { subscription: "s".into(), leases, ..Default::default() };
+    let leases = vec![pb::LeaseClaim {
+        stream: "a".into(),
+        ..Default::default()
+    }];
+    let hello = pb::AttachHello {
+        subscription: "s".into(),
+        leases,
+        ..Default::default()
+    };
     holder.send(ToWriter::Hello(hello)).await;
     let reserved = [("a".to_owned(), 0)];
-    assert_eq!(holder.renew().await, reserved, "leases of a previous leader may still be valid");
+    assert_eq!(
+        holder.renew().await,
+        reserved,
+        "leases of a previous leader may still be valid"
+    );
     let granted = async {
         loop {
             let leases = holder.renew().await;
@@ -480,7 +667,10 @@ async fn new_leader_leaves_a_stream_with_its_holder() {
             }
         }
     };
-    assert_eq!(timeout(TAKEOVER_MAX, while_reporting(&mut standby, granted)).await, Ok(1));
+    assert_eq!(
+        timeout(TAKEOVER_MAX, while_reporting(&mut standby, granted)).await,
+        Ok(1)
+    );
     writer.stop().await;
 }
 
@@ -488,17 +678,30 @@ async fn new_leader_leaves_a_stream_with_its_holder() {
 async fn raised_shards_are_leased_and_reported_at_once() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_stream("a").await;
-    writer.put_subscription(exclusive_subscription(1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(exclusive_subscription(1, &["a"]))
+        .await
+        .unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     first.renew().await;
     let mut second = attach(&mut writer, "pod-2").await;
     while_reporting(&mut second, first.wait_for_leases("a")).await;
 
     let raised_at = Instant::now();
-    let put = pb::PutSubscription { shards: 4, ..exclusive_subscription(2, &["a"]) };
+    let put = pb::PutSubscription {
+        shards: 4,
+        ..exclusive_subscription(2, &["a"])
+    };
     writer.put_subscription(put).await.unwrap();
-    tokio::join!(first.wait_for_leases("a#0/4a#2/4"), second.wait_for_leases("a#1/4a#3/4"));
-    assert!(raised_at.elapsed() < LEASE_DURATION / 3, "{:?}", raised_at.elapsed());
+    tokio::join!(
+        first.wait_for_leases("a#0/4a#2/4"),
+        second.wait_for_leases("a#1/4a#3/4")
+    );
+    assert!(
+        raised_at.elapsed() < LEASE_DURATION / 3,
+        "{:?}",
+        raised_at.elapsed()
+    );
 
     // The next assignments are a second later, so the Writer has the reports.
     tokio::join!(first.renew(), second.renew());

@@ -73,7 +73,11 @@ impl StoreLayer for RemoteStore {
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
         let is_chunk = request.key.ends_with(".pyc");
-        let bytes = if request.operation == StoreOperation::Put { request.len } else { 0 };
+        let bytes = if request.operation == StoreOperation::Put {
+            request.len
+        } else {
+            0
+        };
         sleep(self.start(is_chunk, bytes)).await;
         if is_chunk {
             self.finish_chunk(request.key, bytes);
@@ -86,10 +90,18 @@ impl StoreLayer for RemoteStore {
 async fn start(machine: &Machine, flags: &[&str]) -> (Writer, Arc<RemoteStore>) {
     // The simulated log adds a millisecond.
     machine.disk.set_sync_time(Duration::from_millis(2));
-    let store = RemoteStore { store: Arc::clone(&machine.store), traffic: Mutex::default() };
+    let store = RemoteStore {
+        store: Arc::clone(&machine.store),
+        traffic: Mutex::default(),
+    };
     let store = Arc::new(store);
     let of_replica = Arc::clone(&store);
-    (machine.start_with(machine.dir.config(flags), |parts| parts.store = of_replica).await, store)
+    (
+        machine
+            .start_with(machine.dir.config(flags), |parts| parts.store = of_replica)
+            .await,
+        store,
+    )
 }
 
 async fn create_streams(writer: &mut Writer, count: usize) -> Vec<String> {
@@ -124,12 +136,23 @@ async fn thousands_of_streams_ship_within_seconds() {
         let (started, before) = (Instant::now(), store.traffic().requests);
         append_to_all(&mut writer, &streams).await;
         wait_for_metric(&writer, "chunks_shipped_total", shipped).await;
-        assert!(started.elapsed() < Duration::from_secs(seconds_max), "{:?}", started.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(seconds_max),
+            "{:?}",
+            started.elapsed()
+        );
         // The chunks share their reads of cluster.json.
         let requests = store.traffic().requests - before;
-        assert!(requests < 2_000 * requests_per_chunk + 400, "{requests} requests");
+        assert!(
+            requests < 2_000 * requests_per_chunk + 400,
+            "{requests} requests"
+        );
     }
-    let Traffic { in_flight_max, chunks, .. } = store.traffic();
+    let Traffic {
+        in_flight_max,
+        chunks,
+        ..
+    } = store.traffic();
     assert_eq!((in_flight_max.0, chunks.len()), (64, 4_000));
     writer.stop().await;
 }
@@ -151,18 +174,38 @@ async fn chunks_of_one_stream_ship_in_parallel_within_their_memory() {
     machine.tasks = &[Shipper];
     let (mut writer, store) = start(&machine, &flags).await;
     writer.wait_until_shipped("a").await;
-    let Traffic { in_flight_max: (_, bytes), first_chunk_at, chunks, .. } = store.traffic();
+    let Traffic {
+        in_flight_max: (_, bytes),
+        first_chunk_at,
+        chunks,
+        ..
+    } = store.traffic();
     // One after another, the 24 chunks would take 2.4 s.
     let took = first_chunk_at.unwrap().elapsed();
     assert!(took < Duration::from_millis(600), "{took:?}");
     assert!(!chunks.is_sorted(), "the chunks must arrive out of order");
     // One stream leaves half of the memory to the others.
-    assert!(bytes <= machine.dir.config(&flags).memory.uploads / 2, "{bytes} bytes in flight");
-    assert_eq!(chunk_bases(&machine.store), Vec::from_iter((0..RECORDS).step_by(4)));
+    assert!(
+        bytes <= machine.dir.config(&flags).memory.uploads / 2,
+        "{bytes} bytes in flight"
+    );
+    assert_eq!(
+        chunk_bases(&machine.store),
+        Vec::from_iter((0..RECORDS).step_by(4))
+    );
     let objects = machine.store.objects();
-    assert_eq!(objects.iter().filter(|(key, _)| key.as_str().ends_with(".pyk")).count(), 1);
+    assert_eq!(
+        objects
+            .iter()
+            .filter(|(key, _)| key.as_str().ends_with(".pyk"))
+            .count(),
+        1
+    );
     let read = writer.values("a", 0).await;
-    let intact = read.iter().filter(|(_, found)| *found == value).map(|(offset, _)| *offset);
+    let intact = read
+        .iter()
+        .filter(|(_, found)| *found == value)
+        .map(|(offset, _)| *offset);
     assert_eq!(Vec::from_iter(intact), Vec::from_iter(0..RECORDS));
     writer.stop().await;
 }
@@ -174,7 +217,9 @@ async fn streams_build_no_chunk_before_their_turn() {
     writer.ship("a", "x").await;
     let streams = create_streams(&mut writer, 257).await;
     for _ in 0..64 {
-        machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(30)));
+        machine
+            .store
+            .fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(30)));
     }
     append_to_all(&mut writer, &streams).await;
     sleep(Duration::from_secs(10)).await;
@@ -254,9 +299,14 @@ impl StoreLayer for SharedLink {
 #[tokio::test(start_paused = true)]
 async fn chunks_leave_a_saturated_link_to_the_archive() {
     let machine = Machine::new(&[Archiver, Shipper]);
-    let link = SharedLink { store: Arc::clone(&machine.store), turn: tokio::sync::Mutex::new(()) };
+    let link = SharedLink {
+        store: Arc::clone(&machine.store),
+        turn: tokio::sync::Mutex::new(()),
+    };
     let config = machine.dir.config(&["--chunk-age", "1s"]);
-    let mut writer = machine.start_with(config, |parts| parts.store = Arc::new(link)).await;
+    let mut writer = machine
+        .start_with(config, |parts| parts.store = Arc::new(link))
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 1_000).await;
     append_to_all(&mut writer, &streams).await;
@@ -267,7 +317,10 @@ async fn chunks_leave_a_saturated_link_to_the_archive() {
     writer.append("s0", &["late"]).await;
     wait_until("the archive", async || {
         let (objects, names) = (machine.store.objects(), names());
-        objects.iter().filter_map(|(key, _)| names.parse_archive(key)).any(|it| it.last > before)
+        objects
+            .iter()
+            .filter_map(|(key, _)| names.parse_archive(key))
+            .any(|it| it.last > before)
     })
     .await;
     // With one share in 65, the archive would finish no object before the last chunk.
@@ -306,7 +359,9 @@ async fn four_chunks_ship_at_a_time_beside_a_slow_archive() {
     let mut machine = Machine::new(&[Archiver, Shipper]);
     let store = Arc::new(SlowRequests(Arc::clone(&machine.store)));
     let config = machine.dir.config(&["--chunk-age", "1s"]);
-    let mut writer = machine.start_with(config, |parts| parts.store = store).await;
+    let mut writer = machine
+        .start_with(config, |parts| parts.store = store)
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 300).await;
     // The first archive upload is slow from before the first seal until after the second count.

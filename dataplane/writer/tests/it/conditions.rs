@@ -19,18 +19,32 @@ const SYNC_TIME: Duration = Duration::from_millis(20);
 /// Returns an append to the stream `a` with one record for each key.
 fn keyed(keys: &[impl AsRef<str>]) -> pb::AppendRequest {
     let keys = keys.iter().map(|key| key.as_ref().to_owned().into());
-    let records: Vec<_> = keys.map(|key| pb::Record { key, ..pb::Record::default() }).collect();
+    let records: Vec<_> = keys
+        .map(|key| pb::Record {
+            key,
+            ..pb::Record::default()
+        })
+        .collect();
     Records::encode(&records).unwrap().request("a")
 }
 
 pub(crate) fn conditional(keys: &[impl AsRef<str>], since: pb::Position) -> pb::AppendRequest {
-    pb::AppendRequest { unchanged_since: Some(since), ..keyed(keys) }
+    pb::AppendRequest {
+        unchanged_since: Some(since),
+        ..keyed(keys)
+    }
 }
 
 /// Returns a function from offsets to positions in the stream `a`.
 async fn positions(writer: &Writer) -> impl Fn(u64) -> pb::Position + use<> {
-    let pb::StreamInfo { stream_id, epoch, .. } = writer.info("a").await;
-    move |offset| pb::Position { stream_id, epoch, offset }
+    let pb::StreamInfo {
+        stream_id, epoch, ..
+    } = writer.info("a").await;
+    move |offset| pb::Position {
+        stream_id,
+        epoch,
+        offset,
+    }
 }
 
 /// Appends in a new session, because a refusal ends the appends of its session.
@@ -41,8 +55,14 @@ async fn send(writer: &mut Writer, request: pb::AppendRequest) -> Result<pb::App
 #[track_caller]
 pub(crate) fn wait_for(response: Result<pb::Appended, Refusal>) -> pb::Position {
     let refusal = response.unwrap_err();
-    assert_eq!(kind_of(&refusal), (Reason::KeyChanged, Effect::NoEffect, false), "{refusal:?}");
-    let Some(Detail::WaitFor(position)) = refusal.detail else { panic!("no wait_for") };
+    assert_eq!(
+        kind_of(&refusal),
+        (Reason::KeyChanged, Effect::NoEffect, false),
+        "{refusal:?}"
+    );
+    let Some(Detail::WaitFor(position)) = refusal.detail else {
+        panic!("no wait_for")
+    };
     position
 }
 
@@ -50,14 +70,42 @@ pub(crate) fn wait_for(response: Result<pb::Appended, Refusal>) -> pb::Position 
 async fn only_a_later_record_with_one_of_the_keys_refuses() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let at = positions(&writer).await;
-    assert_eq!(offsets(send(&mut writer, conditional(&["x"], at(0))).await), (0, 1));
-    assert_eq!(offsets(send(&mut writer, keyed(&["y", "", "other"])).await), (1, 4));
-    assert_eq!(offsets(send(&mut writer, conditional(&["z"], at(0))).await), (4, 5));
-    assert_eq!(wait_for(send(&mut writer, conditional(&["x"], at(0))).await), at(1));
-    assert_eq!(wait_for(send(&mut writer, conditional(&["x", "y"], at(1))).await), at(2));
-    assert_eq!(offsets(send(&mut writer, conditional(&["x", "y"], at(2))).await), (5, 7));
-    wait_for_metric(&writer, "key_condition_checks_total{result=\"passed\"}", 3.0).await;
-    wait_for_metric(&writer, "key_condition_checks_total{result=\"changed\"}", 2.0).await;
+    assert_eq!(
+        offsets(send(&mut writer, conditional(&["x"], at(0))).await),
+        (0, 1)
+    );
+    assert_eq!(
+        offsets(send(&mut writer, keyed(&["y", "", "other"])).await),
+        (1, 4)
+    );
+    assert_eq!(
+        offsets(send(&mut writer, conditional(&["z"], at(0))).await),
+        (4, 5)
+    );
+    assert_eq!(
+        wait_for(send(&mut writer, conditional(&["x"], at(0))).await),
+        at(1)
+    );
+    assert_eq!(
+        wait_for(send(&mut writer, conditional(&["x", "y"], at(1))).await),
+        at(2)
+    );
+    assert_eq!(
+        offsets(send(&mut writer, conditional(&["x", "y"], at(2))).await),
+        (5, 7)
+    );
+    wait_for_metric(
+        &writer,
+        "key_condition_checks_total{result=\"passed\"}",
+        3.0,
+    )
+    .await;
+    wait_for_metric(
+        &writer,
+        "key_condition_checks_total{result=\"changed\"}",
+        2.0,
+    )
+    .await;
     writer.stop().await;
 }
 
@@ -65,17 +113,38 @@ async fn only_a_later_record_with_one_of_the_keys_refuses() {
 async fn condition_has_16_keys_and_excludes_other_conditions() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let at = positions(&writer).await;
-    let keys = |count: u32| (0..32).map(|it| (it % count).to_string()).collect::<Vec<_>>();
+    let keys = |count: u32| {
+        (0..32)
+            .map(|it| (it % count).to_string())
+            .collect::<Vec<_>>()
+    };
     let valid = || conditional(&keys(16), at(0));
-    let producer = Some(pb::Producer { id: 1, epoch: 1, sequence: 0 });
-    let cursor = pb::CursorUpdate { name: "c".into(), next: "1".into(), ..Default::default() };
+    let producer = Some(pb::Producer {
+        id: 1,
+        epoch: 1,
+        sequence: 0,
+    });
+    let cursor = pb::CursorUpdate {
+        name: "c".into(),
+        next: "1".into(),
+        ..Default::default()
+    };
     for invalid in [
         conditional(&keys(17), at(0)),
         conditional(&["x", ""], at(0)),
         conditional(&["x"], pb::Position::default()),
-        pb::AppendRequest { expected_next: Some(at(0)), ..valid() },
-        pb::AppendRequest { producer, ..valid() },
-        pb::AppendRequest { cursor: Some(cursor), ..valid() },
+        pb::AppendRequest {
+            expected_next: Some(at(0)),
+            ..valid()
+        },
+        pb::AppendRequest {
+            producer,
+            ..valid()
+        },
+        pb::AppendRequest {
+            cursor: Some(cursor),
+            ..valid()
+        },
     ] {
         let refused = refusal_kind(send(&mut writer, invalid).await);
         assert_eq!(refused, (Reason::Invalid, Effect::NoEffect, false));
@@ -92,11 +161,17 @@ async fn position_outside_of_the_stream_is_refused() {
     let stream_id = writer.put_stream("a").await.stream_id;
     let at = positions(&writer).await;
     for (since, reason, detail) in [
-        (in_deleted(0), Reason::StreamRecreated, Some(Detail::NewStreamId(stream_id))),
+        (
+            in_deleted(0),
+            Reason::StreamRecreated,
+            Some(Detail::NewStreamId(stream_id)),
+        ),
         (pb::Position { epoch: 1, ..at(0) }, Reason::EpochAhead, None),
         (at(1), Reason::AheadOfStream, Some(Detail::NextOffset(0))),
     ] {
-        let refusal = send(&mut writer, conditional(&["x"], since)).await.unwrap_err();
+        let refusal = send(&mut writer, conditional(&["x"], since))
+            .await
+            .unwrap_err();
         assert_eq!((refusal.reason(), refusal.detail), (reason, detail));
     }
     writer.stop().await;
@@ -106,11 +181,16 @@ async fn position_outside_of_the_stream_is_refused() {
 async fn append_in_flight_conflicts_only_if_it_is_written() {
     let (machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let at = positions(&writer).await;
-    send(&mut writer, conditional(&["first"], at(0))).await.unwrap();
+    send(&mut writer, conditional(&["first"], at(0)))
+        .await
+        .unwrap();
     machine.disk.set_sync_time(SYNC_TIME);
     let mut sessions = Vec::new();
     for request in [
-        pb::AppendRequest { expected_next: Some(at(99)), ..keyed(&["x"]) },
+        pb::AppendRequest {
+            expected_next: Some(at(99)),
+            ..keyed(&["x"])
+        },
         conditional(&["x"], at(0)),
         conditional(&["x"], at(0)),
         conditional(&["y"], at(0)),
@@ -123,7 +203,11 @@ async fn append_in_flight_conflicts_only_if_it_is_written() {
     }
     sessions[2].send(keyed(&["z"])).await;
     assert_eq!(sessions[0].refusal().await.0, Reason::WrongOffset);
-    assert_eq!(offsets(sessions[3].response().await), (1, 2), "another key does not wait");
+    assert_eq!(
+        offsets(sessions[3].response().await),
+        (1, 2),
+        "another key does not wait"
+    );
     assert_eq!(offsets(sessions[1].response().await), (2, 3));
     assert_eq!(wait_for(sessions[2].response().await), at(3));
     assert_eq!(sessions[2].refusal().await.0, Reason::SessionBroken);
@@ -138,14 +222,30 @@ async fn client_that_stays_far_behind_passes_after_a_restart() {
     send(&mut writer, conditional(&["x"], at(0))).await.unwrap();
     writer.stop().await;
     let mut writer = machine.start(&[]).await;
-    assert_eq!(wait_for(send(&mut writer, conditional(&["x"], at(0))).await), at(1));
+    assert_eq!(
+        wait_for(send(&mut writer, conditional(&["x"], at(0))).await),
+        at(1)
+    );
     for append in 0..2 {
-        let keys: Vec<_> = (0..4_096).map(|record| format!("{append}-{record}")).collect();
+        let keys: Vec<_> = (0..4_096)
+            .map(|record| format!("{append}-{record}"))
+            .collect();
         send(&mut writer, keyed(&keys)).await.unwrap();
     }
-    assert_eq!(wait_for(send(&mut writer, conditional(&["y"], at(1))).await), at(4_097));
-    assert_eq!(offsets(send(&mut writer, conditional(&["x"], at(1))).await), (8_193, 8_194));
-    wait_for_metric(&writer, "key_condition_checks_total{result=\"unknown\"}", 2.0).await;
+    assert_eq!(
+        wait_for(send(&mut writer, conditional(&["y"], at(1))).await),
+        at(4_097)
+    );
+    assert_eq!(
+        offsets(send(&mut writer, conditional(&["x"], at(1))).await),
+        (8_193, 8_194)
+    );
+    wait_for_metric(
+        &writer,
+        "key_condition_checks_total{result=\"unknown\"}",
+        2.0,
+    )
+    .await;
     writer.stop().await;
 }
 
@@ -154,7 +254,9 @@ async fn change_under_another_leader_is_not_missed() {
     let mut cluster = Cluster::with_stream_a(&[StoreMonitor, KeyRotation], &[]).await;
     let old = cluster.leader().await;
     let at = positions(&cluster[old]).await;
-    send(&mut cluster[old], conditional(&["x"], at(0))).await.unwrap();
+    send(&mut cluster[old], conditional(&["x"], at(0)))
+        .await
+        .unwrap();
     let mut session = cluster[old].session().await;
     cluster.network.isolate(old);
     // The isolated leader cannot know what the client must wait for.
@@ -162,13 +264,22 @@ async fn change_under_another_leader_is_not_missed() {
     assert_eq!(refused, (Reason::NotLeader, Effect::NoEffect, true));
 
     let new = cluster.leader_among(&other_replicas(old)).await;
-    assert_eq!(wait_for(send(&mut cluster[new], conditional(&["x"], at(0))).await), at(1));
-    assert_eq!(offsets(send(&mut cluster[new], conditional(&["x"], at(1))).await), (1, 2));
+    assert_eq!(
+        wait_for(send(&mut cluster[new], conditional(&["x"], at(0))).await),
+        at(1)
+    );
+    assert_eq!(
+        offsets(send(&mut cluster[new], conditional(&["x"], at(1))).await),
+        (1, 2)
+    );
 
     cluster.network.heal();
     cluster.wait_until_caught_up(old).await;
     let new = cluster.leader().await;
     cluster.transfer(new, node_id(old)).await.unwrap();
     cluster.leader_among(&[old]).await;
-    assert_eq!(wait_for(send(&mut cluster[old], conditional(&["x"], at(1))).await), at(2));
+    assert_eq!(
+        wait_for(send(&mut cluster[old], conditional(&["x"], at(1))).await),
+        at(2)
+    );
 }

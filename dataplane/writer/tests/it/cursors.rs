@@ -19,13 +19,25 @@ use crate::replicas::{BASE_TASKS, Cluster, other_replicas};
 /// Returns an append without records to the stream `a`.
 fn update(name: &str, base: &str, next: &str) -> pb::AppendRequest {
     let (name, base, next) = (name.into(), base.into(), next.into());
-    let cursor = Some(pb::CursorUpdate { name, base, next, ..Default::default() });
-    pb::AppendRequest { stream: "a".into(), cursor, ..Default::default() }
+    let cursor = Some(pb::CursorUpdate {
+        name,
+        base,
+        next,
+        ..Default::default()
+    });
+    pb::AppendRequest {
+        stream: "a".into(),
+        cursor,
+        ..Default::default()
+    }
 }
 
 /// Returns an append of one record that moves the cursor `c`.
 fn step(base: &str, next: &str, value: &str) -> pb::AppendRequest {
-    pb::AppendRequest { cursor: update("c", base, next).cursor, ..append("a", &[value]) }
+    pb::AppendRequest {
+        cursor: update("c", base, next).cursor,
+        ..append("a", &[value])
+    }
 }
 
 /// Returns an append that moves a cursor, and stores those of `count` shards.
@@ -37,7 +49,10 @@ fn split(name: &str, base: &str, count: usize) -> pb::AppendRequest {
 }
 
 fn change(change: Change) -> pb::ChangeCursorsRequest {
-    pb::ChangeCursorsRequest { stream: "a".into(), change: Some(change) }
+    pb::ChangeCursorsRequest {
+        stream: "a".into(),
+        change: Some(change),
+    }
 }
 
 fn set(name: &str, value: Option<&str>, owner: Option<&str>) -> pb::ChangeCursorsRequest {
@@ -46,24 +61,39 @@ fn set(name: &str, value: Option<&str>, owner: Option<&str>) -> pb::ChangeCursor
 }
 
 fn listing() -> pb::ListCursorsRequest {
-    pb::ListCursorsRequest { stream: "a".into(), after: String::new() }
+    pb::ListCursorsRequest {
+        stream: "a".into(),
+        after: String::new(),
+    }
 }
 
 /// Sends an append in a new session.
 async fn send(writer: &Writer, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
-    Session::open(&mut writer.calls.clone()).await.append(request).await
+    Session::open(&mut writer.calls.clone())
+        .await
+        .append(request)
+        .await
 }
 
 /// Returns the value that a `WRONG_CURSOR` refusal reports.
 fn stored_value(response: Result<pb::Appended, Refusal>) -> String {
-    assert_eq!(refusal_kind(response.clone()), (Reason::WrongCursor, Effect::NoEffect, false));
-    let Some(Detail::CursorValue(value)) = response.unwrap_err().detail else { panic!("no value") };
+    assert_eq!(
+        refusal_kind(response.clone()),
+        (Reason::WrongCursor, Effect::NoEffect, false)
+    );
+    let Some(Detail::CursorValue(value)) = response.unwrap_err().detail else {
+        panic!("no value")
+    };
     value
 }
 
 fn client(tenants: &TenantConnector) -> Client {
     let options = connection::Options::tcp(vec!["in-memory:1".to_owned()]);
-    Client::new(connection::Options { connect: tenants.writer_connector(), ..options }).unwrap()
+    Client::new(connection::Options {
+        connect: tenants.writer_connector(),
+        ..options
+    })
+    .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,13 +105,19 @@ async fn racing_appenders_write_each_input_once() {
             let next = (base.parse::<u32>().unwrap_or(0) + 1).to_string();
             let response = send(&writer, step(&base, &next, &next)).await;
             conflicts += u32::from(response.is_err());
-            base = if response.is_ok() { next } else { stored_value(response) };
+            base = if response.is_ok() {
+                next
+            } else {
+                stored_value(response)
+            };
         }
         conflicts
     };
     let (first, second) = join(Box::pin(relay()), Box::pin(relay())).await;
     assert!(first + second > 0);
-    let expected: Vec<_> = (0..10_u64).map(|offset| (offset, (offset + 1).to_string())).collect();
+    let expected: Vec<_> = (0..10_u64)
+        .map(|offset| (offset, (offset + 1).to_string()))
+        .collect();
     assert_eq!(writer.values("a", 0).await, expected);
     writer.stop().await;
 }
@@ -92,9 +128,15 @@ async fn check_writes_nothing() {
     send(&writer, step("", "1", "x")).await.unwrap();
     let applied_index = writer.get_info().await.applied_index;
     assert_eq!(offsets(send(&writer, update("c", "1", "1")).await), (1, 1));
-    assert_eq!(offsets(send(&writer, update("other", "", "")).await), (1, 1));
+    assert_eq!(
+        offsets(send(&writer, update("other", "", "")).await),
+        (1, 1)
+    );
     assert_eq!(stored_value(send(&writer, update("c", "", "")).await), "1");
-    assert_eq!(stored_value(send(&writer, update("other", "1", "1")).await), "");
+    assert_eq!(
+        stored_value(send(&writer, update("other", "1", "1")).await),
+        ""
+    );
     assert_eq!(writer.get_info().await.applied_index, applied_index);
     assert_eq!(writer.info("a").await.cursor_count, 1);
     writer.stop().await;
@@ -130,15 +172,31 @@ async fn session_keeps_its_order_and_ends_at_a_conflict() {
 async fn malformed_cursor_appends_are_invalid() {
     let (_machine, writer) = Machine::with_stream_a(&[], &[]).await;
     let expected_next = Some(writer.position("a", 0).await);
-    let producer = Some(pb::Producer { id: 1, epoch: 1, sequence: 0 });
+    let producer = Some(pb::Producer {
+        id: 1,
+        epoch: 1,
+        sequence: 0,
+    });
     for request in [
         step("", "", "x"),
         split("c", "", 2 * CURSOR_OTHERS_MAX),
-        pb::AppendRequest { producer, ..step("", "1", "x") },
-        pb::AppendRequest { expected_next, ..step("", "1", "x") },
-        pb::AppendRequest { records_crc32c: Some(1), ..update("c", "", "1") },
+        pb::AppendRequest {
+            producer,
+            ..step("", "1", "x")
+        },
+        pb::AppendRequest {
+            expected_next,
+            ..step("", "1", "x")
+        },
+        pb::AppendRequest {
+            records_crc32c: Some(1),
+            ..update("c", "", "1")
+        },
     ] {
-        assert_eq!(refusal_kind(send(&writer, request).await).0, Reason::Invalid);
+        assert_eq!(
+            refusal_kind(send(&writer, request).await).0,
+            Reason::Invalid
+        );
     }
     writer.stop().await;
 }
@@ -147,14 +205,25 @@ async fn malformed_cursor_appends_are_invalid() {
 #[tokio::test(start_paused = true)]
 async fn only_the_owner_uses_a_cursor() {
     let machine = Machine::new(&[]);
-    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
-    writer.put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[TENANT_B])).await;
+    let (mut writer, tenants) = machine
+        .bootstrap_with_tenants(machine.dir.config(&[]))
+        .await;
+    writer
+        .put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[TENANT_B]))
+        .await;
     let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
     let send_as = async |tenant: &Tenant, request: pb::AppendRequest| {
-        Session::open(&mut tenant.calls.clone()).await.append(request).await
+        Session::open(&mut tenant.calls.clone())
+            .await
+            .append(request)
+            .await
     };
     send_as(&a, update("c#0/1", "", "1")).await.unwrap();
-    for request in [update("c#0/1", "1", "1"), update("c#0/1", "1", "2"), split("c", "", 1)] {
+    for request in [
+        update("c#0/1", "1", "1"),
+        update("c#0/1", "1", "2"),
+        split("c", "", 1),
+    ] {
         let refused = send_as(&b, request).await.unwrap_err();
         let message = format!(
             "cursor \"c#0/1\" belongs to {TENANT_A}; use another name, or take it over with \
@@ -171,16 +240,31 @@ async fn only_the_owner_uses_a_cursor() {
         (give_to("app"), Reason::Invalid),
         (set("missing", None, Some(TENANT_B)), Reason::NotFound),
     ] {
-        assert_eq!(refusal(b.calls.change_cursors(request).await.unwrap_err()).reason(), reason);
+        assert_eq!(
+            refusal(b.calls.change_cursors(request).await.unwrap_err()).reason(),
+            reason
+        );
     }
     b.calls.change_cursors(give_to(TENANT_B)).await.unwrap();
     send_as(&b, update("c#0/1", "1", "2")).await.unwrap();
-    let listed = a.calls.list_cursors(listing()).await.unwrap().into_inner().cursors;
-    let listed: Vec<_> = listed.iter().map(|it| (&*it.name, &*it.value, &*it.owner)).collect();
+    let listed = a
+        .calls
+        .list_cursors(listing())
+        .await
+        .unwrap()
+        .into_inner()
+        .cursors;
+    let listed: Vec<_> = listed
+        .iter()
+        .map(|it| (&*it.name, &*it.value, &*it.owner))
+        .collect();
     assert_eq!(listed, [("c#0/1", "2", TENANT_B)]);
 
     let (cluster_id, request) = (CLUSTER.to_vec().into(), Some(give_to(TENANT_A)));
-    let request = pb::AdminChangeCursorsRequest { cluster_id, request };
+    let request = pb::AdminChangeCursorsRequest {
+        cluster_id,
+        request,
+    };
     writer.admin.change_cursors(request).await.unwrap();
     send_as(&a, update("c#0/1", "2", "3")).await.unwrap();
     writer.stop().await;
@@ -189,7 +273,9 @@ async fn only_the_owner_uses_a_cursor() {
 #[tokio::test(start_paused = true)]
 async fn split_at_the_limit_is_all_or_nothing() {
     let machine = Machine::new(&[]);
-    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    let (mut writer, tenants) = machine
+        .bootstrap_with_tenants(machine.dir.config(&[]))
+        .await;
     writer.put_stream("a").await;
     let client = client(&tenants);
     let session = AppendSession::new(client.clone(), Options::default());
@@ -198,28 +284,55 @@ async fn split_at_the_limit_is_all_or_nothing() {
     let mut missing = CURSORS_PER_STREAM_MAX - 3;
     while missing > 0 {
         let count = CURSOR_OTHERS_MAX.min(missing - 1);
-        session.append(split(&missing.to_string(), "", count)).await.await.unwrap();
+        session
+            .append(split(&missing.to_string(), "", count))
+            .await
+            .await
+            .unwrap();
         missing -= count + 1;
     }
     let too_many = (Reason::TooManyCursors, Effect::NoEffect, false);
-    assert_eq!(refusal_kind(send(&writer, split("c", "1", 3)).await), too_many);
-    assert_eq!(writer.info("a").await.cursor_count + 2, CURSORS_PER_STREAM_MAX as u64);
+    assert_eq!(
+        refusal_kind(send(&writer, split("c", "1", 3)).await),
+        too_many
+    );
+    assert_eq!(
+        writer.info("a").await.cursor_count + 2,
+        CURSORS_PER_STREAM_MAX as u64
+    );
     send(&writer, split("c", "1", 2)).await.unwrap();
     send(&writer, update("c#0/2", "1", "2")).await.unwrap();
-    let refused = client.change_cursors(set("new", Some("1"), None)).await.unwrap_err();
+    let refused = client
+        .change_cursors(set("new", Some("1"), None))
+        .await
+        .unwrap_err();
     assert_eq!(refused.into_refusal().reason(), Reason::TooManyCursors);
 
     let all = client.list_cursors("a").await.unwrap();
     assert_eq!(all.len(), CURSORS_PER_STREAM_MAX);
     assert!(all.is_sorted_by(|one, next| one.name < next.name));
-    for (remaining, more) in [(CURSORS_PER_PAGE_MAX, false), (CURSORS_PER_PAGE_MAX + 1, true)] {
+    for (remaining, more) in [
+        (CURSORS_PER_PAGE_MAX, false),
+        (CURSORS_PER_PAGE_MAX + 1, true),
+    ] {
         let first = all.len() - remaining;
-        let request = pb::ListCursorsRequest { after: all[first - 1].name.clone(), ..listing() };
-        let page = writer.admin.list_cursors(request).await.unwrap().into_inner();
+        let request = pb::ListCursorsRequest {
+            after: all[first - 1].name.clone(),
+            ..listing()
+        };
+        let page = writer
+            .admin
+            .list_cursors(request)
+            .await
+            .unwrap()
+            .into_inner();
         let cursors = all[first..first + CURSORS_PER_PAGE_MAX].to_vec();
         assert_eq!(page, pb::ListCursorsResponse { cursors, more });
     }
-    let removed = client.change_cursors(change(Change::Remove("c".into()))).await.unwrap();
+    let removed = client
+        .change_cursors(change(Change::Remove("c".into())))
+        .await
+        .unwrap();
     assert_eq!(removed.changed, 3);
     drop((session, client));
     writer.stop().await;
@@ -260,17 +373,29 @@ async fn only_new_cursors_need_the_metadata_share() {
     join_all(create.map(|(number, it)| it.append(update(&number.to_string(), "", "1")))).await;
     drop(sessions);
     let created = writer.info("a").await.cursor_count;
-    assert!(created <= 11, "concurrent appends created {created} cursors");
+    assert!(
+        created <= 11,
+        "concurrent appends created {created} cursors"
+    );
     for number in created..11 {
-        send(&writer, update(&format!("x{number}"), "", "1")).await.unwrap();
+        send(&writer, update(&format!("x{number}"), "", "1"))
+            .await
+            .unwrap();
     }
     let exhausted = (Reason::ResourceExhausted, Effect::NoEffect, true);
     for request in [update("new", "", "1"), split("c", "1", 2)] {
         assert_eq!(refusal_kind(send(&writer, request).await), exhausted);
     }
-    assert_eq!(stored_value(send(&writer, update("new", "1", "2")).await), "");
+    assert_eq!(
+        stored_value(send(&writer, update("new", "1", "2")).await),
+        ""
+    );
     send(&writer, step("1", "2", "x")).await.unwrap();
-    writer.calls.change_cursors(change(Change::Remove("c".into()))).await.unwrap();
+    writer
+        .calls
+        .change_cursors(change(Change::Remove("c".into())))
+        .await
+        .unwrap();
     send(&writer, update("new", "", "1")).await.unwrap();
     writer.stop().await;
 }
@@ -283,8 +408,17 @@ async fn deposed_leader_answers_no_check() {
     session.append(step("", "1", "x")).await.unwrap();
     cluster.network.isolate(old);
     let unconfirmed = session.append(update("c", "1", "1")).await;
-    assert_eq!(refusal_kind(unconfirmed), (Reason::NotLeader, Effect::NoEffect, true));
+    assert_eq!(
+        refusal_kind(unconfirmed),
+        (Reason::NotLeader, Effect::NoEffect, true)
+    );
     let new = cluster.leader_among(&other_replicas(old)).await;
-    assert_eq!(stored_value(send(&cluster[new], step("", "1", "x")).await), "1");
-    assert_eq!(offsets(send(&cluster[new], step("1", "2", "y")).await), (1, 2));
+    assert_eq!(
+        stored_value(send(&cluster[new], step("", "1", "x")).await),
+        "1"
+    );
+    assert_eq!(
+        offsets(send(&cluster[new], step("1", "2", "y")).await),
+        (1, 2)
+    );
 }

@@ -46,12 +46,17 @@ impl GoldenWriter {
 
     /// Returns the settings for one of the data directories.
     fn config(&self, machine: &Machine) -> Config {
-        Config { segment_bytes: self.expected().segment_bytes, ..machine.dir.config(&[]) }
+        Config {
+            segment_bytes: self.expected().segment_bytes,
+            ..machine.dir.config(&[])
+        }
     }
 }
 
 async fn open_bucket(machine: &Machine) -> Recovery {
-    open(machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap()
+    open(machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap()
 }
 
 /// Recovers the machine's bucket without a loss, and checks the new Writer.
@@ -71,12 +76,22 @@ async fn single_replica_continues_on_its_data_directory() {
         // Without a shipper, the newest records are read from the WAL.
         machine.tasks = &[];
         let mut writer = machine.start_with(golden.config(&machine), |_| {}).await;
-        Box::pin(assert_serves(&golden.expected(), &mut writer, &machine.store)).await;
+        Box::pin(assert_serves(
+            &golden.expected(),
+            &mut writer,
+            &machine.store,
+        ))
+        .await;
         writer.stop().await;
 
         machine.tasks = Task::ALL;
         let mut writer = machine.start_with(golden.config(&machine), |_| {}).await;
-        Box::pin(assert_continues(golden.expected(), &mut writer, &machine.store)).await;
+        Box::pin(assert_continues(
+            golden.expected(),
+            &mut writer,
+            &machine.store,
+        ))
+        .await;
         writer.stop().await;
     }
 }
@@ -94,7 +109,12 @@ async fn three_replicas_continue_on_their_data_directories() {
             cluster.start(replica).await;
         }
         let leader = cluster.leader().await;
-        Box::pin(assert_continues(golden.expected(), &mut cluster[leader], &store)).await;
+        Box::pin(assert_continues(
+            golden.expected(),
+            &mut cluster[leader],
+            &store,
+        ))
+        .await;
         for replica in ALL_REPLICAS {
             cluster.wait_until_caught_up(replica).await;
         }
@@ -110,7 +130,10 @@ async fn fenced_replica_stays_fenced() {
         let mut machine = golden.machine();
         machine.disk = golden.disk(FENCED);
         // This replica does not read `cluster.json`, so only its directory can have the reason.
-        let config = Config { read_only: true, ..golden.config(&machine) };
+        let config = Config {
+            read_only: true,
+            ..golden.config(&machine)
+        };
         let writer = machine.start_with(config, |_| {}).await;
         assert_ne!(writer.get_info().await.fence, "");
         machine.kill(writer).await;
@@ -121,8 +144,13 @@ async fn fenced_replica_stays_fenced() {
 async fn bucket_is_verified_and_recovered() {
     for golden in GoldenWriter::all() {
         let machine = golden.machine();
-        let options = VerifyOptions { reads_all: true, ..VerifyOptions::default() };
-        let verified = Box::pin(open_bucket(&machine).await.verify(options)).await.unwrap();
+        let options = VerifyOptions {
+            reads_all: true,
+            ..VerifyOptions::default()
+        };
+        let verified = Box::pin(open_bucket(&machine).await.verify(options))
+            .await
+            .unwrap();
         assert_eq!(verified.findings, []);
         Box::pin(assert_recovers(&golden, &machine)).await;
     }
@@ -140,7 +168,10 @@ async fn whole_archive_leads_to_the_same_state() {
             let mut starts = stored.epoch_starts().iter();
             !starts.any(|start| (start.epoch, start.index) == (name.epoch, name.index + 1))
         });
-        assert_eq!(open_bucket(&machine).await.state().to_image(), stored.to_image());
+        assert_eq!(
+            open_bucket(&machine).await.state().to_image(),
+            stored.to_image()
+        );
         Box::pin(assert_recovers(&golden, &machine)).await;
     }
 }
@@ -150,7 +181,10 @@ async fn shipped_records_are_rebuilt_from_their_chunks() {
     for golden in GoldenWriter::all() {
         let machine = golden.machine();
         // Chunks do not show that a gap was trimmed or accepted.
-        let options = Options { allow_loss: true, ..FROM_CHUNKS };
+        let options = Options {
+            allow_loss: true,
+            ..FROM_CHUNKS
+        };
         Box::pin(recover(&machine, options)).await.unwrap();
         let mut writer = machine.start(&[]).await;
         for (name, mut stream) in golden.expected().streams {
@@ -180,7 +214,14 @@ fn data_of_releases_is_complete_and_unchanged() {
         releases.contains_key(env!("CARGO_PKG_VERSION")),
         "this version has no golden data; run `make golden`, and commit the result"
     );
-    let versions = files::versions().into_iter().filter(|version| version != NEXT);
-    let found: BTreeMap<_, _> = versions.map(|it| (it.clone(), files::checksum(&it))).collect();
-    assert_eq!(found, releases, "the data of a release must never change; restore it from Git");
+    let versions = files::versions()
+        .into_iter()
+        .filter(|version| version != NEXT);
+    let found: BTreeMap<_, _> = versions
+        .map(|it| (it.clone(), files::checksum(&it)))
+        .collect();
+    assert_eq!(
+        found, releases,
+        "the data of a release must never change; restore it from Git"
+    );
 }

@@ -87,8 +87,11 @@ impl TestDir {
         line.extend(["--object-store".into(), format!("file:{}", path("objects"))]);
         line.extend(["--max-memory-bytes".into(), (512 << 20).to_string()]);
         line.extend(flags.iter().map(|flag| (*flag).to_owned()));
-        let mut config =
-            <Args as clap::Parser>::try_parse_from(line).unwrap().replica.into_config().unwrap();
+        let mut config = <Args as clap::Parser>::try_parse_from(line)
+            .unwrap()
+            .replica
+            .into_config()
+            .unwrap();
         if !flags.contains(&BINARY_SEGMENT_FLAGS[0]) {
             config.segment_bytes = SEGMENT_BYTES;
         }
@@ -122,7 +125,9 @@ impl TestDir {
     /// Starts a replica that runs only these background tasks, and waits until it serves or is
     /// waiting for bootstrap.
     pub(crate) async fn start(&self, tasks: &'static [Task], flags: &[&str]) -> Writer {
-        self.try_start(tasks, flags).await.expect("the replica starts")
+        self.try_start(tasks, flags)
+            .await
+            .expect("the replica starts")
     }
 
     pub(crate) async fn try_start(
@@ -185,8 +190,23 @@ impl Writer {
             let serving = move || serving.send(()).unwrap_or_default();
             replica::run(config, environment, serving, stop).await
         });
-        let Tenant { calls, admin, health } = clients;
-        (Self { address, calls, admin, health, ops, running, shutdown }, served)
+        let Tenant {
+            calls,
+            admin,
+            health,
+        } = clients;
+        (
+            Self {
+                address,
+                calls,
+                admin,
+                health,
+                ops,
+                running,
+                shutdown,
+            },
+            served,
+        )
     }
 
     /// Waits until the replica serves or is waiting for bootstrap.
@@ -194,23 +214,35 @@ impl Writer {
         self,
         served: oneshot::Receiver<()>,
     ) -> Result<Self, replica::Error> {
-        if timeout(DEADLINE, served).await.expect("the replica starts in time").is_err() {
+        if timeout(DEADLINE, served)
+            .await
+            .expect("the replica starts in time")
+            .is_err()
+        {
             return Err(self.wait_for_exit().await.unwrap_err());
         }
         Ok(self)
     }
 
     pub(crate) async fn bootstrap(&mut self, cluster_id: [u8; 16]) -> Result<u64, Refusal> {
-        let request =
-            pb::BootstrapRequest { cluster_id: cluster_id.to_vec().into(), ..Default::default() };
+        let request = pb::BootstrapRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            ..Default::default()
+        };
         let response = self.admin.bootstrap(request).await;
-        response.map(|response| response.into_inner().node_id).map_err(refusal)
+        response
+            .map(|response| response.into_inner().node_id)
+            .map_err(refusal)
     }
 
     pub(crate) async fn delete_stream(&mut self, name: &str) {
         let stream_id = self.info(name).await.stream_id;
         let cluster_id = CLUSTER.to_vec().into();
-        let request = pb::DeleteStreamRequest { cluster_id, name: name.into(), stream_id };
+        let request = pb::DeleteStreamRequest {
+            cluster_id,
+            name: name.into(),
+            stream_id,
+        };
         self.admin.delete_stream(request).await.unwrap();
     }
 
@@ -228,9 +260,15 @@ impl Writer {
     }
 
     pub(crate) async fn trim(&mut self, name: &str, first_offset: u64) -> Result<u64, Refusal> {
-        let request = pb::TrimRequest { stream: name.into(), stream_id: None, first_offset };
+        let request = pb::TrimRequest {
+            stream: name.into(),
+            stream_id: None,
+            first_offset,
+        };
         let response = self.calls.trim(request).await;
-        response.map(|response| response.into_inner().first_offset).map_err(refusal)
+        response
+            .map(|response| response.into_inner().first_offset)
+            .map_err(refusal)
     }
 
     pub(crate) async fn init_producer(
@@ -240,17 +278,38 @@ impl Writer {
         resume_id: Option<u64>,
     ) -> Result<pb::InitProducerResponse, Refusal> {
         let (stream, name) = (stream.into(), name.into());
-        let request = pb::InitProducerRequest { stream, name, resume_id, allow_restart: false };
-        self.calls.init_producer(request).await.map(tonic::Response::into_inner).map_err(refusal)
+        let request = pb::InitProducerRequest {
+            stream,
+            name,
+            resume_id,
+            allow_restart: false,
+        };
+        self.calls
+            .init_producer(request)
+            .await
+            .map(tonic::Response::into_inner)
+            .map_err(refusal)
     }
 
     /// Removes a producer through the Admin service, and returns the number of removed ones.
     pub(crate) async fn remove_producer(&mut self, stream: &str, name: &str) -> u64 {
         let (stream, name) = (stream.into(), name.into());
-        let request = Some(pb::RemoveProducersRequest { stream, name, ..Default::default() });
+        let request = Some(pb::RemoveProducersRequest {
+            stream,
+            name,
+            ..Default::default()
+        });
         let cluster_id = CLUSTER.to_vec().into();
-        let request = pb::AdminRemoveProducersRequest { cluster_id, request };
-        self.admin.remove_producers(request).await.unwrap().into_inner().removed
+        let request = pb::AdminRemoveProducersRequest {
+            cluster_id,
+            request,
+        };
+        self.admin
+            .remove_producers(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .removed
     }
 
     pub(crate) async fn put_subscription(
@@ -258,8 +317,16 @@ impl Writer {
         put: pb::PutSubscription,
     ) -> Result<(), Refusal> {
         let (cluster_id, subscriptions) = (CLUSTER.to_vec().into(), vec![put]);
-        let request = pb::PutSubscriptionsRequest { cluster_id, subscriptions };
-        let mut response = self.admin.put_subscriptions(request).await.unwrap().into_inner();
+        let request = pb::PutSubscriptionsRequest {
+            cluster_id,
+            subscriptions,
+        };
+        let mut response = self
+            .admin
+            .put_subscriptions(request)
+            .await
+            .unwrap()
+            .into_inner();
         response.results.remove(0).refused.map_or(Ok(()), Err)
     }
 
@@ -275,7 +342,10 @@ impl Writer {
     /// Waits for the replica to exit on its own.
     pub(crate) async fn wait_for_exit(self) -> Result<(), replica::Error> {
         drop((self.calls, self.admin));
-        timeout(DEADLINE, self.running).await.expect("the replica exits").unwrap()
+        timeout(DEADLINE, self.running)
+            .await
+            .expect("the replica exits")
+            .unwrap()
     }
 
     pub(crate) async fn stop(self) {
@@ -289,7 +359,8 @@ impl Writer {
     }
 
     pub(crate) async fn put_stream(&mut self, name: &str) -> pb::StreamInfo {
-        self.put_stream_with(name, pb::StreamSettings::default()).await
+        self.put_stream_with(name, pb::StreamSettings::default())
+            .await
     }
 
     pub(crate) async fn put_stream_with(
@@ -297,7 +368,8 @@ impl Writer {
         name: &str,
         settings: pb::StreamSettings,
     ) -> pb::StreamInfo {
-        self.put(name, settings, pb::StreamPermissions::default()).await
+        self.put(name, settings, pb::StreamPermissions::default())
+            .await
     }
 
     /// Creates a stream with these permissions, or updates those of an existing stream.
@@ -306,7 +378,8 @@ impl Writer {
         name: &str,
         permissions: pb::StreamPermissions,
     ) -> pb::StreamInfo {
-        self.put(name, pb::StreamSettings::default(), permissions).await
+        self.put(name, pb::StreamSettings::default(), permissions)
+            .await
     }
 
     /// Sends one `PutStreams` request and returns the result for each stream.
@@ -314,12 +387,18 @@ impl Writer {
         &mut self,
         streams: Vec<pb::PutStream>,
     ) -> Vec<Result<(pb::StreamInfo, bool), Refusal>> {
-        let request = pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams };
+        let request = pb::PutStreamsRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            streams,
+        };
         let response = self.admin.put_streams(request).await.unwrap().into_inner();
-        let results = response.results.into_iter().map(|put| match put.result.unwrap() {
-            put_stream_result::Result::Stream(info) => Ok((info, put.created)),
-            put_stream_result::Result::Refused(refusal) => Err(refusal),
-        });
+        let results = response
+            .results
+            .into_iter()
+            .map(|put| match put.result.unwrap() {
+                put_stream_result::Result::Stream(info) => Ok((info, put.created)),
+                put_stream_result::Result::Refused(refusal) => Err(refusal),
+            });
         results.collect()
     }
 
@@ -348,7 +427,9 @@ impl Writer {
 
     /// Creates many streams in one request.
     pub(crate) async fn put_streams(&mut self, names: &[String]) {
-        let results = self.try_put(names.iter().map(|name| declaration(name)).collect()).await;
+        let results = self
+            .try_put(names.iter().map(|name| declaration(name)).collect())
+            .await;
         assert_eq!(results.iter().flatten().count(), names.len());
     }
 
@@ -365,7 +446,10 @@ impl Writer {
     pub(crate) async fn read(&mut self, request: pb::ReadRequest) -> Vec<Item> {
         let mut items = self.calls.read(request).await.unwrap().into_inner();
         let mut read = Vec::new();
-        while let Some(response) = timeout(DEADLINE, items.next()).await.expect("the read ends") {
+        while let Some(response) = timeout(DEADLINE, items.next())
+            .await
+            .expect("the read ends")
+        {
             read.push(response.unwrap().item.unwrap());
         }
         read
@@ -378,25 +462,49 @@ impl Writer {
     }
 
     pub(crate) async fn info(&self, stream: &str) -> pb::StreamInfo {
-        let request = pb::GetStreamRequest { stream: stream.to_owned() };
-        self.calls.clone().get_stream(request).await.unwrap().into_inner()
+        let request = pb::GetStreamRequest {
+            stream: stream.to_owned(),
+        };
+        self.calls
+            .clone()
+            .get_stream(request)
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Returns the position of `offset` in the current epoch.
     pub(crate) async fn position(&self, stream: &str, offset: u64) -> pb::Position {
-        let pb::StreamInfo { stream_id, epoch, .. } = self.info(stream).await;
-        pb::Position { stream_id, epoch, offset }
+        let pb::StreamInfo {
+            stream_id, epoch, ..
+        } = self.info(stream).await;
+        pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        }
     }
 
     /// Waits until a whole stream is in the object store.
     pub(crate) async fn wait_until_shipped(&mut self, stream: &str) -> pb::StreamInfo {
         let is_shipped = |info: &pb::StreamInfo| info.shipped_offset == info.next_offset;
-        eventually("shipping", async || Some(self.info(stream).await).filter(is_shipped)).await
+        eventually("shipping", async || {
+            Some(self.info(stream).await).filter(is_shipped)
+        })
+        .await
     }
 
     pub(crate) async fn seal_only(&mut self, stream: &str) -> u64 {
-        let request = pb::SealRequest { stream: stream.to_owned(), stream_id: None };
-        self.calls.seal(request).await.unwrap().into_inner().sealed_offset
+        let request = pb::SealRequest {
+            stream: stream.to_owned(),
+            stream_id: None,
+        };
+        self.calls
+            .seal(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .sealed_offset
     }
 
     /// Appends one record and waits until the whole stream is shipped.
@@ -406,12 +514,22 @@ impl Writer {
     }
 
     pub(crate) async fn get_info(&self) -> pb::GetInfoResponse {
-        self.admin.clone().get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
+        self.admin
+            .clone()
+            .get_info(pb::GetInfoRequest {})
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Returns the number of streams that each KEK wraps.
     pub(crate) async fn streams_per_kek(&self) -> Vec<u64> {
-        self.get_info().await.keks.iter().map(|kek| kek.stream_count).collect()
+        self.get_info()
+            .await
+            .keks
+            .iter()
+            .map(|kek| kek.stream_count)
+            .collect()
     }
 
     /// Seals a whole stream and waits until it is shipped.
@@ -422,14 +540,25 @@ impl Writer {
 }
 
 pub(crate) fn object_ref(uid: &str, generation: u64) -> pb::ObjectRef {
-    pb::ObjectRef { uid: uid.to_owned(), generation, ..Default::default() }
+    pb::ObjectRef {
+        uid: uid.to_owned(),
+        generation,
+        ..Default::default()
+    }
 }
 
 /// Returns the declaration of a stream with default settings.
 pub(crate) fn declaration(name: &str) -> pb::PutStream {
-    let (object, settings) =
-        (object_ref(&format!("uid of {name}"), 1), Some(pb::StreamSettings::default()));
-    pb::PutStream { object: Some(object), name: name.to_owned(), settings, ..Default::default() }
+    let (object, settings) = (
+        object_ref(&format!("uid of {name}"), 1),
+        Some(pb::StreamSettings::default()),
+    );
+    pb::PutStream {
+        object: Some(object),
+        name: name.to_owned(),
+        settings,
+        ..Default::default()
+    }
 }
 
 pub(crate) fn append(stream: &str, values: &[&str]) -> pb::AppendRequest {
@@ -449,7 +578,9 @@ pub(crate) fn read(stream: &str, from: u64) -> pb::ReadRequest {
 }
 
 pub(crate) fn values(item: &Item) -> Vec<(u64, String)> {
-    let Item::Batches(batches) = item else { return Vec::new() };
+    let Item::Batches(batches) = item else {
+        return Vec::new();
+    };
     batches
         .batches
         .iter()
@@ -459,7 +590,12 @@ pub(crate) fn values(item: &Item) -> Vec<(u64, String)> {
             let records: Vec<_> = batch.iter().map(Result::unwrap).collect();
             records
         })
-        .map(|(offset, record)| (offset.get(), String::from_utf8(record.value.into()).unwrap()))
+        .map(|(offset, record)| {
+            (
+                offset.get(),
+                String::from_utf8(record.value.into()).unwrap(),
+            )
+        })
         .collect()
 }
 
@@ -490,7 +626,10 @@ pub(crate) fn refusal_kind(response: Result<pb::Appended, Refusal>) -> (Reason, 
 /// Returns the first and next offset of a successful append.
 pub(crate) fn offsets(response: Result<pb::Appended, Refusal>) -> (u64, u64) {
     let appended = response.expect("the append is written");
-    (appended.first_offset.unwrap(), appended.next_offset.unwrap())
+    (
+        appended.first_offset.unwrap(),
+        appended.next_offset.unwrap(),
+    )
 }
 
 /// Returns a growing interval, so that minutes on a paused clock do not take thousands of polls.
@@ -514,7 +653,9 @@ pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Opt
             sleep(poll_interval(started)).await;
         }
     };
-    timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("{what} did not happen in time"))
+    timeout(DEADLINE, found)
+        .await
+        .unwrap_or_else(|_| panic!("{what} did not happen in time"))
 }
 
 /// A connector for the health and metrics port.
@@ -546,8 +687,15 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) async fn open(calls: &mut WriterClient<Channel>) -> Self {
         let (requests, received) = mpsc::channel(1024);
-        let responses = calls.append(ReceiverStream::new(received)).await.unwrap().into_inner();
-        Self { requests, responses }
+        let responses = calls
+            .append(ReceiverStream::new(received))
+            .await
+            .unwrap()
+            .into_inner();
+        Self {
+            requests,
+            responses,
+        }
     }
 
     pub(crate) async fn append(
@@ -568,9 +716,15 @@ impl Session {
     }
 
     pub(crate) async fn response(&mut self) -> Result<pb::Appended, Refusal> {
-        let response =
-            timeout(DEADLINE, self.responses.message()).await.expect("a response arrives");
-        match response.unwrap().expect("the session stays open").result.unwrap() {
+        let response = timeout(DEADLINE, self.responses.message())
+            .await
+            .expect("a response arrives");
+        match response
+            .unwrap()
+            .expect("the session stays open")
+            .result
+            .unwrap()
+        {
             AppendResult::Appended(appended) => Ok(appended),
             AppendResult::Refused(refusal) => Err(refusal),
         }
@@ -645,7 +799,13 @@ pub(crate) fn certificates(dir: &TestDir) -> [PathBuf; 2] {
     let authority = Authority::generate("td", 2 * lifetime, &SystemClock).unwrap();
     let issue = |name: &str, identity, usage| {
         let ip_addresses = vec![Ipv4Addr::LOCALHOST.into()];
-        let request = Request { identity, usage, dns_names: vec![], ip_addresses, lifetime };
+        let request = Request {
+            identity,
+            usage,
+            dns_names: vec![],
+            ip_addresses,
+            lifetime,
+        };
         let issued = authority.issue(&request, &SystemClock).unwrap();
         let path = dir.path().join(name);
         write_directory(&path, &issued, authority.bundle_pem()).unwrap();

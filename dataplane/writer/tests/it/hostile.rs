@@ -44,7 +44,8 @@ const ENHANCE_YOUR_CALM: [u8; 4] = [0, 0, 0, 11];
 const STATUS_200: u8 = 0x88;
 
 fn has_calm_goaway(raw: &RawConnection) -> bool {
-    raw.first(GOAWAY, 0).is_some_and(|frame| frame.payload.get(4..8) == Some(&ENHANCE_YOUR_CALM))
+    raw.first(GOAWAY, 0)
+        .is_some_and(|frame| frame.payload.get(4..8) == Some(&ENHANCE_YOUR_CALM))
 }
 
 /// Sends a request with one empty message and extra headers. Returns whether the status was 200.
@@ -55,7 +56,11 @@ async fn request_succeeds(raw: &mut RawConnection, path: &str, stream: u32, more
     let mut parts = headers.chunks(16_000).enumerate().peekable();
     while let Some((number, part)) = parts.next() {
         let kind = if number == 0 { HEADERS } else { CONTINUATION };
-        let flags = if parts.peek().is_none() { END_HEADERS } else { 0 };
+        let flags = if parts.peek().is_none() {
+            END_HEADERS
+        } else {
+            0
+        };
         bytes.extend(frame(kind, flags, stream, part));
     }
     bytes.extend(frame(DATA, END_STREAM, stream, &message(&[])));
@@ -66,7 +71,8 @@ async fn request_succeeds(raw: &mut RawConnection, path: &str, stream: u32, more
             || raw.first(RST_STREAM, stream).is_some()
     };
     raw.wait_until("a response", done).await;
-    raw.first(HEADERS, stream).is_some_and(|headers| headers.payload.first() == Some(&STATUS_200))
+    raw.first(HEADERS, stream)
+        .is_some_and(|headers| headers.payload.first() == Some(&STATUS_200))
 }
 
 /// This test covers attack A17 of `docs/internals/security.md`: a client opens thousands of calls
@@ -116,12 +122,18 @@ async fn header_size_and_frame_count_are_limited() {
     for (address, path) in [(&process.writer, GET_STREAM), (&process.admin, GET_INFO)] {
         let long = |bytes: usize| header("x-long", &"x".repeat(bytes));
         let mut raw = RawConnection::open(address, &[]).await;
-        assert!(request_succeeds(&mut raw, path, 1, &long(15_000)).await, "within the limit");
+        assert!(
+            request_succeeds(&mut raw, path, 1, &long(15_000)).await,
+            "within the limit"
+        );
         assert!(request_succeeds(&mut raw, path, 3, &[long(7_500), long(7_500)].concat()).await);
         let attack = async {
             for list in [long(17_000), long(200_000), long(100).repeat(1_000)] {
                 let mut raw = RawConnection::open(address, &[]).await;
-                assert!(!request_succeeds(&mut raw, path, 1, &list).await, "over the limit");
+                assert!(
+                    !request_succeeds(&mut raw, path, 1, &list).await,
+                    "over the limit"
+                );
             }
         };
         process.run_attack("long headers", attack).await;
@@ -167,11 +179,13 @@ async fn calls_beyond_4096_per_connection_are_refused() {
         // beyond their timeout on a slow machine, so the calls are opened in steps.
         for end in (STEP..=CALLS_MAX).step_by(STEP as usize) {
             assert!(raw.send(&calls(end - STEP..end)).await);
-            raw.wait_until("the calls start", |raw| raw.count(HEADERS) == end as usize).await;
+            raw.wait_until("the calls start", |raw| raw.count(HEADERS) == end as usize)
+                .await;
         }
         assert_eq!(raw.count(RST_STREAM), 0);
         assert!(raw.send(&calls(CALLS_MAX..CALLS_MAX + 100)).await);
-        raw.wait_until("refusals", |raw| raw.count(RST_STREAM) == 100).await;
+        raw.wait_until("refusals", |raw| raw.count(RST_STREAM) == 100)
+            .await;
         raw.ping().await;
         assert_eq!(raw.count(HEADERS), CALLS_MAX as usize);
         raw
@@ -217,9 +231,13 @@ async fn stalled_readers_do_not_block_other_clients() {
             assert!(raw.send(&calls(count)).await);
             raw.ping().await;
             let responded = usize::try_from(count).unwrap();
-            raw.wait_until("all responses start", |raw| raw.response_count() >= responded).await;
+            raw.wait_until("all responses start", |raw| {
+                raw.response_count() >= responded
+            })
+            .await;
             let data = if window == 0 { 0 } else { 1 };
-            raw.wait_until("the window is filled", |raw| raw.count(DATA) >= data).await;
+            raw.wait_until("the window is filled", |raw| raw.count(DATA) >= data)
+                .await;
             connections.push(raw);
         }
         connections
@@ -252,7 +270,9 @@ async fn partial_requests_are_refused_and_use_only_received_bytes() {
         let mut short = RawConnection::open(&process.writer, &[]).await;
         assert!(short.send(&half_requests(GET_STREAM)).await);
         let calls = usize::try_from(CALLS).unwrap();
-        short.wait_until("all are refused", |raw| raw.response_count() >= calls).await;
+        short
+            .wait_until("all are refused", |raw| raw.response_count() >= calls)
+            .await;
         let mut appends = RawConnection::open(&process.writer, &[]).await;
         assert!(appends.send(&half_requests(APPEND_PATH)).await);
         // When the memory for calls is full, a connection without an authorized call is closed.
@@ -275,7 +295,10 @@ async fn open_calls_release_request_memory() {
     let dir = TestDir::new();
     let process = WriterProcess::start(&dir).await;
     let records = vec![0; REQUEST_BYTES].into();
-    let request = pb::AppendRequest { records, ..append("missing", &["x"]) };
+    let request = pb::AppendRequest {
+        records,
+        ..append("missing", &["x"])
+    };
     let mut calls = WriterClient::new(channel(Arc::new(TcpConnect), &process.writer).unwrap());
     let attack = async {
         let mut sessions = Vec::new();
@@ -337,8 +360,12 @@ async fn unread_requests_stay_within_their_memory_share() {
         }
         connections
     };
-    let connections = process.run_attack("requests that are not read", attack).await;
-    process.run_attack("requests that are not read stay", async {}).await;
+    let connections = process
+        .run_attack("requests that are not read", attack)
+        .await;
+    process
+        .run_attack("requests that are not read stay", async {})
+        .await;
     process.check(SHARE_KIB_MAX);
     drop(connections);
 }
@@ -393,13 +420,20 @@ const ADMIN_PROTO: &str = include_str!("../../../protocol/proto/pyramid/v1/admin
 fn methods(proto: &str) -> Vec<String> {
     let named = |keyword| {
         proto.lines().filter_map(move |line| {
-            let (name, _) = line.trim_start().strip_prefix(keyword)?.split_once([' ', '('])?;
+            let (name, _) = line
+                .trim_start()
+                .strip_prefix(keyword)?
+                .split_once([' ', '('])?;
             Some(name.to_owned())
         })
     };
     let services: Vec<String> = named("service ").collect();
-    let [service] = &services[..] else { panic!("one service: {services:?}") };
-    named("rpc ").map(|method| format!("/pyramid.v1.{service}/{method}")).collect()
+    let [service] = &services[..] else {
+        panic!("one service: {services:?}")
+    };
+    named("rpc ")
+        .map(|method| format!("/pyramid.v1.{service}/{method}"))
+        .collect()
 }
 
 #[test]
@@ -407,9 +441,19 @@ fn attacked_methods_match_the_proto_files() {
     let (writer, admin) = (methods(WRITER_PROTO), methods(ADMIN_PROTO));
     for (all, known) in [
         (&writer, [APPEND_PATH, READ_PATH, GET_STREAM]),
-        (&admin, [GET_INFO, "/pyramid.v1.Admin/GetStreamConfig", "/pyramid.v1.Admin/Adopt"]),
+        (
+            &admin,
+            [
+                GET_INFO,
+                "/pyramid.v1.Admin/GetStreamConfig",
+                "/pyramid.v1.Admin/Adopt",
+            ],
+        ),
     ] {
-        assert!(known.iter().all(|path| all.iter().any(|one| one == path)), "{all:?}");
+        assert!(
+            known.iter().all(|path| all.iter().any(|one| one == path)),
+            "{all:?}"
+        );
     }
     assert_eq!(writer.len(), WRITER_PROTO.matches(" returns (").count());
     assert_eq!(admin.len(), ADMIN_PROTO.matches(" returns (").count());
@@ -423,7 +467,17 @@ fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
         match random.random_range(0..8) {
             0 | 1 => {
                 bytes.push(number << 3);
-                let edges = [0, 1, 2, 127, 128, u64::from(u32::MAX), 1 << 53, 1 << 63, u64::MAX];
+                let edges = [
+                    0,
+                    1,
+                    2,
+                    127,
+                    128,
+                    u64::from(u32::MAX),
+                    1 << 53,
+                    1 << 63,
+                    u64::MAX,
+                ];
                 prost::encoding::encode_varint(
                     edges[random.random_range(0..edges.len())],
                     &mut bytes,
@@ -443,9 +497,18 @@ fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
                     5 => CLUSTER.to_vec(),
                     6 => [0xff, 0xfe].to_vec(),
                     _ => {
-                        let texts =
-                            ["", "x", "\0", "\u{202e}", "../x", "spiffe://td/x", &"y".repeat(600)];
-                        texts[random.random_range(0..texts.len())].as_bytes().to_vec()
+                        let texts = [
+                            "",
+                            "x",
+                            "\0",
+                            "\u{202e}",
+                            "../x",
+                            "spiffe://td/x",
+                            &"y".repeat(600),
+                        ];
+                        texts[random.random_range(0..texts.len())]
+                            .as_bytes()
+                            .to_vec()
                     }
                 };
                 bytes.push(number << 3 | 2);
@@ -467,8 +530,12 @@ async fn random_messages_on_every_method_do_no_harm() {
     let seed = 12;
     crate::print_stats(&format!("seed {seed}"));
     let mut random = StdRng::seed_from_u64(seed);
-    let writer = methods(WRITER_PROTO).into_iter().map(|path| (&process.writer, path));
-    let admin = methods(ADMIN_PROTO).into_iter().map(|path| (&process.admin, path));
+    let writer = methods(WRITER_PROTO)
+        .into_iter()
+        .map(|path| (&process.writer, path));
+    let admin = methods(ADMIN_PROTO)
+        .into_iter()
+        .map(|path| (&process.admin, path));
     for (address, path) in writer.chain(admin) {
         let attack = async {
             let mut raw = RawConnection::open(address, &[]).await;
@@ -483,7 +550,10 @@ async fn random_messages_on_every_method_do_no_harm() {
                 assert!(raw.send(&bytes).await, "{path} keeps the connection open");
             }
             let calls = usize::try_from(MESSAGES).unwrap();
-            raw.wait_until("all calls get a response", |raw| raw.response_count() >= calls).await;
+            raw.wait_until("all calls get a response", |raw| {
+                raw.response_count() >= calls
+            })
+            .await;
             assert!(!raw.is_closed(), "{path}");
         };
         let attack = async { timeout(2 * DEADLINE, attack).await.expect("in time") };
@@ -523,7 +593,10 @@ impl WriterProcess {
     async fn start(dir: &TestDir) -> Self {
         let errors = dir.path().join("errors");
         let mut child = Command::from(dir.command(&["--max-memory-bytes", "268435456"]))
-            .env("LD_PRELOAD", many_cores::build_library(dir.path()).await.unwrap())
+            .env(
+                "LD_PRELOAD",
+                many_cores::build_library(dir.path()).await.unwrap(),
+            )
             // Make glibc return large buffers to the OS, like the allocator of the release build.
             .env("MALLOC_MMAP_THRESHOLD_", "131072")
             .stdin(Stdio::null())
@@ -533,28 +606,48 @@ impl WriterProcess {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let ready =
-            timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
+        let ready = timeout(DEADLINE, lines.next_line())
+            .await
+            .expect("the Writer is ready in time");
         let ready = ready.unwrap().expect("the Writer prints its addresses");
         let address = |key: &str| -> String {
             let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
-            found.unwrap_or_else(|| panic!("{key} in {ready}")).to_owned()
+            found
+                .unwrap_or_else(|| panic!("{key} in {ready}"))
+                .to_owned()
         };
         let (writer, admin) = (address("writer="), address("admin="));
         let to = |address: &str| channel(Arc::new(TcpConnect), address).unwrap();
         let mut operator = AdminClient::new(to(&admin));
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone(), ..Default::default() };
+        let request = pb::BootstrapRequest {
+            cluster_id: cluster_id.clone(),
+            ..Default::default()
+        };
         operator.bootstrap(request).await.unwrap();
         let object = Some(object_ref("u", 1));
-        let stream = pb::PutStream { object, name: STREAM.into(), ..Default::default() };
-        let put = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };
+        let stream = pb::PutStream {
+            object,
+            name: STREAM.into(),
+            ..Default::default()
+        };
+        let put = pb::PutStreamsRequest {
+            cluster_id,
+            streams: vec![stream],
+        };
         operator.put_streams(put).await.unwrap();
         let mut calls = WriterClient::new(to(&writer));
         append_and_read(&mut calls).await;
         many_cores::check_threads(child.id().unwrap()).unwrap();
         let rss_before_kib = rss_kib(&child);
-        Self { child, errors, writer, admin, calls, rss_before_kib }
+        Self {
+            child,
+            errors,
+            writer,
+            admin,
+            calls,
+            rss_before_kib,
+        }
     }
 
     /// Runs an attack while a well-behaved client appends and reads, and checks that it still can
@@ -588,7 +681,10 @@ impl WriterProcess {
 
     async fn undo_drain(&self) {
         let mut operator = AdminClient::new(channel(Arc::new(TcpConnect), &self.admin).unwrap());
-        let request = pb::SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained: false };
+        let request = pb::SetDrainedRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            drained: false,
+        };
         operator.set_drained(request).await.unwrap();
     }
 
@@ -600,7 +696,12 @@ impl WriterProcess {
     /// Asserts that the process is alive, has not panicked, and has grown by at most this much.
     fn check(mut self, grown_kib_max: u64) {
         let grown = self.rss_growth_kib();
-        assert_eq!(self.child.try_wait().unwrap(), None, "{}", errors(&self.errors));
+        assert_eq!(
+            self.child.try_wait().unwrap(),
+            None,
+            "{}",
+            errors(&self.errors)
+        );
         let errors = errors(&self.errors);
         assert!(!errors.contains("panicked"), "{errors}");
         assert!(grown <= grown_kib_max, "grown by {grown} KiB");
@@ -615,7 +716,12 @@ fn errors(path: &Path) -> String {
 async fn append_and_read(calls: &mut WriterClient<Channel>) {
     let once = async {
         let mut session = Session::open(calls).await;
-        let offset = session.append(append(STREAM, &["x"])).await.unwrap().first_offset.unwrap();
+        let offset = session
+            .append(append(STREAM, &["x"]))
+            .await
+            .unwrap()
+            .first_offset
+            .unwrap();
         let mut items = calls.read(read(STREAM, offset)).await.unwrap().into_inner();
         while let Some(response) = items.message().await.unwrap() {
             if values(&response.item.unwrap()) == [(offset, "x".to_owned())] {
@@ -624,13 +730,21 @@ async fn append_and_read(calls: &mut WriterClient<Channel>) {
         }
         panic!("the record is not read");
     };
-    timeout(DEADLINE, once).await.expect("appends and reads still work");
+    timeout(DEADLINE, once)
+        .await
+        .expect("appends and reads still work");
 }
 
 fn rss_kib(child: &Child) -> u64 {
-    let status = format!("/proc/{}/status", child.id().expect("the process is running"));
+    let status = format!(
+        "/proc/{}/status",
+        child.id().expect("the process is running")
+    );
     let status = std::fs::read_to_string(status).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
@@ -690,7 +804,12 @@ impl RawConnection {
         tasks.spawn(async move {
             while let Some(payload) = unanswered.recv().await {
                 // The reader notices a closed connection.
-                drop(to.lock().await.write_all(&frame(PING, ACK, 0, &payload)).await);
+                drop(
+                    to.lock()
+                        .await
+                        .write_all(&frame(PING, ACK, 0, &payload))
+                        .await,
+                );
             }
         });
         let shared = Arc::clone(&received);
@@ -709,12 +828,20 @@ impl RawConnection {
                     continue;
                 }
                 let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
-                let frame = Http2Frame { kind: head[3], stream, payload };
+                let frame = Http2Frame {
+                    kind: head[3],
+                    stream,
+                    payload,
+                };
                 shared.lock().unwrap().frames.push(frame);
             }
             shared.lock().unwrap().ended = true;
         });
-        Self { io, received, _tasks: tasks }
+        Self {
+            io,
+            received,
+            _tasks: tasks,
+        }
     }
 
     /// Connects and sends the preface with these settings.
@@ -762,21 +889,36 @@ impl RawConnection {
 
     /// Returns the number of received frames of this type.
     fn count(&self, kind: u8) -> usize {
-        self.received.lock().unwrap().frames.iter().filter(|frame| frame.kind == kind).count()
+        self.received
+            .lock()
+            .unwrap()
+            .frames
+            .iter()
+            .filter(|frame| frame.kind == kind)
+            .count()
     }
 
     /// Returns the number of streams on which a response has started.
     fn response_count(&self) -> usize {
         let received = self.received.lock().unwrap();
-        let started =
-            received.frames.iter().filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
-        started.map(|frame| frame.stream).collect::<BTreeSet<_>>().len()
+        let started = received
+            .frames
+            .iter()
+            .filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
+        started
+            .map(|frame| frame.stream)
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     /// Returns the first received frame of this type on this stream.
     fn first(&self, kind: u8, stream: u32) -> Option<Http2Frame> {
         let received = self.received.lock().unwrap();
-        received.frames.iter().find(|frame| (frame.kind, frame.stream) == (kind, stream)).cloned()
+        received
+            .frames
+            .iter()
+            .find(|frame| (frame.kind, frame.stream) == (kind, stream))
+            .cloned()
     }
 
     /// Waits until the received frames satisfy a condition.
@@ -787,19 +929,23 @@ impl RawConnection {
             }
         };
         let what = || format!("{what}: {:?}", self.received.lock().unwrap().frames);
-        timeout(DEADLINE, seen).await.unwrap_or_else(|_| panic!("{}", what()));
+        timeout(DEADLINE, seen)
+            .await
+            .unwrap_or_else(|_| panic!("{}", what()));
     }
 
     /// Waits until the server has closed the connection.
     async fn wait_until_closed(&self) {
-        self.wait_until("closing the connection", Self::is_closed).await;
+        self.wait_until("closing the connection", Self::is_closed)
+            .await;
     }
 
     /// Waits for a ping response, which proves that the server has processed all earlier frames.
     async fn ping(&mut self) {
         let before = self.count(PING);
         assert!(self.send(&frame(PING, 0, 0, &[7; 8])).await);
-        self.wait_until("the ping response", |raw| raw.count(PING) > before).await;
+        self.wait_until("the ping response", |raw| raw.count(PING) > before)
+            .await;
     }
 }
 
@@ -843,7 +989,10 @@ fn call(path: &str) -> Vec<u8> {
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
-    headers.iter().flat_map(|(name, value)| header(name, value)).collect()
+    headers
+        .iter()
+        .flat_map(|(name, value)| header(name, value))
+        .collect()
 }
 
 /// Adds the gRPC length prefix to a message.

@@ -22,8 +22,16 @@ const RETRY_HASH: u32 = 4_711;
 
 /// Returns the statistics of the subscription `s`.
 pub(crate) async fn stats(writer: &Writer) -> pb::SubscriptionStats {
-    let request = pb::ListSubscriptionStatsRequest { name: "s".into(), ..Default::default() };
-    let page = writer.admin.clone().list_subscription_stats(request).await.unwrap();
+    let request = pb::ListSubscriptionStatsRequest {
+        name: "s".into(),
+        ..Default::default()
+    };
+    let page = writer
+        .admin
+        .clone()
+        .list_subscription_stats(request)
+        .await
+        .unwrap();
     page.into_inner().subscriptions.pop().unwrap()
 }
 
@@ -43,16 +51,27 @@ struct Pusher {
 impl Pusher {
     async fn attach(writer: &Writer) -> Self {
         let (requests, receiver) = mpsc::channel(1);
-        let hello = pb::AttachHello { subscription: "s".into(), ..Default::default() };
+        let hello = pb::AttachHello {
+            subscription: "s".into(),
+            ..Default::default()
+        };
         let message = Some(attach_request::Message::Hello(hello));
         requests.send(pb::AttachRequest { message }).await.unwrap();
-        let call = writer.calls.clone().attach(ReceiverStream::new(receiver)).await;
+        let call = writer
+            .calls
+            .clone()
+            .attach(ReceiverStream::new(receiver))
+            .await;
         let mut responses = call.unwrap().into_inner();
         let first = responses.message().await.unwrap().unwrap().message;
         let Some(attach_response::Message::Assignment(mut assignment)) = first else {
             panic!("no assignment: {first:?}");
         };
-        Self { requests, responses, assigned: assignment.streams.remove(0) }
+        Self {
+            requests,
+            responses,
+            assigned: assignment.streams.remove(0),
+        }
     }
 
     async fn report(&self, accepted: pb::Position, parked_in_a_row: u32) {
@@ -69,7 +88,12 @@ impl Pusher {
             streams: vec![report],
             ..Default::default()
         });
-        self.requests.send(pb::AttachRequest { message: Some(report) }).await.unwrap();
+        self.requests
+            .send(pb::AttachRequest {
+                message: Some(report),
+            })
+            .await
+            .unwrap();
     }
 
     /// Detaches, and checks that there was no second assignment.
@@ -82,9 +106,16 @@ impl Pusher {
 /// Appends three records to `a`, declares `s`, and returns the position after the first record.
 async fn three_records(writer: &mut Writer) -> pb::Position {
     writer.append("a", &["1", "2", "3"]).await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     let info = writer.info("a").await;
-    pb::Position { stream_id: info.stream_id, epoch: info.epoch, offset: 1 }
+    pb::Position {
+        stream_id: info.stream_id,
+        epoch: info.epoch,
+        offset: 1,
+    }
 }
 
 async fn report_and_leave(writer: &Writer, position: pb::Position) {
@@ -116,7 +147,10 @@ async fn lag_grows_without_a_pusher_and_survives_a_restart() {
     let before = stats(&writer).await.lag_ms.unwrap();
     sleep(Duration::from_secs(60)).await;
     let after = stats(&writer).await.lag_ms.unwrap();
-    assert!(before >= 11_000 && after >= before + 60_000, "{before} ms, then {after} ms");
+    assert!(
+        before >= 11_000 && after >= before + 60_000,
+        "{before} ms, then {after} ms"
+    );
     writer.stop().await;
 }
 
@@ -130,12 +164,18 @@ async fn lag_survives_a_change_of_leader() {
     report_and_leave(&cluster[leader], position).await;
     let follower = &mut cluster[other_replicas(leader)[0]].admin;
     let refused = follower.list_subscription_stats(pb::ListSubscriptionStatsRequest::default());
-    assert_eq!(refusal(refused.await.unwrap_err()).reason(), pb::Reason::NotLeader);
+    assert_eq!(
+        refusal(refused.await.unwrap_err()).reason(),
+        pb::Reason::NotLeader
+    );
     sleep(RECORDED_AFTER).await;
     cluster.kill(leader).await;
     let leader = cluster.leader().await;
     cluster[leader].append("a", &["4"]).await;
-    assert_eq!(lag(&cluster[leader]).await, (Some(end), PositionSource::Remembered));
+    assert_eq!(
+        lag(&cluster[leader]).await,
+        (Some(end), PositionSource::Remembered)
+    );
     assert!(stats(&cluster[leader]).await.lag_ms >= Some(11_000));
 }
 
@@ -149,7 +189,9 @@ async fn positions_are_written_at_a_bounded_rate_and_only_if_changed() {
     for (is_changing, expected) in [(false, 0), (true, 4)] {
         let before = writer.get_info().await.applied_index;
         for count in 1..=200 {
-            pusher.report(position, if is_changing { count } else { 0 }).await;
+            pusher
+                .report(position, if is_changing { count } else { 0 })
+                .await;
             sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(writer.get_info().await.applied_index - before, expected);
@@ -165,16 +207,30 @@ async fn next_pusher_continues_the_count_of_parked_records() {
     let mut expected = (None, 0, 0, 0);
     for (generation, count) in [(1, 7), (2, 8), (3, 0), (4, 0)] {
         // The next pusher gets the count from the log, or from the final report.
-        let delay = if generation % 2 == 0 { RECORDED_AFTER } else { Duration::ZERO };
+        let delay = if generation % 2 == 0 {
+            RECORDED_AFTER
+        } else {
+            Duration::ZERO
+        };
         let pusher = Pusher::attach(&writer).await;
         let pb::AssignedStream {
-            parked_up_to, parked_in_a_row, retry_hash, parked_records, ..
+            parked_up_to,
+            parked_in_a_row,
+            retry_hash,
+            parked_records,
+            ..
         } = pusher.assigned;
-        assert_eq!((parked_up_to, parked_in_a_row, retry_hash, parked_records), expected);
+        assert_eq!(
+            (parked_up_to, parked_in_a_row, retry_hash, parked_records),
+            expected
+        );
         pusher.report(position, count).await;
         sleep(delay).await;
         // This makes the Writer compute the assignment again.
-        writer.put_subscription(subscription("other", generation, &["a"])).await.unwrap();
+        writer
+            .put_subscription(subscription("other", generation, &["a"]))
+            .await
+            .unwrap();
         pusher.leave().await;
         sleep(delay).await;
         expected = match count {
@@ -220,7 +276,10 @@ async fn another_object_does_not_inherit_a_final_report() {
     let position = three_records(&mut writer).await;
     report_and_leave(&writer, position).await;
     let object = Some(object_ref("another", 1));
-    let put = pb::PutSubscription { object, ..subscription("s", 1, &["a"]) };
+    let put = pb::PutSubscription {
+        object,
+        ..subscription("s", 1, &["a"])
+    };
     writer.put_subscription(put).await.unwrap();
     for _ in 0..2 {
         assert_eq!(lag(&writer).await, (Some(3), PositionSource::Start));

@@ -55,20 +55,33 @@ async fn pipeline_until_refused(writer: &mut Writer, value: &str, text: &str) ->
             }
         }
     };
-    timeout(DEADLINE, search).await.expect("an append is refused")
+    timeout(DEADLINE, search)
+        .await
+        .expect("an append is refused")
 }
 
 fn assert_throttled(refusal: &Refusal) {
-    assert_eq!(kind_of(refusal), (Reason::ResourceExhausted, Effect::NoEffect, true));
+    assert_eq!(
+        kind_of(refusal),
+        (Reason::ResourceExhausted, Effect::NoEffect, true)
+    );
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
 }
 
 /// Starts a Writer with this limit on bytes in flight, and a stream for both tenants.
 async fn start_with_limit(machine: &Machine, in_flight: u64) -> (Writer, TenantConnector) {
     let config = machine.dir.config(&[]);
-    let config = Config { memory: MemoryShares { in_flight, ..config.memory }, ..config };
+    let config = Config {
+        memory: MemoryShares {
+            in_flight,
+            ..config.memory
+        },
+        ..config
+    };
     let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
-    writer.put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[])).await;
+    writer
+        .put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[]))
+        .await;
     (writer, tenants)
 }
 
@@ -141,7 +154,10 @@ async fn waiting_sessions_do_not_block_their_connection() {
     }
     sleep(Duration::from_millis(100)).await;
     let unary = writer.calls.check_leader(pb::CheckLeaderRequest {});
-    assert!(timeout(Duration::from_secs(3), unary).await.is_ok(), "the call is blocked");
+    assert!(
+        timeout(Duration::from_secs(3), unary).await.is_ok(),
+        "the call is blocked"
+    );
     machine.disk.set_stalled(false);
 
     let (mut written, mut refused) = (0, 0);
@@ -151,12 +167,18 @@ async fn waiting_sessions_do_not_block_their_connection() {
                 written += 1;
                 continue;
             };
-            assert_eq!(kind_of(&refusal), (Reason::ResourceExhausted, Effect::NoEffect, true));
+            assert_eq!(
+                kind_of(&refusal),
+                (Reason::ResourceExhausted, Effect::NoEffect, true)
+            );
             refused += 1;
             break;
         }
     }
-    assert!((1..=SESSIONS - 12).contains(&refused), "{refused} sessions were refused");
+    assert!(
+        (1..=SESSIONS - 12).contains(&refused),
+        "{refused} sessions were refused"
+    );
     assert_eq!(writer.info("a").await.next_offset, written);
     writer.stop().await;
 }
@@ -178,7 +200,10 @@ async fn queue_backlog(machine: &Machine, writer: &mut Writer) -> Session {
 async fn set_drained_behind_backlog(machine: &Machine, writer: &Writer, values: &[bool]) {
     let mut calls = JoinSet::new();
     for &drained in values {
-        let request = SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained };
+        let request = SetDrainedRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            drained,
+        };
         let mut admin = writer.admin.clone();
         calls.spawn(async move { admin.set_drained(request).await.unwrap() });
         sleep(Duration::from_millis(100)).await;
@@ -199,7 +224,10 @@ async fn commands_overtake_a_backlog_and_leave_no_gap_in_a_session() {
         }
         // Two appends were proposed before the stall, and one entry goes between the commands.
         assert!(!written[6..].contains(&true), "{values:?}: {written:?}");
-        assert!(written.is_sorted_by(|earlier, later| earlier >= later), "{written:?}");
+        assert!(
+            written.is_sorted_by(|earlier, later| earlier >= later),
+            "{written:?}"
+        );
         writer.stop().await;
     }
 }
@@ -212,7 +240,11 @@ async fn commands_share_syncs() {
     let started = Instant::now();
     writer.put_streams(&names).await;
     // Two commands per sync would take 5 s.
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
     writer.stop().await;
 }
 
@@ -222,7 +254,11 @@ async fn tiny_appends_wait_without_refusals() {
     const APPENDS: usize = 1_500;
     let machine = Machine::new(&[]);
     let (mut writer, _) = start_with_limit(&machine, 2_000_000).await;
-    let mut sessions = [writer.session().await, writer.session().await, writer.session().await];
+    let mut sessions = [
+        writer.session().await,
+        writer.session().await,
+        writer.session().await,
+    ];
     machine.disk.set_stalled(true);
     for session in &mut sessions {
         for _ in 0..APPENDS {
@@ -245,19 +281,30 @@ async fn thousands_of_reads_do_not_starve_appends() {
     const PODS: usize = 3;
     const READS: usize = 1_000;
     let machine = Machine::new(&[]);
-    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    let (mut writer, tenants) = machine
+        .bootstrap_with_tenants(machine.dir.config(&[]))
+        .await;
     let streams: Vec<_> = (0..10).map(|number| format!("s{number}")).collect();
     for stream in &streams {
-        writer.put_permissions(stream, permissions(&[TENANT_A], &[TENANT_A], &[])).await;
+        writer
+            .put_permissions(stream, permissions(&[TENANT_A], &[TENANT_A], &[]))
+            .await;
     }
     let mut pods: Vec<_> = (0..PODS).map(|_| tenants.tenant(TENANT_A)).collect();
     let mut reads = Vec::new();
     for pod in &mut pods {
         for stream in streams.iter().cycle().take(READS) {
-            let request = pb::ReadRequest { follow: true, ..read(stream, 0) };
+            let request = pb::ReadRequest {
+                follow: true,
+                ..read(stream, 0)
+            };
             let mut items = pod.calls.read(request).await.unwrap().into_inner();
             let first = items.message().await.unwrap().unwrap().item.unwrap();
-            assert!(matches!(first, Item::Start(_)), "{first:?} after {} reads", reads.len());
+            assert!(
+                matches!(first, Item::Start(_)),
+                "{first:?} after {} reads",
+                reads.len()
+            );
             reads.push(items);
         }
     }
@@ -274,7 +321,13 @@ async fn thousands_of_reads_do_not_starve_appends() {
 async fn stalled_read_gives_up_its_chunk_and_continues() {
     let machine = Machine::new(&[Shipper]);
     let config = machine.dir.config(&[]);
-    let config = Config { memory: MemoryShares { reads: 3 << 20, ..config.memory }, ..config };
+    let config = Config {
+        memory: MemoryShares {
+            reads: 3 << 20,
+            ..config.memory
+        },
+        ..config
+    };
     let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
     let large = "x".repeat(250_000);
@@ -286,14 +339,20 @@ async fn stalled_read_gives_up_its_chunk_and_continues() {
     let mut stalled = pod.calls.read(read("a", 0)).await.unwrap().into_inner();
     sleep(Duration::from_secs(9)).await;
     let items = writer.read(read("a", 0)).await;
-    let Some(Item::Refused(refusal)) = items.last() else { panic!("the share is not in use") };
+    let Some(Item::Refused(refusal)) = items.last() else {
+        panic!("the share is not in use")
+    };
     assert_throttled(refusal);
 
     sleep(Duration::from_secs(2)).await;
     assert_eq!(writer.values("a", 0).await.len(), 30);
     let mut offsets = Vec::new();
     while let Some(response) = stalled.message().await.unwrap() {
-        offsets.extend(values(&response.item.unwrap()).into_iter().map(|(offset, _)| offset));
+        offsets.extend(
+            values(&response.item.unwrap())
+                .into_iter()
+                .map(|(offset, _)| offset),
+        );
     }
     assert_eq!(offsets, Vec::from_iter(0..30));
     writer.stop().await;
@@ -352,10 +411,17 @@ impl StoreLayer for NarrowLink {
 /// The first purge waits for two seconds of uploads, and the producer never pauses.
 #[tokio::test(start_paused = true)]
 async fn throttled_log_lasts_until_its_backlog_is_shipped() {
-    let flags = ["--max-wal-bytes", "117440512", "--segment-bytes", "16777216"];
+    let flags = [
+        "--max-wal-bytes",
+        "117440512",
+        "--segment-bytes",
+        "16777216",
+    ];
     let (machine, store) = (Machine::new(PURGING), Arc::new(NarrowLink::default()));
     let config = machine.dir.config(&flags);
-    let mut writer = machine.start_with(config, |parts| parts.store = store).await;
+    let mut writer = machine
+        .start_with(config, |parts| parts.store = store)
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     let large = append("a", &[&"x".repeat(1_000_000)]);
@@ -369,7 +435,10 @@ async fn throttled_log_lasts_until_its_backlog_is_shipped() {
 fn assert_wal_full(refusal: &Refusal) {
     assert_eq!(kind_of(refusal), (Reason::WalFull, Effect::NoEffect, true));
     assert!(refusal.retry_after_ms > 0, "{refusal:?}");
-    assert!(refusal.message.contains("--max-wal-bytes"), "no advice in {refusal:?}");
+    assert!(
+        refusal.message.contains("--max-wal-bytes"),
+        "no advice in {refusal:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,7 +453,9 @@ async fn budget_below_one_segment_is_freed_by_shipping() {
                 sleep(Duration::from_millis(refusal.retry_after_ms.into())).await;
             }
         };
-        timeout(DEADLINE, taken).await.expect("shipping keeps freeing the log");
+        timeout(DEADLINE, taken)
+            .await
+            .expect("shipping keeps freeing the log");
     }
     writer.stop().await;
 }
@@ -397,12 +468,18 @@ async fn full_log_accepts_only_commands_that_free_space() {
     store.fail_at_random(STORE_DOWN, 1);
     writer.put_stream("a").await;
     writer.put_stream("b").await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     writer.append("b", &["x"]).await;
     let large = "x".repeat(250_000);
     let mut expected = Vec::new();
     let full = loop {
-        assert!(expected.len() < 12, "the budget of 3 MB holds 12 of 250 kB at most");
+        assert!(
+            expected.len() < 12,
+            "the budget of 3 MB holds 12 of 250 kB at most"
+        );
         match writer.session().await.append(append("a", &[&large])).await {
             Ok(appended) => expected.push((appended.first_offset.unwrap(), large.clone())),
             Err(refusal) => break refusal,
@@ -415,8 +492,19 @@ async fn full_log_accepts_only_commands_that_free_space() {
     );
     assert!(wal_percent(&mut writer).await >= 90);
     assert_wal_full(&writer.init_producer("a", "p", None).await.unwrap_err());
-    assert_wal_full(&writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err());
-    assert_wal_full(&writer.try_put(vec![declaration("c")]).await.remove(0).unwrap_err());
+    assert_wal_full(
+        &writer
+            .put_subscription(subscription("t", 1, &["a"]))
+            .await
+            .unwrap_err(),
+    );
+    assert_wal_full(
+        &writer
+            .try_put(vec![declaration("c")])
+            .await
+            .remove(0)
+            .unwrap_err(),
+    );
     let request = pb::GetStreamRequest { stream: "c".into() };
     let missing = refusal(writer.calls.get_stream(request).await.unwrap_err());
     assert_eq!(missing.reason(), Reason::NotFound);
@@ -430,7 +518,14 @@ async fn full_log_accepts_only_commands_that_free_space() {
 
     // A restart changes nothing. A larger budget or a working store fixes it.
     let mut writer = machine.start(&SMALL_BUDGET).await;
-    assert_wal_full(&writer.session().await.append(append("a", &["x"])).await.unwrap_err());
+    assert_wal_full(
+        &writer
+            .session()
+            .await
+            .append(append("a", &["x"]))
+            .await
+            .unwrap_err(),
+    );
     assert_eq!(writer.values("a", 0).await, expected);
     writer.stop().await;
     store.clear_faults();
@@ -441,7 +536,9 @@ async fn full_log_accepts_only_commands_that_free_space() {
             sleep(Duration::from_millis(refusal.retry_after_ms.into())).await;
         }
     };
-    timeout(DEADLINE, taken).await.expect("the log is free once all is shipped");
+    timeout(DEADLINE, taken)
+        .await
+        .expect("the log is free once all is shipped");
     writer.seal("a").await;
     expected.push((expected.len() as u64, "x".to_owned()));
     assert_eq!(writer.values("a", 0).await, expected);
@@ -468,11 +565,16 @@ fn assert_state_full(refusal: &Refusal, refused: &str) {
 async fn full_state_refuses_only_commands_that_grow_it() {
     let machine = Machine::new(&[Shipper]);
     // Two streams, a producer and a subscription leave 323 bytes of the 9,000 for commands.
-    let (mut writer, _) = machine.bootstrap_with_tenants(with_state_share(&machine, 10_000)).await;
+    let (mut writer, _) = machine
+        .bootstrap_with_tenants(with_state_share(&machine, 10_000))
+        .await;
     writer.put_stream("a").await;
     writer.put_stream("b").await;
     writer.init_producer("a", "p", None).await.unwrap();
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     wait_for_metric(&writer, "metadata_memory_bytes", 8_677.0).await;
     let readers = |len: usize| {
         let reader = format!("{:x<len$}", "spiffe://td/");
@@ -482,10 +584,17 @@ async fn full_state_refuses_only_commands_that_grow_it() {
         }]
     };
     let refusals = [
-        writer.try_put(vec![declaration("c")]).await.remove(0).unwrap_err(),
+        writer
+            .try_put(vec![declaration("c")])
+            .await
+            .remove(0)
+            .unwrap_err(),
         writer.try_put(readers(276)).await.remove(0).unwrap_err(),
         writer.init_producer("a", "q", None).await.unwrap_err(),
-        writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err(),
+        writer
+            .put_subscription(subscription("t", 1, &["a"]))
+            .await
+            .unwrap_err(),
     ];
     for refusal in &refusals {
         assert_state_full(refusal, "new streams");
@@ -495,7 +604,10 @@ async fn full_state_refuses_only_commands_that_grow_it() {
 
     writer.ship("a", "appends and chunks use the rest").await;
     assert_eq!(writer.init_producer("a", "p", None).await.unwrap().epoch, 2);
-    writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 2, &["b"]))
+        .await
+        .unwrap();
     writer.delete_stream("a").await;
     writer.put_stream("c").await;
     writer.stop().await;
@@ -543,7 +655,9 @@ impl SpaceControl {
     /// Blocks while the volume is unresponsive.
     fn wait_until_responsive(&self) {
         let (space, changed) = &*self.0;
-        drop(changed.wait_while(space.lock().unwrap(), |space| *space == DiskSpace::Unresponsive));
+        drop(changed.wait_while(space.lock().unwrap(), |space| {
+            *space == DiskSpace::Unresponsive
+        }));
     }
 }
 
@@ -587,7 +701,10 @@ impl Disk for LimitedDisk {
         self.1.wait_until_responsive();
         let volume = self.0.volume()?;
         let is_full = *self.1.0.0.lock().unwrap() == DiskSpace::None;
-        Ok(Volume { free_bytes: if is_full { 0 } else { volume.free_bytes }, ..volume })
+        Ok(Volume {
+            free_bytes: if is_full { 0 } else { volume.free_bytes },
+            ..volume
+        })
     }
 
     fn lock(&self) -> io::Result<Box<dyn Lock>> {
@@ -606,7 +723,10 @@ struct SameVolume {
 
 fn spares(disk: &dyn Disk) -> usize {
     let names = disk.list("wal").unwrap_or_default();
-    names.iter().filter(|name| name.starts_with("spare")).count()
+    names
+        .iter()
+        .filter(|name| name.starts_with("spare"))
+        .count()
 }
 
 impl StoreLayer for SameVolume {
@@ -621,7 +741,10 @@ impl StoreLayer for SameVolume {
     ) -> Result<T, Error> {
         let is_put = request.operation == StoreOperation::Put;
         if is_put && self.control.check().is_err() && spares(&*self.disk) > 0 {
-            return Err(Error::StorageFull { action: "put", key: request.key.to_owned() });
+            return Err(Error::StorageFull {
+                action: "put",
+                key: request.key.to_owned(),
+            });
         }
         forward().await
     }
@@ -668,7 +791,10 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
     let waiting = 5 * (large.records.len() + ADMITTED_OVERHEAD_BYTES);
     wait_for_metric(&writer, "in_flight_bytes", waiting as f64).await;
     control.set(DiskSpace::None);
-    for reason in [Reason::WalFull].into_iter().chain([Reason::SessionBroken; 4]) {
+    for reason in [Reason::WalFull]
+        .into_iter()
+        .chain([Reason::SessionBroken; 4])
+    {
         assert_eq!(session.response().await.unwrap_err().reason(), reason);
     }
     written += append_until_refused(&mut writer, 1 << 10).await;
@@ -678,26 +804,44 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
             writer.stop().await;
             writer = start(&[Shipper], &dir, &control).await;
         }
-        assert_eq!(writer.values("a", 0).await.len() as u64, written, "after {starts} starts");
+        assert_eq!(
+            writer.values("a", 0).await.len() as u64,
+            written,
+            "after {starts} starts"
+        );
         assert_eq!(writer.seal("a").await.next_offset, written);
         written += append_until_refused(&mut writer, 1).await;
     }
     assert_eq!(writer.trim("a", written).await, Ok(written));
     writer.delete_stream("b").await;
     control.set(DiskSpace::Enough);
-    let is_accepted = async || writer.session().await.append(append("a", &["x"])).await.is_ok();
+    let is_accepted = async || {
+        writer
+            .session()
+            .await
+            .append(append("a", &["x"]))
+            .await
+            .is_ok()
+    };
     wait_until("accepting appends again", is_accepted).await;
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn spare_segments_are_released_for_a_chunk() {
-    let (machine, control) = (Machine::new(&[Shipper]), SpaceControl::new(DiskSpace::Enough));
+    let (machine, control) = (
+        Machine::new(&[Shipper]),
+        SpaceControl::new(DiskSpace::Enough),
+    );
     let disk: Arc<dyn Disk> =
         Arc::new(LimitedDisk(Arc::new(machine.disk.clone()), control.clone()));
     let started = machine.start_with(machine.dir.config(&[]), |parts| {
         let (store, control) = (Arc::clone(&parts.store), control.clone());
-        parts.store = Arc::new(SameVolume { store, disk: Arc::clone(&disk), control });
+        parts.store = Arc::new(SameVolume {
+            store,
+            disk: Arc::clone(&disk),
+            control,
+        });
         parts.disk = Arc::clone(&disk);
     });
     let mut writer = started.await;
@@ -740,7 +884,10 @@ async fn shutdown_drops_entry_blocked_by_full_volume() {
     let mut session = writer.session().await;
     session.send(append("a", &["y"])).await;
     let responded = timeout(Duration::from_secs(1), session.response()).await;
-    assert!(responded.is_err(), "the entry should wait for space: {responded:?}");
+    assert!(
+        responded.is_err(),
+        "the entry should wait for space: {responded:?}"
+    );
     writer.stop().await;
 
     machine.disk.set_capacity(None);
@@ -760,10 +907,16 @@ async fn shutdown_drops_vote_blocked_by_full_volume() {
     }
     disk.copy_on_write();
     // Startup rewrites the last block without its trailing zeros. The next block does not fit.
-    let Volume { total_bytes, free_bytes } = disk.volume().unwrap();
+    let Volume {
+        total_bytes,
+        free_bytes,
+    } = disk.volume().unwrap();
     disk.set_capacity(Some(total_bytes - free_bytes + 4095));
     let (writer, _served, _tenants) = machine.spawn(machine.dir.config(&[]));
     sleep(Duration::from_secs(1)).await;
-    assert!(!writer.running.is_finished(), "the replica should wait for its vote");
+    assert!(
+        !writer.running.is_finished(),
+        "the replica should wait for its vote"
+    );
     writer.stop().await;
 }

@@ -78,13 +78,18 @@ impl Machine {
             tasks,
             disk: SimDisk::new(),
             store: Arc::clone(store),
-            clock: Arc::new(RuntimeClock { started: Instant::now(), ahead_ms: AtomicU64::new(0) }),
+            clock: Arc::new(RuntimeClock {
+                started: Instant::now(),
+                ahead_ms: AtomicU64::new(0),
+            }),
         }
     }
 
     /// Skews the wall clock forward by `by`.
     pub(crate) fn set_clock_ahead(&self, by: Duration) {
-        self.clock.ahead_ms.store(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
+        self.clock
+            .ahead_ms
+            .store(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
     }
 
     /// Returns another machine with a copy of this disk, the same keys and the same object store.
@@ -92,7 +97,13 @@ impl Machine {
         let dir = TestDir::new();
         std::fs::copy(self.dir.path().join("kek"), dir.path().join("kek")).unwrap();
         let (store, clock) = (Arc::clone(&self.store), Arc::clone(&self.clock));
-        Self { dir, tasks: self.tasks, disk: self.disk.copy(1), store, clock }
+        Self {
+            dir,
+            tasks: self.tasks,
+            disk: self.disk.copy(1),
+            store,
+            clock,
+        }
     }
 
     /// Kills a replica on this machine, like `kill -9`.
@@ -104,7 +115,10 @@ impl Machine {
 
     /// Starts a replica on this disk and waits until it serves or is waiting for bootstrap.
     pub(crate) async fn start(&self, flags: &[&str]) -> Writer {
-        self.try_start(self.dir.config(flags)).await.expect("the replica starts").0
+        self.try_start(self.dir.config(flags))
+            .await
+            .expect("the replica starts")
+            .0
     }
 
     /// Starts a replica and bootstraps a new cluster.
@@ -148,7 +162,10 @@ impl Machine {
         change: impl FnOnce(&mut Environment),
     ) -> Writer {
         let (writer, served, _) = self.spawn_with(config, change);
-        writer.wait_until_started(served).await.expect("the replica starts")
+        writer
+            .wait_until_started(served)
+            .await
+            .expect("the replica starts")
     }
 
     fn spawn_with(

@@ -42,7 +42,9 @@ async fn send_get(mut connection: BoxIo, path: &str) -> Option<(u16, String)> {
         let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
     };
-    timeout(DEADLINE, exchange).await.expect("a response arrives")
+    timeout(DEADLINE, exchange)
+        .await
+        .expect("a response arrives")
 }
 
 /// Returns the statuses of the startup, liveness and readiness probes, and the readiness message.
@@ -60,11 +62,14 @@ pub(crate) async fn scrape(writer: &Writer) -> BTreeMap<String, f64> {
     let (status, text) = get(&writer.ops, "/metrics").await.unwrap();
     assert_eq!(status, 200);
     assert!(text.ends_with("# EOF\n"), "{text}");
-    let series = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
-        let (name, value) = line.rsplit_once(' ').unwrap();
-        let name = name.strip_prefix("pyramid_writer_").unwrap();
-        (name.to_owned(), value.parse().unwrap())
-    });
+    let series = text
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| {
+            let (name, value) = line.rsplit_once(' ').unwrap();
+            let name = name.strip_prefix("pyramid_writer_").unwrap();
+            (name.to_owned(), value.parse().unwrap())
+        });
     series.collect()
 }
 
@@ -97,7 +102,10 @@ async fn replica_is_ready_only_while_serving() {
     let waits = "no: waiting for Admin.Bootstrap; the replica has no data\n";
     assert_eq!(health(&writer).await, ([200, 200, 503], waits.to_owned()));
     // Only a leader has the clock that ages are measured by.
-    let ages = ["oldest_sealed_chunk_age_seconds", "oldest_unshipped_record_age_seconds"];
+    let ages = [
+        "oldest_sealed_chunk_age_seconds",
+        "oldest_unshipped_record_age_seconds",
+    ];
     let all = scrape(&writer).await;
     assert_eq!(ages.map(|age| all.get(age)), [None; 2]);
     writer.bootstrap(CLUSTER).await.unwrap();
@@ -117,7 +125,9 @@ async fn replica_is_ready_only_while_serving() {
 }
 
 fn writer_service_request() -> HealthCheckRequest {
-    HealthCheckRequest { service: "pyramid.v1.Writer".to_owned() }
+    HealthCheckRequest {
+        service: "pyramid.v1.Writer".to_owned(),
+    }
 }
 
 /// Waits until gRPC clients get this status.
@@ -137,8 +147,16 @@ async fn grpc_health_tracks_writer_and_does_not_delay_shutdown() {
     wait_for_status(&client, ServingStatus::NotServing).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     wait_for_status(&client, ServingStatus::Serving).await;
-    let mut statuses = client.watch(writer_service_request()).await.unwrap().into_inner();
-    let first = statuses.message().await.unwrap().expect("the current status is sent first");
+    let mut statuses = client
+        .watch(writer_service_request())
+        .await
+        .unwrap()
+        .into_inner();
+    let first = statuses
+        .message()
+        .await
+        .unwrap()
+        .expect("the current status is sent first");
     assert_eq!(first.status(), ServingStatus::Serving);
     writer.stop().await;
     // The stream ends cleanly instead of being aborted.
@@ -171,13 +189,26 @@ async fn appends_and_reads_are_counted() {
     session.append(append("missing", &["x"])).await.unwrap_err();
     writer.values("a", 0).await;
     let after = wait_for_metric(&writer, names[3], 1.0).await;
-    let [appends, records, latencies, _, live, chunk, locations, next, ..] = values(&after, names);
+    let [
+        appends,
+        records,
+        latencies,
+        _,
+        live,
+        chunk,
+        locations,
+        next,
+        ..,
+    ] = values(&after, names);
     assert_eq!(
         [appends, records, latencies, chunk, locations, next],
         [2.0, 3.0, 2.0, 0.0, 0.0, 3.0]
     );
     let bytes = encoded_len(&["one", "two"]) + encoded_len(&["three"]);
-    assert_eq!((after["appended_bytes_total"], after["unshipped_bytes"]), (bytes, bytes));
+    assert_eq!(
+        (after["appended_bytes_total"], after["unshipped_bytes"]),
+        (bytes, bytes)
+    );
     assert_eq!(live, bytes + 2.0 * FIXED_LEN as f64);
     assert!(after["wal_sync_duration_seconds_count"] >= 2.0);
     assert!(after["wal_used_bytes"] > before["wal_used_bytes"]);
@@ -188,7 +219,12 @@ async fn appends_and_reads_are_counted() {
     // The earlier calls close asynchronously.
     wait_for_metric(&writer, "open_calls{method=\"Append\"}", 1.0).await;
     writer.trim("missing", 1).await.unwrap_err();
-    wait_for_metric(&writer, "refusals_total{method=\"other\",reason=\"NOT_FOUND\"}", 1.0).await;
+    wait_for_metric(
+        &writer,
+        "refusals_total{method=\"other\",reason=\"NOT_FOUND\"}",
+        1.0,
+    )
+    .await;
     drop(session);
     wait_for_metric(&writer, "open_calls{method=\"Append\"}", 0.0).await;
     writer.stop().await;
@@ -200,7 +236,9 @@ async fn uploads_and_their_failures_are_counted() {
     writer.append("a", &["one", "two"]).await;
     let before = scrape(&writer).await;
     // Only the first put fails.
-    machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal("a").await;
     // This metric is updated last.
     let shipped = wait_for_metric(&writer, "upload_duration_seconds_count", 1.0).await;
@@ -214,7 +252,10 @@ async fn uploads_and_their_failures_are_counted() {
         "unshipped_bytes",
         "store_calls_total{operation=\"put\",result=\"unavailable\"}",
     ];
-    assert_eq!(values(&shipped, names), [2.0, 1.0, 1.0, 0.0, 0.0, 0.0, 0.0, 1.0]);
+    assert_eq!(
+        values(&shipped, names),
+        [2.0, 1.0, 1.0, 0.0, 0.0, 0.0, 0.0, 1.0]
+    );
     assert!(
         shipped["metadata_memory_bytes"] > before["metadata_memory_bytes"],
         "the chunk is counted"
@@ -224,12 +265,18 @@ async fn uploads_and_their_failures_are_counted() {
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
     assert!(shipped["chunks_shipped_stored_bytes_total"] > 256.0);
     // The puts are cluster.json, the key object and the chunk.
-    assert_eq!(shipped["store_calls_total{operation=\"put\",result=\"ok\"}"], 3.0);
+    assert_eq!(
+        shipped["store_calls_total{operation=\"put\",result=\"ok\"}"],
+        3.0
+    );
     assert!(shipped["store_sent_bytes_total"] > shipped["chunks_shipped_stored_bytes_total"]);
 
     writer.values("a", 0).await;
     writer
-        .read(pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) })
+        .read(pb::ReadRequest {
+            chunk_versions: READABLE_VERSIONS.to_vec(),
+            ..read("a", 0)
+        })
         .await;
     let sent = wait_for_metric(&writer, "chunk_locations_total", 1.0).await;
     assert_eq!(sent["read_bytes_total{source=\"object_store\"}"], batch);
@@ -273,7 +320,10 @@ async fn clock_jump_does_not_age_open_seals() {
     let writer = machine.start(&[]).await;
     wait_for_metric(&writer, "sealed_chunks", 1.0).await;
     let age = eventually("the age is reported", async || {
-        scrape(&writer).await.get("oldest_sealed_chunk_age_seconds").copied()
+        scrape(&writer)
+            .await
+            .get("oldest_sealed_chunk_age_seconds")
+            .copied()
     })
     .await;
     assert!(age < 3_600.0, "{age} s");
@@ -286,24 +336,59 @@ async fn lag_is_reported_per_subscription() {
     let mut writer = machine.bootstrap(&[]).await;
     let info = writer.put_stream("a").await;
     writer.append("a", &["1", "2", "3"]).await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
-    let hello = pb::AttachHello { subscription: "s".into(), pod: "p".into(), ..Default::default() };
-    let accepted = pb::Position { stream_id: info.stream_id, epoch: info.epoch, offset: 1 };
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
+    let hello = pb::AttachHello {
+        subscription: "s".into(),
+        pod: "p".into(),
+        ..Default::default()
+    };
+    let accepted = pb::Position {
+        stream_id: info.stream_id,
+        epoch: info.epoch,
+        offset: 1,
+    };
     let (accepted, state) = (Some(accepted), pb::PushState::HaltedRejected.into());
-    let report = pb::StreamReport { stream: "a".into(), accepted, state, ..Default::default() };
-    let report = pb::AttachReport { streams: vec![report], ..Default::default() };
-    let messages =
-        [pb::attach_request::Message::Hello(hello), pb::attach_request::Message::Report(report)];
+    let report = pb::StreamReport {
+        stream: "a".into(),
+        accepted,
+        state,
+        ..Default::default()
+    };
+    let report = pb::AttachReport {
+        streams: vec![report],
+        ..Default::default()
+    };
+    let messages = [
+        pb::attach_request::Message::Hello(hello),
+        pb::attach_request::Message::Report(report),
+    ];
     let (sender, requests) = tokio::sync::mpsc::channel(4);
     for message in messages {
-        sender.send(pb::AttachRequest { message: Some(message) }).await.unwrap();
+        sender
+            .send(pb::AttachRequest {
+                message: Some(message),
+            })
+            .await
+            .unwrap();
     }
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
     let _responses = writer.calls.attach(requests).await.unwrap();
     let series = |name: &str| format!("subscription_{name}{{subscription=\"s\"}}");
     let all = wait_for_metric(&writer, &series("lag_records"), 2.0).await;
-    let names = ["pushers", "paused", "halted_streams", "expiring_records", "lag_unknown"];
-    assert_eq!(names.map(|name| all[&series(name)]), [1.0, 0.0, 1.0, 0.0, 0.0]);
+    let names = [
+        "pushers",
+        "paused",
+        "halted_streams",
+        "expiring_records",
+        "lag_unknown",
+    ];
+    assert_eq!(
+        names.map(|name| all[&series(name)]),
+        [1.0, 0.0, 1.0, 0.0, 0.0]
+    );
     assert_eq!(all[&series("last_parked_timestamp_seconds")], 0.0);
     let parked = pb::StreamReport {
         stream: "a".into(),
@@ -312,7 +397,10 @@ async fn lag_is_reported_per_subscription() {
         parked_time_ms: 61_000,
         ..Default::default()
     };
-    let report = pb::AttachReport { streams: vec![parked], ..Default::default() };
+    let report = pb::AttachReport {
+        streams: vec![parked],
+        ..Default::default()
+    };
     let message = Some(pb::attach_request::Message::Report(report));
     sender.send(pb::AttachRequest { message }).await.unwrap();
     wait_for_metric(&writer, &series("last_parked_timestamp_seconds"), 61.0).await;
@@ -322,7 +410,10 @@ async fn lag_is_reported_per_subscription() {
     assert!(all.contains_key(&series("lag_seconds")));
     writer.delete_stream("a").await;
     let all = wait_for_metric(&writer, &series("lag_unknown"), 1.0).await;
-    assert_eq!(["lag_records", "lag_seconds"].map(|name| all.get(&series(name))), [None; 2]);
+    assert_eq!(
+        ["lag_records", "lag_seconds"].map(|name| all.get(&series(name))),
+        [None; 2]
+    );
     writer.stop().await;
 }
 
@@ -336,8 +427,10 @@ async fn closed_streams_are_listed_with_id_and_size() {
     let series = format!("closed_stream_bytes{{stream=\"a\",stream_id=\"{id}\"}}");
     wait_for_metric(&writer, &series, encoded_len(&["one", "two"])).await;
     writer.set_closed("a", false).await;
-    wait_until("the stream is not listed", async || !scrape(&writer).await.contains_key(&series))
-        .await;
+    wait_until("the stream is not listed", async || {
+        !scrape(&writer).await.contains_key(&series)
+    })
+    .await;
     writer.stop().await;
 }
 
@@ -346,7 +439,9 @@ async fn per_stream_series_stop_above_1000_streams() {
     let machine = Machine::new(&[]);
     let mut writer = machine.bootstrap(&[]).await;
     let of_streams = |all: &BTreeMap<String, f64>| {
-        all.keys().filter(|name| name.starts_with("stream_next_offset")).count()
+        all.keys()
+            .filter(|name| name.starts_with("stream_next_offset"))
+            .count()
     };
     let names: Vec<String> = (0..1_000).map(|number| format!("s{number}")).collect();
     writer.put_streams(&names).await;
@@ -363,13 +458,19 @@ async fn metrics_reference_is_current() {
     let machine = Machine::new(&[]);
     let writer = machine.bootstrap(&[]).await;
     let (_, text) = get(&writer.ops, "/metrics").await.unwrap();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/metrics.md"
+    );
     let written = std::fs::read_to_string(path).unwrap();
     let current = pyramid_telemetry::metrics::update_reference(&written, "Writer", &text);
     if std::env::var_os("PYRAMID_WRITE_DOCS").is_some() {
         std::fs::write(path, current).unwrap();
     } else {
-        assert!(written == current, "the metrics page is out of date; run `make reference`");
+        assert!(
+            written == current,
+            "the metrics page is out of date; run `make reference`"
+        );
     }
     writer.stop().await;
 }
@@ -378,14 +479,24 @@ async fn metrics_reference_is_current() {
 async fn handshakes_and_their_failures_are_counted() {
     let dir = TestDir::new();
     let [writer_directory, user_directory] = certificates(&dir);
-    let writer = dir.start(&[], &["--tls", writer_directory.to_str().unwrap()]).await;
+    let writer = dir
+        .start(&[], &["--tls", writer_directory.to_str().unwrap()])
+        .await;
     wait_for_metric(&writer, "handshakes_total", 0.0).await;
     let user = Tls::open(&user_directory, Arc::new(SystemClock)).unwrap();
-    let connection = user.connect(Arc::new(TcpConnect)).connect(&writer.address).await;
+    let connection = user
+        .connect(Arc::new(TcpConnect))
+        .connect(&writer.address)
+        .await;
     drop(connection.expect("the handshake succeeds"));
     let mut plain = TcpStream::connect(&writer.address).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let all = wait_for_metric(&writer, r#"handshakes_refused_total{reason="not_tls"}"#, 1.0).await;
+    let all = wait_for_metric(
+        &writer,
+        r#"handshakes_refused_total{reason="not_tls"}"#,
+        1.0,
+    )
+    .await;
     let others = r#"handshakes_refused_total{reason="untrusted"}"#;
     assert_eq!(values(&all, ["handshakes_total", others]), [1.0, 0.0]);
     writer.stop().await;

@@ -115,20 +115,32 @@ fn superseded_failure() -> (u8, String) {
 fn write_identity(machine: &Machine) {
     let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
-    directory.bootstrap(CLUSTER, 1, &SystemEntropy, &wal).unwrap();
+    directory
+        .bootstrap(CLUSTER, 1, &SystemEntropy, &wal)
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn bootstrap_refuses_a_prefix_that_holds_a_cluster() {
     let (machine, mut writer) = with_shipped_record(TASKS).await;
-    assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1), "a founded cluster may repeat it");
+    assert_eq!(
+        writer.bootstrap(CLUSTER).await,
+        Ok(1),
+        "a founded cluster may repeat it"
+    );
     writer.stop().await;
     let empty = Machine::with_store(TASKS, &machine.store);
     let mut other = empty.start(&[]).await;
-    let start = format!("the object store already holds cluster {}", names().cluster_id());
+    let start = format!(
+        "the object store already holds cluster {}",
+        names().cluster_id()
+    );
     for cluster_id in [CLUSTER, [8; 16]] {
         let refusal = other.bootstrap(cluster_id).await.unwrap_err();
-        assert_eq!((refusal.reason(), refusal.retry), (Reason::AlreadyExists, false));
+        assert_eq!(
+            (refusal.reason(), refusal.retry),
+            (Reason::AlreadyExists, false)
+        );
         assert!(refusal.message.starts_with(&start), "{refusal:?}");
         // The chunks alone count too.
         machine.store.lose(&names().cluster_file());
@@ -137,8 +149,14 @@ async fn bootstrap_refuses_a_prefix_that_holds_a_cluster() {
     other.stop().await;
 
     // Neither a cluster below another prefix nor an unrelated object is an obstacle.
-    machine.store.tamper(&"afresh/notes/a".parse().unwrap(), Bytes::new());
-    empty.bootstrap(&["--store-prefix", "afresh"]).await.stop().await;
+    machine
+        .store
+        .tamper(&"afresh/notes/a".parse().unwrap(), Bytes::new());
+    empty
+        .bootstrap(&["--store-prefix", "afresh"])
+        .await
+        .stop()
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,18 +166,34 @@ async fn bootstrap_waits_until_the_prefix_can_be_listed() {
     machine.store.fail_at_random(STORE_DOWN, 1);
     let failed = writer.bootstrap(CLUSTER).await.unwrap_err();
     machine.store.clear_faults();
-    machine.store.fail_next(StoreOperation::List, Fault::Delay(Duration::from_millis(4_001)));
+    machine.store.fail_next(
+        StoreOperation::List,
+        Fault::Delay(Duration::from_millis(4_001)),
+    );
     let late = writer.bootstrap(CLUSTER).await.unwrap_err();
-    for (refusal, cause) in [(failed, "injected failure"), (late, "did not respond in time")] {
-        assert_eq!((refusal.reason(), refusal.retry), (Reason::Unavailable, true));
+    for (refusal, cause) in [
+        (failed, "injected failure"),
+        (late, "did not respond in time"),
+    ] {
+        assert_eq!(
+            (refusal.reason(), refusal.retry),
+            (Reason::Unavailable, true)
+        );
         assert!(refusal.message.contains(cause), "{refusal:?}");
     }
     assert_eq!(writer.get_info().await.data_state(), DataState::Empty);
 
-    machine.store.fail_next(StoreOperation::List, Fault::Delay(Duration::from_millis(3_900)));
+    machine.store.fail_next(
+        StoreOperation::List,
+        Fault::Delay(Duration::from_millis(3_900)),
+    );
     assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1));
     machine.store.fail_at_random(STORE_DOWN, 1);
-    assert_eq!(writer.bootstrap(CLUSTER).await, Ok(1), "a repetition needs no store");
+    assert_eq!(
+        writer.bootstrap(CLUSTER).await,
+        Ok(1),
+        "a repetition needs no store"
+    );
     writer.stop().await;
 }
 
@@ -173,7 +207,9 @@ async fn single_replica_is_bootstrapped_without_a_raft_port() {
         writer_address: "writer:7400".to_owned(),
     }];
     for _ in 0..2 {
-        let leader = pyramid_membership::bootstrap(CLUSTER, &listed, |_| {}).await.unwrap();
+        let leader = pyramid_membership::bootstrap(CLUSTER, &listed, |_| {})
+            .await
+            .unwrap();
         assert_eq!(leader.voters, [1]);
     }
     writer.stop().await;
@@ -182,7 +218,10 @@ async fn single_replica_is_bootstrapped_without_a_raft_port() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
-    let (first, second) = (Machine::with_store(TASKS, &store), Machine::with_store(TASKS, &store));
+    let (first, second) = (
+        Machine::with_store(TASKS, &store),
+        Machine::with_store(TASKS, &store),
+    );
     let mut writer = bootstrap_with_record(&first).await;
     let file = cluster_file_of(&store);
     // Bootstrap the same cluster again, while the store holds only cluster.json.
@@ -204,10 +243,16 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
         writer.ship(stream, "before").await;
     }
     let copy = machine.copy();
-    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use_failure());
+    assert_eq!(
+        failure(try_start_with(&copy, &SHORT_AGES).await),
+        in_use_failure()
+    );
     // The copy does not know this chunk, and would consider it an orphan.
     writer.ship("a", "after").await;
-    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use_failure());
+    assert_eq!(
+        failure(try_start_with(&copy, &SHORT_AGES).await),
+        in_use_failure()
+    );
     // A deletion triggers snapshots, and only objects older than a snapshot can be orphans.
     writer.delete_stream("b").await;
     sleep(Duration::from_secs(60)).await;
@@ -230,7 +275,11 @@ async fn refused_copy_stays_refused_after_original_stops() {
         }
         let objects = machine.store.objects();
         for _ in 0..2 {
-            assert_eq!(failure(try_start(&copy).await), refusal, "killed: {is_killed}");
+            assert_eq!(
+                failure(try_start(&copy).await),
+                refusal,
+                "killed: {is_killed}"
+            );
         }
         assert_eq!(machine.store.objects(), objects);
         let mut writer = machine.start(&[]).await;
@@ -246,7 +295,9 @@ async fn challenge_gets_a_response_over_a_slow_network() {
     let copy = machine.copy();
     for call in [StoreOperation::Get, StoreOperation::Put] {
         for _ in 0..1_000 {
-            machine.store.fail_next(call, Fault::Delay(Duration::from_millis(1_500)));
+            machine
+                .store
+                .fail_next(call, Fault::Delay(Duration::from_millis(1_500)));
         }
     }
     assert_eq!(failure(try_start(&copy).await), in_use_failure());
@@ -260,7 +311,10 @@ async fn challenge_gets_a_response_while_the_log_is_slow() {
     let (machine, mut writer) = with_shipped_record(TASKS).await;
     // The store monitor reads cluster.json every 5 s.
     let calls = machine.store.calls();
-    wait_until("a read of cluster.json", async || machine.store.calls() > calls).await;
+    wait_until("a read of cluster.json", async || {
+        machine.store.calls() > calls
+    })
+    .await;
     let copy = machine.copy();
     machine.disk.set_stalled(true);
     // The entry that the Writer appends at its next check takes over 10 s, as do all later ones.
@@ -309,8 +363,10 @@ async fn challenge_timer_restarts_after_store_outage() {
     };
     // The Writer serves during the outage.
     let (writer, ()) = tokio::join!(machine.start(&[]), outage);
-    wait_until("taking the objects over", async || incarnation(&machine.store).await != before)
-        .await;
+    wait_until("taking the objects over", async || {
+        incarnation(&machine.store).await != before
+    })
+    .await;
     let took = started.elapsed().as_secs();
     assert!((45..60).contains(&took), "{took} s");
     writer.stop().await;
@@ -319,7 +375,13 @@ async fn challenge_timer_restarts_after_store_outage() {
 #[tokio::test(start_paused = true)]
 async fn sporadic_read_failures_do_not_restart_challenge_timer() {
     let machine = moved_after_kill(TASKS).await;
-    machine.store.fail_at_random(FaultRates { fail_before: 200, ..STORE_DOWN }, 1);
+    machine.store.fail_at_random(
+        FaultRates {
+            fail_before: 200,
+            ..STORE_DOWN
+        },
+        1,
+    );
     let started = Instant::now();
     let mut writer = machine.start(&[]).await;
     let took = started.elapsed().as_secs();
@@ -336,7 +398,11 @@ async fn first_to_start_of_stopped_writer_and_copy_wins() {
     let copy = machine.copy();
     let started = Instant::now();
     let mut writer = copy.start(&[]).await;
-    assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < FAST_START_MAX,
+        "{:?}",
+        started.elapsed()
+    );
     assert_eq!(failure(try_start(&machine).await), in_use_failure());
     writer.ship("a", "1").await;
     writer.stop().await;
@@ -354,7 +420,11 @@ async fn killed_writer_waits_only_when_moved_to_another_machine() {
     machine.kill(writer).await;
     let started = Instant::now();
     let writer = machine.start(&[]).await;
-    assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < FAST_START_MAX,
+        "{:?}",
+        started.elapsed()
+    );
     machine.kill(writer).await;
 
     // The machine is lost, and its volume is attached to another one.
@@ -373,9 +443,13 @@ async fn lost_response_to_cluster_file_write_is_tolerated() {
     for changes_before in 0..3 {
         let machine = moved_after_kill(TASKS).await;
         for _ in 0..changes_before {
-            machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::ZERO));
+            machine
+                .store
+                .fail_next(StoreOperation::Put, Fault::Delay(Duration::ZERO));
         }
-        machine.store.fail_next(StoreOperation::Put, Fault::TimeoutAfter);
+        machine
+            .store
+            .fail_next(StoreOperation::Put, Fault::TimeoutAfter);
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["1"]).await;
         writer.stop().await;
@@ -393,7 +467,9 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
     let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
     for _ in 0..2 {
-        machine.store.fail_next(StoreOperation::Put, Fault::TimeoutAfter);
+        machine
+            .store
+            .fail_next(StoreOperation::Put, Fault::TimeoutAfter);
     }
     assert_eq!(failure(try_start(&copy).await), in_use_failure());
     assert_eq!(machine.store.faults_injected(), 2);
@@ -408,7 +484,11 @@ async fn lost_cluster_file_is_restored_only_on_request() {
     writer.stop().await;
     machine.store.lose(&names().cluster_file());
     let writer = machine.start(&[]).await;
-    wait_for_error(&writer, "start every replica once with --restore-cluster-file").await;
+    wait_for_error(
+        &writer,
+        "start every replica once with --restore-cluster-file",
+    )
+    .await;
     writer.stop().await;
 
     for (flags, value) in [(&RESTORE[..], "2"), (&[][..], "3")] {
@@ -441,7 +521,10 @@ async fn outdated_cluster_file_must_be_deleted_to_be_restored() {
 async fn restoring_the_cluster_file_never_shortens_the_history() {
     let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
     let (backup, copy) = (machine.disk.after_kill(), machine.copy());
-    assert_eq!(failure(try_start_with(&copy, &RESTORE).await), in_use_failure());
+    assert_eq!(
+        failure(try_start_with(&copy, &RESTORE).await),
+        in_use_failure()
+    );
     writer.append("a", &["1"]).await;
     writer.stop().await;
 
@@ -452,7 +535,10 @@ async fn restoring_the_cluster_file_never_shortens_the_history() {
         }
         let objects = machine.store.objects();
         let (code, text) = failure(try_start_with(&machine, &RESTORE).await);
-        assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
+        assert!(
+            code == 83 && text.contains("the volume was rolled back"),
+            "{code}: {text}"
+        );
         assert_eq!(machine.store.objects(), objects);
     }
 }
@@ -478,7 +564,10 @@ async fn missing_or_outdated_cluster_file_hides_no_rollback() {
         for _ in 0..2 {
             let objects = machine.store.objects();
             let (code, text) = failure(try_start(&machine).await);
-            assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
+            assert!(
+                code == 83 && text.contains("the volume was rolled back"),
+                "{code}: {text}"
+            );
             assert_eq!(machine.store.objects(), objects);
             // The return of the file does not help.
             machine.store.tamper(&key, current.clone());
@@ -508,11 +597,19 @@ async fn lost_cluster_file_hides_no_other_history() {
 
         // Damage neither hides the other history nor refuses the volume that has written it.
         let keys = machine.store.objects().into_iter().map(|(key, _)| key);
-        let newest = keys.filter(|key| names().parse_archive(key).is_some()).max().unwrap();
-        machine.store.tamper(&newest, Bytes::from_static(b"damaged"));
+        let newest = keys
+            .filter(|key| names().parse_archive(key).is_some())
+            .max()
+            .unwrap();
+        machine
+            .store
+            .tamper(&newest, Bytes::from_static(b"damaged"));
         let objects = machine.store.objects();
         let (code, text) = failure(try_start_with(&machine, flags).await);
-        assert!(code == 83 && text.contains("holds other entries"), "{code}: {text}");
+        assert!(
+            code == 83 && text.contains("holds other entries"),
+            "{code}: {text}"
+        );
         assert_eq!(machine.store.objects(), objects);
         let mut writer = copy.start(&RESTORE).await;
         writer.ship("a", "more").await;
@@ -531,13 +628,20 @@ async fn unreadable_cluster_file_hides_no_rollback() {
         machine.disk = backup;
         if let Some(fault) = &fault {
             for _ in 0..1_000 {
-                machine.store.fail_next(StoreOperation::Get, Fault::clone(fault));
+                machine
+                    .store
+                    .fail_next(StoreOperation::Get, Fault::clone(fault));
             }
         } else {
-            machine.store.tamper(&names().cluster_file(), Bytes::from_static(b"{"));
+            machine
+                .store
+                .tamper(&names().cluster_file(), Bytes::from_static(b"{"));
         }
         let (code, text) = failure(try_start(&machine).await);
-        assert!(code == 83 && text.contains("the volume was rolled back"), "{fault:?}: {text}");
+        assert!(
+            code == 83 && text.contains("the volume was rolled back"),
+            "{fault:?}: {text}"
+        );
     }
 }
 
@@ -547,12 +651,18 @@ async fn restoring_the_cluster_file_evicts_no_running_writer() {
     sleep(Duration::from_secs(5)).await;
     let copy = machine.copy();
     machine.store.lose(&names().cluster_file());
-    assert_eq!(failure(try_start_with(&copy, &RESTORE).await), in_use_failure());
+    assert_eq!(
+        failure(try_start_with(&copy, &RESTORE).await),
+        in_use_failure()
+    );
     writer.ship("a", "1").await;
     writer.stop().await;
 
     machine.store.lose(&names().cluster_file());
-    assert_eq!(failure(try_start_with(&copy, &RESTORE).await), in_use_failure());
+    assert_eq!(
+        failure(try_start_with(&copy, &RESTORE).await),
+        in_use_failure()
+    );
     let started = Instant::now();
     let writer = machine.start(&RESTORE).await;
     let took = started.elapsed().as_secs();
@@ -565,7 +675,9 @@ async fn right_store_ends_the_fence_from_a_wrong_one() {
     let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
-    machine.store.tamper(&names().snapshot(0, 1_000, 1, 7), Bytes::new());
+    machine
+        .store
+        .tamper(&names().snapshot(0, 1_000, 1, 7), Bytes::new());
     assert_eq!(failure(try_start(&machine).await).0, 83);
 
     machine.store = right;
@@ -588,7 +700,10 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let prefix = "use the object store: the log on this volume has no record of ";
     let end =
         "the original volume is missing; restore it, or recover the Writer from the object store";
-    assert!(code == 83 && text.starts_with(prefix) && text.ends_with(end), "{code}: {text}");
+    assert!(
+        code == 83 && text.starts_with(prefix) && text.ends_with(end),
+        "{code}: {text}"
+    );
     assert_eq!(failure(try_start(&second).await), (code, text));
 
     assert_eq!(store.objects(), objects);
@@ -627,7 +742,10 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
          newer than the log on this volume was at startup (the log ended at entry "
     );
     let end = format!(" of epoch 0); restore the newer volume, or {ADVICE}");
-    assert!(code == 83 && text.starts_with(&prefix) && text.ends_with(&end), "{code}: {text}");
+    assert!(
+        code == 83 && text.starts_with(&prefix) && text.ends_with(&end),
+        "{code}: {text}"
+    );
     assert_eq!(machine.store.objects(), objects);
 }
 
@@ -657,7 +775,10 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     assert_eq!(writer.values("a", 1).await.len(), 3);
     machine.store.clear_faults();
     let (code, text) = failure(writer.wait_for_exit().await);
-    assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
+    assert!(
+        code == 83 && text.contains("the volume was rolled back"),
+        "{code}: {text}"
+    );
     assert_eq!(machine.store.objects(), objects);
 }
 
@@ -674,8 +795,15 @@ async fn restored_volume_is_refused_without_a_challenge() {
     for _ in 0..2 {
         let started = Instant::now();
         let (code, text) = failure(try_start(&machine).await);
-        assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
-        assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
+        assert!(
+            code == 83 && text.contains("the volume was rolled back"),
+            "{code}: {text}"
+        );
+        assert!(
+            started.elapsed() < FAST_START_MAX,
+            "{:?}",
+            started.elapsed()
+        );
     }
     assert_eq!(machine.store.objects(), objects);
 }
@@ -692,7 +820,13 @@ async fn start_lists_no_object_before_its_snapshot() {
     let mut calls = Vec::new();
     for old_objects in [0, 3_000] {
         for r in 0..old_objects {
-            let key = names().archive(&ArchiveName { epoch: 0, first: 0, last: 0, term: 0, r });
+            let key = names().archive(&ArchiveName {
+                epoch: 0,
+                first: 0,
+                last: 0,
+                term: 0,
+                r,
+            });
             machine.store.tamper(&key, Bytes::new());
         }
         let before = machine.store.calls();
@@ -712,20 +846,32 @@ async fn start_without_a_snapshot_lists_only_the_newest_objects() {
     machine.kill(writer).await;
     // Thirty pages precede the object that shows the rollback.
     for r in 0..30_000 {
-        let key = names().archive(&ArchiveName { epoch: 0, first: 0, last: 0, term: 0, r });
+        let key = names().archive(&ArchiveName {
+            epoch: 0,
+            first: 0,
+            last: 0,
+            term: 0,
+            r,
+        });
         machine.store.tamper(&key, Bytes::new());
     }
 
     machine.disk = backup;
     let before = machine.store.calls();
     let (code, text) = failure(try_start(&machine).await);
-    assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
+    assert!(
+        code == 83 && text.contains("the volume was rolled back"),
+        "{code}: {text}"
+    );
     let calls = machine.store.calls() - before;
     assert!(calls < 30, "the start took {calls} requests");
 }
 
 async fn wait_for_error(writer: &Writer, of: &str) {
-    wait_until(of, async || writer.get_info().await.shipping_error.contains(of)).await;
+    wait_until(of, async || {
+        writer.get_info().await.shipping_error.contains(of)
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -741,7 +887,11 @@ async fn pending_challenge_is_not_reported_as_store_error() {
         assert!(!error.contains("wait for a response"), "{error}");
         sleep(Duration::from_secs(1)).await;
     }
-    assert_ne!(incarnation(&machine.store).await, before, "the Writer has taken over");
+    assert_ne!(
+        incarnation(&machine.store).await,
+        before,
+        "the Writer has taken over"
+    );
     assert_eq!(writer.get_info().await.shipping_error, "");
     writer.stop().await;
 }
@@ -758,8 +908,10 @@ async fn missing_cluster_file_is_reported_until_restored() {
     let error = writer.get_info().await.shipping_error;
     assert!(error.contains(missing), "{error}");
     machine.store.tamper(&key, file);
-    wait_until("clearing the error", async || writer.get_info().await.shipping_error.is_empty())
-        .await;
+    wait_until("clearing the error", async || {
+        writer.get_info().await.shipping_error.is_empty()
+    })
+    .await;
     writer.stop().await;
 }
 
@@ -776,12 +928,16 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
     }
     let left = || {
         let keys = machine.store.objects().into_iter();
-        keys.filter(|(key, _)| names().parse_chunk(key).is_some()).count()
+        keys.filter(|(key, _)| names().parse_chunk(key).is_some())
+            .count()
     };
     assert_eq!(left(), CHUNKS);
     // Slow down the DELETEs. Only a few run concurrently.
     for _ in 0..1_000 {
-        machine.store.fail_next(StoreOperation::Delete, Fault::Delay(Duration::from_secs(10)));
+        machine.store.fail_next(
+            StoreOperation::Delete,
+            Fault::Delay(Duration::from_secs(10)),
+        );
     }
     writer.delete_stream("a").await;
     wait_until("the first deletions", async || left() < CHUNKS).await;
@@ -801,7 +957,10 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
     writer.stop().await;
     let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
     let other_id = "0a".repeat(16);
-    let changes = [("\"format\":1}", "\"format\":2"), (&*cluster_id, &*other_id)];
+    let changes = [
+        ("\"format\":1}", "\"format\":2"),
+        (&*cluster_id, &*other_id),
+    ];
     for (next, (own, other)) in (1..).zip(changes) {
         let good = cluster_file_of(&machine.store);
         let text = std::str::from_utf8(&good).unwrap();
@@ -827,7 +986,9 @@ const NEWER_FORMATS: [&str; 2] = ["\"format\":2", "\"more\":1,\"format\":1"];
 /// Rewrites `cluster.json` as a newer version would, and returns the previous content.
 pub(crate) fn write_newer_file(store: &MemoryStore, format: &str) -> Bytes {
     let own = cluster_file_of(store);
-    let newer = std::str::from_utf8(&own).unwrap().replace("\"format\":1", format);
+    let newer = std::str::from_utf8(&own)
+        .unwrap()
+        .replace("\"format\":1", format);
     store.tamper(&names().cluster_file(), newer.into());
     own
 }
@@ -851,7 +1012,11 @@ async fn newer_cluster_file_refuses_a_start() {
         write_newer_file(&machine.store, format);
         let objects = machine.store.objects();
         for _ in 0..2 {
-            assert_eq!(failure(try_start(&machine).await), newer_version_failure(), "{format}");
+            assert_eq!(
+                failure(try_start(&machine).await),
+                newer_version_failure(),
+                "{format}"
+            );
         }
         assert_eq!(machine.store.objects(), objects);
     }
@@ -862,8 +1027,19 @@ async fn newer_cluster_file_fences_until_it_can_be_read() {
     for format in NEWER_FORMATS {
         let (machine, writer) = with_shipped_record(TASKS).await;
         let own = write_newer_file(&machine.store, format);
-        assert_eq!(failure(writer.wait_for_exit().await), newer_version_failure(), "{format}");
-        assert!(machine.disk.list("").unwrap().iter().any(|name| name == "fence"));
+        assert_eq!(
+            failure(writer.wait_for_exit().await),
+            newer_version_failure(),
+            "{format}"
+        );
+        assert!(
+            machine
+                .disk
+                .list("")
+                .unwrap()
+                .iter()
+                .any(|name| name == "fence")
+        );
 
         // This is what an upgraded Writer finds if the objects are still its own.
         machine.store.tamper(&names().cluster_file(), own);
@@ -880,7 +1056,9 @@ async fn bit_flips_in_transit_are_not_mistaken_for_a_newer_version() {
     // The flips turn the format 1 into 3 and 5.
     let format_bit = u64::try_from((cluster_file_of(&machine.store).len() - 2) * 8).unwrap();
     for bit in [format_bit + 1, format_bit + 2] {
-        machine.store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
+        machine
+            .store
+            .fail_next(StoreOperation::Get, Fault::FlipBit { bit });
     }
     let mut writer = machine.start(&[]).await;
     assert_eq!(machine.store.faults_injected(), 2);
@@ -930,11 +1108,19 @@ async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     bootstrap_with_record(&machine).await.stop().await;
     let file = cluster_file_of(&machine.store);
     let own = incarnation(&machine.store).await;
-    let start = file.windows(32).position(|part| part == own.as_bytes()).unwrap();
+    let start = file
+        .windows(32)
+        .position(|part| part == own.as_bytes())
+        .unwrap();
     // Flipping the lowest bit of a decimal digit yields another valid digit.
-    let digit = own.bytes().position(|digit| digit.is_ascii_digit()).expect("a decimal digit");
+    let digit = own
+        .bytes()
+        .position(|digit| digit.is_ascii_digit())
+        .expect("a decimal digit");
     let bit = u64::try_from((start + digit) * 8).unwrap();
-    machine.store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
+    machine
+        .store
+        .fail_next(StoreOperation::Get, Fault::FlipBit { bit });
     let mut writer = machine.start(&[]).await;
     assert_eq!(machine.store.faults_injected(), 1);
     writer.seal("a").await;

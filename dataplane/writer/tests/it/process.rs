@@ -44,20 +44,33 @@ use crate::ops::get;
 /// Returns a command that runs the Writer binary without logging, and captures its output.
 fn program(dir: &TestDir, flags: &[&str]) -> Command {
     let mut command = dir.command(flags);
-    command.args(["--log", "off"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["--log", "off"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
 /// Runs a process that fails at startup, and returns its exit code and standard error.
 async fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = KillOnDrop(command.spawn().unwrap());
-    let (stdout, stderr) = (child.0.stdout.take().unwrap(), child.0.stderr.take().unwrap());
+    let (stdout, stderr) = (
+        child.0.stdout.take().unwrap(),
+        child.0.stderr.take().unwrap(),
+    );
     let printed = tokio::task::spawn_blocking(move || io::read_to_string(stderr).unwrap());
     // A Writer that has become ready would never exit.
-    let ready =
-        tokio::task::spawn_blocking(move || BufReader::new(stdout).lines().next()).await.unwrap();
-    assert!(ready.is_none(), "the Writer must not become ready: {ready:?}");
+    let ready = tokio::task::spawn_blocking(move || BufReader::new(stdout).lines().next())
+        .await
+        .unwrap();
+    assert!(
+        ready.is_none(),
+        "the Writer must not become ready: {ready:?}"
+    );
     let printed = printed.await.unwrap();
     (child.0.wait().unwrap().code(), printed)
 }
@@ -93,7 +106,11 @@ async fn keys_of_another_cluster_prevent_startup() {
     writer.stop().await;
     for id in ["kek-1", "another"] {
         fs::write(&kek, Keks::generate(id, &SystemEntropy).as_bytes()).unwrap();
-        let error = machine.try_start(machine.dir.config(&[])).await.map(|_| ()).unwrap_err();
+        let error = machine
+            .try_start(machine.dir.config(&[]))
+            .await
+            .map(|_| ())
+            .unwrap_err();
         assert_eq!(error.exit_code(), 78);
         assert_eq!(error.to_string(), format!("--kek-file {}", kek.display()));
     }
@@ -143,7 +160,10 @@ async fn client_certificate_is_rejected_for_serving() {
         user.display()
     ));
     assert_eq!((code, printed), (Some(78), expected));
-    dir.start(&[], &["--tls", writer.to_str().unwrap()]).await.stop().await;
+    dir.start(&[], &["--tls", writer.to_str().unwrap()])
+        .await
+        .stop()
+        .await;
 }
 
 /// Returns a stopped replica whose log ends with ten appends, each in its own 4 KiB block.
@@ -170,7 +190,11 @@ async fn damaged_acknowledged_data_prevents_startup() {
     // Corrupt a byte in the middle of one append's records.
     let mut bytes = vec![0; 1 << 20];
     segment.read_exact_at(&mut bytes, 0).unwrap();
-    let at = bytes.windows(1_000).position(|run| run == [b'x'; 1_000]).unwrap() + 500;
+    let at = bytes
+        .windows(1_000)
+        .position(|run| run == [b'x'; 1_000])
+        .unwrap()
+        + 500;
     segment.write_all_at(b"y", at as u64).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     assert_eq!(code, Some(81));
@@ -178,7 +202,10 @@ async fn damaged_acknowledged_data_prevents_startup() {
     let end = "the files were left untouched; if the Writer has other replicas, empty this \
                directory and run `pyramid replica replace`; otherwise restore the volume, or run \
                `pyramid recover` with a new data directory\n";
-    assert!(printed.starts_with(prefix) && printed.ends_with(end), "{printed}");
+    assert!(
+        printed.starts_with(prefix) && printed.ends_with(end),
+        "{printed}"
+    );
     assert_eq!(printed.lines().count(), 1, "{printed}");
     let mut after = vec![0; 1 << 20];
     segment.read_exact_at(&mut after, 0).unwrap();
@@ -222,7 +249,10 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
     let (mut machine, mut writer) = Machine::with_stream_a(Task::ALL, &[]).await;
     let disk = machine.disk.clone();
     let mut session = writer.session().await;
-    assert_eq!(offsets(session.append(append("a", &["kept"])).await), (0, 1));
+    assert_eq!(
+        offsets(session.append(append("a", &["kept"])).await),
+        (0, 1)
+    );
     // Fail a range of operations, because an idle block may be written before the faults are set.
     let next = disk.operations();
     for operation in next..next + 100 {
@@ -241,7 +271,9 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
             }
         }
     };
-    timeout(DEADLINE, responses).await.expect("the session ends");
+    timeout(DEADLINE, responses)
+        .await
+        .expect("the session ends");
     let error = writer.wait_for_exit().await.unwrap_err();
     assert_eq!(error.exit_code(), 74, "{error:?}");
     assert!(disk.failures_hit() >= 1);
@@ -249,7 +281,11 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
     machine.disk = disk.after_power_cut(|_| false);
     let mut writer = machine.start(&[]).await;
     let kept = writer.values("a", 0).await;
-    assert!(kept.len() >= acknowledged, "{acknowledged} were acknowledged, {} kept", kept.len());
+    assert!(
+        kept.len() >= acknowledged,
+        "{acknowledged} were acknowledged, {} kept",
+        kept.len()
+    );
     assert_eq!(kept[0], (0, "kept".to_owned()));
     writer.stop().await;
 }
@@ -275,7 +311,13 @@ async fn sigterm_shuts_down_cleanly() {
     let ended = tokio::task::spawn_blocking(move || {
         let mut ready = String::new();
         out.read_line(&mut ready).unwrap();
-        assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args(["-TERM", &id])
+                .status()
+                .unwrap()
+                .success()
+        );
         let code = running.0.wait().unwrap().code();
         let (mut rest, mut errors) = (String::new(), String::new());
         out.read_to_string(&mut rest).unwrap();
@@ -347,7 +389,13 @@ struct WriterPod {
 fn issue(authority: &Authority, identity: SpiffeId, usage: LeafUsage) -> IssuedCertificate {
     let ip_addresses = vec![Ipv4Addr::LOCALHOST.into()];
     let lifetime = Duration::from_secs(3600);
-    let request = Request { identity, usage, dns_names: vec![], ip_addresses, lifetime };
+    let request = Request {
+        identity,
+        usage,
+        dns_names: vec![],
+        ip_addresses,
+        lifetime,
+    };
     authority.issue(&request, &SystemClock).unwrap()
 }
 
@@ -382,8 +430,10 @@ impl WriterPod {
         let lifetime = Duration::from_secs(7200);
         let authority = Authority::generate("td", lifetime, &SystemClock).unwrap();
         let path = |name: &str| dir.path().join(name);
-        let tls =
-            MountedSecret::mount(path("tls"), &files(&writer_certificate(&authority), &authority));
+        let tls = MountedSecret::mount(
+            path("tls"),
+            &files(&writer_certificate(&authority), &authority),
+        );
         let keks = MountedSecret::mount(path("keks"), &[("1", &[1; 32]), ("2", &[2; 32])]);
         let flag = |name: &str, value: &Path| format!("--{name}={}", value.display());
         let mut child = tokio::process::Command::new(env!("CARGO_BIN_EXE_pyramid-writer"))
@@ -392,19 +442,26 @@ impl WriterPod {
             .arg(flag("tls", &tls.path))
             .arg(format!("--object-store=file:{}", path("objects").display()))
             .args(["--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0"])
-            .args(["--ops-listen=127.0.0.1:0", "--segment-bytes=16777216", "--log=off"])
+            .args([
+                "--ops-listen=127.0.0.1:0",
+                "--segment-bytes=16777216",
+                "--log=off",
+            ])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
             .unwrap();
         let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap()).lines();
-        let ready =
-            timeout(DEADLINE, lines.next_line()).await.expect("the Writer is ready in time");
+        let ready = timeout(DEADLINE, lines.next_line())
+            .await
+            .expect("the Writer is ready in time");
         let ready = ready.unwrap().expect("the Writer prints its addresses");
         let address = |key: &str| -> String {
             let found = ready.split(' ').find_map(|word| word.strip_prefix(key));
-            found.unwrap_or_else(|| panic!("{key} in {ready}")).to_owned()
+            found
+                .unwrap_or_else(|| panic!("{key} in {ready}"))
+                .to_owned()
         };
         let operator = SpiffeId::operator("td").unwrap();
         let user = SpiffeId::service_account("td", "a", "user").unwrap();
@@ -424,13 +481,20 @@ impl WriterPod {
     }
 
     async fn info(&mut self) -> pb::GetInfoResponse {
-        self.admin.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner()
+        self.admin
+            .get_info(pb::GetInfoRequest {})
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Returns the statuses of the startup, liveness and readiness probes.
     async fn probes(&self) -> [u16; 3] {
         let mut statuses = [0; 3];
-        for (status, path) in statuses.iter_mut().zip(["/startupz", "/healthz", "/readyz"]) {
+        for (status, path) in statuses
+            .iter_mut()
+            .zip(["/startupz", "/healthz", "/readyz"])
+        {
             *status = get(&self.ops, path).await.unwrap().0;
         }
         statuses
@@ -439,29 +503,55 @@ impl WriterPod {
     /// Bootstraps the cluster, with a stream and a subscription that a whole namespace may use.
     async fn bootstrap(&mut self) {
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone(), ..Default::default() };
+        let request = pb::BootstrapRequest {
+            cluster_id: cluster_id.clone(),
+            ..Default::default()
+        };
         self.admin.bootstrap(request).await.unwrap();
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
-        let permissions =
-            pb::StreamPermissions { appenders: every(), readers: every(), ..Default::default() };
-        let stream = pb::PutStream { permissions: Some(permissions), ..declaration("orders") };
-        let put = pb::PutStreamsRequest { cluster_id: cluster_id.clone(), streams: vec![stream] };
+        let permissions = pb::StreamPermissions {
+            appenders: every(),
+            readers: every(),
+            ..Default::default()
+        };
+        let stream = pb::PutStream {
+            permissions: Some(permissions),
+            ..declaration("orders")
+        };
+        let put = pb::PutStreamsRequest {
+            cluster_id: cluster_id.clone(),
+            streams: vec![stream],
+        };
         self.admin.put_streams(put).await.unwrap();
-        let subscription =
-            pb::PutSubscription { service_accounts: every(), ..subscription("s", 1, &["orders"]) };
-        let put = pb::PutSubscriptionsRequest { cluster_id, subscriptions: vec![subscription] };
-        let put = self.admin.put_subscriptions(put).await.unwrap().into_inner();
+        let subscription = pb::PutSubscription {
+            service_accounts: every(),
+            ..subscription("s", 1, &["orders"])
+        };
+        let put = pb::PutSubscriptionsRequest {
+            cluster_id,
+            subscriptions: vec![subscription],
+        };
+        let put = self
+            .admin
+            .put_subscriptions(put)
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(put.results[0].refused, None);
     }
 
     /// Sends SIGTERM, as Kubernetes does, and returns the exit code.
     async fn terminate(&mut self) -> Option<i32> {
         let id = self.child.id().expect("the process is running").to_string();
-        let sent =
-            tokio::process::Command::new("kill").args(["-TERM", &id]).status().await.unwrap();
+        let sent = tokio::process::Command::new("kill")
+            .args(["-TERM", &id])
+            .status()
+            .await
+            .unwrap();
         assert!(sent.success());
-        let ended: io::Result<_> =
-            timeout(DEADLINE, self.child.wait()).await.expect("the process exits in time");
+        let ended: io::Result<_> = timeout(DEADLINE, self.child.wait())
+            .await
+            .expect("the process exits in time");
         ended.unwrap().code()
     }
 }
@@ -471,19 +561,37 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     let dir = TestDir::new();
     let mut pod = WriterPod::start(&dir).await;
     let empty = pod.info().await;
-    assert_eq!((empty.data_state(), empty.cluster_id.len()), (DataState::Empty, 0));
-    assert_eq!(pod.probes().await, [200, 200, 503], "the pod is alive but not ready");
+    assert_eq!(
+        (empty.data_state(), empty.cluster_id.len()),
+        (DataState::Empty, 0)
+    );
+    assert_eq!(
+        pod.probes().await,
+        [200, 200, 503],
+        "the pod is alive but not ready"
+    );
     assert_eq!(empty.trust_bundle_sha256.len(), 64);
-    let stranger = pb::GetStreamRequest { stream: "orders".into() };
+    let stranger = pb::GetStreamRequest {
+        stream: "orders".into(),
+    };
     let early = pod.user.get_stream(stranger).await.unwrap_err();
-    assert_eq!(pb::Refusal::from_status(&early).reason(), Reason::Unavailable);
+    assert_eq!(
+        pb::Refusal::from_status(&early).reason(),
+        Reason::Unavailable
+    );
 
     pod.bootstrap().await;
     let member = pod.info().await;
-    assert_eq!((member.data_state(), member.leader), (DataState::Member, true));
+    assert_eq!(
+        (member.data_state(), member.leader),
+        (DataState::Member, true)
+    );
     wait_until("readiness", async || pod.probes().await == [200; 3]).await;
     let mut session = Session::open(&mut pod.user).await;
-    assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
+    assert_eq!(
+        offsets(session.append(append("orders", &["x"])).await),
+        (0, 1)
+    );
 
     let renewed = writer_certificate(&pod.authority);
     pod.tls.change(&files(&renewed, &pod.authority));
@@ -497,9 +605,15 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
             sleep(POLL_INTERVAL).await;
         }
     };
-    let bundle = timeout(DEADLINE, renewing).await.expect("the new certificate is loaded");
+    let bundle = timeout(DEADLINE, renewing)
+        .await
+        .expect("the new certificate is loaded");
     assert_eq!(bundle, member.trust_bundle_sha256);
-    assert_eq!(offsets(session.append(append("orders", &["y"])).await), (1, 2), "no restart");
+    assert_eq!(
+        offsets(session.append(append("orders", &["y"])).await),
+        (1, 2),
+        "no restart"
+    );
     assert_eq!(pod.terminate().await, Some(0));
 }
 
@@ -507,7 +621,10 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
 /// including the one that the caller made before.
 async fn append_until_closed(session: &mut Session) -> u64 {
     let mut responded = 1;
-    let Session { requests, responses } = session;
+    let Session {
+        requests,
+        responses,
+    } = session;
     let appending = async { while requests.send(append("orders", &["y"])).await.is_ok() {} };
     let receiving = async {
         while let Ok(Some(response)) = responses.message().await {
@@ -537,17 +654,36 @@ async fn sigterm_completes_open_calls() {
     let mut pod = WriterPod::start(&dir).await;
     pod.bootstrap().await;
     let mut session = Session::open(&mut pod.appender).await;
-    assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
-    let watched = pb::WatchRequest { streams: vec!["orders".into()] };
+    assert_eq!(
+        offsets(session.append(append("orders", &["x"])).await),
+        (0, 1)
+    );
+    let watched = pb::WatchRequest {
+        streams: vec!["orders".into()],
+    };
     let mut watch = pod.user.watch(watched).await.unwrap().into_inner();
     assert!(watch.message().await.unwrap().is_some());
-    let follow = pb::ReadRequest { follow: true, ..read("orders", 0) };
+    let follow = pb::ReadRequest {
+        follow: true,
+        ..read("orders", 0)
+    };
     let mut items = pod.user.read(follow).await.unwrap().into_inner();
     assert!(items.message().await.unwrap().is_some());
     let (to, requests) = mpsc::channel(1);
-    let hello = pb::AttachHello { subscription: "s".into(), ..Default::default() };
-    to.send(pb::AttachRequest { message: Some(ToWriter::Hello(hello)) }).await.unwrap();
-    let attached = pod.user.attach(ReceiverStream::new(requests)).await.unwrap();
+    let hello = pb::AttachHello {
+        subscription: "s".into(),
+        ..Default::default()
+    };
+    to.send(pb::AttachRequest {
+        message: Some(ToWriter::Hello(hello)),
+    })
+    .await
+    .unwrap();
+    let attached = pod
+        .user
+        .attach(ReceiverStream::new(requests))
+        .await
+        .unwrap();
     let mut attached = attached.into_inner();
     assert!(attached.message().await.unwrap().is_some());
 
@@ -581,7 +717,9 @@ async fn sigterm_completes_open_calls() {
     );
     assert_eq!([followed, assigned], [Some((Reason::Unavailable, true)); 2]);
     assert_eq!(code, Some(0));
-    crate::print_stats(&format!("{responded} appends were acknowledged before the shutdown"));
+    crate::print_stats(&format!(
+        "{responded} appends were acknowledged before the shutdown"
+    ));
     drop(to);
 
     // Every acknowledged record must have survived.
@@ -610,8 +748,12 @@ async fn start(dir: &TestDir, format: &str) -> (KillOnDrop, Writer) {
     });
     let ready = ready.await.unwrap();
     let address = |name: &str| {
-        let named = ready.split_whitespace().find_map(|word| word.strip_prefix(name));
-        named.unwrap_or_else(|| panic!("{name} in {ready:?}")).to_owned()
+        let named = ready
+            .split_whitespace()
+            .find_map(|word| word.strip_prefix(name));
+        named
+            .unwrap_or_else(|| panic!("{name} in {ready:?}"))
+            .to_owned()
     };
     let connect = |name: &str| channel(Arc::new(TcpConnect), &address(name)).unwrap();
     let writer = Writer {
@@ -637,14 +779,25 @@ fn text_encodings(secret: &[u8]) -> [String; 5] {
     // Drop the brackets, so that the bytes also match inside a longer list.
     let listed = listed.trim_matches(['[', ']']).to_owned();
     let escaped = format!("{:?}", bytes::Bytes::copy_from_slice(secret));
-    let escaped = escaped.trim_start_matches("b\"").trim_end_matches('"').to_owned();
-    [hex.clone(), hex.to_uppercase(), listed, escaped, base64(secret)]
+    let escaped = escaped
+        .trim_start_matches("b\"")
+        .trim_end_matches('"')
+        .to_owned();
+    [
+        hex.clone(),
+        hex.to_uppercase(),
+        listed,
+        escaped,
+        base64(secret),
+    ]
 }
 
 fn base64(secret: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let whole = secret.chunks_exact(3).flat_map(|three| {
-        let bits = three.iter().fold(0, |bits, byte| bits << 8 | usize::from(*byte));
+        let bits = three
+            .iter()
+            .fold(0, |bits, byte| bits << 8 | usize::from(*byte));
         [18, 12, 6, 0].map(|shift| char::from(DIGITS[bits >> shift & 63]))
     });
     whole.collect()
@@ -653,7 +806,16 @@ fn base64(secret: &[u8]) -> String {
 #[test]
 fn secret_is_rendered_in_every_form() {
     let forms = text_encodings(b"\x00\xffAB");
-    assert_eq!(forms, ["00ff4142", "00FF4142", "0, 255, 65, 66", "\\0\\xffAB", "AP9B"]);
+    assert_eq!(
+        forms,
+        [
+            "00ff4142",
+            "00FF4142",
+            "0, 255, 65, 66",
+            "\\0\\xffAB",
+            "AP9B"
+        ]
+    );
 }
 
 /// Runs a Writer that bootstraps, ships, serves locations and records, and hits a store failure.
@@ -666,7 +828,10 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     writer.append("a", &[MARKER, "x"]).await;
     writer.seal("a").await;
     let items = writer
-        .read(pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) })
+        .read(pb::ReadRequest {
+            chunk_versions: READABLE_VERSIONS.to_vec(),
+            ..read("a", 0)
+        })
         .await;
     let location = items.iter().find_map(|item| match item {
         Item::Chunk(location) => Some(location.clone()),
@@ -679,7 +844,12 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     let location = location.expect("the read returns a chunk location");
     let items = writer.read(read("a", 0)).await;
     assert_eq!(items.iter().flat_map(values).count(), 2);
-    writer.session().await.append(append("missing", &[MARKER])).await.unwrap_err();
+    writer
+        .session()
+        .await
+        .append(append("missing", &[MARKER]))
+        .await
+        .unwrap_err();
 
     // Break the store by replacing its directory with a file.
     let objects = dir.path().join("objects");
@@ -688,7 +858,10 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     writer.append("a", &[MARKER]).await;
     writer.seal_only("a").await;
     let log = || fs::read_to_string(dir.path().join("log")).unwrap();
-    wait_until("a failed upload is logged", async || log().contains("chunk upload failed")).await;
+    wait_until("a failed upload is logged", async || {
+        log().contains("chunk upload failed")
+    })
+    .await;
     drop(program);
 
     let kek = fs::read_to_string(dir.path().join("kek")).unwrap();

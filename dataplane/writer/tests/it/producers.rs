@@ -20,7 +20,10 @@ async fn with_producers(machine: &Machine, state_bytes: u64, count: usize) -> Wr
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
     for number in 0..count {
-        writer.init_producer("a", &number.to_string(), None).await.unwrap();
+        writer
+            .init_producer("a", &number.to_string(), None)
+            .await
+            .unwrap();
     }
     writer
 }
@@ -29,7 +32,10 @@ async fn with_producers(machine: &Machine, state_bytes: u64, count: usize) -> Wr
 async fn pass_a_day(writer: &mut Writer) {
     advance(Duration::from_millis(PRODUCER_IDLE_MS)).await;
     // The connection is closed for its age.
-    eventually("a takeover", async || writer.init_producer("a", "0", None).await.ok()).await;
+    eventually("a takeover", async || {
+        writer.init_producer("a", "0", None).await.ok()
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +43,11 @@ async fn idle_producers_make_room_in_a_full_writer() {
     let machine = Machine::new(&[]);
     // A stream and four producers use all 9,000 bytes for commands.
     let mut writer = with_producers(&machine, 10_000, 4).await;
-    let refusal = writer.try_put(vec![declaration("b")]).await.remove(0).unwrap_err();
+    let refusal = writer
+        .try_put(vec![declaration("b")])
+        .await
+        .remove(0)
+        .unwrap_err();
     assert_eq!(refusal.reason(), Reason::ResourceExhausted);
     pass_a_day(&mut writer).await;
     writer.put_stream("b").await;
@@ -98,7 +108,9 @@ async fn closing_a_stream_for_good_frees_its_producers() {
 #[tokio::test(start_paused = true)]
 async fn client_of_a_removed_producer_writes_nothing_twice() {
     let machine = Machine::new(&[]);
-    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    let (mut writer, tenants) = machine
+        .bootstrap_with_tenants(machine.dir.config(&[]))
+        .await;
     writer.put_stream("a").await;
     let client = Client::new(connection::Options {
         connect: tenants.writer_connector(),
@@ -106,10 +118,19 @@ async fn client_of_a_removed_producer_writes_nothing_twice() {
     });
     let client = client.unwrap();
     let open = async |resume: ResumeState| {
-        Producer::open(&client, "a".parse().unwrap(), "p", resume, Options::default()).await
+        Producer::open(
+            &client,
+            "a".parse().unwrap(),
+            "p",
+            resume,
+            Options::default(),
+        )
+        .await
     };
     let is_unknown = |opened: Result<Producer, connection::Error>| {
-        let Err(connection::Error::Refused(refusal)) = opened else { return false };
+        let Err(connection::Error::Refused(refusal)) = opened else {
+            return false;
+        };
         refusal.reason() == Reason::UnknownProducer && !refusal.retry
     };
     let mut old = open(ResumeState::New).await.unwrap();
@@ -122,8 +143,17 @@ async fn client_of_a_removed_producer_writes_nothing_twice() {
     let refusal = old.append(&records(&["late"])).await.await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::UnknownProducer);
     assert!(is_unknown(open(ResumeState::Id(old.id())).await));
-    assert_eq!(open(ResumeState::Id(new.id())).await.unwrap().next_sequence(), 1);
-    assert_eq!(writer.values("a", 0).await, [(0, "old".to_owned()), (1, "new".to_owned())]);
+    assert_eq!(
+        open(ResumeState::Id(new.id()))
+            .await
+            .unwrap()
+            .next_sequence(),
+        1
+    );
+    assert_eq!(
+        writer.values("a", 0).await,
+        [(0, "old".to_owned()), (1, "new".to_owned())]
+    );
     drop((old, new));
     writer.stop().await;
 }

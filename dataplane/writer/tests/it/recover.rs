@@ -69,9 +69,18 @@ const DEFAULT: Options = Options {
     release_streams: false,
     until_ms: None,
 };
-pub(crate) const TAKE_OVER: Options = Options { take_over: true, ..DEFAULT };
-const ALLOW_LOSS: Options = Options { allow_loss: true, ..TAKE_OVER };
-pub(crate) const FROM_CHUNKS: Options = Options { from_chunks: true, ..TAKE_OVER };
+pub(crate) const TAKE_OVER: Options = Options {
+    take_over: true,
+    ..DEFAULT
+};
+const ALLOW_LOSS: Options = Options {
+    allow_loss: true,
+    ..TAKE_OVER
+};
+pub(crate) const FROM_CHUNKS: Options = Options {
+    from_chunks: true,
+    ..TAKE_OVER
+};
 
 /// Returns another machine with the same key and object store, and an empty volume.
 pub(crate) fn replacement_machine(machine: &Machine) -> Machine {
@@ -85,8 +94,12 @@ pub(crate) async fn open(
     store: Arc<dyn ObjectStore>,
     options: Options,
 ) -> Result<Recovery, Error> {
-    Recovery::open(source(machine, store), options, watch::Sender::new(RecoveryProgress::default()))
-        .await
+    Recovery::open(
+        source(machine, store),
+        options,
+        watch::Sender::new(RecoveryProgress::default()),
+    )
+    .await
 }
 
 fn source(machine: &Machine, store: Arc<dyn ObjectStore>) -> RecoverySource {
@@ -107,7 +120,10 @@ async fn recover_from(
 ) -> Result<RecoveryReport, Error> {
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
-    open(machine, store, options).await?.run(&mut directory, &wal).await
+    open(machine, store, options)
+        .await?
+        .run(&mut directory, &wal)
+        .await
 }
 
 pub(crate) async fn recover(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
@@ -116,12 +132,21 @@ pub(crate) async fn recover(machine: &Machine, options: Options) -> Result<Recov
 
 /// Returns the State that a Writer on this machine would start with.
 fn state(machine: &Machine) -> State {
-    checkpoint::find(&machine.disk, &CLUSTER).unwrap().newest.unwrap().image.state
+    checkpoint::find(&machine.disk, &CLUSTER)
+        .unwrap()
+        .newest
+        .unwrap()
+        .image
+        .state
 }
 
 #[track_caller]
 fn stream<'a>(report: &'a RecoveryReport, name: &str) -> &'a RecoveredStream {
-    report.streams.iter().find(|stream| stream.name == name).expect("the stream is recovered")
+    report
+        .streams
+        .iter()
+        .find(|stream| stream.name == name)
+        .expect("the stream is recovered")
 }
 
 /// A stream's name, first offset, next offset, and missing ranges.
@@ -129,7 +154,10 @@ type StreamSummary<'a> = (&'a str, u64, u64, Vec<(u64, u64)>);
 
 fn stream_summaries(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
     let streams = report.streams.iter().map(|stream| {
-        let missing = stream.missing.iter().map(|range| (range.start.get(), range.end.get()));
+        let missing = stream
+            .missing
+            .iter()
+            .map(|range| (range.start.get(), range.end.get()));
         let (first, next) = (stream.first_offset.get(), stream.next_offset.get());
         (stream.name.as_str(), first, next, missing.collect())
     });
@@ -139,7 +167,8 @@ fn stream_summaries(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
 /// Returns all snapshots, oldest first.
 fn snapshots(store: &MemoryStore) -> Vec<(ObjectKey, SnapshotName)> {
     let keys = store.objects().into_iter().map(|(key, _)| key);
-    keys.filter_map(|key| names().parse_snapshot(&key).map(|name| (key, name))).collect()
+    keys.filter_map(|key| names().parse_snapshot(&key).map(|name| (key, name)))
+        .collect()
 }
 
 pub(crate) fn lose_snapshots_if(
@@ -169,7 +198,9 @@ pub(crate) async fn snapshot(writer: &Writer, store: &MemoryStore) {
     let info = writer.get_info().await;
     let applied = (info.epoch, info.applied_index);
     wait_until("a snapshot", async || {
-        let newest = snapshots(store).pop().map(|(_, name)| (name.epoch, name.index));
+        let newest = snapshots(store)
+            .pop()
+            .map(|(_, name)| (name.epoch, name.index));
         newest >= Some(applied)
     })
     .await;
@@ -178,16 +209,24 @@ pub(crate) async fn snapshot(writer: &Writer, store: &MemoryStore) {
 /// Returns the objects of the archive, oldest first.
 fn archive(store: &MemoryStore) -> Vec<ObjectKey> {
     let keys = store.objects().into_iter().map(|(key, _)| key);
-    keys.filter(|key| names().parse_archive(key).is_some()).collect()
+    keys.filter(|key| names().parse_archive(key).is_some())
+        .collect()
 }
 
 /// Waits until all changes so far are archived.
 pub(crate) async fn archived(writer: &Writer, store: &MemoryStore) {
     let info = writer.get_info().await;
     wait_until("the archive", async || {
-        let archived = archive(store).into_iter().filter_map(|key| names().parse_archive(&key));
-        let snapshots = snapshots(store).into_iter().map(|(_, it)| (it.epoch, it.index + 1));
-        archived.map(|it| (it.epoch, it.last)).chain(snapshots).max()
+        let archived = archive(store)
+            .into_iter()
+            .filter_map(|key| names().parse_archive(&key));
+        let snapshots = snapshots(store)
+            .into_iter()
+            .map(|(_, it)| (it.epoch, it.index + 1));
+        archived
+            .map(|it| (it.epoch, it.last))
+            .chain(snapshots)
+            .max()
             >= Some((info.epoch, info.applied_index))
     })
     .await;
@@ -202,7 +241,9 @@ fn with_copy_of_store(machine: &Machine) -> Machine {
 }
 
 fn copy_objects(from: &MemoryStore, to: &MemoryStore) {
-    from.objects().into_iter().for_each(|(key, bytes)| to.tamper(&key, bytes));
+    from.objects()
+        .into_iter()
+        .for_each(|(key, bytes)| to.tamper(&key, bytes));
 }
 
 /// Creates a stream with three chunks, two of them newer than the snapshot, and a record that only
@@ -235,7 +276,10 @@ async fn killed_after_snapshot() -> Machine {
 const ARCHIVED: [&str; 4] = ["0", "1", "2", "3"];
 
 fn values(values: &[&str]) -> Vec<(u64, String)> {
-    (0..).zip(values).map(|(offset, value)| (offset, (*value).to_owned())).collect()
+    (0..)
+        .zip(values)
+        .map(|(offset, value)| (offset, (*value).to_owned()))
+        .collect()
 }
 
 /// Starts a Writer on the machine and asserts that the stream `a` holds these values.
@@ -248,7 +292,10 @@ async fn assert_serves(machine: &Machine, expected: &[&str]) {
 /// Returns the safe offset if a read at this position is refused, or `None` if the position is
 /// valid.
 async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64> {
-    let position = pb::ReadRequest { epoch: Some(epoch), ..read("a", offset) };
+    let position = pb::ReadRequest {
+        epoch: Some(epoch),
+        ..read("a", offset)
+    };
     let items = writer.read(position).await;
     if !matches!(items.as_slice(), [Item::Refused(_)]) {
         return None;
@@ -268,9 +315,15 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
         readers: vec!["spiffe://td/ns/n/sa/s".to_owned()],
         ..pb::StreamPermissions::default()
     };
-    let stream_id = writer.put_permissions("a", permissions.clone()).await.stream_id;
+    let stream_id = writer
+        .put_permissions("a", permissions.clone())
+        .await
+        .stream_id;
     writer.put_stream("idle").await;
-    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    writer
+        .put_subscription(subscription("s", 1, &["a"]))
+        .await
+        .unwrap();
     writer.append("a", &["0", "1"]).await;
     writer.seal("a").await;
     snapshot(&writer, &machine.store).await;
@@ -282,8 +335,18 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
 
     let machine = replacement_machine(&machine);
     let report = recover(&machine, DEFAULT).await.unwrap();
-    assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![]), ("idle", 0, 1, vec![])]);
-    assert_eq!((report.epoch, report.is_complete(), report.snapshot.is_some()), (1, true, true));
+    assert_eq!(
+        stream_summaries(&report),
+        [("a", 0, 3, vec![]), ("idle", 0, 1, vec![])]
+    );
+    assert_eq!(
+        (
+            report.epoch,
+            report.is_complete(),
+            report.snapshot.is_some()
+        ),
+        (1, true, true)
+    );
     assert_eq!(stream(&report, "a").stream_id.get(), stream_id);
     let state = state(&machine);
     let id = stream(&report, "a").stream_id;
@@ -307,9 +370,16 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
 async fn only_skips_of_surviving_records_apply_after_a_recovery() {
     let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &FLAGS).await;
     let stream_id = writer.info("a").await.stream_id;
-    let at = |epoch, offset| pb::Position { stream_id, epoch, offset };
+    let at = |epoch, offset| pb::Position {
+        stream_id,
+        epoch,
+        offset,
+    };
     let skips = vec![skip("a", at(0, 0)), skip("a", at(0, 1))];
-    let put = pb::PutSubscription { skips, ..subscription("s", 1, &["a"]) };
+    let put = pb::PutSubscription {
+        skips,
+        ..subscription("s", 1, &["a"])
+    };
     writer.put_subscription(put).await.unwrap();
     writer.append("a", &["survives"]).await;
     archived(&writer, &machine.store).await;
@@ -320,7 +390,10 @@ async fn only_skips_of_surviving_records_apply_after_a_recovery() {
         machine = replacement_machine(&machine);
         recover(&machine, DEFAULT).await.unwrap();
         writer = machine.start(&FLAGS).await;
-        assert_eq!(writer.append("a", &["innocent"]).await.first_offset, Some(1));
+        assert_eq!(
+            writer.append("a", &["innocent"]).await.first_offset,
+            Some(1)
+        );
         assert_eq!(assigned_skips(&mut writer).await, [at(0, 0), at(epoch, 0)]);
     }
     writer.stop().await;
@@ -332,13 +405,28 @@ async fn condition_holds_only_at_a_position_that_survived() {
     recover(&machine, DEFAULT).await.unwrap();
     let mut writer = machine.start(&FLAGS).await;
     let stream_id = writer.info("a").await.stream_id;
-    let at = |epoch, offset| pb::Position { stream_id, epoch, offset };
+    let at = |epoch, offset| pb::Position {
+        stream_id,
+        epoch,
+        offset,
+    };
     let mut session = writer.session().await;
     session.append(conditional(&["x"], at(0, 4))).await.unwrap();
-    assert_eq!(wait_for(session.append(conditional(&["x"], at(0, 4))).await), at(1, 5));
+    assert_eq!(
+        wait_for(session.append(conditional(&["x"], at(0, 4))).await),
+        at(1, 5)
+    );
     drop(session);
-    let lost = writer.session().await.append(conditional(&["x"], at(0, 5))).await.unwrap_err();
-    assert_eq!((lost.reason(), lost.detail), (Reason::EpochChanged, Some(Detail::SafeOffset(4))));
+    let lost = writer
+        .session()
+        .await
+        .append(conditional(&["x"], at(0, 5)))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (lost.reason(), lost.detail),
+        (Reason::EpochChanged, Some(Detail::SafeOffset(4)))
+    );
     writer.stop().await;
 }
 
@@ -348,7 +436,9 @@ async fn recovered_writer_can_be_recovered_again() {
     recover(&machine, DEFAULT).await.unwrap();
     // The second disaster comes before the first start, and needs nothing of the old archive.
     let mut machine = replacement_machine(&machine);
-    archive(&machine.store).iter().for_each(|key| machine.store.lose(key));
+    archive(&machine.store)
+        .iter()
+        .for_each(|key| machine.store.lose(key));
     recover(&machine, DEFAULT).await.unwrap();
     let mut writer = machine.start(&FLAGS).await;
     writer.append("a", &["other"]).await;
@@ -357,11 +447,21 @@ async fn recovered_writer_can_be_recovered_again() {
     for (options, epoch) in [(DEFAULT, 3), (FROM_CHUNKS, 4)] {
         let machine = replacement_machine(&machine);
         let report = recover(&machine, options).await.unwrap();
-        assert_eq!((report.epoch, stream_summaries(&report)), (epoch, vec![("a", 0, 5, vec![])]));
+        assert_eq!(
+            (report.epoch, stream_summaries(&report)),
+            (epoch, vec![("a", 0, 5, vec![])])
+        );
         let mut writer = machine.start(&FLAGS).await;
-        assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "3", "other"]));
+        assert_eq!(
+            writer.values("a", 0).await,
+            values(&["0", "1", "2", "3", "other"])
+        );
         // The record that was lost with the first volume was at offset 4.
-        assert!(safe_offset(&mut writer, 0, 5).await.is_some_and(|safe| safe <= 4));
+        assert!(
+            safe_offset(&mut writer, 0, 5)
+                .await
+                .is_some_and(|safe| safe <= 4)
+        );
         assert_eq!(safe_offset(&mut writer, epoch, 5).await, None);
         writer.stop().await;
     }
@@ -390,14 +490,23 @@ async fn failed_recovery_changes_no_object() {
         let other = Keks::generate("kek-1", &SystemEntropy);
         std::fs::write(stranger.dir.path().join("kek"), other.as_bytes()).unwrap();
         let text = refusal(&stranger, TAKE_OVER).await;
-        assert!(text.contains("key \"kek-1\" in the key file cannot decrypt"), "{text}");
+        assert!(
+            text.contains("key \"kek-1\" in the key file cannot decrypt"),
+            "{text}"
+        );
     }
     let empty = Machine::new(&[]);
     let text = refusal(&empty, TAKE_OVER).await;
-    assert!(text.starts_with("there is nothing to recover below 0707"), "{text}");
+    assert!(
+        text.starts_with("there is nothing to recover below 0707"),
+        "{text}"
+    );
     writer.stop().await;
     let text = refusal(&machine, TAKE_OVER).await;
-    assert!(text.contains("the data directory already belongs to node 1"), "{text}");
+    assert!(
+        text.contains("the data directory already belongs to node 1"),
+        "{text}"
+    );
     let next = replacement_machine(&machine);
     machine.store.lose(&names().cluster_file());
     let text = refusal(&next, DEFAULT).await;
@@ -418,11 +527,18 @@ async fn running_writer_is_fenced_only_with_takeover() {
     let ended = ended.expect_err("the old Writer stops");
     let text = error_chain(&ended);
     assert_eq!(ended.exit_code(), 83, "{text}");
-    assert!(text.contains("a recovery has assigned these objects to a new Writer"), "{text}");
+    assert!(
+        text.contains("a recovery has assigned these objects to a new Writer"),
+        "{text}"
+    );
     assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 5, vec![])]);
     // The old epoch is over, so no flag brings the old Writer back.
     let config = machine.dir.config(&["--restore-cluster-file"]);
-    let refused = machine.try_start(config).await.map(drop).expect_err("the old Writer is refused");
+    let refused = machine
+        .try_start(config)
+        .await
+        .map(drop)
+        .expect_err("the old Writer is refused");
     assert_eq!(error_chain(&refused), text);
     assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
 }
@@ -430,10 +546,21 @@ async fn running_writer_is_fenced_only_with_takeover() {
 /// Changes `cluster.json` as a recovery does.
 fn fence(store: &MemoryStore) {
     let file = names().cluster_file();
-    let found = store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
-    let text = String::from_utf8(found.to_vec()).unwrap().replace("\"epoch\":0", "\"epoch\":1");
+    let found = store
+        .objects()
+        .into_iter()
+        .find(|(key, _)| *key == file)
+        .unwrap()
+        .1;
+    let text = String::from_utf8(found.to_vec())
+        .unwrap()
+        .replace("\"epoch\":0", "\"epoch\":1");
     let (before, after) = text.split_once("\"incarnation\":\"").unwrap();
-    let other = format!("{before}\"incarnation\":\"{}{}", "7".repeat(32), &after[32..]);
+    let other = format!(
+        "{before}\"incarnation\":\"{}{}",
+        "7".repeat(32),
+        &after[32..]
+    );
     store.tamper(&file, Bytes::from(other));
 }
 
@@ -446,7 +573,9 @@ async fn fenced_writer_commits_no_more_chunks() {
     writer.append("a", &["late"]).await;
     fence(&machine.store);
     writer.seal_only("a").await;
-    let request = pb::GetStreamRequest { stream: "a".to_owned() };
+    let request = pb::GetStreamRequest {
+        stream: "a".to_owned(),
+    };
     while let Ok(info) = writer.calls.get_stream(request.clone()).await {
         assert_eq!(info.into_inner().shipped_offset, shipped);
         tokio::time::sleep(crate::harness::POLL_INTERVAL).await;
@@ -473,7 +602,13 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
     let (first, second) = (replacement_machine(&machine), replacement_machine(&machine));
     let has_fenced = async || {
         let file = names().cluster_file();
-        let found = machine.store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
+        let found = machine
+            .store
+            .objects()
+            .into_iter()
+            .find(|(key, _)| *key == file)
+            .unwrap()
+            .1;
         String::from_utf8_lossy(&found).contains("\"epoch\":1")
     };
     let mut suspended = Box::pin(recover(&first, TAKE_OVER));
@@ -485,7 +620,10 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
     assert_eq!(recover(&second, DEFAULT).await.unwrap().epoch, 2);
     let objects = machine.store.objects();
     let overtaken = suspended.await;
-    assert!(matches!(overtaken, Err(Error::Superseded { .. })), "{overtaken:?}");
+    assert!(
+        matches!(overtaken, Err(Error::Superseded { .. })),
+        "{overtaken:?}"
+    );
     assert_eq!(machine.store.objects(), objects);
     assert_serves(&second, &ARCHIVED).await;
 }
@@ -493,12 +631,17 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
 /// Requests a recovery through the Admin API, and waits until it has finished in this data state.
 async fn recover_via_admin(writer: &Writer, cluster_id: [u8; 16], data: DataState) -> pb::Recovery {
     let cluster_id = cluster_id.to_vec().into();
-    let request = pb::RecoverRequest { cluster_id, release_streams: true, ..Default::default() };
+    let request = pb::RecoverRequest {
+        cluster_id,
+        release_streams: true,
+        ..Default::default()
+    };
     writer.admin.clone().recover(request).await.unwrap();
     eventually("the end of the recovery", async || {
         let info = writer.get_info().await;
         let has_state = info.data_state() == data;
-        info.recovery.filter(|recovery| has_state && recovery.step.is_empty())
+        info.recovery
+            .filter(|recovery| has_state && recovery.step.is_empty())
     })
     .await
 }
@@ -510,7 +653,9 @@ async fn empty_replica_recovers_on_operator_request() {
     let mut writer = machine.start(&FLAGS).await;
     let refused = recover_via_admin(&writer, [8; 16], DataState::Empty).await;
     assert!(
-        refused.error.starts_with("there is nothing to recover below 0808"),
+        refused
+            .error
+            .starts_with("there is nothing to recover below 0808"),
         "{}",
         refused.error
     );
@@ -524,15 +669,28 @@ async fn empty_replica_recovers_on_operator_request() {
         newest_ms,
         ..pb::RecoveredStream::default()
     };
-    let expected =
-        pb::Recovery { stream_count: 1, streams: vec![stream], ..pb::Recovery::default() };
+    let expected = pb::Recovery {
+        stream_count: 1,
+        streams: vec![stream],
+        ..pb::Recovery::default()
+    };
     assert_eq!(recovery, expected);
     assert_eq!(writer.values("a", 0).await, values(&ARCHIVED));
     // Any object may declare the stream next.
-    let request = pb::GetStreamConfigRequest { name: "a".to_owned() };
-    let config = writer.admin.get_stream_config(request).await.unwrap().into_inner();
+    let request = pb::GetStreamConfigRequest {
+        name: "a".to_owned(),
+    };
+    let config = writer
+        .admin
+        .get_stream_config(request)
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(config.object.unwrap().uid, RECOVERED_UID);
-    assert_eq!(recover_via_admin(&writer, CLUSTER, DataState::Member).await, expected);
+    assert_eq!(
+        recover_via_admin(&writer, CLUSTER, DataState::Member).await,
+        expected
+    );
     writer.stop().await;
 }
 
@@ -541,19 +699,27 @@ async fn plan_matches_recovery_and_changes_nothing() {
     let mut machine = Machine::new(TASKS);
     let writer = ship_past_snapshot(&machine).await;
     let changes = machine.store.changes();
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, DEFAULT).await.unwrap();
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, DEFAULT)
+        .await
+        .unwrap();
     let planned = recovery.report().clone();
     let verified = recovery.verify(VerifyOptions::default()).await.unwrap();
     assert_eq!(machine.store.changes(), changes);
     assert_eq!((verified.findings, verified.chunks_read), (vec![], 3));
     machine.kill(writer).await;
-    assert_eq!(recover(&replacement_machine(&machine), DEFAULT).await.unwrap(), planned);
+    assert_eq!(
+        recover(&replacement_machine(&machine), DEFAULT)
+            .await
+            .unwrap(),
+        planned
+    );
 }
 
 /// Returns the chunks, by stream and then in offset order.
 fn all_chunks(store: &MemoryStore) -> Vec<ObjectKey> {
     let keys = store.objects().into_iter().map(|(key, _)| key);
-    keys.filter(|key| names().parse_chunk(key).is_some()).collect()
+    keys.filter(|key| names().parse_chunk(key).is_some())
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -565,7 +731,10 @@ async fn recovery_repeats_what_the_log_committed_after_the_snapshot() {
         writer.ship(stream, "0").await;
         writer.ship(stream, "1").await;
     }
-    writer.put_subscription(subscription("revoked", 1, &["trimmed"])).await.unwrap();
+    writer
+        .put_subscription(subscription("revoked", 1, &["trimmed"]))
+        .await
+        .unwrap();
     snapshot(&writer, &machine.store).await;
     writer.append("trimmed", &["2", "3"]).await;
     writer.trim("trimmed", 3).await.unwrap();
@@ -579,42 +748,86 @@ async fn recovery_repeats_what_the_log_committed_after_the_snapshot() {
     machine.kill(writer).await;
 
     let next = with_copy_of_store(&machine);
-    let report = recover(&next, Options { release_streams: true, ..TAKE_OVER }).await.unwrap();
-    let expected = [("again", 0, 1, vec![]), ("closed", 0, 2, vec![]), ("trimmed", 3, 4, vec![])];
+    let report = recover(
+        &next,
+        Options {
+            release_streams: true,
+            ..TAKE_OVER
+        },
+    )
+    .await
+    .unwrap();
+    let expected = [
+        ("again", 0, 1, vec![]),
+        ("closed", 0, 2, vec![]),
+        ("trimmed", 3, 4, vec![]),
+    ];
     assert_eq!(stream_summaries(&report), expected);
     let recovered = state(&next);
     assert!(recovered.subscription("revoked").is_none());
     // The namespace of a closed stream may have another owner now.
-    let owners: Vec<_> = recovered.streams_by_name("", None).map(|it| &*it.object.uid).collect();
+    let owners: Vec<_> = recovered
+        .streams_by_name("", None)
+        .map(|it| &*it.object.uid)
+        .collect();
     assert_eq!(owners, [RECOVERED_UID, "uid of closed", RECOVERED_UID]);
     let mut writer = next.start(&[]).await;
     assert_eq!(writer.values("again", 0).await, values(&["new"]));
-    assert_eq!(writer.values("trimmed", 3).await.pop(), Some((3, "3".to_owned())));
+    assert_eq!(
+        writer.values("trimmed", 3).await.pop(),
+        Some((3, "3".to_owned()))
+    );
     writer.stop().await;
 
     // The chunks alone show no deletion and no owner.
     let next = with_copy_of_store(&machine);
-    recover(&next, Options { release_streams: true, allow_loss: true, ..FROM_CHUNKS })
-        .await
-        .unwrap();
+    recover(
+        &next,
+        Options {
+            release_streams: true,
+            allow_loss: true,
+            ..FROM_CHUNKS
+        },
+    )
+    .await
+    .unwrap();
     let rebuilt = state(&next);
     assert_eq!(rebuilt.stream_count(), 4);
-    assert!(rebuilt.streams().all(|stream| stream.object.uid == "unknown"));
+    assert!(
+        rebuilt
+            .streams()
+            .all(|stream| stream.object.uid == "unknown")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
     let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &FLAGS).await;
     let send = async |writer: &mut Writer, session: &pb::InitProducerResponse, sequence, value| {
-        let producer = Some(pb::Producer { id: session.id, epoch: session.epoch, sequence });
-        let request = pb::AppendRequest { producer, ..append("a", &[value]) };
-        writer.session().await.append(request).await.map_err(|refusal| refusal.reason())
+        let producer = Some(pb::Producer {
+            id: session.id,
+            epoch: session.epoch,
+            sequence,
+        });
+        let request = pb::AppendRequest {
+            producer,
+            ..append("a", &[value])
+        };
+        writer
+            .session()
+            .await
+            .append(request)
+            .await
+            .map_err(|refusal| refusal.reason())
     };
     let first = writer.init_producer("a", "p", None).await.unwrap();
     send(&mut writer, &first, 0, "0").await.unwrap();
     archived(&writer, &machine.store).await;
     // The archive gets neither these sessions nor their appends.
-    let second = writer.init_producer("a", "p", Some(first.id)).await.unwrap();
+    let second = writer
+        .init_producer("a", "p", Some(first.id))
+        .await
+        .unwrap();
     send(&mut writer, &second, 1, "lost").await.unwrap();
     let unknown = writer.init_producer("a", "q", None).await.unwrap();
     machine.kill(writer).await;
@@ -625,8 +838,14 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
     let old = [(first, 1), (second, 1), (second, 2), (unknown, 0)];
     for is_resumed in [false, true] {
         if is_resumed {
-            let new = writer.init_producer("a", "p", Some(second.id)).await.unwrap();
-            assert_eq!((new.next_sequence, new.existed, new.epoch), (1, true, second.epoch));
+            let new = writer
+                .init_producer("a", "p", Some(second.id))
+                .await
+                .unwrap();
+            assert_eq!(
+                (new.next_sequence, new.existed, new.epoch),
+                (1, true, second.epoch)
+            );
             send(&mut writer, &new, 1, "1").await.unwrap();
         }
         for (session, sequence) in &old {
@@ -650,20 +869,40 @@ async fn recovery_never_resumes_another_producer_of_a_name() {
     // The archive gets neither this removal nor the restart.
     assert_eq!(writer.remove_producer("a", "p").await, 1);
     let (stream, name) = ("a".into(), "p".into());
-    let restart = pb::InitProducerRequest { stream, name, resume_id: None, allow_restart: true };
-    let newer = writer.calls.init_producer(restart).await.unwrap().into_inner();
+    let restart = pb::InitProducerRequest {
+        stream,
+        name,
+        resume_id: None,
+        allow_restart: true,
+    };
+    let newer = writer
+        .calls
+        .init_producer(restart)
+        .await
+        .unwrap()
+        .into_inner();
     machine.kill(writer).await;
 
     let machine = replacement_machine(&machine);
     recover(&machine, DEFAULT).await.unwrap();
     let mut writer = machine.start(&FLAGS).await;
-    for (name, id) in [("removed", None), ("removed", Some(removed.id)), ("p", Some(newer.id))] {
+    for (name, id) in [
+        ("removed", None),
+        ("removed", Some(removed.id)),
+        ("p", Some(newer.id)),
+    ] {
         let refusal = writer.init_producer("a", name, id).await.unwrap_err();
         assert_eq!(refusal.reason(), Reason::UnknownProducer, "{name} {id:?}");
     }
     // The response with the new id may be lost, so the old id keeps working.
     for _ in 0..2 {
-        assert!(writer.init_producer("a", "p", Some(older.id)).await.unwrap().existed);
+        assert!(
+            writer
+                .init_producer("a", "p", Some(older.id))
+                .await
+                .unwrap()
+                .existed
+        );
     }
     writer.stop().await;
 }
@@ -686,8 +925,14 @@ async fn archived_records_are_shipped_through_a_small_buffer() {
     let machine = replacement_machine(&machine);
     assert_eq!(recover(&machine, DEFAULT).await.unwrap().snapshot, None);
     let recovered = state(&machine);
-    let lens = recovered.streams().flat_map(|it| it.chunks.iter()).map(|it| it.plain_bytes);
-    assert!(lens.max() < Some(16 << 10), "ten streams share a buffer of 64 KiB");
+    let lens = recovered
+        .streams()
+        .flat_map(|it| it.chunks.iter())
+        .map(|it| it.plain_bytes);
+    assert!(
+        lens.max() < Some(16 << 10),
+        "ten streams share a buffer of 64 KiB"
+    );
     let mut writer = machine.start(&[]).await;
     for stream in &streams {
         assert_eq!(writer.values(stream, 0).await, values(&written));
@@ -698,13 +943,21 @@ async fn archived_records_are_shipped_through_a_small_buffer() {
 #[tokio::test(start_paused = true)]
 async fn recovery_tolerates_a_third_of_requests_failing() {
     let machine = killed_after_snapshot().await;
-    let rates =
-        FaultRates { fail_before: 150, timeout_after: 150, delay: 100, ..FaultRates::default() };
+    let rates = FaultRates {
+        fail_before: 150,
+        timeout_after: 150,
+        delay: 100,
+        ..FaultRates::default()
+    };
     for seed in 0..10 {
         let next = with_copy_of_store(&machine);
         next.store.fail_at_random(rates, seed);
         let report = recover(&next, TAKE_OVER).await.unwrap();
-        assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])], "seed {seed}");
+        assert_eq!(
+            stream_summaries(&report),
+            [("a", 0, 4, vec![])],
+            "seed {seed}"
+        );
         assert!(next.store.faults_injected() > 5);
     }
 }
@@ -729,8 +982,14 @@ impl StoreLayer for RecoveryFaults {
     }
 
     fn after_list(&self, listing: &mut Listing) {
-        if self.stale_listings.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
-            listing.objects.retain(|object| !self.unlisted.contains(&object.key));
+        if self
+            .stale_listings
+            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .is_ok()
+        {
+            listing
+                .objects
+                .retain(|object| !self.unlisted.contains(&object.key));
         }
     }
 
@@ -739,7 +998,11 @@ impl StoreLayer for RecoveryFaults {
         _request: StoreRequest<'_>,
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, StoreError> {
-        if self.calls_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
+        if self
+            .calls_left
+            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .is_ok()
+        {
             return forward().await;
         }
         if self.last_call_applies {
@@ -777,11 +1040,21 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
             if !is_done {
                 machine.disk = machine.disk.after_kill();
                 let report = recover(&machine, TAKE_OVER).await.unwrap();
-                assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])], "call {calls}");
+                assert_eq!(
+                    stream_summaries(&report),
+                    [("a", 0, 4, vec![])],
+                    "call {calls}"
+                );
             }
             let now = machine.store.objects();
-            let mut changed = objects.iter().filter(|it| !now.contains(it)).map(|(key, _)| key);
-            assert!(changed.all(|key| *key == names().cluster_file()), "call {calls}");
+            let mut changed = objects
+                .iter()
+                .filter(|it| !now.contains(it))
+                .map(|(key, _)| key);
+            assert!(
+                changed.all(|key| *key == names().cluster_file()),
+                "call {calls}"
+            );
             if is_done || calls % 8 == 0 {
                 assert_serves(&machine, &ARCHIVED).await;
             }
@@ -797,10 +1070,15 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
 #[tokio::test(start_paused = true)]
 async fn stale_listing_is_repeated() {
     let machine = killed_after_snapshot().await;
-    let (archive, chunk) = (archive(&machine.store), all_chunks(&machine.store).remove(1));
+    let (archive, chunk) = (
+        archive(&machine.store),
+        all_chunks(&machine.store).remove(1),
+    );
     // A committed chunk is found by name, however stale the listings are. A listing without the
     // newest archive object looks complete, but the one after the fence has it.
-    let [.., middle, newest] = &archive[..] else { panic!("{archive:?}") };
+    let [.., middle, newest] = &archive[..] else {
+        panic!("{archive:?}")
+    };
     for (unlisted, stale_listings) in [(&chunk, u32::MAX), (middle, 8), (newest, 4)] {
         let machine = with_copy_of_store(&machine);
         let store = RecoveryFaults {
@@ -810,7 +1088,9 @@ async fn stale_listing_is_repeated() {
             stale_listings: stale_listings.into(),
             ..RecoveryFaults::default()
         };
-        let report = recover_from(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
+        let report = recover_from(&machine, Arc::new(store), TAKE_OVER)
+            .await
+            .unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
     }
 }
@@ -835,9 +1115,17 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
     let stream_id = StreamId::new(number).unwrap();
     let key = StreamKey::random(&entropy);
     let name = format!("stream-{number:04}");
-    let object =
-        KeyObject { stream_id, name, key: key.clone(), settings: None, origin: Origin::default() };
-    store.tamper(&names.key_object(stream_id, 1), object.seal(names.cluster_id(), keks, &entropy));
+    let object = KeyObject {
+        stream_id,
+        name,
+        key: key.clone(),
+        settings: None,
+        origin: Origin::default(),
+    };
+    store.tamper(
+        &names.key_object(stream_id, 1),
+        object.seal(names.cluster_id(), keks, &entropy),
+    );
     let mut digest_before = DIGEST_START;
     for intent in 0..CHUNKS {
         let identity = ChunkIdentity {
@@ -849,7 +1137,10 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
             stream_key: &key,
             digest_before,
         };
-        let record = pb::Record { value: intent.to_string().into(), ..pb::Record::default() };
+        let record = pb::Record {
+            value: intent.to_string().into(),
+            ..pb::Record::default()
+        };
         let records = Records::encode(&[record]).unwrap();
         let batches = [Batch::new(Offset::new(intent), 1_000 + intent, &records)];
         let sealed = chunk::seal(&identity, &batches, &entropy).unwrap();
@@ -868,10 +1159,18 @@ async fn thousand_streams_are_rebuilt_from_their_chunks() {
     let calls = machine.store.calls() - before;
     assert_eq!(report.streams.len(), 1_000);
     assert!(report.is_complete());
-    assert!(report.streams.iter().all(|stream| stream.next_offset == Offset::new(CHUNKS)));
+    assert!(
+        report
+            .streams
+            .iter()
+            .all(|stream| stream.next_offset == Offset::new(CHUNKS))
+    );
     // Expect one request per object before the fence and one after it, plus the listings. Each
     // stream also gets an index page, which is read back.
-    assert!(calls < 2 * STREAMS * (CHUNKS + 1) + 2 * STREAMS + 200, "{calls} calls");
+    assert!(
+        calls < 2 * STREAMS * (CHUNKS + 1) + 2 * STREAMS + 200,
+        "{calls} calls"
+    );
     let mut writer = machine.start(&[]).await;
     let expected: Vec<String> = (0..CHUNKS).map(|number| number.to_string()).collect();
     let expected: Vec<&str> = expected.iter().map(String::as_str).collect();

@@ -55,8 +55,14 @@ const SHIPPING_TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper];
 const SNAPSHOT_TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver, Checkpointer];
 
 /// [`SNAPSHOT_TASKS`] and the cleaner, which deletes orphans and completes key rotations.
-const CLEANUP_TASKS: &[Task] =
-    &[StoreMonitor, KeyRotation, Shipper, Archiver, Checkpointer, Cleaner];
+const CLEANUP_TASKS: &[Task] = &[
+    StoreMonitor,
+    KeyRotation,
+    Shipper,
+    Archiver,
+    Checkpointer,
+    Cleaner,
+];
 
 /// The numbers of the replicas.
 pub(crate) const ALL_REPLICAS: [usize; 3] = [0, 1, 2];
@@ -102,7 +108,10 @@ impl Cluster {
     /// Creates the machines without starting a replica. The timers are those of production.
     /// `tasks` must include [`BASE_TASKS`].
     pub(crate) fn new(tasks: &'static [Task], flags: &[&str]) -> Self {
-        assert!(BASE_TASKS.iter().all(|it| tasks.contains(it)), "a cluster needs {BASE_TASKS:?}");
+        assert!(
+            BASE_TASKS.iter().all(|it| tasks.contains(it)),
+            "a cluster needs {BASE_TASKS:?}"
+        );
         let first = Machine::new(tasks);
         let [second, third] = [(); 2].map(|()| {
             let other = Machine::with_store(tasks, &first.store);
@@ -111,8 +120,16 @@ impl Cluster {
         });
         let machines = [first, second, third];
         let timing = RaftTiming::new(Duration::from_millis(500));
-        let configs = machines.each_ref().map(|it| Config { timing, ..it.dir.config(flags) });
-        Self { machines, configs, network: Arc::default(), running: Default::default() }
+        let configs = machines.each_ref().map(|it| Config {
+            timing,
+            ..it.dir.config(flags)
+        });
+        Self {
+            machines,
+            configs,
+            network: Arc::default(),
+            running: Default::default(),
+        }
     }
 
     /// Starts and bootstraps three replicas, and creates the empty stream `a`.
@@ -133,9 +150,13 @@ impl Cluster {
     }
 
     pub(crate) async fn bootstrap(&self) -> Result<(), tonic::Status> {
-        pyramid_membership::bootstrap(CLUSTER, &ALL_REPLICAS.map(|it| self.new_replica(it)), |_| {})
-            .await
-            .map(drop)
+        pyramid_membership::bootstrap(
+            CLUSTER,
+            &ALL_REPLICAS.map(|it| self.new_replica(it)),
+            |_| {},
+        )
+        .await
+        .map(drop)
     }
 
     fn new_replica(&self, replica: usize) -> NewReplica {
@@ -149,11 +170,26 @@ impl Cluster {
 
     /// Adds replicas and removes node ids, and returns the new voters or the refusal's message.
     pub(crate) async fn change(&self, add: &[usize], remove: &[u64]) -> Result<Vec<u64>, String> {
-        let members =
-            self.running.iter().flatten().map(|(writer, _)| writer.admin.clone()).collect();
-        let add = add.iter().map(|replica| self.new_replica(*replica)).collect();
-        let changed = MemberChange { members, add, remove: remove.to_vec() }.run(|_| {}).await;
-        changed.map(|leader| leader.voters).map_err(|status| status.message().to_owned())
+        let members = self
+            .running
+            .iter()
+            .flatten()
+            .map(|(writer, _)| writer.admin.clone())
+            .collect();
+        let add = add
+            .iter()
+            .map(|replica| self.new_replica(*replica))
+            .collect();
+        let changed = MemberChange {
+            members,
+            add,
+            remove: remove.to_vec(),
+        }
+        .run(|_| {})
+        .await;
+        changed
+            .map(|leader| leader.voters)
+            .map_err(|status| status.message().to_owned())
     }
 
     /// Restarts a replica, which may be down, with an empty disk.
@@ -168,7 +204,12 @@ impl Cluster {
     /// Returns the values of the stream `a` on the leader.
     pub(crate) async fn texts(&mut self) -> Vec<String> {
         let leader = self.leader().await;
-        self[leader].values("a", 0).await.into_iter().map(|(_, text)| text).collect()
+        self[leader]
+            .values("a", 0)
+            .await
+            .into_iter()
+            .map(|(_, text)| text)
+            .collect()
     }
 
     /// Returns why a replica refuses a read of the stream `a`, if it does.
@@ -181,8 +222,10 @@ impl Cluster {
 
     /// Waits until what `replica` reports about itself or about a peer has this text.
     pub(crate) async fn wait_for_report(&self, replica: usize, text: &str) {
-        wait_until(text, async || format!("{:?}", self[replica].get_info().await).contains(text))
-            .await;
+        wait_until(text, async || {
+            format!("{:?}", self[replica].get_info().await).contains(text)
+        })
+        .await;
     }
 
     /// Starts a replica on its disk, and waits until it serves or is waiting for bootstrap.
@@ -195,28 +238,46 @@ impl Cluster {
         let killed = CancellationToken::new();
         let (raft, accept) = pipes();
         let connect = self.connector(replica, killed.clone());
-        let port = RaftPort { accept: Arc::new(accept), connect, identity: None };
+        let port = RaftPort {
+            accept: Arc::new(accept),
+            connect,
+            identity: None,
+        };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
-        let (raft, writers) = (Arc::new(raft) as Arc<dyn Connect>, tenants.writer_connector());
+        let (raft, writers) = (
+            Arc::new(raft) as Arc<dyn Connect>,
+            tenants.writer_connector(),
+        );
         for (address, connect) in [(raft_address, raft), (writer_address(replica), writers)] {
-            let listener = SimListener { replica, connect, killed: killed.clone() };
+            let listener = SimListener {
+                replica,
+                connect,
+                killed: killed.clone(),
+            };
             self.network.listeners.lock().insert(address, listener);
         }
-        let writer = writer.wait_until_started(served).await.expect("the replica starts");
+        let writer = writer
+            .wait_until_started(served)
+            .await
+            .expect("the replica starts");
         self.running[replica] = Some((writer, killed));
     }
 
     /// Kills a replica, like `kill -9`.
     pub(crate) async fn kill(&mut self, replica: usize) {
-        let (writer, killed) = self.running[replica].take().expect("the replica is running");
+        let (writer, killed) = self.running[replica]
+            .take()
+            .expect("the replica is running");
         killed.cancel();
         self.machines[replica].kill(writer).await;
     }
 
     /// Cuts the power of a replica, which may have exited already. Unsynced writes are lost.
     pub(crate) async fn power_off(&mut self, replica: usize) {
-        let (writer, killed) = self.running[replica].take().expect("the replica was started");
+        let (writer, killed) = self.running[replica]
+            .take()
+            .expect("the replica was started");
         killed.cancel();
         writer.running.abort();
         drop(writer.running.await);
@@ -226,7 +287,9 @@ impl Cluster {
 
     /// Shuts a replica down, like SIGTERM.
     pub(crate) async fn stop(&mut self, replica: usize) {
-        let (writer, killed) = self.running[replica].take().expect("the replica is running");
+        let (writer, killed) = self.running[replica]
+            .take()
+            .expect("the replica is running");
         writer.stop().await;
         killed.cancel();
     }
@@ -236,15 +299,25 @@ impl Cluster {
     pub(crate) async fn replace_pod(&mut self, replica: usize, downtime: Duration) {
         let names = [raft_address(replica), writer_address(replica)];
         self.stop(replica).await;
-        self.network.dns.lock().owners.retain(|_, name| !names.contains(name));
+        self.network
+            .dns
+            .lock()
+            .owners
+            .retain(|_, name| !names.contains(name));
         sleep(downtime).await;
-        self.network.dns.lock().records.retain(|name, _| !names.contains(name));
+        self.network
+            .dns
+            .lock()
+            .records
+            .retain(|name, _| !names.contains(name));
         self.start(replica).await;
     }
 
     /// Waits until a replica exits by itself, and returns its exit code and message.
     pub(crate) async fn failure_of(&mut self, replica: usize) -> (u8, String) {
-        let (writer, killed) = self.running[replica].take().expect("the replica was started");
+        let (writer, killed) = self.running[replica]
+            .take()
+            .expect("the replica was started");
         let error = writer.wait_for_exit().await.unwrap_err();
         killed.cancel();
         (error.exit_code(), error_chain(&error))
@@ -252,8 +325,10 @@ impl Cluster {
 
     /// Waits until any running replica serves as the leader, and returns it.
     pub(crate) async fn leader(&self) -> usize {
-        let running: Vec<usize> =
-            ALL_REPLICAS.into_iter().filter(|it| self.running[*it].is_some()).collect();
+        let running: Vec<usize> = ALL_REPLICAS
+            .into_iter()
+            .filter(|it| self.running[*it].is_some())
+            .collect();
         self.leader_among(&running).await
     }
 
@@ -282,8 +357,16 @@ impl Cluster {
 
     /// Transfers leadership and returns the node id of the new leader.
     pub(crate) async fn transfer(&mut self, from: usize, to: u64) -> Result<u64, tonic::Status> {
-        let request = pb::TransferLeadershipRequest { cluster_id: CLUSTER.to_vec().into(), to };
-        Ok(self[from].admin.transfer_leadership(request).await?.into_inner().leader_id)
+        let request = pb::TransferLeadershipRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            to,
+        };
+        Ok(self[from]
+            .admin
+            .transfer_leadership(request)
+            .await?
+            .into_inner()
+            .leader_id)
     }
 
     /// Returns a connector for clients, which resolves [`writer_address`] and [`raft_address`].
@@ -293,7 +376,11 @@ impl Cluster {
 
     /// Returns the connector of a new process.
     fn connector(&self, number: usize, killed: CancellationToken) -> Arc<dyn Connect> {
-        let host = SimHost { network: Arc::clone(&self.network), number, killed };
+        let host = SimHost {
+            network: Arc::clone(&self.network),
+            number,
+            killed,
+        };
         Arc::new(Dialer::new(Arc::new(host)))
     }
 }
@@ -302,13 +389,19 @@ impl Index<usize> for Cluster {
     type Output = Writer;
 
     fn index(&self, replica: usize) -> &Writer {
-        &self.running[replica].as_ref().expect("the replica is running").0
+        &self.running[replica]
+            .as_ref()
+            .expect("the replica is running")
+            .0
     }
 }
 
 impl IndexMut<usize> for Cluster {
     fn index_mut(&mut self, replica: usize) -> &mut Writer {
-        &mut self.running[replica].as_mut().expect("the replica is running").0
+        &mut self.running[replica]
+            .as_mut()
+            .expect("the replica is running")
+            .0
     }
 }
 
@@ -358,12 +451,15 @@ struct SimListener {
 impl SimNetwork {
     /// Cuts both directions between two hosts.
     pub(crate) fn cut(&self, one: usize, other: usize) {
-        self.cut_links.send_modify(|cut_links| cut_links.extend([(one, other), (other, one)]));
+        self.cut_links
+            .send_modify(|cut_links| cut_links.extend([(one, other), (other, one)]));
     }
 
     /// Cuts a replica off from the other replicas, but not from clients or the object store.
     pub(crate) fn isolate(&self, replica: usize) {
-        other_replicas(replica).into_iter().for_each(|other| self.cut(replica, other));
+        other_replicas(replica)
+            .into_iter()
+            .for_each(|other| self.cut(replica, other));
     }
 
     /// Limits the bandwidth from one host to another. Small messages are not delayed.
@@ -404,24 +500,46 @@ struct SimHost {
 impl Network for SimHost {
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         let address = self.network.dns.lock().look_up(name);
-        let Some(address) = address else { return pending().await };
+        let Some(address) = address else {
+            return pending().await;
+        };
         Ok(vec![address])
     }
 
     async fn open(&self, address: SocketAddr) -> io::Result<BoxIo> {
         let name = self.network.dns.lock().owners.get(&address).cloned();
-        let Some(name) = name else { return pending().await };
+        let Some(name) = name else {
+            return pending().await;
+        };
         let listener = self.network.listeners.lock().get(&name).cloned();
         let listener =
             listener.filter(|it| !it.killed.is_cancelled() && !self.killed.is_cancelled());
-        let SimListener { replica, connect, killed } =
-            listener.ok_or(io::ErrorKind::ConnectionRefused)?;
+        let SimListener {
+            replica,
+            connect,
+            killed,
+        } = listener.ok_or(io::ErrorKind::ConnectionRefused)?;
         let (server_reader, server_writer) = split(connect.connect(&name).await?);
         let (client, relay) = duplex(PIPE_BYTES);
         let (client_reader, client_writer) = split(relay);
-        let state = || (self.network.cut_links.subscribe(), Arc::clone(&self.network.slow_links));
-        let up = forward(client_reader, server_writer, state(), (self.number, replica));
-        let down = forward(server_reader, client_writer, state(), (replica, self.number));
+        let state = || {
+            (
+                self.network.cut_links.subscribe(),
+                Arc::clone(&self.network.slow_links),
+            )
+        };
+        let up = forward(
+            client_reader,
+            server_writer,
+            state(),
+            (self.number, replica),
+        );
+        let down = forward(
+            server_reader,
+            client_writer,
+            state(),
+            (replica, self.number),
+        );
         let own_death = self.killed.clone();
         self.network.relays.lock().spawn(async move {
             tokio::select! {

@@ -27,14 +27,27 @@ use crate::store::{STORE_DOWN, chunk_bases, names};
 const TASKS: &[Task] = &[Archiver, Shipper, Cleaner, Checkpointer];
 
 /// Flags for short deletion delays, which the paused clock skips.
-const FLAGS: [&str; 6] = ["--chunk-url-lifetime", "2s", "--chunk-age", "3s", "--orphan-age", "1s"];
+const FLAGS: [&str; 6] = [
+    "--chunk-url-lifetime",
+    "2s",
+    "--chunk-age",
+    "3s",
+    "--orphan-age",
+    "1s",
+];
 
 async fn wait_for_bases(store: &MemoryStore, expected: &[u64]) {
-    wait_until("deleting the trimmed chunks", async || chunk_bases(store) == expected).await;
+    wait_until("deleting the trimmed chunks", async || {
+        chunk_bases(store) == expected
+    })
+    .await;
 }
 
 async fn wait_until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
-    wait_until("the trim", async || writer.info(stream).await.first_offset == first_offset).await;
+    wait_until("the trim", async || {
+        writer.info(stream).await.first_offset == first_offset
+    })
+    .await;
 }
 
 /// Ships three chunks with one record each.
@@ -52,7 +65,11 @@ async fn trimmed_chunks_are_deleted_despite_store_faults() {
     assert_eq!(writer.trim("a", 2).await, Ok(2));
     let info = writer.info("a").await;
     assert_eq!((info.first_offset, info.chunk_count), (2, 1));
-    assert_eq!(chunk_bases(store), [0, 1, 2], "a reader may still use its URL");
+    assert_eq!(
+        chunk_bases(store),
+        [0, 1, 2],
+        "a reader may still use its URL"
+    );
     writer.stop().await;
 
     let mut writer = machine.start(&FLAGS).await;
@@ -88,7 +105,9 @@ impl StoreLayer for SlowDeletes {
 async fn garbage_of_many_streams_is_deleted_concurrently() {
     let machine = Machine::new(TASKS);
     let slow = Arc::new(SlowDeletes(Arc::clone(&machine.store)));
-    let mut writer = machine.start_with(machine.dir.config(&FLAGS), |it| it.store = slow).await;
+    let mut writer = machine
+        .start_with(machine.dir.config(&FLAGS), |it| it.store = slow)
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     // One after another, these would take longer than the deadline.
     let streams: Vec<_> = (0..32).map(|number| format!("s{number}")).collect();
@@ -110,16 +129,32 @@ async fn large_trim_does_not_wait_for_visits_to_other_streams() {
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     // A visit to all streams takes three rounds, and the garbage needs four listings.
     for part in 0..30 {
-        writer.put_streams(&(0..100).map(|it| format!("s{part}-{it}")).collect::<Vec<_>>()).await;
+        writer
+            .put_streams(
+                &(0..100)
+                    .map(|it| format!("s{part}-{it}"))
+                    .collect::<Vec<_>>(),
+            )
+            .await;
     }
     writer.append("a", &["x"].repeat(CHUNKS)).await;
     let stream_id = id(writer.seal("a").await.stream_id);
     for base in 1..CHUNKS as u64 {
-        let chunk = ChunkName { stream_id, base_offset: Offset::new(base), intent: 1, r: 9 };
-        machine.store.tamper(&names().chunk(&chunk), Bytes::from_static(b"trimmed"));
+        let chunk = ChunkName {
+            stream_id,
+            base_offset: Offset::new(base),
+            intent: 1,
+            r: 9,
+        };
+        machine
+            .store
+            .tamper(&names().chunk(&chunk), Bytes::from_static(b"trimmed"));
     }
     assert_eq!(writer.trim("a", CHUNKS as u64).await, Ok(CHUNKS as u64));
-    wait_until("the first deletion", async || chunk_bases(&machine.store).len() < CHUNKS).await;
+    wait_until("the first deletion", async || {
+        chunk_bases(&machine.store).len() < CHUNKS
+    })
+    .await;
     sleep(Duration::from_secs(5)).await;
     assert_eq!(chunk_bases(&machine.store).len(), 0);
     writer.stop().await;
@@ -130,12 +165,18 @@ async fn retention_settings_trim_the_stream() {
     let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
-    let settings = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
+    let settings = pb::StreamSettings {
+        retention_bytes: 1,
+        ..Default::default()
+    };
     writer.put_stream_with("a", settings).await;
     ship_three_chunks(&mut writer).await;
     wait_for_bases(store, &[2]).await;
     assert_eq!(writer.info("a").await.first_offset, 2);
-    let settings = pb::StreamSettings { retention_ms: 1, ..Default::default() };
+    let settings = pb::StreamSettings {
+        retention_ms: 1,
+        ..Default::default()
+    };
     writer.put_stream_with("b", settings).await;
     writer.ship("b", "x").await;
     wait_until_trimmed(&writer, "b", 1).await;
@@ -150,7 +191,10 @@ async fn wall_clock_skew_does_not_affect_retention() {
         let machine = Machine::new(&[Shipper, Cleaner, Checkpointer]);
         let mut writer = machine.bootstrap(&FLAGS[..2]).await;
         let retention_ms = u64::try_from(AGE.as_millis()).unwrap();
-        let settings = pb::StreamSettings { retention_ms, ..Default::default() };
+        let settings = pb::StreamSettings {
+            retention_ms,
+            ..Default::default()
+        };
         writer.put_stream_with("a", settings).await;
         let started = Instant::now();
         ship_three_chunks(&mut writer).await;
@@ -159,10 +203,17 @@ async fn wall_clock_skew_does_not_affect_retention() {
             machine.set_clock_ahead(clock_is_ahead);
             writer = machine.start(&FLAGS[..2]).await;
             // This append moves the log time to the skewed clock.
-            assert_eq!(writer.append("a", &["late"]).await.next_offset, Some(next_offset));
+            assert_eq!(
+                writer.append("a", &["late"]).await.next_offset,
+                Some(next_offset)
+            );
             sleep(Duration::from_secs(2)).await;
             let info = writer.info("a").await;
-            assert_eq!((info.first_offset, info.chunk_count), (0, 3), "{ahead:?} ahead");
+            assert_eq!(
+                (info.first_offset, info.chunk_count),
+                (0, 3),
+                "{ahead:?} ahead"
+            );
         }
         wait_until_trimmed(&writer, "a", 3).await;
         assert!(started.elapsed() >= AGE, "{:?}", started.elapsed());
@@ -174,7 +225,10 @@ async fn wall_clock_skew_does_not_affect_retention() {
 async fn idle_running_time_survives_a_restart() {
     let machine = Machine::new(&[Shipper, Cleaner, Checkpointer]);
     let mut writer = machine.bootstrap(&FLAGS).await;
-    let settings = pb::StreamSettings { retention_ms: 100_000, ..Default::default() };
+    let settings = pb::StreamSettings {
+        retention_ms: 100_000,
+        ..Default::default()
+    };
     writer.put_stream_with("a", settings).await;
     ship_three_chunks(&mut writer).await;
     let sealed = Instant::now();
@@ -182,7 +236,11 @@ async fn idle_running_time_survives_a_restart() {
     writer.stop().await;
     let writer = machine.start(&FLAGS).await;
     wait_until_trimmed(&writer, "a", 3).await;
-    assert!(sealed.elapsed() < Duration::from_secs(110), "{:?}", sealed.elapsed());
+    assert!(
+        sealed.elapsed() < Duration::from_secs(110),
+        "{:?}",
+        sealed.elapsed()
+    );
     writer.stop().await;
 }
 
@@ -191,7 +249,10 @@ async fn closed_stream_is_exempt_from_retention() {
     let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
-    let keeps_one = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
+    let keeps_one = pb::StreamSettings {
+        retention_bytes: 1,
+        ..Default::default()
+    };
     for name in ["a", "b"] {
         writer.put_stream(name).await;
         for value in ["x", "y"] {
@@ -202,8 +263,17 @@ async fn closed_stream_is_exempt_from_retention() {
     writer.put_stream_with("a", keeps_one).await;
     writer.put_stream_with("b", keeps_one).await;
     // One round covers all streams, so once b is trimmed, a has been checked too.
-    wait_until("the open one is trimmed", async || chunk_bases(store).len() == 3).await;
-    assert_eq!((writer.info("a").await.first_offset, writer.info("b").await.first_offset), (0, 1));
+    wait_until("the open one is trimmed", async || {
+        chunk_bases(store).len() == 3
+    })
+    .await;
+    assert_eq!(
+        (
+            writer.info("a").await.first_offset,
+            writer.info("b").await.first_offset
+        ),
+        (0, 1)
+    );
     writer.stop().await;
 }
 
@@ -223,15 +293,24 @@ async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
     let flags = [&FLAGS[..], &["--chunk-bytes", "67108864"]].concat();
     let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
-    let request = pb::AppendRequest { records: incompressible_record(), ..append("a", &["x"]) };
+    let request = pb::AppendRequest {
+        records: incompressible_record(),
+        ..append("a", &["x"])
+    };
     let mut session = writer.session().await;
     for number in 0..RECORDS {
-        assert_eq!(offsets(session.append(request.clone()).await), (number, number + 1));
+        assert_eq!(
+            offsets(session.append(request.clone()).await),
+            (number, number + 1)
+        );
     }
     writer.seal("a").await;
     assert_eq!(chunk_bases(store), [0]);
     let mut responses = writer.calls.read(read("a", 0)).await.unwrap().into_inner();
-    assert!(matches!(responses.message().await.unwrap().unwrap().item, Some(Item::Start(_))));
+    assert!(matches!(
+        responses.message().await.unwrap().unwrap().item,
+        Some(Item::Start(_))
+    ));
     assert_eq!(writer.trim("a", RECORDS).await, Ok(RECORDS));
     wait_for_bases(store, &[]).await;
     let refusal = loop {
@@ -255,16 +334,32 @@ async fn orphaned_objects_are_deleted() {
     let dead = StreamId::new(writer.put_stream("b").await.stream_id).unwrap();
     writer.delete_stream("b").await;
     let chunk = |stream_id, intent| {
-        names().chunk(&ChunkName { stream_id, base_offset: Offset::new(1), intent, r: 9 })
+        names().chunk(&ChunkName {
+            stream_id,
+            base_offset: Offset::new(1),
+            intent,
+            r: 9,
+        })
     };
     let never = StreamId::new(a.get() ^ (1 << 40)).unwrap();
-    let orphans =
-        [chunk(a, 1), names().key_object(a, 9), names().key_object(dead, 9), chunk(dead, 1)];
+    let orphans = [
+        chunk(a, 1),
+        names().key_object(a, 9),
+        names().key_object(dead, 9),
+        chunk(dead, 1),
+    ];
     // These must be kept: a chunk newer than every snapshot, and objects of an unknown stream.
-    let others = [chunk(a, u64::MAX), chunk(never, 1), names().key_object(never, 9)];
+    let others = [
+        chunk(a, u64::MAX),
+        chunk(never, 1),
+        names().key_object(never, 9),
+    ];
     let exists = |key: &ObjectKey| store.objects().iter().any(|(stored, _)| stored == key);
     for key in orphans.iter().chain(&others) {
-        store.put(key, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
+        store
+            .put(key, Bytes::from_static(b"orphan"), Condition::Absent)
+            .await
+            .unwrap();
     }
     assert_eq!(writer.trim("a", 1).await, Ok(1));
     wait_until("deleting the orphans", async || !orphans.iter().any(exists)).await;
@@ -284,8 +379,15 @@ async fn all_orphans_are_deleted_after_one_orphan_age() {
     writer.ship("a", "x").await;
     sleep(Duration::from_secs(45)).await;
     for r in 0..ORPHANS {
-        let orphan = ChunkName { stream_id, base_offset: Offset::new(1), intent: 1, r };
-        machine.store.tamper(&names().chunk(&orphan), Bytes::from_static(b"orphan"));
+        let orphan = ChunkName {
+            stream_id,
+            base_offset: Offset::new(1),
+            intent: 1,
+            r,
+        };
+        machine
+            .store
+            .tamper(&names().chunk(&orphan), Bytes::from_static(b"orphan"));
     }
     sleep(Duration::from_secs(10)).await;
     assert_eq!(chunk_bases(&machine.store).len() as u64, ORPHANS + 1);
@@ -313,7 +415,10 @@ async fn undeletable_object_does_not_block_others() {
     let mut keys = store.objects().into_iter().map(|(key, _)| key);
     store.lock(&keys.find(is_first_of_a).expect("the chunk is stored"));
     let orphan = names().key_object(a, 9);
-    store.put(&orphan, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
+    store
+        .put(&orphan, Bytes::from_static(b"orphan"), Condition::Absent)
+        .await
+        .unwrap();
     for stream in ["a", "b"] {
         assert_eq!(writer.trim(stream, 1).await, Ok(1));
     }
@@ -338,7 +443,9 @@ async fn locked_chunk_does_not_keep_others_marked() {
     writer.put_stream("a").await;
     ship_three_chunks(&mut writer).await;
     let is_first = |key: &ObjectKey| {
-        names().parse_chunk(key).is_some_and(|chunk| chunk.base_offset.get() == 0)
+        names()
+            .parse_chunk(key)
+            .is_some_and(|chunk| chunk.base_offset.get() == 0)
     };
     let mut keys = store.objects().into_iter().map(|(key, _)| key);
     store.lock(&keys.find(is_first).expect("the chunk is stored"));
@@ -348,12 +455,18 @@ async fn locked_chunk_does_not_keep_others_marked() {
     // The archive grows by its heartbeats.
     let other_changes = || {
         let objects = store.objects().into_iter();
-        let archived = objects.filter(|(key, _)| names().parse_archive(key).is_some()).count();
+        let archived = objects
+            .filter(|(key, _)| names().parse_archive(key).is_some())
+            .count();
         store.changes() - archived as u64
     };
     let changes = other_changes();
     sleep(Duration::from_secs(180)).await;
-    assert_eq!(other_changes(), changes, "deleted chunks must not be deleted again");
+    assert_eq!(
+        other_changes(),
+        changes,
+        "deleted chunks must not be deleted again"
+    );
     writer.stop().await;
 }
 
@@ -366,7 +479,11 @@ async fn unavailable_store_gets_few_delete_requests() {
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
     writer.ship("a", "x").await;
     let count = || {
-        store.objects().iter().filter(|(key, _)| names().parse_key_object(key).is_some()).count()
+        store
+            .objects()
+            .iter()
+            .filter(|(key, _)| names().parse_key_object(key).is_some())
+            .count()
     };
     let objects = count();
     for r in 0..ORPHANS {
@@ -388,12 +505,17 @@ async fn sweep_builds_a_lost_chunk_again() {
     let store = &machine.store;
     ship_three_chunks(&mut writer).await;
     let is_second = |key: &ObjectKey| {
-        names().parse_chunk(key).is_some_and(|chunk| chunk.base_offset.get() == 1)
+        names()
+            .parse_chunk(key)
+            .is_some_and(|chunk| chunk.base_offset.get() == 1)
     };
     let found = store.objects().into_iter().find(|(key, _)| is_second(key));
     store.lose(&found.expect("the chunk is stored").0);
     wait_for_metric(&writer, "object_repairs_total", 1.0).await;
-    assert_eq!(writer.values("a", 1).await, [(1, "y".to_owned()), (2, "z".to_owned())]);
+    assert_eq!(
+        writer.values("a", 1).await,
+        [(1, "y".to_owned()), (2, "z".to_owned())]
+    );
     writer.stop().await;
 }
 
@@ -413,7 +535,9 @@ fn objects_of(store: &MemoryStore, stream_id: u64) -> Vec<ObjectKey> {
     let stream_id = id(stream_id);
     let keys = store.objects().into_iter().map(|(key, _)| key);
     keys.filter(|key| {
-        names().parse_chunk(key).is_some_and(|chunk| chunk.stream_id == stream_id)
+        names()
+            .parse_chunk(key)
+            .is_some_and(|chunk| chunk.stream_id == stream_id)
             || names().parse_key_object(key) == Some(stream_id)
     })
     .collect()
@@ -431,8 +555,18 @@ async fn create_shipped_stream(writer: &mut Writer, name: &str) -> u64 {
 /// Sends the idempotent `DeleteStream` request, and returns the number of remaining objects.
 async fn objects_left(writer: &mut Writer, name: &str, stream_id: u64) -> u64 {
     let cluster_id = CLUSTER.to_vec().into();
-    let request = pb::DeleteStreamRequest { cluster_id, name: name.into(), stream_id };
-    writer.admin.delete_stream(request).await.unwrap().into_inner().objects_left
+    let request = pb::DeleteStreamRequest {
+        cluster_id,
+        name: name.into(),
+        stream_id,
+    };
+    writer
+        .admin
+        .delete_stream(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .objects_left
 }
 
 /// Repeats `DeleteStream` until no objects remain.
@@ -442,7 +576,9 @@ async fn wait_until_deleted(writer: &mut Writer, name: &str, stream_id: u64) {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(DEADLINE, none_left).await.expect("the objects are deleted in time");
+    timeout(DEADLINE, none_left)
+        .await
+        .expect("the objects are deleted in time");
 }
 
 #[tokio::test(start_paused = true)]
@@ -457,9 +593,17 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
     let of_b = objects_of(store, b);
     assert_eq!((objects_of(store, a).len(), of_b.len()), (3, 3));
     // Add orphans from abandoned uploads.
-    let orphan = ChunkName { stream_id: id(a), base_offset: Offset::new(1), intent: 5, r: 9 };
+    let orphan = ChunkName {
+        stream_id: id(a),
+        base_offset: Offset::new(1),
+        intent: 5,
+        r: 9,
+    };
     for key in [names().chunk(&orphan), names().key_object(id(a), 9)] {
-        store.put(&key, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
+        store
+            .put(&key, Bytes::from_static(b"orphan"), Condition::Absent)
+            .await
+            .unwrap();
     }
 
     let deleted = Instant::now();
@@ -468,17 +612,31 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
         3,
         "only objects known to the log are counted"
     );
-    assert_eq!(objects_of(store, a).len(), 5, "a reader may still use its URL");
+    assert_eq!(
+        objects_of(store, a).len(),
+        5,
+        "a reader may still use its URL"
+    );
     let recreated = writer.put_stream("a").await.stream_id;
     writer.ship("a", "recreated").await;
     wait_until_deleted(&mut writer, "a", a).await;
     assert!(deleted.elapsed() >= DELETE_DELAY, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
 
-    assert_eq!(objects_left(&mut writer, "a", a).await, 0, "the request is idempotent");
-    assert_eq!((objects_of(store, recreated).len(), objects_of(store, b)), (2, of_b));
+    assert_eq!(
+        objects_left(&mut writer, "a", a).await,
+        0,
+        "the request is idempotent"
+    );
+    assert_eq!(
+        (objects_of(store, recreated).len(), objects_of(store, b)),
+        (2, of_b)
+    );
     assert_eq!(writer.values("a", 0).await, [(0, "recreated".to_owned())]);
-    assert_eq!(writer.values("b", 0).await, [(0, "x".to_owned()), (1, "y".to_owned())]);
+    assert_eq!(
+        writer.values("b", 0).await,
+        [(0, "x".to_owned()), (1, "y".to_owned())]
+    );
     writer.stop().await;
 }
 
@@ -508,7 +666,11 @@ async fn deletion_survives_restart_and_store_faults() {
     writer.stop().await;
 
     let mut writer = machine.start(&DELETION_FLAGS).await;
-    assert_eq!(objects_left(&mut writer, "a", a).await, 0, "the log knows that all are gone");
+    assert_eq!(
+        objects_left(&mut writer, "a", a).await,
+        0,
+        "the log knows that all are gone"
+    );
     assert_eq!(writer.values("b", 0).await.len(), 2);
     writer.stop().await;
 }
@@ -563,12 +725,18 @@ async fn no_remaining_object_decrypts_a_deleted_stream() {
     let mut snapshots = 0;
     for (key, bytes) in store.objects() {
         assert_ne!(names().parse_key_object(&key), Some(id(a)));
-        let Some(SnapshotName { index, term, .. }) = names().parse_snapshot(&key) else { continue };
+        let Some(SnapshotName { index, term, .. }) = names().parse_snapshot(&key) else {
+            continue;
+        };
         let place = SnapshotId { index, term };
         let image = snapshot_object::open(key.as_str(), &bytes, names().cluster_id(), place, &keks);
         let state = State::decode(&image.unwrap()).unwrap();
         assert!(state.stream(id(a)).is_none(), "{key} has the stream's key");
-        assert!(state.stream(id(b)).is_some_and(|stream| keks.unwrap(&stream.wrapped_key).is_ok()));
+        assert!(
+            state
+                .stream(id(b))
+                .is_some_and(|stream| keks.unwrap(&stream.wrapped_key).is_ok())
+        );
         snapshots += 1;
     }
     assert!(snapshots > 0);
@@ -587,7 +755,10 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     );
     // Add a key object of `b` from an upload whose response was lost.
     let leftover = names().key_object(id(b), 9);
-    store.put(&leftover, Bytes::from_static(b"left"), Condition::Absent).await.unwrap();
+    store
+        .put(&leftover, Bytes::from_static(b"left"), Condition::Absent)
+        .await
+        .unwrap();
     assert!(objects_left(&mut writer, "a", a).await > 0);
     let path = machine.dir.path().join("kek");
     let keys = std::fs::read_to_string(&path).unwrap();

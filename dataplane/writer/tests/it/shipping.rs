@@ -41,7 +41,11 @@ use crate::store::{chunk_bases, names};
 async fn full_chunk_is_sealed_and_rest_stays_live() {
     let machine = Machine::new(&[Shipper]);
     let mut writer = machine.bootstrap(&[]).await;
-    let settings = pb::StreamSettings { chunk_bytes: 1_000, chunk_age_ms: 0, ..Default::default() };
+    let settings = pb::StreamSettings {
+        chunk_bytes: 1_000,
+        chunk_age_ms: 0,
+        ..Default::default()
+    };
     writer.put_stream_with("a", settings).await;
     let large = "x".repeat(450);
     let mut session = writer.session().await;
@@ -51,7 +55,10 @@ async fn full_chunk_is_sealed_and_rest_stays_live() {
     for number in 0..5 {
         assert_eq!(offsets(session.response().await), (number, number + 1));
     }
-    wait_until("sealing by size", async || writer.info("a").await.shipped_offset == 4).await;
+    wait_until("sealing by size", async || {
+        writer.info("a").await.shipped_offset == 4
+    })
+    .await;
     let info = writer.info("a").await;
     assert_eq!((info.next_offset, info.chunk_count), (5, 2));
     assert_eq!(chunk_bases(&machine.store), [0, 2]);
@@ -63,7 +70,10 @@ async fn old_record_is_sealed_into_a_small_chunk() {
     let (_machine, mut writer) = Machine::with_stream_a(&[Shipper], &["--chunk-age", "1ms"]).await;
     writer.append("a", &["x"]).await;
     let info = writer.wait_until_shipped("a").await;
-    assert_eq!((info.shipped_offset, info.chunk_count, info.unshipped_bytes), (1, 1, 0));
+    assert_eq!(
+        (info.shipped_offset, info.chunk_count, info.unshipped_bytes),
+        (1, 1, 0)
+    );
     writer.stop().await;
 }
 
@@ -97,7 +107,9 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
     let store = Arc::new(PutRecorder::default());
     let of_replica = Arc::clone(&store);
     let config = machine.dir.config(&["--store-prefix", "some/where"]);
-    let mut writer = machine.start_with(config, |parts| parts.store = of_replica).await;
+    let mut writer = machine
+        .start_with(config, |parts| parts.store = of_replica)
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let stream_id = writer.put_stream("a").await.stream_id;
     for _ in 0..3 {
@@ -110,7 +122,10 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
     puts.retain(|key| !key.starts_with(&names.archive_prefix()));
     assert_eq!(puts.len(), 5, "{puts:?}");
     let id = StreamId::new(stream_id).unwrap();
-    assert!(puts[1].starts_with(&names.key_objects_prefix(id)), "{puts:?}");
+    assert!(
+        puts[1].starts_with(&names.key_objects_prefix(id)),
+        "{puts:?}"
+    );
     let chunks: Vec<_> = puts[2..]
         .iter()
         .map(|key| names.parse_chunk(&key.parse().unwrap()).unwrap())
@@ -129,8 +144,11 @@ async fn store_faults_only_delay_shipping() {
     let store = &*machine.store;
     let mut writer = machine.bootstrap(&[]).await;
     for stream in ["a", "b", "c"] {
-        let settings =
-            pb::StreamSettings { chunk_bytes: 400, chunk_age_ms: 1, ..Default::default() };
+        let settings = pb::StreamSettings {
+            chunk_bytes: 400,
+            chunk_age_ms: 1,
+            ..Default::default()
+        };
         writer.put_stream_with(stream, settings).await;
     }
     let rates = FaultRates {
@@ -157,7 +175,11 @@ async fn store_faults_only_delay_shipping() {
         let info = writer.wait_until_shipped(stream).await;
         assert!(info.chunk_count > 1, "too few chunks: {info:?}");
     }
-    assert!(store.faults_injected() >= 5, "too few faults: {}", store.faults_injected());
+    assert!(
+        store.faults_injected() >= 5,
+        "too few faults: {}",
+        store.faults_injected()
+    );
     store.clear_faults();
     for stream in ["a", "b", "c"] {
         assert_eq!(writer.values(stream, 0).await, expected);
@@ -172,7 +194,9 @@ async fn retry_delay_requested_by_store_is_honored() {
     writer.append("a", &["0"]).await;
     // This is ten times the shipper's own initial backoff.
     let wait = Duration::from_secs(1);
-    machine.store.fail_next(StoreOperation::Put, Fault::Busy(wait));
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::Busy(wait));
     let started = Instant::now();
     writer.seal("a").await;
     assert_eq!(machine.store.faults_injected(), 1);
@@ -185,7 +209,9 @@ async fn uploads_are_serialized_on_a_slow_link() {
     let machine = Machine::new(&[Shipper]);
     let mut writer = machine.bootstrap(&[]).await;
     // This exceeds the maximum backoff, so plain retries would always overlap.
-    machine.store.slow_down_puts(".pyc", Duration::from_secs(11));
+    machine
+        .store
+        .slow_down_puts(".pyc", Duration::from_secs(11));
     let streams = ["a", "b", "c", "d"];
     for stream in streams {
         writer.put_stream(stream).await;
@@ -197,7 +223,10 @@ async fn uploads_are_serialized_on_a_slow_link() {
     for stream in streams {
         assert_eq!(writer.wait_until_shipped(stream).await.chunk_count, 1);
     }
-    assert!(machine.store.faults_injected() >= 4, "all four uploads started concurrently");
+    assert!(
+        machine.store.faults_injected() >= 4,
+        "all four uploads started concurrently"
+    );
     writer.stop().await;
 }
 
@@ -216,7 +245,11 @@ async fn one_stream_wastes_little_of_a_slow_link() {
     let started = Instant::now();
     assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 40);
     // If uploads overlapped again after each success, this would take 80 s.
-    assert!(started.elapsed() < Duration::from_secs(65), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(65),
+        "{:?}",
+        started.elapsed()
+    );
     writer.stop().await;
 }
 
@@ -225,7 +258,9 @@ async fn stalled_log_does_not_cause_a_second_upload() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
-    machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(1)));
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(1)));
     writer.seal_only("a").await;
     wait_until("the upload", async || machine.store.faults_injected() == 1).await;
     machine.disk.set_stalled(true);
@@ -241,14 +276,19 @@ async fn stalled_log_does_not_cause_a_second_upload() {
 async fn chunks_overtake_a_slow_upload_but_not_its_commit() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.ship("a", "0").await;
-    machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(10)));
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(10)));
     for _ in 1..=40 {
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
     }
     sleep(Duration::from_secs(5)).await;
     // A stream has up to 32 chunks in flight.
-    assert_eq!(chunk_bases(&machine.store), Vec::from_iter([0].into_iter().chain(2..=32)));
+    assert_eq!(
+        chunk_bases(&machine.store),
+        Vec::from_iter([0].into_iter().chain(2..=32))
+    );
     assert_eq!(writer.info("a").await.shipped_offset, 1);
 
     assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 41);
@@ -260,8 +300,12 @@ async fn chunks_overtake_a_slow_upload_but_not_its_commit() {
 async fn failed_upload_repeats_only_the_chunks_from_there_on() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.ship("a", "0").await;
-    machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(10)));
-    machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(10)));
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::FailBefore);
     for value in ["1", "2", "3"] {
         writer.append("a", &[value]).await;
         writer.seal_only("a").await;
@@ -284,13 +328,25 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
     assert_eq!(writer.seal_only("a").await, 3);
     writer.append("a", &["3"]).await;
     assert_eq!(writer.seal_only("a").await, 4);
-    wait_until("the put after the hanging one", async || chunk_bases(store) == [0, 3]).await;
-    assert_eq!((writer.get_info().await.open_seals, store.faults_injected()), (2, 1));
-    assert!(writer.append("a", &["4"]).await.first_offset.is_some(), "appends are still accepted");
+    wait_until("the put after the hanging one", async || {
+        chunk_bases(store) == [0, 3]
+    })
+    .await;
+    assert_eq!(
+        (writer.get_info().await.open_seals, store.faults_injected()),
+        (2, 1)
+    );
+    assert!(
+        writer.append("a", &["4"]).await.first_offset.is_some(),
+        "appends are still accepted"
+    );
     writer.stop().await;
 
     let mut writer = machine.start(&[]).await;
-    wait_until("the uploads", async || writer.get_info().await.open_seals == 0).await;
+    wait_until("the uploads", async || {
+        writer.get_info().await.open_seals == 0
+    })
+    .await;
     assert_eq!(chunk_bases(store), [0, 1, 3, 3]);
     let expected: Vec<_> = (0..5).map(|n: u64| (n, n.to_string())).collect();
     assert_eq!(writer.values("a", 0).await, expected);
@@ -302,7 +358,9 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
 async fn deletion_does_not_wait_for_an_upload() {
     let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
     writer.append("a", &["0"]).await;
-    machine.store.fail_next(StoreOperation::Put, Fault::FailBefore);
+    machine
+        .store
+        .fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal_only("a").await;
     writer.delete_stream("a").await;
     assert_eq!(writer.get_info().await.open_seals, 0);
@@ -319,15 +377,25 @@ async fn damaged_chunk_is_reported_and_returns_no_records() {
     writer.append("a", &["0", "1"]).await;
     writer.seal("a").await;
     let objects = store.objects();
-    let (key, bytes) = objects.iter().find(|(key, _)| key.as_str().ends_with(".pyc")).unwrap();
+    let (key, bytes) = objects
+        .iter()
+        .find(|(key, _)| key.as_str().ends_with(".pyc"))
+        .unwrap();
     let mut damaged = bytes.to_vec();
     *damaged.last_mut().unwrap() ^= 1;
     store.tamper(key, damaged.into());
     let items = writer.read(crate::harness::read("a", 0)).await;
     match &items[1..] {
         [pb::read_response::Item::Refused(refusal)] => {
-            assert_eq!((refusal.reason(), refusal.retry), (pb::Reason::Damaged, false));
-            assert!(refusal.message.contains(key.as_str()), "{}", refusal.message);
+            assert_eq!(
+                (refusal.reason(), refusal.retry),
+                (pb::Reason::Damaged, false)
+            );
+            assert!(
+                refusal.message.contains(key.as_str()),
+                "{}",
+                refusal.message
+            );
         }
         other => panic!("{other:?}"),
     }
@@ -362,7 +430,10 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
         let info = writer.get_info().await;
         assert_eq!(info.restart_hazard, hazard);
         let active = info.keks.iter().find(|kek| kek.active).unwrap();
-        assert_eq!(active.fingerprint[..], keks.fingerprint(keks.newest_id()).unwrap()[..]);
+        assert_eq!(
+            active.fingerprint[..],
+            keks.fingerprint(keks.newest_id()).unwrap()[..]
+        );
         assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
     }
     writer.stop().await;
@@ -386,11 +457,20 @@ async fn active_kek_cannot_be_removed_even_if_unused() {
 async fn retired_kek_stays_retired_when_the_file_is_reordered() {
     let (machine, mut writer) = Machine::with_stream_a(&[KeyRotation], &[]).await;
     let path = machine.dir.path().join("kek");
-    let (old, new) = (fs::read(&path).unwrap(), Keks::generate("new", &SystemEntropy));
+    let (old, new) = (
+        fs::read(&path).unwrap(),
+        Keks::generate("new", &SystemEntropy),
+    );
     fs::write(&path, [&old, new.as_bytes()].concat()).unwrap();
-    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
+    wait_until("the rotation", async || {
+        writer.streams_per_kek().await == [0, 1]
+    })
+    .await;
     fs::write(&path, [new.as_bytes(), &old].concat()).unwrap();
-    wait_until("the reload", async || writer.get_info().await.keks[0].id == "new").await;
+    wait_until("the reload", async || {
+        writer.get_info().await.keks[0].id == "new"
+    })
+    .await;
     writer.put_stream("b").await;
     assert_eq!(writer.streams_per_kek().await, [2, 0]);
     writer.stop().await;
@@ -409,7 +489,10 @@ async fn added_kek_rotates_all_streams() {
 
     fs::write(directory.join("2"), [2; 32]).unwrap();
     sleep(KEY_RELOAD_INTERVAL).await;
-    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
+    wait_until("the rotation", async || {
+        writer.streams_per_kek().await == [0, 1]
+    })
+    .await;
     writer.stop().await;
 }
 
@@ -421,31 +504,54 @@ async fn added_kek_waits_for_its_confirmation() {
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("1"), [1; 32]).unwrap();
     let mut writer = machine.bootstrap(&["--confirm-new-keys"]).await;
-    wait_until("the first key is active", async || writer.get_info().await.keks[0].active).await;
+    wait_until("the first key is active", async || {
+        writer.get_info().await.keks[0].active
+    })
+    .await;
     fs::write(directory.join("2"), [2; 32]).unwrap();
     sleep(2 * KEY_RELOAD_INTERVAL).await;
     let keks = writer.get_info().await.keks;
     // This is the start of what `sha256sum` prints for the file.
-    assert_eq!(format!("{:x}", keks[1].fingerprint), "75877bb41d393b5fb8455ce60ecd8dda");
+    assert_eq!(
+        format!("{:x}", keks[1].fingerprint),
+        "75877bb41d393b5fb8455ce60ecd8dda"
+    );
     assert_eq!([keks[0].unconfirmed, keks[1].unconfirmed], [false, true]);
     assert!(keks[1].waiting.contains("not confirmed"), "{keks:?}");
     writer.put_stream("a").await;
 
     for (kek, streams) in keks.into_iter().zip([[1, 0], [0, 1]]) {
         let cluster_id = CLUSTER.to_vec().into();
-        let request = pb::ConfirmKekRequest { cluster_id, fingerprint: kek.fingerprint };
+        let request = pb::ConfirmKekRequest {
+            cluster_id,
+            fingerprint: kek.fingerprint,
+        };
         writer.admin.confirm_kek(request).await.unwrap();
         sleep(KEY_RELOAD_INTERVAL).await;
-        assert_eq!(writer.streams_per_kek().await, streams, "key {} is confirmed", kek.id);
+        assert_eq!(
+            writer.streams_per_kek().await,
+            streams,
+            "key {} is confirmed",
+            kek.id
+        );
     }
-    assert!(writer.get_info().await.keks.iter().all(|kek| !kek.unconfirmed));
+    assert!(
+        writer
+            .get_info()
+            .await
+            .keks
+            .iter()
+            .all(|kek| !kek.unconfirmed)
+    );
     writer.stop().await;
 }
 
 fn key_objects(store: &MemoryStore) -> Vec<(ObjectKey, Bytes)> {
     let names = names();
     let objects = store.objects().into_iter();
-    objects.filter(|(key, _)| names.parse_key_object(key).is_some()).collect()
+    objects
+        .filter(|(key, _)| names.parse_key_object(key).is_some())
+        .collect()
 }
 
 fn has_key_object(store: &MemoryStore, key: &ObjectKey) -> bool {
@@ -468,7 +574,11 @@ async fn nothing_is_shipped_until_its_objects_are_read_back() {
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
         wait_until("a second attempt", async || {
-            assert_eq!(writer.info("a").await.shipped_offset, 0, "a lost {suffix} went unnoticed");
+            assert_eq!(
+                writer.info("a").await.shipped_offset,
+                0,
+                "a lost {suffix} went unnoticed"
+            );
             store.faults_injected() >= 2
         })
         .await;
@@ -525,9 +635,15 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
             has_key_object(store, &current)
         })
         .await;
-        assert!(has_key_object(store, &orphan), "sweep {sweep} deleted the last readable one");
+        assert!(
+            has_key_object(store, &orphan),
+            "sweep {sweep} deleted the last readable one"
+        );
     }
-    wait_until("the orphan is deleted", async || !has_key_object(store, &orphan)).await;
+    wait_until("the orphan is deleted", async || {
+        !has_key_object(store, &orphan)
+    })
+    .await;
     assert!(has_key_object(store, &current));
     writer.stop().await;
 }
@@ -555,15 +671,20 @@ async fn last_readable_key_object_is_never_deleted() {
                 objects.find(|(key, bytes)| *key != first && *bytes != damaged)
             })
             .await;
-            assert!(has_key_object(store, &first), "the last readable key object was deleted");
+            assert!(
+                has_key_object(store, &first),
+                "the last readable key object was deleted"
+            );
             if is_lost {
                 store.lose(&newest);
             } else {
                 store.tamper(&newest, damaged.clone());
             }
         }
-        wait_until("the first key object is deleted", async || !has_key_object(store, &first))
-            .await;
+        wait_until("the first key object is deleted", async || {
+            !has_key_object(store, &first)
+        })
+        .await;
 
         let (keks, objects) = (Keks::load(&directory).unwrap(), key_objects(store));
         let (key, bytes) = objects.first().expect("the second key object is there");
@@ -591,7 +712,11 @@ fn config(machine: &Machine) -> Config {
 }
 
 async fn start(machine: &Machine) -> Writer {
-    machine.try_start(config(machine)).await.expect("the replica starts").0
+    machine
+        .try_start(config(machine))
+        .await
+        .expect("the replica starts")
+        .0
 }
 
 /// Returns the names of the checkpoint files, oldest first.
@@ -604,7 +729,10 @@ fn checkpoints(machine: &Machine) -> Vec<String> {
 /// Returns the name of the oldest WAL segment.
 fn oldest_segment(machine: &Machine) -> String {
     let names = machine.disk.list("wal").unwrap().into_iter();
-    names.filter(|name| !name.starts_with("spare")).min().unwrap()
+    names
+        .filter(|name| !name.starts_with("spare"))
+        .min()
+        .unwrap()
 }
 
 /// Appends records, numbered from `from`.
@@ -644,22 +772,34 @@ async fn log_is_purged_and_restart_loses_nothing() {
         }
     };
     timeout(DEADLINE, purging).await.expect("the log is purged");
-    assert!(checkpoints(&machine).len() <= 4, "two, the candidate, and one being written");
+    assert!(
+        checkpoints(&machine).len() <= 4,
+        "two, the candidate, and one being written"
+    );
     // Restart once after a crash, and then after clean shutdowns.
     machine.kill(writer).await;
     for damages in [false, true] {
         let mut writer = start(&machine).await;
-        assert_eq!(numbers(&mut writer, "a").await, (0..written).collect::<Vec<_>>());
+        assert_eq!(
+            numbers(&mut writer, "a").await,
+            (0..written).collect::<Vec<_>>()
+        );
         fill(&mut writer, "a", written, 1).await;
         written += 1;
         writer.stop().await;
         if damages {
             let newest = checkpoints(&machine).pop().unwrap();
-            machine.disk.damage(&format!("checkpoint/{newest}"), |bytes| bytes[200] ^= 1).unwrap();
+            machine
+                .disk
+                .damage(&format!("checkpoint/{newest}"), |bytes| bytes[200] ^= 1)
+                .unwrap();
         }
     }
     let mut writer = start(&machine).await;
-    assert_eq!(numbers(&mut writer, "a").await, (0..written).collect::<Vec<_>>());
+    assert_eq!(
+        numbers(&mut writer, "a").await,
+        (0..written).collect::<Vec<_>>()
+    );
     writer.stop().await;
 }
 
@@ -668,37 +808,82 @@ async fn replicate(from: &Machine, to: &Machine) -> SnapshotDescriptor {
     let open = |machine: &Machine| DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let source = open(from);
     let config = replica::wal_config(&config(from), &**source.disk());
-    let DataDirState::Member(identity) = source.contents() else { panic!("the first replica") };
-    let held = checkpoint::find(&**source.disk(), &CLUSTER).unwrap().newest.unwrap();
-    let snapshot = held.image.state.snapshot().expect("a snapshot was published").clone();
+    let DataDirState::Member(identity) = source.contents() else {
+        panic!("the first replica")
+    };
+    let held = checkpoint::find(&**source.disk(), &CLUSTER)
+        .unwrap()
+        .newest
+        .unwrap();
+    let snapshot = held
+        .image
+        .state
+        .snapshot()
+        .expect("a snapshot was published")
+        .clone();
     let base = Some(&held.base);
     let (log, opened, _driver) =
         Wal::open_driven(source.disk().clone(), config, &identity, base).unwrap();
 
     let names = names();
-    let SnapshotDescriptor { epoch, index, term, r, size, .. } = *snapshot;
+    let SnapshotDescriptor {
+        epoch,
+        index,
+        term,
+        r,
+        size,
+        ..
+    } = *snapshot;
     let key = names.snapshot(epoch, index, term, r);
     let object = from.store.get(&key, 0..size).await.unwrap();
     let keks = Keks::load(&from.dir.path().join("kek")).unwrap();
     let place = SnapshotId { index, term };
-    let image =
-        snapshot_object::open(key.as_str(), &object.bytes, names.cluster_id(), place, &keks);
+    let image = snapshot_object::open(
+        key.as_str(),
+        &object.bytes,
+        names.cluster_id(),
+        place,
+        &keks,
+    );
     let state = State::decode(&image.unwrap()).unwrap();
 
     let mut target = open(to);
-    let identity = target.bootstrap(CLUSTER, 1, &SystemEntropy, &config).unwrap();
+    let identity = target
+        .bootstrap(CLUSTER, 1, &SystemEntropy, &config)
+        .unwrap();
     let covers = state.applied().unwrap();
     assert_eq!((covers.term, covers.index), (term, index));
-    let image = StateImage { state, snapshot: Some(snapshot.clone()), ..StateImage::default() };
-    let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
-    Checkpoint { image, base }.write(&**target.disk(), &CLUSTER).unwrap();
+    let image = StateImage {
+        state,
+        snapshot: Some(snapshot.clone()),
+        ..StateImage::default()
+    };
+    let base = wal::CheckpointBase {
+        covers,
+        flushed_lsn: 0,
+        terms: Vec::new(),
+    };
+    Checkpoint { image, base }
+        .write(&**target.disk(), &CLUSTER)
+        .unwrap();
     let (copy, _, driver) =
         Wal::open_driven(target.disk().clone(), config, &identity, None).unwrap();
     let done = || Box::new(|result: std::io::Result<()>| result.unwrap());
     copy.save_vote(opened.vote.unwrap(), done()).unwrap();
-    copy.purge(PurgeMark { upto: covers, complete_at: snapshot.complete_at }, done()).unwrap();
+    copy.purge(
+        PurgeMark {
+            upto: covers,
+            complete_at: snapshot.complete_at,
+        },
+        done(),
+    )
+    .unwrap();
     let entries: Vec<LogEntry> = log.entries(index + 1..u64::MAX, None).unwrap();
-    assert!(entries.first().is_some_and(|entry| entry.id.index == index + 1));
+    assert!(
+        entries
+            .first()
+            .is_some_and(|entry| entry.id.index == index + 1)
+    );
     copy.append(entries, done()).unwrap();
     copy.save_committed(opened.committed.unwrap()).unwrap();
     copy.stop();
@@ -719,7 +904,11 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
     }
     writer.init_producer("a", "p", None).await.unwrap();
     wait_until("publishing a snapshot", async || {
-        machine.store.objects().iter().any(|(key, _)| key.as_str().contains("/s/"))
+        machine
+            .store
+            .objects()
+            .iter()
+            .any(|(key, _)| key.as_str().contains("/s/"))
     })
     .await;
     fill(&mut writer, "a", 3, 2).await;
@@ -734,8 +923,14 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
     assert_eq!(numbers(&mut writer, "a").await, [0, 1, 2, 3, 4]);
     assert_eq!(numbers(&mut writer, "b").await, [0, 1, 2]);
     let (a, b) = (writer.info("a").await, writer.info("b").await);
-    assert_eq!((a.next_offset, a.stream_id), (expected.0.next_offset, expected.0.stream_id));
-    assert_eq!((b.next_offset, b.stream_id), (expected.1.next_offset, expected.1.stream_id));
+    assert_eq!(
+        (a.next_offset, a.stream_id),
+        (expected.0.next_offset, expected.0.stream_id)
+    );
+    assert_eq!(
+        (b.next_offset, b.stream_id),
+        (expected.1.next_offset, expected.1.stream_id)
+    );
     assert!(writer.init_producer("a", "p", None).await.unwrap().existed);
     writer.stop().await;
 }
@@ -744,7 +939,8 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
 fn snapshots(store: &MemoryStore) -> Vec<ObjectKey> {
     let names = names();
     let keys = store.objects().into_iter().map(|(key, _)| key);
-    keys.filter(|key| names.parse_snapshot(key).is_some()).collect()
+    keys.filter(|key| names.parse_snapshot(key).is_some())
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -756,9 +952,13 @@ async fn late_snapshot_of_fenced_writer_does_not_block_startup() {
     writer.append("a", &["x"]).await;
     let names = names();
     let late = names.snapshot(0, 1_000_000, 1, 7);
-    machine.store.tamper(&late, Bytes::from_static(b"a snapshot"));
-    wait_until("deleting the late snapshot", async || !snapshots(&machine.store).contains(&late))
-        .await;
+    machine
+        .store
+        .tamper(&late, Bytes::from_static(b"a snapshot"));
+    wait_until("deleting the late snapshot", async || {
+        !snapshots(&machine.store).contains(&late)
+    })
+    .await;
     writer.stop().await;
     let mut writer = machine.start(&flags).await;
     assert_eq!(writer.values("a", 0).await.len(), 1);
@@ -777,10 +977,18 @@ async fn idle_writer_replaces_a_lost_snapshot() {
     sleep(Duration::from_secs(60)).await;
     let before = snapshots(&machine.store);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(snapshots(&machine.store), before, "an idle Writer publishes nothing");
-    machine.store.lose(before.last().expect("a snapshot is published"));
+    assert_eq!(
+        snapshots(&machine.store),
+        before,
+        "an idle Writer publishes nothing"
+    );
+    machine
+        .store
+        .lose(before.last().expect("a snapshot is published"));
     eventually("publishing another snapshot", async || {
-        snapshots(&machine.store).pop().filter(|newest| !before.contains(newest))
+        snapshots(&machine.store)
+            .pop()
+            .filter(|newest| !before.contains(newest))
     })
     .await;
     writer.stop().await;

@@ -24,19 +24,34 @@ pub(crate) fn skip(stream: &str, at: pb::Position) -> pb::Skip {
 }
 
 fn parking(stream: &str) -> pb::Parking {
-    pb::Parking { stream: stream.into(), max_in_a_row: 10 }
+    pb::Parking {
+        stream: stream.into(),
+        max_in_a_row: 10,
+    }
 }
 
 async fn attach(calls: &mut WriterClient<Channel>, name: &str) -> Streaming<pb::AttachResponse> {
-    let hello = pb::AttachHello { subscription: name.into(), ..Default::default() };
-    let hello = pb::AttachRequest { message: Some(attach_request::Message::Hello(hello)) };
+    let hello = pb::AttachHello {
+        subscription: name.into(),
+        ..Default::default()
+    };
+    let hello = pb::AttachRequest {
+        message: Some(attach_request::Message::Hello(hello)),
+    };
     let requests = tokio_stream::once(hello).chain(tokio_stream::pending());
     calls.attach(requests).await.unwrap().into_inner()
 }
 
 async fn next_assignment(responses: &mut Streaming<pb::AttachResponse>) -> pb::Assignment {
-    let response = timeout(DEADLINE, responses.message()).await.expect("an assignment arrives");
-    match response.unwrap().expect("the call stays open").message.unwrap() {
+    let response = timeout(DEADLINE, responses.message())
+        .await
+        .expect("an assignment arrives");
+    match response
+        .unwrap()
+        .expect("the call stays open")
+        .message
+        .unwrap()
+    {
         attach_response::Message::Assignment(assignment) => assignment,
         attach_response::Message::Refused(refusal) => panic!("{refusal:?}"),
     }
@@ -45,12 +60,21 @@ async fn next_assignment(responses: &mut Streaming<pb::AttachResponse>) -> pb::A
 /// Returns the skipped positions that a new pusher of the subscription `s` receives.
 pub(crate) async fn assigned_skips(writer: &mut Writer) -> Vec<pb::Position> {
     let assignment = next_assignment(&mut attach(&mut writer.calls, "s").await).await;
-    assignment.streams.iter().flat_map(|it| &it.skips).map(|skip| skip.at.unwrap()).collect()
+    assignment
+        .streams
+        .iter()
+        .flat_map(|it| &it.skips)
+        .map(|skip| skip.at.unwrap())
+        .collect()
 }
 
 async fn get(writer: &mut Writer) -> Result<pb::PutSubscription, Refusal> {
     let request = pb::GetSubscriptionRequest { name: "s".into() };
-    let response = writer.admin.get_subscription(request).await.map_err(refusal)?;
+    let response = writer
+        .admin
+        .get_subscription(request)
+        .await
+        .map_err(refusal)?;
     Ok(response.into_inner().subscription.unwrap())
 }
 
@@ -58,9 +82,20 @@ async fn get(writer: &mut Writer) -> Result<pb::PutSubscription, Refusal> {
 async fn declaration_is_returned_after_a_restart() {
     let mut machine = Machine::new(&[]);
     let mut writer = machine.bootstrap(&[]).await;
-    assert_eq!(get(&mut writer).await.unwrap_err().reason(), Reason::NotFound);
-    let skips = (0..SKIPS_MAX as u64)
-        .map(|offset| skip("a", pb::Position { stream_id: 7, epoch: 0, offset }));
+    assert_eq!(
+        get(&mut writer).await.unwrap_err().reason(),
+        Reason::NotFound
+    );
+    let skips = (0..SKIPS_MAX as u64).map(|offset| {
+        skip(
+            "a",
+            pb::Position {
+                stream_id: 7,
+                epoch: 0,
+                offset,
+            },
+        )
+    });
     let sorted = pb::PutSubscription {
         start_from: pb::StartFrom::Latest.into(),
         paused: true,
@@ -79,8 +114,18 @@ async fn declaration_is_returned_after_a_restart() {
     let mut duplicate = put.clone();
     duplicate.skips[0] = skip("b", put.skips[50].at.unwrap());
     let mut too_many = put.clone();
-    too_many.skips.push(skip("a", pb::Position { stream_id: 7, epoch: 1, offset: 0 }));
-    let circular = pb::PutSubscription { parking: Some(parking("a")), ..put.clone() };
+    too_many.skips.push(skip(
+        "a",
+        pb::Position {
+            stream_id: 7,
+            epoch: 1,
+            offset: 0,
+        },
+    ));
+    let circular = pb::PutSubscription {
+        parking: Some(parking("a")),
+        ..put.clone()
+    };
     for (invalid, text) in [
         (duplicate, "already a skip at position 7:0:49"),
         (too_many, "no longer needed with `pyramid sub unskip`"),
@@ -97,7 +142,11 @@ async fn declaration_is_returned_after_a_restart() {
     let mut writer = machine.start(&[]).await;
     assert_eq!(get(&mut writer).await, Ok(sorted));
     // The operator computes this hash from its request.
-    let listed = writer.admin.list_config(pb::ListConfigRequest::default()).await.unwrap();
+    let listed = writer
+        .admin
+        .list_config(pb::ListConfigRequest::default())
+        .await
+        .unwrap();
     let hash = Sha256::digest(put.content().encode_to_vec());
     assert_eq!(listed.into_inner().objects[0].content_sha256, hash.to_vec());
     writer.stop().await;
@@ -113,13 +162,23 @@ async fn concurrent_edit_of_a_subscription_is_refused() {
         (2, read.clone(), Err(Reason::NotFound)),
         (1, absent.clone(), Ok(())),
         (2, absent, Err(Reason::AlreadyExists)),
-        (2, Some(object_ref("another object", 1)), Err(Reason::AlreadyExists)),
+        (
+            2,
+            Some(object_ref("another object", 1)),
+            Err(Reason::AlreadyExists),
+        ),
         (2, read.clone(), Ok(())),
         (2, read, Err(Reason::AlreadyExists)),
     ] {
         let before = get(&mut writer).await;
-        let put = pb::PutSubscription { expected, ..subscription("s", generation, &["a"]) };
-        assert_eq!(writer.put_subscription(put).await.map_err(|it| it.reason()), result);
+        let put = pb::PutSubscription {
+            expected,
+            ..subscription("s", generation, &["a"])
+        };
+        assert_eq!(
+            writer.put_subscription(put).await.map_err(|it| it.reason()),
+            result
+        );
         assert_eq!(get(&mut writer).await == before, result.is_err());
     }
     writer.stop().await;
@@ -128,7 +187,11 @@ async fn concurrent_edit_of_a_subscription_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn skips_and_retries_reach_an_attached_pusher() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
-    let at = pb::Position { stream_id: writer.info("a").await.stream_id, epoch: 0, offset: 3 };
+    let at = pb::Position {
+        stream_id: writer.info("a").await.stream_id,
+        epoch: 0,
+        offset: 3,
+    };
     let mut put = subscription("s", 1, &["a"]);
     writer.put_subscription(put.clone()).await.unwrap();
     let mut pusher = attach(&mut writer.calls, "s").await;
@@ -136,7 +199,10 @@ async fn skips_and_retries_reach_an_attached_pusher() {
 
     put.skips = vec![skip("a", at)];
     writer.put_subscription(put.clone()).await.unwrap();
-    expected.streams[0].skips = vec![pb::Skip { at: Some(at), ..Default::default() }];
+    expected.streams[0].skips = vec![pb::Skip {
+        at: Some(at),
+        ..Default::default()
+    }];
     assert_eq!(next_assignment(&mut pusher).await, expected);
 
     // The generation stays the same, as it does when an annotation changes.
@@ -149,7 +215,10 @@ async fn skips_and_retries_reach_an_attached_pusher() {
     next_assignment(&mut pusher).await;
     let recreated = writer.put_stream("a").await.stream_id;
     let assigned = next_assignment(&mut pusher).await.streams.remove(0);
-    assert_eq!((assigned.stream_id, assigned.skips), (Some(recreated), vec![]));
+    assert_eq!(
+        (assigned.stream_id, assigned.skips),
+        (Some(recreated), vec![])
+    );
     writer.stop().await;
 }
 
@@ -160,7 +229,9 @@ async fn skips_and_retries_reach_an_attached_pusher() {
 async fn parking_follows_permissions_and_subscriptions() {
     const AUDITOR: &str = "spiffe://td/ns/b/sa/auditor";
     let machine = Machine::new(&[]);
-    let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
+    let (mut writer, tenants) = machine
+        .bootstrap_with_tenants(machine.dir.config(&[]))
+        .await;
     let subscribe = |name: &str, streams: &[&str], account: &str| pb::PutSubscription {
         service_accounts: vec![account.into()],
         ..subscription(name, 1, streams)
@@ -175,17 +246,38 @@ async fn parking_follows_permissions_and_subscriptions() {
     let mut pusher = attach(&mut tenant.calls, "a/s").await;
     let first = next_assignment(&mut pusher).await;
     assert_eq!(first.parking, parks.parking);
-    assert!(first.streams[0].parking_refusal.starts_with("the parking stream does not exist"));
+    assert!(
+        first.streams[0]
+            .parking_refusal
+            .starts_with("the parking stream does not exist")
+    );
 
-    writer.put_permissions("a/parked", permissions(&[AUDITOR], &[AUDITOR], &[])).await;
-    writer.put_permissions("b/secret", permissions(&[AUDITOR], &[AUDITOR], &[])).await;
-    assert_eq!(next_assignment(&mut attach(&mut tenant.calls, "a/s").await).await, first);
+    writer
+        .put_permissions("a/parked", permissions(&[AUDITOR], &[AUDITOR], &[]))
+        .await;
+    writer
+        .put_permissions("b/secret", permissions(&[AUDITOR], &[AUDITOR], &[]))
+        .await;
+    assert_eq!(
+        next_assignment(&mut attach(&mut tenant.calls, "a/s").await).await,
+        first
+    );
 
-    let mut refusal = async || next_assignment(&mut pusher).await.streams.remove(0).parking_refusal;
+    let mut refusal = async || {
+        next_assignment(&mut pusher)
+            .await
+            .streams
+            .remove(0)
+            .parking_refusal
+    };
     let extra_reader = "the parking stream has a reader that may not read";
-    writer.put_permissions("a/parked", permissions(&[TENANT_A], &[AUDITOR], &[])).await;
+    writer
+        .put_permissions("a/parked", permissions(&[TENANT_A], &[AUDITOR], &[]))
+        .await;
     assert!(refusal().await.starts_with(extra_reader));
-    writer.put_permissions("a/in", permissions(&[], &["spiffe://td/ns/b/sa/*"], &[])).await;
+    writer
+        .put_permissions("a/in", permissions(&[], &["spiffe://td/ns/b/sa/*"], &[]))
+        .await;
     assert_eq!(refusal().await, "");
     let other = subscribe("a/other", &["a/parked"], "spiffe://td/ns/a/sa/*");
     writer.put_subscription(other).await.unwrap();
@@ -201,17 +293,31 @@ async fn parking_follows_permissions_and_subscriptions() {
 async fn first_shard_carries_the_skips_and_the_number_only_rises() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let stream_id = writer.put_stream("a").await.stream_id;
-    let at = pb::Position { stream_id, epoch: 1, offset: 0 };
-    let moved = pb::Skip { resume_at: Some(pb::Position { offset: 9, ..at }), ..skip("a", at) };
+    let at = pb::Position {
+        stream_id,
+        epoch: 1,
+        offset: 0,
+    };
+    let moved = pb::Skip {
+        resume_at: Some(pb::Position { offset: 9, ..at }),
+        ..skip("a", at)
+    };
     let put = |shards| pb::PutSubscription {
         shards,
         skips: vec![moved.clone()],
         ..subscription("s", 1, &["a", "b"])
     };
     writer.put_subscription(put(2)).await.unwrap();
-    let assigned = next_assignment(&mut attach(&mut writer.calls, "s").await).await.streams;
-    let found = assigned.iter().map(|it| (&*it.stream, it.shard.unwrap().index, it.skips.len()));
-    assert_eq!(found.collect::<Vec<_>>(), [("a", 0, 1), ("a", 1, 0), ("b", 0, 0), ("b", 1, 0)]);
+    let assigned = next_assignment(&mut attach(&mut writer.calls, "s").await)
+        .await
+        .streams;
+    let found = assigned
+        .iter()
+        .map(|it| (&*it.stream, it.shard.unwrap().index, it.skips.len()));
+    assert_eq!(
+        found.collect::<Vec<_>>(),
+        [("a", 0, 1), ("a", 1, 0), ("b", 0, 0), ("b", 1, 0)]
+    );
 
     for (shards, text) in [(1, "cannot be lowered"), (3, "must be a power of two")] {
         let refused = writer.put_subscription(put(shards)).await.unwrap_err();

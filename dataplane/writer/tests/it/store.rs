@@ -23,6 +23,9 @@ pub(crate) fn names() -> ObjectNames {
 /// Returns the base offsets of the chunks in the store, in key order.
 pub(crate) fn chunk_bases(store: &MemoryStore) -> Vec<u64> {
     let names = names();
-    let chunks = store.objects().into_iter().filter_map(|(key, _)| names.parse_chunk(&key));
+    let chunks = store
+        .objects()
+        .into_iter()
+        .filter_map(|(key, _)| names.parse_chunk(&key));
     chunks.map(|chunk| chunk.base_offset.get()).collect()
 }

@@ -35,12 +35,18 @@ struct SharedWriter {
 impl SharedWriter {
     async fn start(flags: &[&str], change: impl FnOnce(&mut MemoryShares)) -> Self {
         let machine = Machine::new(&[]);
-        let mut config = machine.dir.config(&[&BINARY_SEGMENT_FLAGS[..], flags].concat());
+        let mut config = machine
+            .dir
+            .config(&[&BINARY_SEGMENT_FLAGS[..], flags].concat());
         change(&mut config.memory);
         let (mut writer, tenants) = machine.bootstrap_with_tenants(config).await;
         let granted = permissions(&[TENANT_A, TENANT_B], &[TENANT_A], &[]);
         writer.put_permissions(LOUD_STREAM, granted).await;
-        Self { machine, writer, tenants }
+        Self {
+            machine,
+            writer,
+            tenants,
+        }
     }
 
     /// Starts a Writer whose `pool` is small enough to exhaust.
@@ -52,7 +58,10 @@ impl SharedWriter {
             Pool::Responses => Self::start(&[], |memory| memory.responses = 2 << 20).await,
             // The rate keeps the appends in flight for seconds.
             Pool::InFlight => {
-                Self::start(&["--quota=tenant=a,rate=100KiB"], |it| it.in_flight = 2_000_000).await
+                Self::start(&["--quota=tenant=a,rate=100KiB"], |it| {
+                    it.in_flight = 2_000_000
+                })
+                .await
             }
             Pool::Metadata => Self::start(&[], |memory| memory.state = 100_000).await,
             Pool::Wal => Self::start(&["--max-wal-bytes=30000000"], |_| {}).await,
@@ -83,7 +92,10 @@ impl SharedWriter {
             Pool::Reads => {
                 let mut reads = Vec::new();
                 loop {
-                    let request = pb::ReadRequest { follow: true, ..read(LOUD_STREAM, 0) };
+                    let request = pb::ReadRequest {
+                        follow: true,
+                        ..read(LOUD_STREAM, 0)
+                    };
                     match calls.read(request).await {
                         Ok(items) => reads.push(items),
                         Err(status) => return (Box::new(reads), Some(refusal(status))),
@@ -134,7 +146,12 @@ impl SharedWriter {
         }
         let (mut calls, mut reads) = (self.tenants.tenant(TENANT_A).calls, Vec::new());
         for _ in 0..10 {
-            reads.extend(calls.read(read(LOUD_STREAM, 0)).await.map(tonic::Response::into_inner));
+            reads.extend(
+                calls
+                    .read(read(LOUD_STREAM, 0))
+                    .await
+                    .map(tonic::Response::into_inner),
+            );
             sleep(Duration::from_millis(100)).await;
         }
         while let Ok(item) = reads[0].message().await {
@@ -142,7 +159,11 @@ impl SharedWriter {
         }
         let mut calls = self.tenants.tenant(TENANT_A).calls;
         let unsent = r#"tenant_used_bytes{pool="responses",tenant="a"}"#;
-        while scrape(&self.writer).await.get(unsent).is_none_or(|bytes| *bytes < 1_000_000.0) {
+        while scrape(&self.writer)
+            .await
+            .get(unsent)
+            .is_none_or(|bytes| *bytes < 1_000_000.0)
+        {
             assert!(reads.len() < 30, "the responses must stay unsent");
             reads.push(calls.read(read(LOUD_STREAM, 0)).await.unwrap().into_inner());
             sleep(Duration::from_millis(100)).await;
@@ -152,7 +173,13 @@ impl SharedWriter {
 
     /// B has three appends in flight at once. Only the first is admitted regardless of its share.
     async fn append_concurrently_as_quiet_tenant(&self) {
-        let append = async || self.session(TENANT_B).await.append(of_len(100_000)).await.unwrap();
+        let append = async || {
+            self.session(TENANT_B)
+                .await
+                .append(of_len(100_000))
+                .await
+                .unwrap()
+        };
         join_all([append(), append(), append()]).await;
     }
 
@@ -181,20 +208,39 @@ impl SharedWriter {
     /// connections, and none retries.
     async fn use_as_quiet_tenant(&mut self, value: &str) {
         self.writer.admin = self.tenants.tenant(OPERATOR).admin;
-        self.writer.put_permissions("b/quiet", permissions(&[TENANT_B], &[], &[])).await;
+        self.writer
+            .put_permissions("b/quiet", permissions(&[TENANT_B], &[], &[]))
+            .await;
         let subscription = subscription_of("b/app", &["b/quiet"], &[TENANT_B]);
         self.writer.put_subscription(subscription).await.unwrap();
 
         let mut quiet = self.tenants.tenant(TENANT_B);
-        let started = quiet.calls.init_producer(producer("b/quiet", 1)).await.unwrap().into_inner();
-        let producer = Some(pb::Producer { id: started.id, epoch: started.epoch, sequence: 0 });
-        let request = pb::AppendRequest { producer, ..append("b/quiet", &[value]) };
+        let started = quiet
+            .calls
+            .init_producer(producer("b/quiet", 1))
+            .await
+            .unwrap()
+            .into_inner();
+        let producer = Some(pb::Producer {
+            id: started.id,
+            epoch: started.epoch,
+            sequence: 0,
+        });
+        let request = pb::AppendRequest {
+            producer,
+            ..append("b/quiet", &[value])
+        };
         let mut session = Session::open(&mut quiet.calls).await;
         assert_eq!(offsets(session.append(request).await), (0, 1));
 
         let mut pusher = AttachedPusher::open(&mut quiet, "b/app").await;
         assert_eq!(pusher.receive().await, Ok(vec!["b/quiet".to_owned()]));
-        let mut items = quiet.calls.read(read("b/quiet", 0)).await.unwrap().into_inner();
+        let mut items = quiet
+            .calls
+            .read(read("b/quiet", 0))
+            .await
+            .unwrap()
+            .into_inner();
         let mut records = Vec::new();
         while let Some(response) = items.message().await.unwrap() {
             records.extend(values(&response.item.unwrap()));
@@ -209,7 +255,11 @@ fn of_len(len: usize) -> pb::AppendRequest {
 
 fn producer(stream: &str, number: u32) -> pb::InitProducerRequest {
     let name = format!("pod-{number}");
-    pb::InitProducerRequest { stream: stream.to_owned(), name, ..Default::default() }
+    pb::InitProducerRequest {
+        stream: stream.to_owned(),
+        name,
+        ..Default::default()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -224,7 +274,11 @@ async fn tenant_that_exhausts_a_pool_stops_no_other() {
                 format!("tenant a has used up its share of the Writer's pool {pool} (it holds")
             };
             assert!(refused.message.starts_with(&text), "{pool}: {refused:?}");
-            assert_eq!((refused.effect(), refused.retry), (Effect::NoEffect, true), "{pool}");
+            assert_eq!(
+                (refused.effect(), refused.retry),
+                (Effect::NoEffect, true),
+                "{pool}"
+            );
         }
         // Unsent responses are freed instead of refused.
         if pool != Pool::Responses {
@@ -255,7 +309,11 @@ async fn tenant_that_exhausts_a_pool_stops_no_other() {
         // This response exceeds what A has left to B.
         let len = if pool == Pool::Responses { 900_000 } else { 3 };
         shared.use_as_quiet_tenant(&"x".repeat(len)).await;
-        assert!(started.elapsed() < Duration::from_secs(3), "{pool}: {:?}", started.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(3),
+            "{pool}: {:?}",
+            started.elapsed()
+        );
         drop(held);
         shared.writer.stop().await;
     }
@@ -289,7 +347,10 @@ async fn every_limit_of_the_writer_has_an_owner() {
     ];
     let (_machine, writer) = Machine::bootstrapped(&[]).await;
     let series = scrape(&writer).await;
-    let limits: Vec<_> = series.keys().filter(|name| name.ends_with("_max_bytes")).collect();
+    let limits: Vec<_> = series
+        .keys()
+        .filter(|name| name.ends_with("_max_bytes"))
+        .collect();
     assert_eq!(limits, owned.map(|(name, _)| name));
     writer.stop().await;
 }
@@ -298,20 +359,37 @@ async fn every_limit_of_the_writer_has_an_owner() {
 async fn revocation_frees_idle_sessions() {
     let mut shared = SharedWriter::with_small(Pool::Calls).await;
     let mut calls = shared.tenants.tenant(TENANT_A).calls;
-    let (mut revoked, mut kept) = (Session::open(&mut calls).await, shared.session(TENANT_B).await);
+    let (mut revoked, mut kept) = (
+        Session::open(&mut calls).await,
+        shared.session(TENANT_B).await,
+    );
     for session in [&mut revoked, &mut kept] {
         session.append(of_len(1)).await.unwrap();
     }
     let mut never_allowed = Session::open(&mut calls).await;
-    never_allowed.append(append("missing", &["x"])).await.unwrap_err();
-    wait_for_metric(&shared.writer, CALLS_OF_LOUD, f64::from((64 + 2 * 280) << 10)).await;
+    never_allowed
+        .append(append("missing", &["x"]))
+        .await
+        .unwrap_err();
+    wait_for_metric(
+        &shared.writer,
+        CALLS_OF_LOUD,
+        f64::from((64 + 2 * 280) << 10),
+    )
+    .await;
 
-    shared.writer.put_permissions(LOUD_STREAM, permissions(&[TENANT_B], &[], &[])).await;
+    shared
+        .writer
+        .put_permissions(LOUD_STREAM, permissions(&[TENANT_B], &[], &[]))
+        .await;
     // Only the connection is left.
     wait_for_metric(&shared.writer, CALLS_OF_LOUD, f64::from(64 << 10)).await;
     for session in [&mut revoked, &mut never_allowed] {
         let closed = refusal(session.responses.message().await.unwrap_err());
-        assert_eq!((closed.reason(), closed.effect()), (Reason::SessionBroken, Effect::NoEffect));
+        assert_eq!(
+            (closed.reason(), closed.effect()),
+            (Reason::SessionBroken, Effect::NoEffect)
+        );
     }
     kept.append(of_len(1)).await.unwrap();
     shared.writer.stop().await;
@@ -325,7 +403,9 @@ async fn revocation_frees_watches_and_stalled_reads() {
         kept.append(of_len(250_000)).await.unwrap();
     }
     let mut calls = shared.tenants.tenant(TENANT_A).calls;
-    let request = pb::WatchRequest { streams: vec![LOUD_STREAM.to_owned()] };
+    let request = pb::WatchRequest {
+        streams: vec![LOUD_STREAM.to_owned()],
+    };
     let mut watch = calls.watch(request).await.unwrap().into_inner();
     watch.message().await.unwrap();
     let _stalled = calls.read(read(LOUD_STREAM, 0)).await.unwrap();
@@ -333,13 +413,20 @@ async fn revocation_frees_watches_and_stalled_reads() {
 
     shared
         .writer
-        .put_permissions(LOUD_STREAM, permissions(&["spiffe://td/ns/b/sa/*"], &[], &[]))
+        .put_permissions(
+            LOUD_STREAM,
+            permissions(&["spiffe://td/ns/b/sa/*"], &[], &[]),
+        )
         .await;
     for (seconds, expected) in [(9, [2.0, 1.0]), (2, [0.0, 1.0])] {
         sleep(Duration::from_secs(seconds)).await;
         let series = scrape(&shared.writer).await;
         let open = |method: &str| series[&format!(r#"open_calls{{method="{method}"}}"#)];
-        assert_eq!([open("Watch") + open("Read"), open("Append")], expected, "{seconds}");
+        assert_eq!(
+            [open("Watch") + open("Read"), open("Append")],
+            expected,
+            "{seconds}"
+        );
     }
     kept.append(of_len(1)).await.unwrap();
     shared.writer.stop().await;
@@ -348,7 +435,10 @@ async fn revocation_frees_watches_and_stalled_reads() {
 #[tokio::test(start_paused = true)]
 async fn writer_is_ready_while_any_tenant_can_append() {
     let mut shared = SharedWriter::with_small(Pool::Wal).await;
-    assert_eq!(shared.exhaust(Pool::Wal).await.1.unwrap().reason(), Reason::WalFull);
+    assert_eq!(
+        shared.exhaust(Pool::Wal).await.1.unwrap().reason(),
+        Reason::WalFull
+    );
     // B has sent nothing so far.
     assert_eq!(shared.writer.get_info().await.append_refusal, "");
     wait_for_metric(&shared.writer, "wal_full", 0.0).await;
@@ -356,7 +446,10 @@ async fn writer_is_ready_while_any_tenant_can_append() {
     let only_a = permissions(&["spiffe://td/ns/a/sa/*"], &[], &[]);
     shared.writer.put_permissions(LOUD_STREAM, only_a).await;
     let reason = shared.writer.get_info().await.append_refusal;
-    assert!(reason.starts_with("the write-ahead log is full"), "{reason}");
+    assert!(
+        reason.starts_with("the write-ahead log is full"),
+        "{reason}"
+    );
     wait_for_metric(&shared.writer, "wal_full", 1.0).await;
     shared.writer.stop().await;
 }
@@ -364,9 +457,15 @@ async fn writer_is_ready_while_any_tenant_can_append() {
 #[tokio::test(start_paused = true)]
 async fn repeated_trims_cannot_fill_the_wal() {
     let mut shared = SharedWriter::with_small(Pool::Wal).await;
-    shared.writer.put_permissions(LOUD_STREAM, permissions(&[TENANT_A], &[], &[TENANT_A])).await;
+    shared
+        .writer
+        .put_permissions(LOUD_STREAM, permissions(&[TENANT_A], &[], &[TENANT_A]))
+        .await;
     assert!(shared.exhaust(Pool::Wal).await.1.is_some());
-    let request = pb::TrimRequest { stream: LOUD_STREAM.to_owned(), ..Default::default() };
+    let request = pb::TrimRequest {
+        stream: LOUD_STREAM.to_owned(),
+        ..Default::default()
+    };
     let mut calls = shared.tenants.tenant(TENANT_A).calls;
     let refused = refusal(calls.trim(request).await.unwrap_err());
     assert_eq!((refused.reason(), refused.retry), (Reason::WalFull, true));
@@ -390,14 +489,20 @@ async fn full_tenant_evicts_only_its_own_idle_producers() {
     // This entry records that the day has passed.
     eventually("a takeover", async || init(TENANT_A, 1).await).await;
     assert_eq!(init(TENANT_A, 100).await, Some(false));
-    assert_eq!((init(TENANT_A, 2).await, init(TENANT_B, 1).await), (None, Some(true)));
+    assert_eq!(
+        (init(TENANT_A, 2).await, init(TENANT_B, 1).await),
+        (None, Some(true))
+    );
     shared.writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn small_append_waits_for_one_foreign_block() {
     let shared = SharedWriter::start(&[], |_| {}).await;
-    let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
+    let (mut loud, mut quiet) = (
+        shared.session(TENANT_A).await,
+        shared.session(TENANT_B).await,
+    );
     for session in [&mut loud, &mut quiet] {
         session.append(of_len(1)).await.unwrap();
     }
@@ -419,7 +524,10 @@ async fn small_append_waits_for_one_foreign_block() {
 #[tokio::test(start_paused = true)]
 async fn throttled_tenant_waits_alone() {
     let shared = SharedWriter::start(&["--max-wal-bytes=117440512"], |_| {}).await;
-    let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
+    let (mut loud, mut quiet) = (
+        shared.session(TENANT_A).await,
+        shared.session(TENANT_B).await,
+    );
     loop {
         loud.append(of_len(1_000_000)).await.unwrap();
         let info = shared.writer.get_info().await;
@@ -436,12 +544,20 @@ async fn throttled_tenant_waits_alone() {
         sleep(Duration::from_millis(50)).await;
         let sent = Instant::now();
         quiet.append(of_len(1_000)).await.unwrap();
-        assert!(sent.elapsed() < Duration::from_millis(20), "{:?}", sent.elapsed());
+        assert!(
+            sent.elapsed() < Duration::from_millis(20),
+            "{:?}",
+            sent.elapsed()
+        );
     }
     for _ in 0..10 {
         loud.response().await.unwrap();
     }
-    assert!(started.elapsed() > Duration::from_secs(2), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() > Duration::from_secs(2),
+        "{:?}",
+        started.elapsed()
+    );
     shared.writer.stop().await;
 }
 
@@ -467,8 +583,14 @@ async fn metrics_name_only_the_ten_fullest_tenants() {
     writer.put_streams(&names.collect::<Vec<_>>()).await;
     let series = scrape(&writer).await;
     let prefix = r#"tenant_used_bytes{pool="metadata",tenant=""#;
-    let named: Vec<_> = series.keys().filter_map(|it| it.strip_prefix(prefix)?.get(..3)).collect();
-    assert_eq!(named, (1..11).map(|n| format!("t{n:02}")).collect::<Vec<_>>());
+    let named: Vec<_> = series
+        .keys()
+        .filter_map(|it| it.strip_prefix(prefix)?.get(..3))
+        .collect();
+    assert_eq!(
+        named,
+        (1..11).map(|n| format!("t{n:02}")).collect::<Vec<_>>()
+    );
     writer.stop().await;
 }
 
@@ -478,11 +600,20 @@ async fn tenant_queues_at_most_64_commands_even_if_it_cancels() {
     let calls = shared.tenants.tenant(TENANT_A).calls;
     let init = |number: u32| {
         let (mut calls, request) = (calls.clone(), producer(LOUD_STREAM, number));
-        async move { calls.init_producer(request).await.unwrap().into_inner().existed }
+        async move {
+            calls
+                .init_producer(request)
+                .await
+                .unwrap()
+                .into_inner()
+                .existed
+        }
     };
     shared.machine.disk.set_stalled(true);
     for numbers in [0..70, 70..140] {
-        timeout(Duration::from_millis(100), join_all(numbers.map(init))).await.unwrap_err();
+        timeout(Duration::from_millis(100), join_all(numbers.map(init)))
+            .await
+            .unwrap_err();
         sleep(Duration::from_millis(10)).await;
     }
     shared.machine.disk.set_stalled(false);
@@ -496,10 +627,20 @@ async fn full_metadata_share_does_not_prevent_a_revocation() {
     let mut shared = SharedWriter::with_small(Pool::Metadata).await;
     assert!(shared.exhaust(Pool::Metadata).await.1.is_some());
     // The list grows by more than a producer, which did not fit.
-    let accounts: Vec<_> = (10..40).map(|n| format!("spiffe://td/ns/a/sa/other-{n}")).collect();
+    let accounts: Vec<_> = (10..40)
+        .map(|n| format!("spiffe://td/ns/a/sa/other-{n}"))
+        .collect();
     let accounts: Vec<_> = accounts.iter().map(String::as_str).collect();
-    shared.writer.put_permissions(LOUD_STREAM, permissions(&accounts, &[TENANT_A], &[])).await;
-    let refused = shared.session(TENANT_A).await.append(of_len(1)).await.unwrap_err();
+    shared
+        .writer
+        .put_permissions(LOUD_STREAM, permissions(&accounts, &[TENANT_A], &[]))
+        .await;
+    let refused = shared
+        .session(TENANT_A)
+        .await
+        .append(of_len(1))
+        .await
+        .unwrap_err();
     assert_eq!(refused.reason(), Reason::Denied);
     shared.writer.stop().await;
 }
@@ -531,7 +672,11 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
     let names: Vec<_> = (0..100).map(|number| format!("a/s{number:02}")).collect();
     shared.writer.put_streams(&names).await;
     let streams: Vec<_> = names.iter().map(String::as_str).collect();
-    shared.writer.put_subscription(subscription_of("a/app", &streams, &[TENANT_A])).await.unwrap();
+    shared
+        .writer
+        .put_subscription(subscription_of("a/app", &streams, &[TENANT_A]))
+        .await
+        .unwrap();
 
     let (mut loud, mut pushers) = (shared.tenants.tenant(TENANT_A), Vec::new());
     let refused = loop {
@@ -554,7 +699,10 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
 #[tokio::test(start_paused = true)]
 async fn small_append_stays_behind_large_ones_of_its_session() {
     let shared = SharedWriter::start(&[], |_| {}).await;
-    let (mut loud, mut quiet) = (shared.session(TENANT_A).await, shared.session(TENANT_B).await);
+    let (mut loud, mut quiet) = (
+        shared.session(TENANT_A).await,
+        shared.session(TENANT_B).await,
+    );
     for session in [&mut loud, &mut quiet] {
         session.append(of_len(1)).await.unwrap();
     }
@@ -566,7 +714,11 @@ async fn small_append_stays_behind_large_ones_of_its_session() {
     quiet.send(of_len(1)).await;
     sleep(Duration::from_millis(100)).await;
     shared.machine.disk.set_stalled(false);
-    assert_eq!(offsets(quiet.response().await), (3, 4), "small appends must be able to pass");
+    assert_eq!(
+        offsets(quiet.response().await),
+        (3, 4),
+        "small appends must be able to pass"
+    );
     for offset in [2, 4, 5, 6, 7, 8] {
         assert_eq!(offsets(loud.response().await).0, offset);
     }

@@ -49,7 +49,12 @@ fn stream(row: &Row<'_>) -> rusqlite::Result<StreamSummary> {
         },
     });
     let spanned = first.zip(last).map_or(0, |(first, last)| last - first + 1);
-    Ok(StreamSummary { orders, distinct, gapless: spanned == orders, json })
+    Ok(StreamSummary {
+        orders,
+        distinct,
+        gapless: spanned == orders,
+        json,
+    })
 }
 
 /// Counts the orders. Checks that the offsets in each stream are contiguous, and that each
@@ -57,8 +62,10 @@ fn stream(row: &Row<'_>) -> rusqlite::Result<StreamSummary> {
 pub(crate) fn check(database: &mut Connection) -> rusqlite::Result<Value> {
     // Use one snapshot for both queries, because the application may still be writing.
     let database = database.transaction()?;
-    let streams: Vec<StreamSummary> =
-        database.prepare(STREAMS_QUERY)?.query_map([], stream)?.collect::<Result<_, _>>()?;
+    let streams: Vec<StreamSummary> = database
+        .prepare(STREAMS_QUERY)?
+        .query_map([], stream)?
+        .collect::<Result<_, _>>()?;
     let number = |row: &Row<'_>| Ok((row.get::<_, u64>(0)?, row.get::<_, u64>(1)?));
     let (numbered, out_of_sequence) = database.query_row(SEQUENCE_QUERY, [], number)?;
     Ok(json!({
@@ -82,7 +89,9 @@ mod tests {
         database::create_tables(&database).unwrap();
         for (stream, offset, body) in orders {
             let order = (stream, offset, body.as_bytes());
-            database.execute("INSERT INTO orders VALUES (?1, ?2, ?3)", order).unwrap();
+            database
+                .execute("INSERT INTO orders VALUES (?1, ?2, ?3)", order)
+                .unwrap();
             let position = "INSERT INTO positions VALUES (?1, 1, 2, 9) ON CONFLICT DO NOTHING";
             database.execute(position, [stream]).unwrap();
         }
@@ -111,13 +120,18 @@ mod tests {
         let split = "REPLACE INTO positions
             VALUES ('a', 1, 1, 9007199254740002), ('a#0/2', 1, 2, 12), ('a#1/2', 1, 2, 9)";
         database.execute(split, []).unwrap();
-        assert_eq!(check(&mut database).unwrap()["streams"], json!([summary("a", 2, 0, 1)]));
+        assert_eq!(
+            check(&mut database).unwrap()["streams"],
+            json!([summary("a", 2, 0, 1)])
+        );
     }
 
     #[test]
     fn stream_without_orders_shows_its_position() {
         let mut database = database_with_orders(&[]);
-        database.execute("INSERT INTO positions VALUES ('a', 1, 2, 9)", []).unwrap();
+        database
+            .execute("INSERT INTO positions VALUES ('a', 1, 2, 9)", [])
+            .unwrap();
         let summary = check(&mut database).unwrap();
         assert_eq!(summary["gapless"], true);
         assert_eq!(
@@ -138,16 +152,27 @@ mod tests {
             "streams": [summary("a", 2, 7, 8), summary("b", 1, 0, 0)],
         });
         assert_eq!(check(&mut database), Ok(expected));
-        database.execute("INSERT INTO orders VALUES ('b', 2, X'00')", []).unwrap();
+        database
+            .execute("INSERT INTO orders VALUES ('b', 2, X'00')", [])
+            .unwrap();
         let summary = check(&mut database).unwrap();
-        assert_eq!((&summary["gapless"], &summary["orders"]), (&json!(false), &json!(4)));
+        assert_eq!(
+            (&summary["gapless"], &summary["orders"]),
+            (&json!(false), &json!(4))
+        );
     }
 
     #[test]
     fn duplicate_is_detected() {
-        let summary =
-            check(&mut database_with_orders(&[("a", 0, "tea"), ("a", 1, "tea")])).unwrap();
-        assert_eq!((&summary["orders"], &summary["distinct"]), (&json!(2), &json!(1)));
+        let summary = check(&mut database_with_orders(&[
+            ("a", 0, "tea"),
+            ("a", 1, "tea"),
+        ]))
+        .unwrap();
+        assert_eq!(
+            (&summary["orders"], &summary["distinct"]),
+            (&json!(2), &json!(1))
+        );
     }
 
     #[test]
@@ -157,19 +182,39 @@ mod tests {
         let other = json!({ "producer": "desk", "number": 0 }).to_string();
         let sequence_of = |orders: &[(&str, u64, &str)]| {
             let summary = check(&mut database_with_orders(orders)).unwrap();
-            (summary["numbered"].as_u64().unwrap(), summary["in_sequence"].as_bool().unwrap())
+            (
+                summary["numbered"].as_u64().unwrap(),
+                summary["in_sequence"].as_bool().unwrap(),
+            )
         };
-        let interleaved = [("a", 0, &zero[..]), ("a", 1, "tea"), ("a", 2, &other), ("a", 3, &one)];
+        let interleaved = [
+            ("a", 0, &zero[..]),
+            ("a", 1, "tea"),
+            ("a", 2, &other),
+            ("a", 3, &one),
+        ];
         assert_eq!(sequence_of(&interleaved), (3, true));
         assert_eq!(sequence_of(&[("a", 0, &zero), ("b", 0, &zero)]), (2, true));
-        assert_eq!(sequence_of(&[("a", 0, &zero), ("a", 1, &two)]), (2, false), "one is lost");
-        assert_eq!(sequence_of(&[("a", 0, &one), ("a", 1, &two)]), (2, false), "the first is lost");
+        assert_eq!(
+            sequence_of(&[("a", 0, &zero), ("a", 1, &two)]),
+            (2, false),
+            "one is lost"
+        );
+        assert_eq!(
+            sequence_of(&[("a", 0, &one), ("a", 1, &two)]),
+            (2, false),
+            "the first is lost"
+        );
         assert_eq!(
             sequence_of(&[("a", 0, &zero), ("a", 1, &zero)]),
             (2, false),
             "one is duplicated"
         );
-        assert_eq!(sequence_of(&[("a", 0, &one), ("a", 1, &zero)]), (2, false), "out of order");
+        assert_eq!(
+            sequence_of(&[("a", 0, &one), ("a", 1, &zero)]),
+            (2, false),
+            "out of order"
+        );
     }
 
     #[test]

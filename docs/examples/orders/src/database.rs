@@ -50,7 +50,11 @@ pub(crate) fn open_existing(path: &Path) -> anyhow::Result<Connection> {
 pub(crate) fn position(database: &Connection, cursor: &str) -> rusqlite::Result<Option<Position>> {
     let query = "SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?1";
     let position = |row: &rusqlite::Row<'_>| {
-        Ok(Position { stream_id: row.get(0)?, epoch: row.get(1)?, offset: row.get(2)? })
+        Ok(Position {
+            stream_id: row.get(0)?,
+            epoch: row.get(1)?,
+            offset: row.get(2)?,
+        })
     };
     database.query_row(query, [cursor], position).optional()
 }

@@ -15,7 +15,10 @@ use crate::service::ConsumerService;
 
 pub(crate) fn router(service: ConsumerService) -> Router {
     // The pusher limits the size of a push.
-    Router::new().route("/", post(push)).layer(DefaultBodyLimit::disable()).with_state(service)
+    Router::new()
+        .route("/", post(push))
+        .layer(DefaultBodyLimit::disable())
+        .with_state(service)
 }
 
 async fn push(
@@ -25,7 +28,10 @@ async fn push(
 ) -> (StatusCode, Json<Value>) {
     // Browsers send this header with every POST, and the pusher never does.
     if headers.contains_key(ORIGIN) {
-        return (StatusCode::FORBIDDEN, Json(json!({ "error": "web pages may not push" })));
+        return (
+            StatusCode::FORBIDDEN,
+            Json(json!({ "error": "web pages may not push" })),
+        );
     }
     let stored = |at: Option<pb::Position>| json!({ "position": at.and_then(|at| at.try_into().ok()).map(PositionToken) });
     let result = async { service.handle(push.try_into()?).await };
@@ -34,11 +40,15 @@ async fn push(
         Ok(PushResult::WrongOffset(WrongOffset { stored: at })) => {
             (StatusCode::CONFLICT, stored(at))
         }
-        Ok(PushResult::Rejected(Rejected { offset, reason })) => {
-            (StatusCode::UNPROCESSABLE_ENTITY, json!({ "offset": offset, "reason": reason }))
-        }
+        Ok(PushResult::Rejected(Rejected { offset, reason })) => (
+            StatusCode::UNPROCESSABLE_ENTITY,
+            json!({ "offset": offset, "reason": reason }),
+        ),
         Ok(PushResult::NotReady(_)) => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, json!({ "error": format!("{error:#}") })),
+        Err(error) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            json!({ "error": format!("{error:#}") }),
+        ),
     };
     (status, Json(body))
 }

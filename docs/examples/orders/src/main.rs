@@ -33,7 +33,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Copy a stream of orders into a database table.
 #[derive(Debug, Parser)]
-#[command(version, subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+#[command(
+    version,
+    subcommand_negates_reqs = true,
+    args_conflicts_with_subcommands = true
+)]
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
@@ -83,7 +87,14 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    let Args { command, listen, http, database, print, reject } = args;
+    let Args {
+        command,
+        listen,
+        http,
+        database,
+        print,
+        reject,
+    } = args;
     match command {
         Some(Command::Produce(args)) => {
             return produce::run(*args, shutdown_signal()?, &mut io::stdout()).await;
@@ -105,7 +116,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
     }
     let service = service::ConsumerService::new(database, reject.map(reject::Rejector::new));
     let shutdown = shutdown_signal()?;
-    let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("--listen {listen}"))?;
     writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
     if http {
         let serving = axum::serve(listener, http::router(service));

@@ -75,7 +75,12 @@ pub(crate) async fn run(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
     let mut progress = None;
     let mut is_stopping = false;
-    drop(writeln!(io::stderr(), "appending to {} as {}", args.stream, args.producer));
+    drop(writeln!(
+        io::stderr(),
+        "appending to {} as {}",
+        args.stream,
+        args.producer
+    ));
     while !is_stopping {
         let end = async {
             let mut session = ProducerSession::open(&args, &mut progress).await?;
@@ -102,7 +107,10 @@ pub(crate) async fn run(
         match end.await {
             Ok(()) => break,
             Err(error) => {
-                drop(writeln!(io::stderr(), "retrying in {RETRY_DELAY:?}: {error:#}"));
+                drop(writeln!(
+                    io::stderr(),
+                    "retrying in {RETRY_DELAY:?}: {error:#}"
+                ));
                 if !is_stopping {
                     tokio::select! {
                         () = stop.as_mut() => is_stopping = true,
@@ -166,15 +174,20 @@ struct ProducerSession {
 impl ProducerSession {
     /// Queries the next number and opens the call. Resumes from `progress`, and updates it.
     async fn open(args: &Args, progress: &mut Option<OrderProgress>) -> anyhow::Result<Self> {
-        let channel: Channel =
-            args.pusher.connect().await.context("connect to the pod's pusher")?;
+        let channel: Channel = args
+            .pusher
+            .connect()
+            .await
+            .context("connect to the pod's pusher")?;
         let mut local = LocalClient::new(channel);
         let expected = progress.map_or(0, |it| it.acknowledged.saturating_sub(it.first));
         let (response, resumed_at) = match init(&mut local, args, *progress).await {
             Ok(response) => (response, expected),
             Err(status) if is_unknown_producer(&status) => {
                 let next = scan_for_next_number(&mut local, args).await?;
-                let Args { stream, producer, .. } = args;
+                let Args {
+                    stream, producer, ..
+                } = args;
                 drop(writeln!(
                     io::stderr(),
                     "producer {producer} is no longer known in {stream}: the stream was recreated \
@@ -182,22 +195,44 @@ impl ProducerSession {
                      with number {next}"
                 ));
                 // Save this first, because the response to the next call may be lost.
-                *progress = Some(OrderProgress { acknowledged: next, first: next, id: None });
-                (init(&mut local, args, *progress).await.map_err(status_error)?, 0)
+                *progress = Some(OrderProgress {
+                    acknowledged: next,
+                    first: next,
+                    id: None,
+                });
+                (
+                    init(&mut local, args, *progress)
+                        .await
+                        .map_err(status_error)?,
+                    0,
+                )
             }
             Err(status) => return Err(status_error(status)),
         };
-        let InitProducerResponse { id, epoch, next_sequence, max_in_flight, .. } = response;
+        let InitProducerResponse {
+            id,
+            epoch,
+            next_sequence,
+            max_in_flight,
+            ..
+        } = response;
         let lost = resumed_at.saturating_sub(next_sequence);
         ensure!(lost == 0, "the Writer has lost {lost} acknowledged orders");
         let first = progress.map_or(0, |progress| progress.first);
-        let now = OrderProgress { acknowledged: first + next_sequence, first, id: Some(id) };
+        let now = OrderProgress {
+            acknowledged: first + next_sequence,
+            first,
+            id: Some(id),
+        };
         *progress = Some(now);
         let max_in_flight = max_in_flight.clamp(1, args.in_flight);
         // The channel has a slot for every in-flight order, so sending never blocks.
         let (requests, outgoing) = mpsc::channel(usize::try_from(max_in_flight)?);
-        let responses =
-            local.append(ReceiverStream::new(outgoing)).await.map_err(status_error)?.into_inner();
+        let responses = local
+            .append(ReceiverStream::new(outgoing))
+            .await
+            .map_err(status_error)?
+            .into_inner();
         Ok(Self {
             requests,
             responses,
@@ -225,17 +260,33 @@ impl ProducerSession {
         let note = (args.note_bytes > 0)
             .then(|| usize::try_from(args.note_bytes).map(|bytes| "x".repeat(bytes)))
             .transpose()?;
-        let order = Order { producer: &args.producer, number, item: "tea", quantity: 1, note };
+        let order = Order {
+            producer: &args.producer,
+            number,
+            item: "tea",
+            quantity: 1,
+            note,
+        };
         let body = serde_json::to_string(&order)?;
         let sequence = number - self.progress.first;
-        let record = Record { value: body.into_bytes().into(), ..Record::default() };
+        let record = Record {
+            value: body.into_bytes().into(),
+            ..Record::default()
+        };
         let request = AppendRequest {
             stream: args.stream.clone(),
             records: Records::encode(&[record])?.bytes().clone(),
-            producer: Some(Producer { id: self.id, epoch: self.epoch, sequence }),
+            producer: Some(Producer {
+                id: self.id,
+                epoch: self.epoch,
+                sequence,
+            }),
             ..AppendRequest::default()
         };
-        self.requests.try_send(request).ok().context("the pusher closed the append call")?;
+        self.requests
+            .try_send(request)
+            .ok()
+            .context("the pusher closed the append call")?;
         if !self.has_unacknowledged() {
             self.waiting_since = Instant::now();
         }
@@ -253,7 +304,11 @@ impl ProducerSession {
             AppendResult::Appended(_) => {
                 let pause = std::mem::replace(&mut self.waiting_since, Instant::now()).elapsed();
                 if pause >= PAUSE_LOGGED_MIN {
-                    drop(writeln!(io::stderr(), "no acknowledgement for {} ms", pause.as_millis()));
+                    drop(writeln!(
+                        io::stderr(),
+                        "no acknowledgement for {} ms",
+                        pause.as_millis()
+                    ));
                 }
                 self.progress.acknowledged += 1;
                 Ok(())
@@ -273,7 +328,12 @@ async fn init(
     // With the id, an expired producer is refused even if its name is in use again.
     let resume_id = progress.and_then(|progress| progress.id);
     let allow_restart = progress.is_some() && resume_id.is_none();
-    let request = InitProducerRequest { stream, name, resume_id, allow_restart };
+    let request = InitProducerRequest {
+        stream,
+        name,
+        resume_id,
+        allow_restart,
+    };
     Ok(local.init_producer(request).await?.into_inner())
 }
 
@@ -292,7 +352,11 @@ async fn scan_for_next_number(
         start: Some(Start::LastRecords(u64::MAX)),
         ..ReadRequest::default()
     };
-    let mut items = local.read(request).await.map_err(status_error)?.into_inner();
+    let mut items = local
+        .read(request)
+        .await
+        .map_err(status_error)?
+        .into_inner();
     let mut next = 0;
     while let Some(item) = items.message().await.map_err(status_error)? {
         match item.item.context("the pusher closed the read call")? {
@@ -321,7 +385,10 @@ async fn scan_for_next_number(
 }
 
 /// Converts a status into an error that contains only its message.
-#[expect(clippy::needless_pass_by_value, reason = "the signature suits `map_err`")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "the signature suits `map_err`"
+)]
 fn status_error(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message())
 }
@@ -401,17 +468,26 @@ mod tests {
             let mut state = self.0.lock().unwrap();
             let producer = request.producer.unwrap();
             let written = state.next_sequence();
-            assert_eq!((request.stream.as_str(), producer.epoch), ("orders", state.epoch));
+            assert_eq!(
+                (request.stream.as_str(), producer.epoch),
+                ("orders", state.epoch)
+            );
             assert_eq!(producer.sequence, written, "out of order");
             let records = Records::check(request.records.clone()).unwrap();
             for record in Batch::new(Offset::START, 0, &records).iter() {
-                state.bodies.push(String::from_utf8(record.unwrap().1.value.to_vec()).unwrap());
+                state
+                    .bodies
+                    .push(String::from_utf8(record.unwrap().1.value.to_vec()).unwrap());
             }
-            state.peak_in_flight = state.peak_in_flight.max(state.bodies.len() - state.released);
+            state.peak_in_flight = state
+                .peak_in_flight
+                .max(state.bodies.len() - state.released);
             if state.drop_response_at == Some(written) {
                 return Err(Status::unavailable("the connection broke"));
             }
-            Ok(AppendResponse { result: Some(AppendResult::Appended(pb::Appended::default())) })
+            Ok(AppendResponse {
+                result: Some(AppendResult::Appended(pb::Appended::default())),
+            })
         }
     }
 
@@ -459,7 +535,11 @@ mod tests {
                 state.not_found_refusals -= 1;
                 return Err(Status::not_found("not known yet"));
             }
-            let InitProducerRequest { resume_id, allow_restart, .. } = request.into_inner();
+            let InitProducerRequest {
+                resume_id,
+                allow_restart,
+                ..
+            } = request.into_inner();
             state.resume_ids.push(resume_id);
             if state.is_expired && !allow_restart {
                 return Err(Refusal::new(Reason::UnknownProducer, "expired or lost").into());
@@ -498,7 +578,10 @@ mod tests {
             assert_eq!(request.into_inner(), expected);
             let bodies = self.0.lock().unwrap().bodies.clone();
             let batch = |(offset, body): (usize, String)| {
-                let record = Record { value: body.into_bytes().into(), ..Record::default() };
+                let record = Record {
+                    value: body.into_bytes().into(),
+                    ..Record::default()
+                };
                 let offset = Offset::new(u64::try_from(offset).unwrap());
                 Batch::new(offset, 0, &Records::encode(&[record]).unwrap()).encode()
             };
@@ -537,7 +620,9 @@ mod tests {
 
     /// Parses the flags of a producer that uses this endpoint.
     fn args(endpoint: &str, flags: &[&str]) -> Args {
-        Command::try_parse_from([&["produce", "--pusher", endpoint], flags].concat()).unwrap().args
+        Command::try_parse_from([&["produce", "--pusher", endpoint], flags].concat())
+            .unwrap()
+            .args
     }
 
     /// Runs a producer until it is done or `stop` completes, and returns its report.
@@ -550,7 +635,11 @@ mod tests {
     /// Starts a pusher with this state. Returns it with its endpoint and its server task.
     async fn serve(
         state: FakePusherState,
-    ) -> (FakePusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
+    ) -> (
+        FakePusher,
+        String,
+        JoinSet<Result<(), tonic::transport::Error>>,
+    ) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let pusher = FakePusher(Arc::new(Mutex::new(state)));
@@ -572,21 +661,30 @@ mod tests {
         };
         let (pusher, endpoint, _serving) = serve(state).await;
         for count in [5, 8, 8] {
-            let args = args(&endpoint, &["--rate", "1000", "--count", &count.to_string()]);
+            let args = args(
+                &endpoint,
+                &["--rate", "1000", "--count", &count.to_string()],
+            );
             let expected = json!({ "stream": "orders", "producer": "orders", "orders": count });
             assert_eq!(produce(args, std::future::pending()).await, expected);
         }
         let state = pusher.0.lock().unwrap();
-        let bodies: Vec<serde_json::Value> =
-            state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
+        let bodies: Vec<serde_json::Value> = state
+            .bodies
+            .iter()
+            .map(|body| serde_json::from_str(body).unwrap())
+            .collect();
         assert_eq!(bodies, orders_below(8));
         assert_eq!(state.resume_ids, [None, Some(1), None, None]);
     }
 
     #[tokio::test]
     async fn stop_reports_the_acknowledged_count() {
-        let (pusher, endpoint, _serving) =
-            serve(FakePusherState { max_in_flight: 16, ..FakePusherState::default() }).await;
+        let (pusher, endpoint, _serving) = serve(FakePusherState {
+            max_in_flight: 16,
+            ..FakePusherState::default()
+        })
+        .await;
         let enough = async {
             while pusher.0.lock().unwrap().bodies.len() < 3 {
                 tokio::task::yield_now().await;
@@ -594,7 +692,10 @@ mod tests {
         };
         let report = produce(args(&endpoint, &["--rate", "1000"]), enough).await;
         let written = pusher.0.lock().unwrap().bodies.len();
-        assert_eq!(report, json!({ "stream": "orders", "producer": "orders", "orders": written }));
+        assert_eq!(
+            report,
+            json!({ "stream": "orders", "producer": "orders", "orders": written })
+        );
     }
 
     #[tokio::test]
@@ -628,7 +729,10 @@ mod tests {
             }
         };
         let count = ORDER_COUNT.to_string();
-        let args = args(&endpoint, &["--rate", "100000", "--count", &count, "--in-flight", flag]);
+        let args = args(
+            &endpoint,
+            &["--rate", "100000", "--count", &count, "--in-flight", flag],
+        );
         tokio::join!(produce(args, std::future::pending()), releasing);
         let state = pusher.0.lock().unwrap();
         assert_eq!(state.bodies.len(), ORDER_COUNT);
@@ -637,9 +741,13 @@ mod tests {
 
     #[tokio::test]
     async fn in_flight_limit_is_the_lower_of_writer_and_flag() {
-        for (max_in_flight, flag, expected) in
-            [(16, "16", 16), (16, "3", 3), (3, "16", 3), (1, "16", 1), (0, "16", 1)]
-        {
+        for (max_in_flight, flag, expected) in [
+            (16, "16", 16),
+            (16, "3", 3),
+            (3, "16", 3),
+            (1, "16", 1),
+            (0, "16", 1),
+        ] {
             let most = measure_peak_in_flight(max_in_flight, flag, expected).await;
             assert_eq!(most, expected, "{max_in_flight} and {flag}");
         }
@@ -647,22 +755,36 @@ mod tests {
 
     #[tokio::test]
     async fn lost_acknowledged_orders_are_an_error() {
-        let state =
-            FakePusherState { bodies: vec![String::new(); 3], ..FakePusherState::default() };
+        let state = FakePusherState {
+            bodies: vec![String::new(); 3],
+            ..FakePusherState::default()
+        };
         let (_pusher, endpoint, _serving) = serve(state).await;
         let args = args(&endpoint, &[]);
-        let progress_at =
-            |acknowledged| Some(OrderProgress { acknowledged, first: 0, id: Some(1) });
+        let progress_at = |acknowledged| {
+            Some(OrderProgress {
+                acknowledged,
+                first: 0,
+                id: Some(1),
+            })
+        };
         for progress in [None, progress_at(2), progress_at(3)] {
-            let session = ProducerSession::open(&args, &mut progress.clone()).await.unwrap();
+            let session = ProducerSession::open(&args, &mut progress.clone())
+                .await
+                .unwrap();
             assert_eq!(
                 (session.next_number, session.progress.acknowledged),
                 (3, 3),
                 "{progress:?}"
             );
         }
-        let error = ProducerSession::open(&args, &mut progress_at(5)).await.unwrap_err();
-        assert_eq!(error.to_string(), "the Writer has lost 2 acknowledged orders");
+        let error = ProducerSession::open(&args, &mut progress_at(5))
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "the Writer has lost 2 acknowledged orders"
+        );
     }
 
     fn order(producer: &str, number: u64) -> serde_json::Value {
@@ -704,20 +826,29 @@ mod tests {
         };
         let report = produce(args(&endpoint, &["--rate", "1000"]), enough).await;
         let state = pusher.0.lock().unwrap();
-        let bodies = state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
+        let bodies = state
+            .bodies
+            .iter()
+            .map(|body| serde_json::from_str(body).unwrap())
+            .collect();
         (bodies, state.resume_ids.clone(), report["orders"].clone())
     }
 
     /// Returns the orders of the producer `orders` with numbers below `end`.
     fn orders_below(end: usize) -> Vec<serde_json::Value> {
-        (0..end).map(|number| order("orders", u64::try_from(number).unwrap())).collect()
+        (0..end)
+            .map(|number| order("orders", u64::try_from(number).unwrap()))
+            .collect()
     }
 
     #[tokio::test]
     async fn numbers_restart_in_a_recreated_stream() {
         let (bodies, resumed, report) = run_with_expiry(|_| Vec::new(), false).await;
         assert_eq!(bodies, orders_below(bodies.len()));
-        assert_eq!((resumed, report), (vec![None, Some(1), None], json!(bodies.len())));
+        assert_eq!(
+            (resumed, report),
+            (vec![None, Some(1), None], json!(bodies.len()))
+        );
     }
 
     #[tokio::test]
@@ -729,7 +860,10 @@ mod tests {
             let (mut bodies, resumed, report) = run_with_expiry(forget, false).await;
             assert_eq!(bodies.remove(written), order("other", 70));
             assert_eq!(bodies, orders_below(bodies.len()));
-            assert_eq!((resumed, report), (vec![None, Some(1), None], json!(bodies.len())));
+            assert_eq!(
+                (resumed, report),
+                (vec![None, Some(1), None], json!(bodies.len()))
+            );
         }
     }
 
@@ -737,6 +871,9 @@ mod tests {
     async fn producer_continues_after_a_lost_init_response() {
         let (bodies, resumed, report) = run_with_expiry(<[String]>::to_vec, true).await;
         assert_eq!(bodies, orders_below(bodies.len()));
-        assert_eq!((resumed, report), (vec![None, Some(1), None, None], json!(bodies.len())));
+        assert_eq!(
+            (resumed, report),
+            (vec![None, Some(1), None, None], json!(bodies.len()))
+        );
     }
 }

@@ -18,7 +18,10 @@ pub(crate) struct Rejector {
 
 impl Rejector {
     pub(crate) fn new(body: String) -> Self {
-        Self { body, count: AtomicU64::new(0) }
+        Self {
+            body,
+            count: AtomicU64::new(0),
+        }
     }
 
     /// Returns the rejection of the first such record. A push at another position than the stored
@@ -37,7 +40,10 @@ impl Rejector {
                 if record.value == self.body {
                     let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
                     let reason = format!("not an order (rejection {count})");
-                    let rejected = Rejected { offset: offset.get(), reason };
+                    let rejected = Rejected {
+                        offset: offset.get(),
+                        reason,
+                    };
                     return Ok(Some(PushResult::Rejected(rejected)));
                 }
             }

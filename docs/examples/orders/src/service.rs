@@ -24,7 +24,10 @@ pub(crate) struct ConsumerService {
 
 impl ConsumerService {
     pub(crate) fn new(database: Connection, rejector: Option<Rejector>) -> Self {
-        Self { database: Arc::new(Mutex::new(database)), rejector: rejector.map(Arc::new) }
+        Self {
+            database: Arc::new(Mutex::new(database)),
+            rejector: rejector.map(Arc::new),
+        }
     }
 
     /// Handles a push. After an error nothing was stored, and the pusher will retry.
@@ -51,7 +54,9 @@ impl Consumer for ConsumerService {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let result = self.handle(request.into_inner()).await;
         let result = result.map_err(|error| Status::internal(format!("{error:#}")))?;
-        Ok(Response::new(PushResponse { result: Some(result) }))
+        Ok(Response::new(PushResponse {
+            result: Some(result),
+        }))
     }
 }
 
@@ -110,7 +115,11 @@ mod tests {
                 std::future::pending(),
             ));
             let client = ConsumerClient::connect(endpoint).await.unwrap();
-            Self { dir, client, serving }
+            Self {
+                dir,
+                client,
+                serving,
+            }
         }
 
         async fn restart(mut self) -> Self {
@@ -150,9 +159,12 @@ mod tests {
         /// Reads the rows and the position through a separate connection.
         fn read_database(&self) -> (Vec<(u64, Vec<u8>)>, Option<Position>) {
             let database = Connection::open(database_path(self.dir.path())).unwrap();
-            let mut query =
-                database.prepare("SELECT offset, body FROM orders ORDER BY offset").unwrap();
-            let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
+            let mut query = database
+                .prepare("SELECT offset, body FROM orders ORDER BY offset")
+                .unwrap();
+            let rows = query
+                .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
+                .unwrap();
             let rows = rows.collect::<Result<_, _>>().unwrap();
             (rows, database::position(&database, STREAM).unwrap())
         }
@@ -163,7 +175,11 @@ mod tests {
     }
 
     fn position_at(offset: u64) -> Position {
-        Position { stream_id: 7, epoch: 1, offset }
+        Position {
+            stream_id: 7,
+            epoch: 1,
+            offset,
+        }
     }
 
     fn batch(base: u64, bodies: &[&str]) -> Bytes {
@@ -178,7 +194,9 @@ mod tests {
     }
 
     fn rows(bodies: &[&str]) -> Vec<(u64, Vec<u8>)> {
-        (0..).zip(bodies.iter().map(|body| body.as_bytes().to_vec())).collect()
+        (0..)
+            .zip(bodies.iter().map(|body| body.as_bytes().to_vec()))
+            .collect()
     }
 
     fn accepted_response(next: Position) -> PushResult {
@@ -195,7 +213,9 @@ mod tests {
         application.push(None, &[], position_at(0)).await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
         assert_eq!(
-            application.push(Some(position_at(0)), &batches, position_at(3)).await,
+            application
+                .push(Some(position_at(0)), &batches, position_at(3))
+                .await,
             accepted_response(position_at(3))
         );
         application
@@ -214,7 +234,10 @@ mod tests {
     #[tokio::test]
     async fn push_at_the_stored_position_is_accepted() {
         let application = start_with_three_records().await;
-        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a", "b", "c"]), Some(position_at(3)))
+        );
     }
 
     #[tokio::test]
@@ -224,7 +247,10 @@ mod tests {
             application.push(None, &[], position_at(0)).await,
             wrong_offset(Some(position_at(3)))
         );
-        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a", "b", "c"]), Some(position_at(3)))
+        );
     }
 
     #[tokio::test]
@@ -233,12 +259,23 @@ mod tests {
         let other_positions = [
             position_at(2),
             position_at(4),
-            Position { epoch: 2, ..position_at(3) },
-            Position { stream_id: 8, ..position_at(3) },
+            Position {
+                epoch: 2,
+                ..position_at(3)
+            },
+            Position {
+                stream_id: 8,
+                ..position_at(3)
+            },
         ];
         for base in other_positions {
-            let next = Position { offset: base.offset + 1, ..base };
-            let result = application.push(Some(base), &[batch(base.offset, &["x"])], next).await;
+            let next = Position {
+                offset: base.offset + 1,
+                ..base
+            };
+            let result = application
+                .push(Some(base), &[batch(base.offset, &["x"])], next)
+                .await;
             assert_eq!(result, wrong_offset(Some(position_at(3))), "{base:?}");
             assert_eq!(
                 application.read_database(),
@@ -252,20 +289,29 @@ mod tests {
     async fn replayed_push_has_no_effect() {
         let mut application = start_with_three_records().await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
-        let result = application.push(Some(position_at(0)), &batches, position_at(3)).await;
+        let result = application
+            .push(Some(position_at(0)), &batches, position_at(3))
+            .await;
         assert_eq!(result, wrong_offset(Some(position_at(3))));
-        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a", "b", "c"]), Some(position_at(3)))
+        );
     }
 
     #[tokio::test]
     async fn empty_push_checks_the_position() {
         let mut application = start_with_three_records().await;
         assert_eq!(
-            application.push(Some(position_at(3)), &[], position_at(3)).await,
+            application
+                .push(Some(position_at(3)), &[], position_at(3))
+                .await,
             accepted_response(position_at(3))
         );
         assert_eq!(
-            application.push(Some(position_at(2)), &[], position_at(2)).await,
+            application
+                .push(Some(position_at(2)), &[], position_at(2))
+                .await,
             wrong_offset(Some(position_at(3)))
         );
     }
@@ -273,19 +319,29 @@ mod tests {
     #[tokio::test]
     async fn next_position_can_change_the_epoch() {
         let mut application = start_with_three_records().await;
-        let next = Position { epoch: 2, ..position_at(4) };
+        let next = Position {
+            epoch: 2,
+            ..position_at(4)
+        };
         assert_eq!(
-            application.push(Some(position_at(3)), &[batch(3, &["d"])], next).await,
+            application
+                .push(Some(position_at(3)), &[batch(3, &["d"])], next)
+                .await,
             accepted_response(next)
         );
-        assert_eq!(application.read_database(), (rows(&["a", "b", "c", "d"]), Some(next)));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a", "b", "c", "d"]), Some(next))
+        );
     }
 
     #[tokio::test]
     async fn accepted_push_survives_a_restart() {
         let mut application = start_with_three_records().await.restart().await;
         assert_eq!(
-            application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
+            application
+                .push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4))
+                .await,
             accepted_response(position_at(4))
         );
         assert_eq!(
@@ -302,8 +358,9 @@ mod tests {
             std::fs::remove_file(entry.unwrap().path()).unwrap();
         }
         let mut application = TestApplication::start_in(application.dir).await;
-        let result =
-            application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await;
+        let result = application
+            .push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4))
+            .await;
         assert_eq!(result, wrong_offset(None));
         assert_eq!(application.read_database(), (vec![], None));
         assert_eq!(
@@ -311,10 +368,15 @@ mod tests {
             accepted_response(position_at(0))
         );
         assert_eq!(
-            application.push(Some(position_at(0)), &[batch(0, &["a"])], position_at(1)).await,
+            application
+                .push(Some(position_at(0)), &[batch(0, &["a"])], position_at(1))
+                .await,
             accepted_response(position_at(1))
         );
-        assert_eq!(application.read_database(), (rows(&["a"]), Some(position_at(1))));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a"]), Some(position_at(1)))
+        );
     }
 
     #[tokio::test]
@@ -328,10 +390,15 @@ mod tests {
                 .await
                 .unwrap_err();
             assert_eq!(status.code(), tonic::Code::Internal, "{status}");
-            assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+            assert_eq!(
+                application.read_database(),
+                (rows(&["a", "b", "c"]), Some(position_at(3)))
+            );
         }
         assert_eq!(
-            application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
+            application
+                .push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4))
+                .await,
             accepted_response(position_at(4))
         );
     }
@@ -340,14 +407,21 @@ mod tests {
     async fn poison_is_rejected_only_at_the_stored_position() {
         let mut application = start_with_three_records().await;
         let batches = [batch(3, &["d", "poison"])];
-        let result = application.push(Some(position_at(2)), &batches, position_at(5)).await;
+        let result = application
+            .push(Some(position_at(2)), &batches, position_at(5))
+            .await;
         assert_eq!(result, wrong_offset(Some(position_at(3))));
         for count in [1, 2] {
-            let result = application.push(Some(position_at(3)), &batches, position_at(5)).await;
+            let result = application
+                .push(Some(position_at(3)), &batches, position_at(5))
+                .await;
             let reason = format!("not an order (rejection {count})");
             assert_eq!(result, PushResult::Rejected(Rejected { offset: 4, reason }));
         }
-        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a", "b", "c"]), Some(position_at(3)))
+        );
     }
 
     #[tokio::test]

@@ -8,25 +8,61 @@ const A3: u64 = 35;
 const B1: u64 = 2;
 
 fn sent(append: Append, outcomes: &[Outcome]) -> Append {
-    let attempt = |it: &Outcome| Attempt { sent_at: 0, ended_at: 0, outcome: it.clone() };
-    Append { attempts: outcomes.iter().map(attempt).collect(), ..append }
+    let attempt = |it: &Outcome| Attempt {
+        sent_at: 0,
+        ended_at: 0,
+        outcome: it.clone(),
+    };
+    Append {
+        attempts: outcomes.iter().map(attempt).collect(),
+        ..append
+    }
 }
 
 fn plain(record: u64, offset: u64) -> Append {
-    sent(Append { records: vec![record], ..Append::default() }, &[Outcome::Appended(offset)])
+    sent(
+        Append {
+            records: vec![record],
+            ..Append::default()
+        },
+        &[Outcome::Appended(offset)],
+    )
 }
 
 /// Returns an append with a position in epoch 0.
 fn since(offset: u64, records: &[u64], outcomes: &[Outcome]) -> Append {
-    let unchanged_since = Some(Position { stream_id: 1, epoch: 0, offset });
-    sent(Append { records: records.to_vec(), unchanged_since, ..Append::default() }, outcomes)
+    let unchanged_since = Some(Position {
+        stream_id: 1,
+        epoch: 0,
+        offset,
+    });
+    sent(
+        Append {
+            records: records.to_vec(),
+            unchanged_since,
+            ..Append::default()
+        },
+        outcomes,
+    )
 }
 
 /// Returns an append that checks or moves the cursor `c`.
 fn update(base: &str, next: &str, records: &[u64], outcomes: &[Outcome]) -> Append {
     let (name, base, next) = ("c".to_owned(), base.to_owned(), next.to_owned());
-    let cursor = Some(CursorUpdate { name, base, next, others: BTreeMap::new() });
-    sent(Append { records: records.to_vec(), cursor, ..Append::default() }, outcomes)
+    let cursor = Some(CursorUpdate {
+        name,
+        base,
+        next,
+        others: BTreeMap::new(),
+    });
+    sent(
+        Append {
+            records: records.to_vec(),
+            cursor,
+            ..Append::default()
+        },
+        outcomes,
+    )
 }
 
 fn wrong(value: &str) -> Outcome {
@@ -34,27 +70,50 @@ fn wrong(value: &str) -> Outcome {
 }
 
 fn contents(log: &[u64], cursors: &[(&str, &str)]) -> StreamContents {
-    let cursors = cursors.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
-    StreamContents { log: log.to_vec(), cursors: cursors.collect() }
+    let cursors = cursors
+        .iter()
+        .map(|&(name, value)| (name.to_owned(), value.to_owned()));
+    StreamContents {
+        log: log.to_vec(),
+        cursors: cursors.collect(),
+    }
 }
 
 /// Returns epoch 0, in which each attempt ends before the next one starts.
 fn epoch(mut appends: Vec<Append>, end: StreamContents) -> Epoch {
-    for (attempt, turn) in appends.iter_mut().flat_map(|it| &mut it.attempts).zip(0_u64..) {
+    for (attempt, turn) in appends
+        .iter_mut()
+        .flat_map(|it| &mut it.attempts)
+        .zip(0_u64..)
+    {
         (attempt.sent_at, attempt.ended_at) = (10 * turn + 1, 10 * turn + 2);
     }
-    Epoch { number: 0, start: StreamContents::default(), appends, end }
+    Epoch {
+        number: 0,
+        start: StreamContents::default(),
+        appends,
+        end,
+    }
 }
 
 /// Returns epoch 1 without appends.
 fn recovered(start: StreamContents) -> Epoch {
-    Epoch { number: 1, end: start.clone(), start, appends: Vec::new() }
+    Epoch {
+        number: 1,
+        end: start.clone(),
+        start,
+        appends: Vec::new(),
+    }
 }
 
 #[track_caller]
 fn assert_violates(epochs: &[Epoch], rules: &[Rule]) {
     let report = check("s", epochs);
-    assert_eq!(report.violation_counts.keys().copied().collect::<Vec<_>>(), rules, "{report}");
+    assert_eq!(
+        report.violation_counts.keys().copied().collect::<Vec<_>>(),
+        rules,
+        "{report}"
+    );
 }
 
 #[track_caller]
@@ -69,7 +128,11 @@ fn conflict_starts_exactly_at_the_position() {
     for outcome in [Outcome::Appended(2), Outcome::Unknown] {
         let outcomes = [outcome];
         let history = |position| {
-            let appends = vec![plain(A1, 0), plain(B1, 1), since(position, &[A2], &outcomes)];
+            let appends = vec![
+                plain(A1, 0),
+                plain(B1, 1),
+                since(position, &[A2], &outcomes),
+            ];
             [epoch(appends, contents(&[A1, B1, A2], &[]))]
         };
         assert_violates(&history(1), &[]);
@@ -82,16 +145,29 @@ fn conflict_starts_exactly_at_the_position() {
 fn conflict_on_a_later_key_counts_even_if_it_is_lost() {
     let appends = vec![plain(A1, 0), since(0, &[B1, A2], &[Outcome::Appended(1)])];
     let first = epoch(appends, contents(&[A1, B1, A2], &[]));
-    assert_violates(&[first, recovered(contents(&[A1], &[]))], &[Rule::Condition]);
+    assert_violates(
+        &[first, recovered(contents(&[A1], &[]))],
+        &[Rule::Condition],
+    );
 }
 
 #[test]
 fn position_must_survive_the_recovery() {
     let history = |position| {
         let first = epoch(vec![plain(A1, 0), plain(A2, 1)], contents(&[A1, A2], &[]));
-        let appends = vec![plain(B1, 1), since(position, &[A3], &[Outcome::Appended(2)])];
+        let appends = vec![
+            plain(B1, 1),
+            since(position, &[A3], &[Outcome::Appended(2)]),
+        ];
         let end = contents(&[A1, B1, A3], &[]);
-        [first, Epoch { appends, end, ..recovered(contents(&[A1], &[])) }]
+        [
+            first,
+            Epoch {
+                appends,
+                end,
+                ..recovered(contents(&[A1], &[]))
+            },
+        ]
     };
     assert_violates(&history(1), &[]);
     assert_violates(&history(2), &[Rule::Condition]);
@@ -118,7 +194,10 @@ fn resend_must_not_be_written_twice() {
 fn wait_for_is_above_the_position_and_within_the_log() {
     let history = |wait_for| {
         let refused = since(1, &[A2], &[Outcome::KeyChanged(wait_for)]);
-        [epoch(vec![plain(A1, 0), plain(B1, 1), refused], contents(&[A1, B1], &[]))]
+        [epoch(
+            vec![plain(A1, 0), plain(B1, 1), refused],
+            contents(&[A1, B1], &[]),
+        )]
     };
     assert_violates(&history(1), &[Rule::Condition]);
     assert_violates(&history(2), &[]);
@@ -127,12 +206,20 @@ fn wait_for_is_above_the_position_and_within_the_log() {
 
 #[test]
 fn cursor_and_records_are_stored_together() {
-    let history = |end| [epoch(vec![update("", "1", &[A1], &[Outcome::Unknown])], end)];
+    let history = |end| {
+        [epoch(
+            vec![update("", "1", &[A1], &[Outcome::Unknown])],
+            end,
+        )]
+    };
     assert_violates(&history(contents(&[], &[])), &[]);
     assert_violates(&history(contents(&[A1], &[("c", "1")])), &[]);
     assert_violates(&history(contents(&[A1], &[])), &[Rule::Cursor]);
     assert_violates(&history(contents(&[], &[("c", "1")])), &[Rule::Cursor]);
-    assert_violates(&history(contents(&[], &[("c", "invented")])), &[Rule::Cursor]);
+    assert_violates(
+        &history(contents(&[], &[("c", "invented")])),
+        &[Rule::Cursor],
+    );
 }
 
 #[test]
@@ -169,8 +256,16 @@ fn cursor_is_moved_once_from_each_value() {
         update("", "1", &[A1], &[Outcome::Unknown]),
         update("", "2", &[A2], &[Outcome::Appended(1)]),
     ];
-    assert_reports(epoch(appends, contents(&[A1, A2], &[("c", "2")])), "moved 2 times");
-    let resent = vec![update("", "1", &[], &[Outcome::Appended(0), Outcome::Appended(0)])];
+    assert_reports(
+        epoch(appends, contents(&[A1, A2], &[("c", "2")])),
+        "moved 2 times",
+    );
+    let resent = vec![update(
+        "",
+        "1",
+        &[],
+        &[Outcome::Appended(0), Outcome::Appended(0)],
+    )];
     assert_reports(epoch(resent, contents(&[], &[("c", "1")])), "moved 2 times");
 }
 
@@ -195,8 +290,14 @@ fn check_shows_a_value_from_the_time_of_its_request() {
     let history = |appends| epoch(appends, contents(&[], &[("c", "1")]));
     assert_violates(&[history(vec![moved(), checked("", wrong("1"))])], &[]);
     assert_reports(history(vec![moved(), checked("1", wrong(""))]), "is stale");
-    assert_reports(history(vec![moved(), checked("1", wrong("1"))]), "has the right base");
-    assert_reports(history(vec![checked("", wrong("1")), moved()]), "was not stored");
+    assert_reports(
+        history(vec![moved(), checked("1", wrong("1"))]),
+        "has the right base",
+    );
+    assert_reports(
+        history(vec![checked("", wrong("1")), moved()]),
+        "was not stored",
+    );
 
     let mut stale = history(vec![moved(), checked("", Outcome::Appended(0))]);
     assert_reports(stale.clone(), "is stale");

@@ -4,7 +4,13 @@ use super::*;
 
 fn push(base: Option<u64>, next: u64, records: &[u64]) -> Invocation {
     let (subscription, stream, records) = ("dev-orders".into(), STREAM.into(), records.to_vec());
-    Invocation::Push { subscription, stream, base, next, records }
+    Invocation::Push {
+        subscription,
+        stream,
+        base,
+        next,
+        records,
+    }
 }
 
 impl HistoryBuilder {
@@ -18,7 +24,9 @@ impl HistoryBuilder {
 }
 
 fn initial_history() -> HistoryBuilder {
-    HistoryBuilder::default().append(&FINAL_LOG, 0).accepted_push(None, 0, &[], 0)
+    HistoryBuilder::default()
+        .append(&FINAL_LOG, 0)
+        .accepted_push(None, 0, &[], 0)
 }
 
 fn violation_counts(history: HistoryBuilder) -> BTreeMap<Rule, u64> {
@@ -27,21 +35,25 @@ fn violation_counts(history: HistoryBuilder) -> BTreeMap<Rule, u64> {
 
 #[test]
 fn consecutive_pushes_pass() {
-    let history = initial_history().accepted_push(Some(0), 2, &FINAL_LOG[..2], 2).accepted_push(
-        Some(2),
-        3,
-        &FINAL_LOG[2..],
-        3,
-    );
+    let history = initial_history()
+        .accepted_push(Some(0), 2, &FINAL_LOG[..2], 2)
+        .accepted_push(Some(2), 3, &FINAL_LOG[2..], 3);
     let report = history.final_read(&FINAL_LOG).report();
-    assert_eq!((report.violation_counts, report.counts.pushed), (no_violations(), 3));
+    assert_eq!(
+        (report.violation_counts, report.counts.pushed),
+        (no_violations(), 3)
+    );
 }
 
 #[test]
 fn partly_accepted_push_resumes_at_accepted_offset() {
     let history = initial_history().accepted_push(Some(0), 3, &FINAL_LOG, 1);
     assert_eq!(
-        violation_counts(history.clone().accepted_push(Some(1), 3, &FINAL_LOG[1..], 3)),
+        violation_counts(
+            history
+                .clone()
+                .accepted_push(Some(1), 3, &FINAL_LOG[1..], 3)
+        ),
         no_violations()
     );
     assert_eq!(
@@ -52,23 +64,17 @@ fn partly_accepted_push_resumes_at_accepted_offset() {
 
 #[test]
 fn skipped_record_is_detected() {
-    let history = initial_history().accepted_push(Some(0), 1, &FINAL_LOG[..1], 1).accepted_push(
-        Some(2),
-        3,
-        &FINAL_LOG[2..],
-        3,
-    );
+    let history = initial_history()
+        .accepted_push(Some(0), 1, &FINAL_LOG[..1], 1)
+        .accepted_push(Some(2), 3, &FINAL_LOG[2..], 3);
     assert_eq!(violation_counts(history), single_violation(Rule::Push));
 }
 
 #[test]
 fn repeated_record_is_detected() {
-    let history = initial_history().accepted_push(Some(0), 1, &FINAL_LOG[..1], 1).accepted_push(
-        Some(0),
-        2,
-        &FINAL_LOG[..2],
-        2,
-    );
+    let history = initial_history()
+        .accepted_push(Some(0), 1, &FINAL_LOG[..1], 1)
+        .accepted_push(Some(0), 2, &FINAL_LOG[..2], 2);
     assert_eq!(violation_counts(history), single_violation(Rule::Push));
 }
 
@@ -86,9 +92,13 @@ fn abandoned_push_is_ordered_by_its_acceptance() {
 
 #[test]
 fn lost_database_starts_a_new_chain() {
-    let history =
-        initial_history().accepted_push(Some(0), 3, &FINAL_LOG, 3).accepted_push(None, 0, &[], 0);
-    assert_eq!(violation_counts(history.accepted_push(Some(0), 3, &FINAL_LOG, 3)), no_violations());
+    let history = initial_history()
+        .accepted_push(Some(0), 3, &FINAL_LOG, 3)
+        .accepted_push(None, 0, &[], 0);
+    assert_eq!(
+        violation_counts(history.accepted_push(Some(0), 3, &FINAL_LOG, 3)),
+        no_violations()
+    );
 }
 
 #[test]
@@ -105,7 +115,11 @@ fn pushed_records_must_match_the_log() {
 fn push_of_wrong_length_is_detected() {
     for next in [0, 2] {
         let history = initial_history().accepted_push(Some(0), next, &FINAL_LOG[..1], next.min(1));
-        assert_eq!(violation_counts(history), single_violation(Rule::Push), "next {next}");
+        assert_eq!(
+            violation_counts(history),
+            single_violation(Rule::Push),
+            "next {next}"
+        );
     }
 }
 
@@ -118,16 +132,29 @@ fn accepted_offset_outside_the_push_is_detected() {
         (2, no_violations()),
         (3, single_violation(Rule::Push)),
     ] {
-        let history = history.clone().accepted_push(Some(1), 2, &FINAL_LOG[1..2], accepted);
+        let history = history
+            .clone()
+            .accepted_push(Some(1), 2, &FINAL_LOG[1..2], accepted);
         assert_eq!(violation_counts(history), expected, "accepted {accepted}");
     }
 }
 
 fn effects(rows: &[(u64, u64)], position: Option<u64>, complete: bool) -> Report {
-    let call = Invocation::Effects { application: "till".into(), stream: STREAM.into(), complete };
+    let call = Invocation::Effects {
+        application: "till".into(),
+        stream: STREAM.into(),
+        complete,
+    };
     HistoryBuilder::default()
         .append(&FINAL_LOG, 0)
-        .operation("checker", call, OperationResult::Effects { rows: rows.to_vec(), position })
+        .operation(
+            "checker",
+            call,
+            OperationResult::Effects {
+                rows: rows.to_vec(),
+                position,
+            },
+        )
         .final_read(&FINAL_LOG)
         .report()
 }
@@ -137,7 +164,10 @@ const ROWS: [(u64, u64); 3] = [(0, 10), (1, 11), (2, 12)];
 #[test]
 fn table_that_equals_the_log_passes() {
     let report = effects(&ROWS, Some(3), true);
-    assert_eq!((report.violation_counts, report.counts.effects), (no_violations(), 3));
+    assert_eq!(
+        (report.violation_counts, report.counts.effects),
+        (no_violations(), 3)
+    );
 }
 
 #[test]
@@ -156,7 +186,10 @@ fn lagging_table_passes_only_before_the_end() {
         );
     }
     assert_eq!(effects(&[], None, false).violation_counts, no_violations());
-    assert_eq!(effects(&[], None, true).violation_counts, single_violation(Rule::Effects));
+    assert_eq!(
+        effects(&[], None, true).violation_counts,
+        single_violation(Rule::Effects)
+    );
 }
 
 #[test]
@@ -165,7 +198,11 @@ fn missing_row_is_detected() {
         let mut rows = ROWS.to_vec();
         rows.remove(missing);
         let report = effects(&rows, Some(3), true);
-        assert_eq!(report.violation_counts, single_violation(Rule::Effects), "row {missing}");
+        assert_eq!(
+            report.violation_counts,
+            single_violation(Rule::Effects),
+            "row {missing}"
+        );
         assert_eq!(report.counts.effects_lost, 1);
     }
 }
@@ -174,32 +211,56 @@ fn missing_row_is_detected() {
 fn duplicate_row_is_detected() {
     let report = effects(&[(0, 10), (1, 10), (2, 12)], Some(3), true);
     // Both the duplicate and the record that it replaced are reported.
-    assert_eq!(report.violation_counts, BTreeMap::from([(Rule::Effects, 2)]));
-    assert_eq!((report.counts.effects_duplicated, report.counts.effects_lost), (1, 1));
+    assert_eq!(
+        report.violation_counts,
+        BTreeMap::from([(Rule::Effects, 2)])
+    );
+    assert_eq!(
+        (report.counts.effects_duplicated, report.counts.effects_lost),
+        (1, 1)
+    );
 }
 
 #[test]
 fn swapped_rows_are_detected() {
     let report = effects(&[(0, 11), (1, 10), (2, 12)], Some(3), true);
-    assert_eq!(report.violation_counts, BTreeMap::from([(Rule::Effects, 2)]));
+    assert_eq!(
+        report.violation_counts,
+        BTreeMap::from([(Rule::Effects, 2)])
+    );
     assert_eq!(report.counts.effects_reordered, 2);
 }
 
 #[test]
 fn row_at_or_above_the_position_is_detected() {
-    assert_eq!(effects(&ROWS, Some(2), false).violation_counts, single_violation(Rule::Effects));
-    assert_eq!(effects(&ROWS[..1], None, false).violation_counts, single_violation(Rule::Effects));
+    assert_eq!(
+        effects(&ROWS, Some(2), false).violation_counts,
+        single_violation(Rule::Effects)
+    );
+    assert_eq!(
+        effects(&ROWS[..1], None, false).violation_counts,
+        single_violation(Rule::Effects)
+    );
 }
 
 #[test]
 fn position_beyond_the_log_is_detected() {
-    assert_eq!(effects(&ROWS, Some(4), false).violation_counts, single_violation(Rule::Effects));
+    assert_eq!(
+        effects(&ROWS, Some(4), false).violation_counts,
+        single_violation(Rule::Effects)
+    );
 }
 
 #[test]
 fn row_that_was_never_sent_is_detected() {
     let report = effects(&[(0, 10), (1, 99)], Some(2), false);
     // Both the unknown row and the record that it replaced are reported.
-    assert_eq!(report.violation_counts, BTreeMap::from([(Rule::Effects, 2)]));
-    assert_eq!((report.counts.effects_reordered, report.counts.effects_lost), (1, 1));
+    assert_eq!(
+        report.violation_counts,
+        BTreeMap::from([(Rule::Effects, 2)])
+    );
+    assert_eq!(
+        (report.counts.effects_reordered, report.counts.effects_lost),
+        (1, 1)
+    );
 }

@@ -17,8 +17,14 @@ struct PendingOperation {
 }
 
 enum OperationKind {
-    Append { records: Vec<u64>, state: AppendState, producer: bool },
-    Read { from: usize },
+    Append {
+        records: Vec<u64>,
+        state: AppendState,
+        producer: bool,
+    },
+    Read {
+        from: usize,
+    },
     Tail,
 }
 
@@ -70,16 +76,30 @@ impl LogModel {
     fn invoke(&mut self, client: usize) {
         let kind = match self.rng.random_range(0..10) {
             0..6 => self.start_append(client),
-            6..8 => OperationKind::Read { from: self.rng.random_range(0..=self.log.len()) },
+            6..8 => OperationKind::Read {
+                from: self.rng.random_range(0..=self.log.len()),
+            },
             _ => OperationKind::Tail,
         };
         let call = match &kind {
-            OperationKind::Append { records, producer, .. } => {
+            OperationKind::Append {
+                records, producer, ..
+            } => {
                 let (id, sequence) = (client as u64 + 1, self.sequences[client]);
-                append_with(records, producer.then_some(Producer { id, epoch: 1, sequence }))
+                append_with(
+                    records,
+                    producer.then_some(Producer {
+                        id,
+                        epoch: 1,
+                        sequence,
+                    }),
+                )
             }
             OperationKind::Read { from } => read(*from as u64, false),
-            OperationKind::Tail => Invocation::Tail { stream: STREAM.into(), session: 0 },
+            OperationKind::Tail => Invocation::Tail {
+                stream: STREAM.into(),
+                session: 0,
+            },
         };
         let op = self.history.invoke(&client.to_string(), call);
         self.clients[client] = Some(PendingOperation { op, kind });
@@ -94,12 +114,20 @@ impl LogModel {
                 }
                 AppendState::Pending | AppendState::Refused => AppendState::Pending,
             };
-            return OperationKind::Append { records, state, producer };
+            return OperationKind::Append {
+                records,
+                state,
+                producer,
+            };
         }
         let count = self.rng.random_range(1..4);
         let records = (self.next_number..self.next_number + count).collect();
         self.next_number += count;
-        OperationKind::Append { records, state: AppendState::Pending, producer }
+        OperationKind::Append {
+            records,
+            state: AppendState::Pending,
+            producer,
+        }
     }
 
     /// Advances an operation: it takes effect, completes, or loses its response.
@@ -122,14 +150,22 @@ impl LogModel {
             OperationKind::Append { .. } if self.rng.random_range(0..10) == 0 => {
                 self.lose_response(client, open);
             }
-            OperationKind::Append { records, state, producer } => {
+            OperationKind::Append {
+                records,
+                state,
+                producer,
+            } => {
                 let count = records.len() as u64;
                 let (first, duplicate) = match *state {
                     AppendState::Written(first) => (first, false),
                     AppendState::Duplicate(first) => (first, true),
                     AppendState::Pending | AppendState::Refused => {
                         let (op, reason) = (open.op, "refused".to_owned());
-                        let event = HistoryEvent::Fail { op, reason, next: None };
+                        let event = HistoryEvent::Fail {
+                            op,
+                            reason,
+                            next: None,
+                        };
                         self.history.line(&client.to_string(), event);
                         self.retries[client] = producer.then(|| (records.clone(), *state));
                         return;
@@ -138,25 +174,46 @@ impl LogModel {
                 self.sequences[client] += count;
                 self.acknowledged.extend_from_slice(records);
                 let (first, next) = (Some(first), Some(first + count));
-                self.history.succeed(open.op, OperationResult::Appended { first, next, duplicate });
+                self.history.succeed(
+                    open.op,
+                    OperationResult::Appended {
+                        first,
+                        next,
+                        duplicate,
+                    },
+                );
             }
             OperationKind::Read { from } => {
                 let first = *from as u64;
-                let pieces = vec![RecordRun { first, records: self.log[*from..].to_vec() }];
+                let pieces = vec![RecordRun {
+                    first,
+                    records: self.log[*from..].to_vec(),
+                }];
                 let caught_up = Some(self.log.len() as u64);
-                self.history.succeed(open.op, OperationResult::Read { pieces, caught_up });
+                self.history
+                    .succeed(open.op, OperationResult::Read { pieces, caught_up });
             }
             OperationKind::Tail => {
-                self.history
-                    .succeed(open.op, OperationResult::Tail { next: self.log.len() as u64 });
+                self.history.succeed(
+                    open.op,
+                    OperationResult::Tail {
+                        next: self.log.len() as u64,
+                    },
+                );
             }
         }
     }
 
     fn lose_response(&mut self, client: usize, open: PendingOperation) {
         let (op, reason) = (open.op, "cut off".to_owned());
-        self.history.line(&client.to_string(), HistoryEvent::Unknown { op, reason });
-        if let OperationKind::Append { records, state, producer: true } = open.kind {
+        self.history
+            .line(&client.to_string(), HistoryEvent::Unknown { op, reason });
+        if let OperationKind::Append {
+            records,
+            state,
+            producer: true,
+        } = open.kind
+        {
             self.retries[client] = Some((records, state));
         }
     }
@@ -169,8 +226,15 @@ impl LogModel {
             complete: true,
         };
         let position = Some(log.len() as u64);
-        let outcome = OperationResult::Effects { rows: rows.to_vec(), position };
-        self.history.clone().final_read(log).operation("checker", call, outcome).violation_counts()
+        let outcome = OperationResult::Effects {
+            rows: rows.to_vec(),
+            position,
+        };
+        self.history
+            .clone()
+            .final_read(log)
+            .operation("checker", call, outcome)
+            .violation_counts()
     }
 }
 
@@ -183,7 +247,11 @@ fn correct_log_passes() {
     let mut acknowledged = 0;
     for seed in 0..HISTORY_COUNT {
         let model = LogModel::run(seed);
-        assert_eq!(model.violations(&model.log, &rows(&model.log)), no_violations(), "seed {seed}");
+        assert_eq!(
+            model.violations(&model.log, &rows(&model.log)),
+            no_violations(),
+            "seed {seed}"
+        );
         acknowledged += model.acknowledged.len();
     }
     // Check that there was activity, because empty histories would pass too.
@@ -207,7 +275,10 @@ fn assert_detected(name: &str, change: impl Fn(&LogModel, &mut StdRng, &mut Vec<
             changed += 1;
         }
     }
-    assert!(changed > HISTORY_COUNT / 2, "{name} changed {changed} histories");
+    assert!(
+        changed > HISTORY_COUNT / 2,
+        "{name} changed {changed} histories"
+    );
 }
 
 #[test]
@@ -231,7 +302,9 @@ fn every_duplicate_is_detected() {
 #[test]
 fn every_swap_with_acknowledged_record_is_detected() {
     assert_detected("a swap", |model, rng, log| {
-        let Some(record) = model.acknowledged.choose(rng) else { return };
+        let Some(record) = model.acknowledged.choose(rng) else {
+            return;
+        };
         let one = log.iter().position(|actual| actual == record).unwrap();
         let other = rng.random_range(0..log.len());
         log.swap(one, other);
@@ -277,7 +350,10 @@ fn written_append_reported_as_refused_is_detected() {
         let once = |op: u64, lines: &[HistoryLine]| {
             let sent = |line: &&HistoryLine| matches!(&line.event, HistoryEvent::Invoke { op: o, .. } if *o == op);
             let call = lines.iter().find(sent).map(|line| line.event.clone());
-            let Some(HistoryEvent::Invoke { call: Invocation::Append { records, .. }, .. }) = call
+            let Some(HistoryEvent::Invoke {
+                call: Invocation::Append { records, .. },
+                ..
+            }) = call
             else {
                 return false;
             };
@@ -286,15 +362,28 @@ fn written_append_reported_as_refused_is_detected() {
         };
         let lines = model.history.lines.clone();
         let acknowledged = model.history.lines.iter_mut().find_map(|line| {
-            let HistoryEvent::Ok { op, result: OperationResult::Appended { .. } } = line.event
+            let HistoryEvent::Ok {
+                op,
+                result: OperationResult::Appended { .. },
+            } = line.event
             else {
                 return None;
             };
             once(op, &lines).then_some((op, &mut line.event))
         });
-        let Some((op, event)) = acknowledged else { continue };
-        *event = HistoryEvent::Fail { op, reason: "false refusal".into(), next: None };
-        assert_ne!(model.violations(&model.log, &rows(&model.log)), no_violations(), "seed {seed}");
+        let Some((op, event)) = acknowledged else {
+            continue;
+        };
+        *event = HistoryEvent::Fail {
+            op,
+            reason: "false refusal".into(),
+            next: None,
+        };
+        assert_ne!(
+            model.violations(&model.log, &rows(&model.log)),
+            no_violations(),
+            "seed {seed}"
+        );
     }
 }
 
@@ -308,5 +397,8 @@ fn large_history_is_checked_quickly() {
         history = history.append(batch, first);
     }
     let report = history.read(0, &log).final_read(&log).report();
-    assert_eq!((report.violation_counts, report.counts.acknowledged), (no_violations(), records));
+    assert_eq!(
+        (report.violation_counts, report.counts.acknowledged),
+        (no_violations(), records)
+    );
 }

@@ -17,9 +17,18 @@ const WARNINGS_MAX: usize = 8;
 
 /// Creates a Pod with a server-side dry run.
 async fn dry_run(shop: &Shop<'_>, pod: &Value) -> anyhow::Result<CommandOutput> {
-    let create = ["--namespace", shop.namespace, "create", "--dry-run=server", "-o", "json"];
+    let create = [
+        "--namespace",
+        shop.namespace,
+        "create",
+        "--dry-run=server",
+        "-o",
+        "json",
+    ];
     let create = [&create[..], &["-f", "-"]].concat();
-    shop.cluster.try_kubectl(&create, Some(&pod.to_string())).await
+    shop.cluster
+        .try_kubectl(&create, Some(&pod.to_string()))
+        .await
 }
 
 /// Returns the Pod as the API server would store it.
@@ -31,7 +40,10 @@ async fn admit(shop: &Shop<'_>, pod: &Value) -> anyhow::Result<Value> {
 
 async fn expect_rejection(shop: &Shop<'_>, pod: &Value, text: &str) -> anyhow::Result<()> {
     let result = dry_run(shop, pod).await?;
-    ensure!(!result.success && result.stderr.contains(text), "{text:?}: {result:?}");
+    ensure!(
+        !result.success && result.stderr.contains(text),
+        "{text:?}: {result:?}"
+    );
     Ok(())
 }
 
@@ -123,16 +135,24 @@ fn strip_injection(pod: &mut Value, annotation: &str) -> anyhow::Result<Value> {
             remove_key(container, "env")?;
         }
     }
-    let volumes = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
+    let volumes = [
+        "pyramid-bootstrap",
+        "pyramid-token",
+        "pyramid-identity",
+        "pyramid-no-token",
+    ];
     remove_elements(&mut spec["volumes"], &volumes)?;
     let mut pushers = remove_elements(&mut spec["initContainers"], &[PUSHER_CONTAINER])?;
     pushers.pop().context("the Pod has no pusher")
 }
 
 fn remove_key(object: &mut Value, name: &str) -> anyhow::Result<Value> {
-    let object =
-        object.as_object_mut().with_context(|| format!("no object to remove {name} from"))?;
-    object.remove(name).with_context(|| format!("{name} is missing"))
+    let object = object
+        .as_object_mut()
+        .with_context(|| format!("no object to remove {name} from"))?;
+    object
+        .remove(name)
+        .with_context(|| format!("{name} is missing"))
 }
 
 /// Removes exactly one element with each of these names.
@@ -167,7 +187,11 @@ pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow:
         many = with_annotation(many, &format!("pyramid.dev/n{number:05}"), "");
     }
     let expected = strip_injection(
-        &mut admit(&shop, &with_annotation(unusual_pod(), APPEND_ANNOTATION, "orders")).await?,
+        &mut admit(
+            &shop,
+            &with_annotation(unusual_pod(), APPEND_ANNOTATION, "orders"),
+        )
+        .await?,
         APPEND_ANNOTATION,
     )?;
     let mut host_namespaces = unusual_pod();
@@ -180,14 +204,19 @@ pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow:
 
         // Submit the injected Pod again.
         let again = without_generated_fields(injected.clone());
-        ensure!(without_generated_fields(admit(&shop, &again).await?) == again, "{again:#}");
+        ensure!(
+            without_generated_fields(admit(&shop, &again).await?) == again,
+            "{again:#}"
+        );
 
         let mut rest = without_generated_fields(injected);
         let pusher = strip_injection(&mut rest, APPEND_ANNOTATION)?;
         ensure!(rest == original, "{rest:#} instead of {original:#}");
         ensure!(pusher == expected, "{pusher:#} instead of {expected:#}");
     }
-    let warned = dry_run(&shop, &with_annotation(many, APPEND_ANNOTATION, "orders")).await?.stderr;
+    let warned = dry_run(&shop, &with_annotation(many, APPEND_ANNOTATION, "orders"))
+        .await?
+        .stderr;
     let warnings = warned.matches("is unknown and ignored").count();
     ensure!(warnings == WARNINGS_MAX, "{warned}");
     let pods = shop.kubectl(&["get", "pods", "-o", "name"]).await?;
@@ -221,10 +250,24 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
         )
         .await?;
     }
-    let list = |count| (0..count).map(|n| format!("s{n}")).collect::<Vec<_>>().join(",");
-    admit(&shop, &with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, &list(16))).await?;
+    let list = |count| {
+        (0..count)
+            .map(|n| format!("s{n}"))
+            .collect::<Vec<_>>()
+            .join(",")
+    };
+    admit(
+        &shop,
+        &with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, &list(16)),
+    )
+    .await?;
     let too_many = with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, &list(17));
-    expect_rejection(&shop, &too_many, "lists 17 Subscriptions, but the limit is 16").await?;
+    expect_rejection(
+        &shop,
+        &too_many,
+        "lists 17 Subscriptions, but the limit is 16",
+    )
+    .await?;
 
     let container = |place: &str, name: &str| {
         let mut pod = requesting();
@@ -271,8 +314,10 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
         "me",
     );
     let result = dry_run(&shop, &claims_injection).await?;
-    let expected =
-        result.success && result.stderr.contains("the pod already has a pusher injected by me");
+    let expected = result.success
+        && result
+            .stderr
+            .contains("the pod already has a pusher injected by me");
     ensure!(expected, "{result:?}");
     let admitted = serde_json::from_str::<Value>(&result.stdout)?;
     ensure!(admitted["spec"]["volumes"].is_null(), "{admitted:#}");
@@ -285,9 +330,15 @@ pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
 ) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "changed-pods").await?;
     let closed = Shop::new(cluster, "closed-to-pods").await?;
-    closed.cluster.kubectl(&["label", "namespace", closed.namespace, DISABLED_LABEL]).await?;
+    closed
+        .cluster
+        .kubectl(&["label", "namespace", closed.namespace, DISABLED_LABEL])
+        .await?;
     let requesting = with_annotation(minimal_pod(), APPEND_ANNOTATION, "orders");
-    let kube_system = Shop { cluster, namespace: "kube-system" };
+    let kube_system = Shop {
+        cluster,
+        namespace: "kube-system",
+    };
     let own = Shop::system(cluster);
     for (shop, count) in [(&shop, 1), (&closed, 0), (&kube_system, 0), (&own, 0)] {
         let what = format!("{count} pushers in a Pod of {}", shop.namespace);
@@ -295,28 +346,57 @@ pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
         cluster.wait_for(&what, DEADLINE, as_expected).await?;
     }
 
-    for (pod, annotation) in [("plain", "app=x"), ("annotated", "pyramid.dev/append=orders")] {
+    for (pod, annotation) in [
+        ("plain", "app=x"),
+        ("annotated", "pyramid.dev/append=orders"),
+    ] {
         let annotation = format!("--annotations={annotation}");
-        let image = ["--image=localhost/pyramid-probe:0.1.0", "--restart=Never", &annotation];
+        let image = [
+            "--image=localhost/pyramid-probe:0.1.0",
+            "--restart=Never",
+            &annotation,
+        ];
         let run = [&["run", pod][..], &image, &["--", "wait"]].concat();
         shop.kubectl(&run).await?;
     }
     shop.wait_ready(&["pod/plain", "pod/annotated"]).await?;
-    shop.kubectl(&["annotate", "pod", "plain", "pyramid.dev/append=orders"]).await?;
-    shop.kubectl(&["annotate", "pod", "annotated", "pyramid.dev/append-"]).await?;
-    // An ephemeral debug container must not trigger injection either.
-    let debug = ["debug", "annotated", "--image=localhost/pyramid-probe:0.1.0", "--container=late"];
-    shop.kubectl(&[&debug[..], &["--profile=general", "--", "/pyramid-probe", "wait"]].concat())
+    shop.kubectl(&["annotate", "pod", "plain", "pyramid.dev/append=orders"])
         .await?;
+    shop.kubectl(&["annotate", "pod", "annotated", "pyramid.dev/append-"])
+        .await?;
+    // An ephemeral debug container must not trigger injection either.
+    let debug = [
+        "debug",
+        "annotated",
+        "--image=localhost/pyramid-probe:0.1.0",
+        "--container=late",
+    ];
+    shop.kubectl(
+        &[
+            &debug[..],
+            &["--profile=general", "--", "/pyramid-probe", "wait"],
+        ]
+        .concat(),
+    )
+    .await?;
     let runs = "jsonpath={.status.ephemeralContainerStatuses[*].state.running.startedAt}";
-    let late =
-        async || Ok(!shop.kubectl(&["get", "pod", "annotated", "-o", runs]).await?.is_empty());
-    cluster.wait_for("the debug container is running", DEADLINE, late).await?;
+    let late = async || {
+        Ok(!shop
+            .kubectl(&["get", "pod", "annotated", "-o", runs])
+            .await?
+            .is_empty())
+    };
+    cluster
+        .wait_for("the debug container is running", DEADLINE, late)
+        .await?;
     for (pod, count) in [("plain", 0), ("annotated", 1)] {
         let get = ["get", "pod", pod, "-n", shop.namespace];
         let pod = cluster.kubectl_json(&get).await?;
         ensure!(count_pushers(&pod) == count, "{pod:#}");
-        let states = pod["status"]["initContainerStatuses"].as_array().into_iter().flatten();
+        let states = pod["status"]["initContainerStatuses"]
+            .as_array()
+            .into_iter()
+            .flatten();
         let healthy = states.filter(|state| state["ready"] == true && state["restartCount"] == 0);
         ensure!(healthy.count() == count, "{pod:#}");
     }
@@ -341,21 +421,32 @@ pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
         let webhook = json!({"name": "inject.pyramid.dev", "matchConditions": [condition]});
         let patch = json!({"webhooks": [webhook]}).to_string();
         let configuration = ["mutatingwebhookconfigurations", "pyramid-sidecar-injector"];
-        cluster.kubectl(&[&["patch"], &configuration[..], &["--patch", &patch]].concat()).await
+        cluster
+            .kubectl(&[&["patch"], &configuration[..], &["--patch", &patch]].concat())
+            .await
     };
     // Match conditions are merged and deleted by name, so those of the chart stay in place.
     let but_one = "but-for-one-namespace";
     let expression = format!("request.namespace != '{}'", shop.namespace);
     let passed_over = async {
         conditions(json!({"name": but_one, "expression": expression})).await?;
-        let denied =
-            async || expect_rejection(&shop, &requesting, POLICY_MESSAGE).await.map(|()| true);
-        cluster.wait_for("the policy refuses the Pod", DEADLINE, denied).await?;
+        let denied = async || {
+            expect_rejection(&shop, &requesting, POLICY_MESSAGE)
+                .await
+                .map(|()| true)
+        };
+        cluster
+            .wait_for("the policy refuses the Pod", DEADLINE, denied)
+            .await?;
         // Pods without annotations and Pods that opt out are still accepted.
-        for pod in
-            [minimal_pod(), with_annotation(requesting.clone(), "pyramid.dev/inject", "false")]
-        {
-            ensure!(count_pushers(&admit(&shop, &pod).await?) == 0, "{pod:#} gets a pusher");
+        for pod in [
+            minimal_pod(),
+            with_annotation(requesting.clone(), "pyramid.dev/inject", "false"),
+        ] {
+            ensure!(
+                count_pushers(&admit(&shop, &pod).await?) == 0,
+                "{pod:#} gets a pusher"
+            );
         }
         let elsewhere = admit(&next, &requesting).await?;
         ensure!(count_pushers(&elsewhere) == 1, "{elsewhere:#}");
@@ -365,7 +456,9 @@ pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
     conditions(json!({"name": but_one, "$patch": "delete"})).await?;
     outcome?;
     let is_admitted = async || Ok(count_pushers(&admit(&shop, &requesting).await?) == 1);
-    cluster.wait_for("injection works again", DEADLINE, is_admitted).await?;
+    cluster
+        .wait_for("injection works again", DEADLINE, is_admitted)
+        .await?;
     next.delete().await?;
     shop.delete().await
 }
@@ -374,6 +467,11 @@ pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
 const DISABLED_LABEL: &str = "pyramid.dev/injection=disabled";
 
 fn count_pushers(pod: &Value) -> usize {
-    let containers = pod["spec"]["initContainers"].as_array().into_iter().flatten();
-    containers.filter(|container| container["name"] == PUSHER_CONTAINER).count()
+    let containers = pod["spec"]["initContainers"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    containers
+        .filter(|container| container["name"] == PUSHER_CONTAINER)
+        .count()
 }

@@ -26,7 +26,11 @@ impl ProbePod<'_> {
     /// Creates the Pod and a service account of the same name. The Pod also gets a pusher, like any
     /// other Pod in the namespace could.
     pub(crate) async fn create(self) -> anyhow::Result<Self> {
-        let Self { cluster, namespace, pod } = self;
+        let Self {
+            cluster,
+            namespace,
+            pod,
+        } = self;
         cluster
             .apply(&format!(
                 "apiVersion: v1\n\
@@ -43,7 +47,9 @@ impl ProbePod<'_> {
     pub(crate) async fn wait_ready(self) -> anyhow::Result<Self> {
         let (namespace, pod) = (self.namespace, format!("pod/{}", self.pod));
         let wait = ["wait", TIMEOUT_FLAG, "--for=condition=Ready"];
-        self.cluster.kubectl(&[&wait[..], &["-n", namespace, &pod]].concat()).await?;
+        self.cluster
+            .kubectl(&[&wait[..], &["-n", namespace, &pod]].concat())
+            .await?;
         Ok(self)
     }
 
@@ -53,31 +59,55 @@ impl ProbePod<'_> {
         arguments: &[&str],
         input: Option<&str>,
     ) -> anyhow::Result<Value> {
-        let exec = ["exec", "--stdin", "--container=probe", "-n", self.namespace, self.pod];
+        let exec = [
+            "exec",
+            "--stdin",
+            "--container=probe",
+            "-n",
+            self.namespace,
+            self.pod,
+        ];
         let exec = [&exec[..], &["--", "/pyramid-probe"], arguments].concat();
-        let result = self.cluster.try_kubectl(&exec, Some(input.unwrap_or_default())).await?;
+        let result = self
+            .cluster
+            .try_kubectl(&exec, Some(input.unwrap_or_default()))
+            .await?;
         ensure!(result.success, "{arguments:?}: {result:?}");
         serde_json::from_str(&result.stdout).with_context(|| result.stdout)
     }
 
     /// Exchanges the Pod's own token for a certificate and returns the certificate's fields.
     async fn get_certificate(self) -> anyhow::Result<Value> {
-        self.probe(&["issue", "--token=/token/token", "--into=/identity/own"], None).await
+        self.probe(
+            &["issue", "--token=/token/token", "--into=/identity/own"],
+            None,
+        )
+        .await
     }
 
     /// Calls the Writer with that certificate.
     async fn call(self, call: &str, name: &str) -> anyhow::Result<Value> {
-        self.probe(&[call, "--identity-dir=/identity/own", name], None).await
+        self.probe(&[call, "--identity-dir=/identity/own", name], None)
+            .await
     }
 
     /// Presents a token to the issuer.
     async fn present_token(self, token: &str, more: &[&str]) -> anyhow::Result<Value> {
-        self.probe(&[&["issue", "--token=-"], more].concat(), Some(token)).await
+        self.probe(&[&["issue", "--token=-"], more].concat(), Some(token))
+            .await
     }
 
     /// Creates a token for a service account in the Pod's namespace.
     async fn token(self, account: &str, audience: &str, more: &[&str]) -> anyhow::Result<String> {
-        let create = ["create", "token", account, "-n", self.namespace, "--audience", audience];
+        let create = [
+            "create",
+            "token",
+            account,
+            "-n",
+            self.namespace,
+            "--audience",
+            audience,
+        ];
         self.cluster.kubectl(&[&create[..], more].concat()).await
     }
 
@@ -131,8 +161,13 @@ async fn restricted_shop<'a>(
     let shop = Shop::new(cluster, namespace).await?;
     let permissions =
         "spec:\n  appenders: [{serviceAccount: till}]\n  readers: [{serviceAccount: till}]\n";
-    shop.apply(&format!("{}{permissions}", example("stream")?)).await?;
-    shop.apply(&format!("{}  serviceAccounts: [till]\n", example("subscription")?)).await?;
+    shop.apply(&format!("{}{permissions}", example("stream")?))
+        .await?;
+    shop.apply(&format!(
+        "{}  serviceAccounts: [till]\n",
+        example("subscription")?
+    ))
+    .await?;
     shop.wait_subscribed().await?;
     copy_bootstrap(cluster, namespace, namespace).await?;
     Ok(shop)
@@ -142,7 +177,9 @@ async fn restricted_shop<'a>(
 pub(crate) async fn copy_bootstrap(cluster: &Cluster, from: &str, to: &str) -> anyhow::Result<()> {
     let get = ["get", "configmap", "pyramid-bootstrap", "-n", from];
     let written = async || Ok(cluster.kubectl(&get).await.is_ok());
-    cluster.wait_for("the bootstrap ConfigMap exists", DEADLINE, written).await?;
+    cluster
+        .wait_for("the bootstrap ConfigMap exists", DEADLINE, written)
+        .await?;
     let known = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -177,9 +214,25 @@ pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
     let shop = restricted_shop(cluster, "intruders").await?;
     let next = Shop::new(cluster, SECOND_NAMESPACE).await?;
     copy_bootstrap(cluster, shop.namespace, SECOND_NAMESPACE).await?;
-    let till = ProbePod { cluster, namespace: shop.namespace, pod: "till" }.create().await?;
-    let thief = ProbePod { pod: "thief", ..till }.create().await?;
-    let stranger = ProbePod { namespace: SECOND_NAMESPACE, ..till }.create().await?;
+    let till = ProbePod {
+        cluster,
+        namespace: shop.namespace,
+        pod: "till",
+    }
+    .create()
+    .await?;
+    let thief = ProbePod {
+        pod: "thief",
+        ..till
+    }
+    .create()
+    .await?;
+    let stranger = ProbePod {
+        namespace: SECOND_NAMESPACE,
+        ..till
+    }
+    .create()
+    .await?;
     let before = count_refused_calls(cluster).await?;
     let calls = [
         ("append", "intruders/orders"),
@@ -197,12 +250,18 @@ pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
     identify(till).await?;
     let appended = till.call(calls[0].0, calls[0].1).await?;
     // On a reused cluster, the stream still has the records of earlier runs.
-    let offset = appended["done"]["offset"].as_u64().with_context(|| appended.to_string())?;
+    let offset = appended["done"]["offset"]
+        .as_u64()
+        .with_context(|| appended.to_string())?;
     let records = offset + 1;
-    let allowed =
-        [till.call(calls[1].0, calls[1].1).await?, till.call(calls[2].0, calls[2].1).await?];
-    let expected =
-        [json!({"done": {"records": records}}), json!({"done": {"streams": ["intruders/orders"]}})];
+    let allowed = [
+        till.call(calls[1].0, calls[1].1).await?,
+        till.call(calls[2].0, calls[2].1).await?,
+    ];
+    let expected = [
+        json!({"done": {"records": records}}),
+        json!({"done": {"streams": ["intruders/orders"]}}),
+    ];
     ensure!(allowed == expected, "{allowed:?}");
     for probe_pod in [thief, stranger] {
         identify(probe_pod).await?;
@@ -216,10 +275,20 @@ pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
         }
     }
     let after = count_refused_calls(cluster).await?;
-    let increased = before.iter().zip(&after).all(|(before, after)| after - before >= 2);
-    ensure!(increased, "expected two refusals per call: {before:?}, then {after:?}");
+    let increased = before
+        .iter()
+        .zip(&after)
+        .all(|(before, after)| after - before >= 2);
+    ensure!(
+        increased,
+        "expected two refusals per call: {before:?}, then {after:?}"
+    );
     // The unauthorized appends must not have been written.
-    ensure!(shop.next_offset().await? == records, "{} records", shop.next_offset().await?);
+    ensure!(
+        shop.next_offset().await? == records,
+        "{} records",
+        shop.next_offset().await?
+    );
     next.delete().await?;
     shop.delete().await
 }
@@ -252,10 +321,27 @@ async fn count_denials(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
 /// Invalid tokens get no certificate, and the content of a signing request is ignored.
 pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = restricted_shop(cluster, "issuing").await?;
-    shop.kubectl(&["create", "serviceaccount", "nobody"]).await?;
-    let till = ProbePod { cluster, namespace: shop.namespace, pod: "till" }.create().await?;
-    let thief = ProbePod { pod: "thief", ..till }.create().await?;
-    let gone = ProbePod { pod: "gone", ..till }.create().await?;
+    shop.kubectl(&["create", "serviceaccount", "nobody"])
+        .await?;
+    let till = ProbePod {
+        cluster,
+        namespace: shop.namespace,
+        pod: "till",
+    }
+    .create()
+    .await?;
+    let thief = ProbePod {
+        pod: "thief",
+        ..till
+    }
+    .create()
+    .await?;
+    let gone = ProbePod {
+        pod: "gone",
+        ..till
+    }
+    .create()
+    .await?;
     for pod in [till, thief, gone] {
         pod.wait_ready().await?;
     }
@@ -264,26 +350,45 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
     let good = till.token("till", ISSUER_AUDIENCE, &[]).await?;
     let granted = till.present_token(&good, &[]).await?;
     ensure!(granted["done"]["lifetime_seconds"] == 3600, "{granted}");
-    let elsewhere = till.token("till", "https://kubernetes.default.svc", &[]).await?;
+    let elsewhere = till
+        .token("till", "https://kubernetes.default.svc", &[])
+        .await?;
     let unnamed = till.token("nobody", ISSUER_AUDIENCE, &[]).await?;
-    let cut = good.trim().rsplit_once('.').context("the token has no signature")?.0;
+    let cut = good
+        .trim()
+        .rsplit_once('.')
+        .context("the token has no signature")?
+        .0;
     for (token, text) in [
         (elsewhere.as_str(), "it is for another audience"),
-        (&unnamed, "no Stream or Subscription grants access to service account issuing/nobody"),
+        (
+            &unnamed,
+            "no Stream or Subscription grants access to service account issuing/nobody",
+        ),
         (&format!("{cut}.AAAA"), "invalid token"),
         ("no token", "invalid token"),
     ] {
         let response = till.present_token(token, &[]).await?;
         let message = response["refused"]["message"].as_str().unwrap_or_default();
-        ensure!(reason(&response) == "DENIED" && message.contains(text), "{text:?}: {response}");
+        ensure!(
+            reason(&response) == "DENIED" && message.contains(text),
+            "{text:?}: {response}"
+        );
     }
 
     // A request for another identity, a DNS name or a CA yields only the token's own identity.
     let bound = till.bound_token("thief").await?;
     let trust_domain = granted["done"]["uris"][0].as_str().unwrap_or_default();
     let trust_domain = trust_domain.split("/ns/").next().unwrap_or_default();
-    let uid =
-        shop.kubectl(&["get", "namespace", "issuing", "-o", "jsonpath={.metadata.uid}"]).await?;
+    let uid = shop
+        .kubectl(&[
+            "get",
+            "namespace",
+            "issuing",
+            "-o",
+            "jsonpath={.metadata.uid}",
+        ])
+        .await?;
     let own = json!({"done": {
         "uris": [format!("{trust_domain}/ns/issuing/sa/thief")],
         "other_names": [format!("DNSName({uid}.namespace-uid.invalid)")],
@@ -302,15 +407,22 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
 
     let of_gone = till.bound_token("gone").await?;
     let granted = till.present_token(&of_gone, &[]).await?;
-    ensure!(granted["done"]["lifetime_seconds"] == POD_CERT_LIFETIME_SECONDS, "{granted}");
-    shop.kubectl(&["delete", "pod", "gone", "--grace-period=0", "--force"]).await?;
+    ensure!(
+        granted["done"]["lifetime_seconds"] == POD_CERT_LIFETIME_SECONDS,
+        "{granted}"
+    );
+    shop.kubectl(&["delete", "pod", "gone", "--grace-period=0", "--force"])
+        .await?;
     let response = till.present_token(&of_gone, &[]).await?;
     ensure!(reason(&response) == "DENIED", "{response}");
 
     let after = count_denials(cluster).await?;
     let mut counts = before.iter().zip(&after).zip(DENIALS);
     let increased = counts.all(|((before, after), (_, times))| after - before >= times);
-    ensure!(increased, "denied for {DENIALS:?}: {before:?}, then {after:?}");
+    ensure!(
+        increased,
+        "denied for {DENIALS:?}: {before:?}, then {after:?}"
+    );
     shop.delete().await
 }
 
@@ -325,44 +437,79 @@ pub(crate) async fn revoked_access_stops_traffic_until_restored(
         let columns = "jsonpath={.items[*].metadata.uid} \
                        {.items[*].status.containerStatuses[*].restartCount} \
                        {.items[*].status.initContainerStatuses[*].restartCount}";
-        shop.kubectl(&["get", "pods", "--selector", both, "-o", columns]).await
+        shop.kubectl(&["get", "pods", "--selector", both, "-o", columns])
+            .await
     };
     let before = pods().await?;
     let is_lagging = async || Ok(shop.next_offset().await? >= shop.orders().await? + STALLED_LAG);
     let has_caught_up =
         async || Ok(shop.next_offset().await? < shop.orders().await? + STALLED_LAG / 2);
 
-    shop.kubectl(&["delete", "subscriptions.pyramid.dev", "orders-projector"]).await?;
-    cluster.wait_for("pushes stop without the Subscription", DEADLINE, is_lagging).await?;
+    shop.kubectl(&["delete", "subscriptions.pyramid.dev", "orders-projector"])
+        .await?;
+    cluster
+        .wait_for("pushes stop without the Subscription", DEADLINE, is_lagging)
+        .await?;
     shop.apply_examples(&["subscription"]).await?;
-    cluster.wait_for("pushes resume with the Subscription", DEADLINE, has_caught_up).await?;
+    cluster
+        .wait_for(
+            "pushes resume with the Subscription",
+            DEADLINE,
+            has_caught_up,
+        )
+        .await?;
 
     let subscription = "subscriptions.pyramid.dev/orders-projector";
-    shop.patch_spec(subscription, json!({"serviceAccounts": ["unused"]})).await?;
-    cluster.wait_for("pushes stop without permission", DEADLINE, is_lagging).await?;
-    shop.patch_spec(subscription, json!({"serviceAccounts": null})).await?;
-    cluster.wait_for("pushes resume with permission", DEADLINE, has_caught_up).await?;
+    shop.patch_spec(subscription, json!({"serviceAccounts": ["unused"]}))
+        .await?;
+    cluster
+        .wait_for("pushes stop without permission", DEADLINE, is_lagging)
+        .await?;
+    shop.patch_spec(subscription, json!({"serviceAccounts": null}))
+        .await?;
+    cluster
+        .wait_for("pushes resume with permission", DEADLINE, has_caught_up)
+        .await?;
 
     let stream = "streams.pyramid.dev/orders";
     let refusals = count_refused_appends(&shop).await?;
     ensure!(refusals == 0, "{refusals} appends were refused before");
-    shop.patch_spec(stream, json!({"appenders": [{"serviceAccount": "unused"}]})).await?;
+    shop.patch_spec(stream, json!({"appenders": [{"serviceAccount": "unused"}]}))
+        .await?;
     let refused = async |times| Ok(count_refused_appends(&shop).await? >= times);
-    cluster.wait_for("appends are refused", DEADLINE, async || refused(1).await).await?;
+    cluster
+        .wait_for("appends are refused", DEADLINE, async || refused(1).await)
+        .await?;
     let appended = shop.next_offset().await?;
-    cluster.wait_for("the producer retries", DEADLINE, async || refused(3).await).await?;
+    cluster
+        .wait_for("the producer retries", DEADLINE, async || refused(3).await)
+        .await?;
     let more = shop.next_offset().await? - appended;
     ensure!(more == 0, "{more} records were appended without permission");
     shop.patch_spec(stream, json!({"appenders": null})).await?;
     let has_resumed = async || Ok(shop.next_offset().await? >= appended + STALLED_LAG);
-    cluster.wait_for("appends resume with permission", DEADLINE, has_resumed).await?;
-    ensure!(pods().await? == before, "restarted: {before:?}, then {:?}", pods().await?);
+    cluster
+        .wait_for("appends resume with permission", DEADLINE, has_resumed)
+        .await?;
+    ensure!(
+        pods().await? == before,
+        "restarted: {before:?}, then {:?}",
+        pods().await?
+    );
     shop.finish_and_delete().await
 }
 
 /// Counts the permission errors in the producer's log.
 async fn count_refused_appends(shop: &Shop<'_>) -> anyhow::Result<usize> {
-    let logs = ["logs", "deployment/orders-producer", "--container", "producer"];
+    let logs = [
+        "logs",
+        "deployment/orders-producer",
+        "--container",
+        "producer",
+    ];
     let message = shop.kubectl(&logs).await?;
-    Ok(message.lines().filter(|line| line.contains("lacks the append permission")).count())
+    Ok(message
+        .lines()
+        .filter(|line| line.contains("lacks the append permission"))
+        .count())
 }

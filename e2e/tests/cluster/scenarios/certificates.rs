@@ -49,10 +49,17 @@ impl CertificateHolder<'_> {
 
     /// Returns the Pod's uid and the restart counts of its containers.
     async fn restart_info(self) -> anyhow::Result<String> {
-        let PodMetrics { cluster, namespace, pod, .. } = self.metrics;
+        let PodMetrics {
+            cluster,
+            namespace,
+            pod,
+            ..
+        } = self.metrics;
         let columns = "jsonpath={.metadata.uid} {.status.containerStatuses[*].restartCount} \
                        {.status.initContainerStatuses[*].restartCount}";
-        cluster.kubectl(&["get", "pod", pod, "-n", namespace, "-o", columns]).await
+        cluster
+            .kubectl(&["get", "pod", pod, "-n", namespace, "-o", columns])
+            .await
     }
 }
 
@@ -61,8 +68,10 @@ impl CertificateHolder<'_> {
 pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open_under_load(cluster, "renewed").await?;
     let failed_at_start = shop.failed_appends().await?;
-    let pushers =
-        [shop.pod_name("orders-projector").await?, shop.pod_name("orders-producer").await?];
+    let pushers = [
+        shop.pod_name("orders-projector").await?,
+        shop.pod_name("orders-producer").await?,
+    ];
     let operators = operators(cluster).await?;
     ensure!(operators.len() == 2, "operators: {operators:?}");
     let writer = CertificateHolder {
@@ -77,7 +86,11 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
         metrics: PodMetrics::for_operator(cluster, pod),
         prefix: "pyramid_operator",
     });
-    let holders: Vec<_> = [writer].into_iter().chain(pushers).chain(operators).collect();
+    let holders: Vec<_> = [writer]
+        .into_iter()
+        .chain(pushers)
+        .chain(operators)
+        .collect();
     let mut before = Vec::new();
     for holder in &holders {
         before.push((holder.stats().await?, holder.restart_info().await?));
@@ -90,7 +103,9 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
                 ticks.tick().await;
                 shop.wait_more_orders(1).await?;
                 // A failed scrape is retried.
-                let Ok(now) = holder.stats().await else { continue };
+                let Ok(now) = holder.stats().await else {
+                    continue;
+                };
                 if now.not_after > first.not_after {
                     return anyhow::Ok(());
                 }
@@ -109,14 +124,19 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
             "{holder:?}: {first:?}, then {now:?}"
         );
         let (restart_info, now) = (restart_info.as_str(), holder.restart_info().await?);
-        ensure!(restart_info == now, "{holder:?} was restarted: {restart_info}, then {now}");
+        ensure!(
+            restart_info == now,
+            "{holder:?} was restarted: {restart_info}, then {now}"
+        );
     }
 
     // New connections now use only the new root: from the API server to the webhook, and from the
     // pusher to the issuer and the Writer.
     shop.check_new_stream().await?;
-    shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT]).await?;
-    shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+    shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT])
+        .await?;
+    shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG])
+        .await?;
     shop.wait_more_orders(1).await?;
     let failed = shop.failed_appends().await?;
     ensure!(failed == failed_at_start, "appends failed: {failed:#?}");
@@ -128,30 +148,56 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
 async fn rotate_root(shop: &Shop<'_>, holders: &[CertificateHolder<'_>]) -> anyhow::Result<()> {
     let (cluster, system) = (shop.cluster, Shop::system(shop.cluster));
     let old = system.get(&[CA_SECRET], r"{.data.tls\.crt}").await?;
-    system.kubectl(&[&ANNOTATE_CA[..], &["pyramid.dev/rotate-root=leak"]].concat()).await?;
-    for step in ["Step 1 of 3, both roots are trusted", "Step 2 of 3, the new root signs"] {
+    system
+        .kubectl(&[&ANNOTATE_CA[..], &["pyramid.dev/rotate-root=leak"]].concat())
+        .await?;
+    for step in [
+        "Step 1 of 3, both roots are trusted",
+        "Step 2 of 3, the new root signs",
+    ] {
         wait_root_status(&system, &format!("{step}. Waiting for clients until")).await?;
-        let state = system.get(&[CA_SECRET], r"{.metadata.annotations.pyramid\.dev/root-state}");
+        let state = system.get(
+            &[CA_SECRET],
+            r"{.metadata.annotations.pyramid\.dev/root-state}",
+        );
         let mut state: Value = serde_json::from_str(&state.await?)?;
         // The step is first recorded after the roots have changed, and a pusher renews its
         // certificate after that. The operator has already checked the Writer.
-        let started_ms = state["step"]["startedMs"].as_f64().context("the step has no start")?;
+        let started_ms = state["step"]["startedMs"]
+            .as_f64()
+            .context("the step has no start")?;
         let expiry_min = started_ms / 1000.0 + f64::from(POD_CERT_LIFETIME_SECONDS);
-        for holder in holders.iter().filter(|holder| holder.prefix == "pyramid_pusher") {
+        for holder in holders
+            .iter()
+            .filter(|holder| holder.prefix == "pyramid_pusher")
+        {
             let has_renewed = async || Ok(holder.stats().await?.not_after >= expiry_min);
-            cluster.wait_for(&format!("{holder:?} follows {step}"), DEADLINE, has_renewed).await?;
+            cluster
+                .wait_for(&format!("{holder:?} follows {step}"), DEADLINE, has_renewed)
+                .await?;
         }
-        let pod = shop.dry_run_pod(&["--annotations=pyramid.dev/append=orders"]).await?;
+        let pod = shop
+            .dry_run_pod(&["--annotations=pyramid.dev/append=orders"])
+            .await?;
         ensure!(pod.success, "the webhook fails in {step}: {pod:?}");
-        *state.pointer_mut("/step/publishedMs").context("the step has no wait")? = 0.into();
+        *state
+            .pointer_mut("/step/publishedMs")
+            .context("the step has no wait")? = 0.into();
         let state = format!("pyramid.dev/root-state={state}");
-        system.kubectl(&[&ANNOTATE_CA[..], &[state.as_str()]].concat()).await?;
+        system
+            .kubectl(&[&ANNOTATE_CA[..], &[state.as_str()]].concat())
+            .await?;
     }
     wait_root_status(&system, "Idle.").await?;
     let new = system.get(&[CA_SECRET], r"{.data.tls\.crt}").await?;
     let webhook = ["mutatingwebhookconfiguration/pyramid-sidecar-injector"];
-    let trusted = system.get(&webhook, "{.webhooks[0].clientConfig.caBundle}").await?;
-    ensure!(new != old && trusted == new, "the root is {new}, and the webhook trusts {trusted}");
+    let trusted = system
+        .get(&webhook, "{.webhooks[0].clientConfig.caBundle}")
+        .await?;
+    ensure!(
+        new != old && trusted == new,
+        "the root is {new}, and the webhook trusts {trusted}"
+    );
     Ok(())
 }
 

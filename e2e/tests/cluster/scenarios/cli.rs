@@ -48,8 +48,14 @@ impl CliUser {
 
     fn command(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
-        command.args(arguments).env_clear().stdin(Stdio::null()).kill_on_drop(true);
-        command.env("KUBECONFIG", self.kubeconfig()).env("HOME", self.dir.join("home"));
+        command
+            .args(arguments)
+            .env_clear()
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        command
+            .env("KUBECONFIG", self.kubeconfig())
+            .env("HOME", self.dir.join("home"));
         command.current_dir(std::env::temp_dir());
         command
     }
@@ -77,11 +83,20 @@ pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Re
 
     let append = ["stream", "append", "orders", "tea", "coffee"];
     let refused = alice.try_pyramid(&append).await?;
-    let fix = refused.stderr.split('`').find(|quoted| quoted.starts_with("kubectl create"));
+    let fix = refused
+        .stderr
+        .split('`')
+        .find(|quoted| quoted.starts_with("kubectl create"));
     let fix = fix.with_context(|| format!("no command in {refused:?}"))?;
-    ensure!(fix.contains("pyramid-connect") && fix.contains(SYSTEM_NAMESPACE), "{fix}");
+    ensure!(
+        fix.contains("pyramid-connect") && fix.contains(SYSTEM_NAMESPACE),
+        "{fix}"
+    );
     let checked = alice.try_pyramid(&["install-check"]).await?;
-    ensure!(!checked.success && checked.stdout.contains(fix), "{checked:?}");
+    ensure!(
+        !checked.success && checked.stdout.contains(fix),
+        "{checked:?}"
+    );
     cluster.shell(fix).await?;
 
     let output = alice.pyramid(&append).await?;
@@ -101,9 +116,19 @@ pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Re
         let result = alice.try_pyramid(&["tail", "orders"]).await?;
         Ok(result.stderr.contains(not_found))
     };
-    cluster.wait_for("the stream is gone", DEADLINE, gone).await?;
+    cluster
+        .wait_for("the stream is gone", DEADLINE, gone)
+        .await?;
     let binding = "pyramid-connect:system:serviceaccount:outside:alice";
-    cluster.kubectl(&["delete", "rolebinding", binding, "--namespace", SYSTEM_NAMESPACE]).await?;
+    cluster
+        .kubectl(&[
+            "delete",
+            "rolebinding",
+            binding,
+            "--namespace",
+            SYSTEM_NAMESPACE,
+        ])
+        .await?;
     shop.delete().await
 }
 
@@ -111,7 +136,9 @@ async fn use_stream(alice: &CliUser) -> anyhow::Result<()> {
     let file = alice.dir.join("orders.txt");
     std::fs::write(&file, "milk\nsugar\n")?;
     let path = file.display().to_string();
-    alice.pyramid(&["stream", "append", "orders", "--file", &path]).await?;
+    alice
+        .pyramid(&["stream", "append", "orders", "--file", &path])
+        .await?;
     let read = alice.pyramid(&["stream", "read", "orders"]).await?;
     ensure!(read == "tea\ncoffee\nmilk\nsugar\n", "{read}");
     let listed = alice.pyramid(&["stream", "ls", "--output", "json"]).await?;
@@ -123,18 +150,30 @@ async fn use_stream(alice: &CliUser) -> anyhow::Result<()> {
     std::os::unix::fs::symlink(program("pyramid")?, &plugin)?;
     let mut follow = alice.command(&plugin, &["tail", "orders", "--last", "1", "-f"]);
     let mut following = follow.stdout(Stdio::piped()).spawn()?;
-    let output = following.stdout.take().context("standard output is not piped")?;
+    let output = following
+        .stdout
+        .take()
+        .context("standard output is not piped")?;
     let mut lines = BufReader::new(output).lines();
     let mut next = async || anyhow::Ok(timeout(DEADLINE, lines.next_line()).await??);
     ensure!(next().await?.as_deref() == Some("sugar"));
-    alice.pyramid(&["stream", "append", "orders", "bread"]).await?;
+    alice
+        .pyramid(&["stream", "append", "orders", "bread"])
+        .await?;
     ensure!(next().await?.as_deref() == Some("bread"));
     following.kill().await?;
 
     // The cached key must be readable only by its owner.
     let keys = "find home -name tls.key -follow -type f ! -perm 600 -o -name '*.lock' ! -perm 600";
     let mut find = Command::new("sh");
-    let found = find.args(["-c", keys]).current_dir(alice.dir.join(".")).output().await?;
-    ensure!(found.status.success() && found.stdout.is_empty(), "{found:?}");
+    let found = find
+        .args(["-c", keys])
+        .current_dir(alice.dir.join("."))
+        .output()
+        .await?;
+    ensure!(
+        found.status.success() && found.stdout.is_empty(),
+        "{found:?}"
+    );
     Ok(())
 }

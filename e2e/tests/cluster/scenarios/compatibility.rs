@@ -56,17 +56,41 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
     let trial = run_phase(cluster, "install the revision", start).await?;
     let level = trial.feature_level().await?;
     let phases = [
-        ("load on the revision", trial.check_load(level).boxed_local()),
+        (
+            "load on the revision",
+            trial.check_load(level).boxed_local(),
+        ),
         ("upgrade", trial.upgrade().boxed_local()),
-        ("load after the upgrade", trial.check_load(level).boxed_local()),
+        (
+            "load after the upgrade",
+            trial.check_load(level).boxed_local(),
+        ),
         ("roll back", trial.roll_back().boxed_local()),
-        ("load after the rollback", trial.check_load(level).boxed_local()),
+        (
+            "load after the rollback",
+            trial.check_load(level).boxed_local(),
+        ),
         ("upgrade again", trial.upgrade().boxed_local()),
-        ("load after the second upgrade", trial.check_load(level).boxed_local()),
-        ("raise the feature level", trial.raise_feature_level(level).boxed_local()),
-        ("load at the newest level", trial.check_load(FEATURE_LEVEL_MAX).boxed_local()),
-        ("find a chunk of the newest version", check_newest_chunk(cluster).boxed_local()),
-        ("read the history with an old and a new pusher", trial.read_history().boxed_local()),
+        (
+            "load after the second upgrade",
+            trial.check_load(level).boxed_local(),
+        ),
+        (
+            "raise the feature level",
+            trial.raise_feature_level(level).boxed_local(),
+        ),
+        (
+            "load at the newest level",
+            trial.check_load(FEATURE_LEVEL_MAX).boxed_local(),
+        ),
+        (
+            "find a chunk of the newest version",
+            check_newest_chunk(cluster).boxed_local(),
+        ),
+        (
+            "read the history with an old and a new pusher",
+            trial.read_history().boxed_local(),
+        ),
         ("verify the bucket", verify_bucket(cluster).boxed_local()),
     ];
     for (name, phase) in phases {
@@ -87,14 +111,21 @@ async fn run_phase<T>(
             failure = wait_for_failure(cluster) => Err(anyhow::Error::msg(failure?)),
         }
     };
-    timed(name, watched.boxed_local()).await.with_context(|| format!("phase {name:?} failed"))
+    timed(name, watched.boxed_local())
+        .await
+        .with_context(|| format!("phase {name:?} failed"))
 }
 
 /// Waits until a Pod cannot start, a Subscription halts or the phase is overdue, and describes it.
 async fn wait_for_failure(cluster: &Cluster) -> anyhow::Result<String> {
     let states = "jsonpath={.metadata.name} {.status.streams[*].state} \
                   {.status.streams[*].message}{'\\n'}";
-    let subscriptions = ["subscriptions.pyramid.dev", "--all-namespaces", "-o", states];
+    let subscriptions = [
+        "subscriptions.pyramid.dev",
+        "--all-namespaces",
+        "-o",
+        states,
+    ];
     let pods = ["pods", "--all-namespaces"];
     tokio::select! {
         // This matches both a crash loop and a missing image.
@@ -125,7 +156,10 @@ async fn describe_failed_pod(cluster: &Cluster, line: &str) -> anyhow::Result<St
     let mut logs = vec!["logs", "--all-containers", "--tail=10", "--namespace"];
     logs.extend(line.split_whitespace().take(2));
     let log = cluster.try_kubectl(&logs, None).await?;
-    Ok(format!("a Pod cannot start: {line}\n{}{}", log.stdout, log.stderr))
+    Ok(format!(
+        "a Pod cannot start: {line}\n{}{}",
+        log.stdout, log.stderr
+    ))
 }
 
 /// The image ids of one build, as the status of a Pod reports them.
@@ -149,12 +183,18 @@ impl ImageIds {
 
 /// Returns the id of the image in an archive, which is the digest of its configuration.
 async fn image_id(cluster: &Cluster, archive: &Path) -> anyhow::Result<String> {
-    let text = cluster.shell(&format!("tar -xOf '{}' manifest.json", archive.display())).await?;
+    let text = cluster
+        .shell(&format!("tar -xOf '{}' manifest.json", archive.display()))
+        .await?;
     let manifest: Value = serde_json::from_str(&text)?;
     let file = manifest.pointer("/0/Config").and_then(Value::as_str);
     let file = file.with_context(|| format!("no configuration in {text}"))?;
     // Docker and buildah name the file differently.
-    Ok(format!("sha256:{}", file.trim_start_matches("blobs/sha256/").trim_end_matches(".json")))
+    Ok(format!(
+        "sha256:{}",
+        file.trim_start_matches("blobs/sha256/")
+            .trim_end_matches(".json")
+    ))
 }
 
 /// A container of a Pod. The value changes if the container restarts or the Pod is replaced.
@@ -167,18 +207,37 @@ struct Container {
 
 /// Returns the containers and sidecars of the Pods with this label.
 async fn containers(shop: &Shop<'_>, label: &str) -> anyhow::Result<Vec<Container>> {
-    let get = ["get", "pods", "--namespace", shop.namespace, "--selector", label];
+    let get = [
+        "get",
+        "pods",
+        "--namespace",
+        shop.namespace,
+        "--selector",
+        label,
+    ];
     let pods = shop.cluster.kubectl_json(&get).await?;
     let mut found = Vec::new();
-    for pod in pods["items"].as_array().context("kubectl printed no list")? {
+    for pod in pods["items"]
+        .as_array()
+        .context("kubectl printed no list")?
+    {
         let uid = pod.pointer("/metadata/uid").and_then(Value::as_str);
         let uid = uid.context("a Pod has no uid")?;
         let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
-        for status in lists.into_iter().filter_map(|list| pod.pointer(list)?.as_array()).flatten() {
+        for status in lists
+            .into_iter()
+            .filter_map(|list| pod.pointer(list)?.as_array())
+            .flatten()
+        {
             found.push(Container {
                 pod_uid: uid.to_owned(),
-                image_id: status["imageID"].as_str().context("no image id")?.to_owned(),
-                restart_count: status["restartCount"].as_u64().context("no restart count")?,
+                image_id: status["imageID"]
+                    .as_str()
+                    .context("no image id")?
+                    .to_owned(),
+                restart_count: status["restartCount"]
+                    .as_u64()
+                    .context("no restart count")?,
             });
         }
     }
@@ -227,7 +286,9 @@ impl<'a> UpgradeTrial<'a> {
         }
         trial.shop.wait_orders(RATE).await?;
         // The producer may have started before its pusher was connected.
-        trial.failed_appends.set(trial.shop.failed_appends().await?.len());
+        trial
+            .failed_appends
+            .set(trial.shop.failed_appends().await?.len());
         Ok(trial)
     }
 
@@ -242,35 +303,53 @@ impl<'a> UpgradeTrial<'a> {
         self.start_consumer(CONSUMER, "Active").await?;
         self.start_consumer(OLD_READER, "Paused").await?;
         let (producer, rate) = (self.example("producer")?, r#""--rate", "10""#);
-        ensure!(producer.contains(rate), "the example has changed: {producer}");
-        self.shop.apply(&producer.replace(rate, &format!(r#""--rate", "{RATE}""#))).await
+        ensure!(
+            producer.contains(rate),
+            "the example has changed: {producer}"
+        );
+        self.shop
+            .apply(&producer.replace(rate, &format!(r#""--rate", "{RATE}""#)))
+            .await
     }
 
     /// Starts a consumer with an empty database, and its own Subscription in this state.
     async fn start_consumer(&self, name: &str, state: &str) -> anyhow::Result<()> {
         let subscription = self.example("subscription")?.replace(CONSUMER, name);
-        self.shop.apply(&format!("{subscription}  state: {state}\n")).await?;
+        self.shop
+            .apply(&format!("{subscription}  state: {state}\n"))
+            .await?;
         // Only the first consumer has to wait, for the Writer and the Stream.
         self.shop.wait_subscribed().await?;
-        self.shop.apply(&self.example("consumer")?.replace(CONSUMER, name)).await
+        self.shop
+            .apply(&self.example("consumer")?.replace(CONSUMER, name))
+            .await
     }
 
     /// Waits until an application runs, checks that its pusher is of this build, and returns its
     /// containers.
     async fn wait_pusher(&self, name: &str, build: &ImageIds) -> anyhow::Result<Vec<Container>> {
         let deployment = format!("deployment/{name}");
-        self.shop.kubectl(&["rollout", "status", &deployment, TIMEOUT_FLAG]).await?;
+        self.shop
+            .kubectl(&["rollout", "status", &deployment, TIMEOUT_FLAG])
+            .await?;
         let found = containers(&self.shop, &format!("app={name}")).await?;
-        let has_pusher = found.iter().any(|container| container.image_id == build.pusher);
-        ensure!(has_pusher, "{name} does not have the pusher {}: {found:?}", build.pusher);
+        let has_pusher = found
+            .iter()
+            .any(|container| container.image_id == build.pusher);
+        ensure!(
+            has_pusher,
+            "{name} does not have the pusher {}: {found:?}",
+            build.pusher
+        );
         Ok(found)
     }
 
     /// Waits until both operators and all replicas are of this build, and the Writer is stable.
     async fn wait_programs(&self, build: &ImageIds) -> anyhow::Result<()> {
-        for (name, image_id, count) in
-            [("pyramid-operator", &build.operator, 2), ("pyramid-writer", &build.writer, 3)]
-        {
+        for (name, image_id, count) in [
+            ("pyramid-operator", &build.operator, 2),
+            ("pyramid-writer", &build.writer, 3),
+        ] {
             let label = format!("app.kubernetes.io/name={name}");
             let is_replaced = async || {
                 let found = containers(&self.writer.home, &label).await?;
@@ -290,22 +369,39 @@ impl<'a> UpgradeTrial<'a> {
     }
 
     async fn roll_back(&self) -> anyhow::Result<()> {
-        let arguments = UPGRADE_DOC.lines().find_map(|line| line.strip_prefix("$ helm rollback "));
+        let arguments = UPGRADE_DOC
+            .lines()
+            .find_map(|line| line.strip_prefix("$ helm rollback "));
         let arguments = arguments.context("the guide has no rollback")?;
-        self.cluster.shell(&format!("helm rollback {arguments}")).await?;
+        self.cluster
+            .shell(&format!("helm rollback {arguments}"))
+            .await?;
         self.wait_programs(&self.old).await
     }
 
     async fn feature_level(&self) -> anyhow::Result<u32> {
         let writer = ["writers.pyramid.dev/default"];
-        let level = self.writer.home.get(&writer, "{.status.featureLevel}").await?;
-        level.parse().with_context(|| format!("invalid feature level {level:?}"))
+        let level = self
+            .writer
+            .home
+            .get(&writer, "{.status.featureLevel}")
+            .await?;
+        level
+            .parse()
+            .with_context(|| format!("invalid feature level {level:?}"))
     }
 
     async fn raise_feature_level(&self, before: u32) -> anyhow::Result<()> {
-        self.cluster.shell(&format!("{} {LEVEL_DELAY_VALUE}", UPGRADE_SCRIPT.trim_end())).await?;
+        self.cluster
+            .shell(&format!(
+                "{} {LEVEL_DELAY_VALUE}",
+                UPGRADE_SCRIPT.trim_end()
+            ))
+            .await?;
         let has_risen = async || Ok(self.feature_level().await? == FEATURE_LEVEL_MAX);
-        self.cluster.wait_for("the feature level is the newest", DEADLINE, has_risen).await?;
+        self.cluster
+            .wait_for("the feature level is the newest", DEADLINE, has_risen)
+            .await?;
         log_line(&if before == FEATURE_LEVEL_MAX {
             format!("  the feature level stays {before}, the newest that the checkout supports")
         } else {
@@ -321,17 +417,28 @@ impl<'a> UpgradeTrial<'a> {
         wait_for_uploads(self.cluster, CHUNK_SUFFIX, 2).await?;
         self.shop.wait_more_orders(RATE).await?;
         let now = self.feature_level().await?;
-        ensure!(now == level, "the feature level is {now} instead of {level}");
-        self.check_never_restarted(&[PRODUCER, CONSUMER, OLD_READER]).await?;
+        ensure!(
+            now == level,
+            "the feature level is {now} instead of {level}"
+        );
+        self.check_never_restarted(&[PRODUCER, CONSUMER, OLD_READER])
+            .await?;
         let failed = check_failed_appends(&self.shop, self.failed_appends.get()).await?;
         self.failed_appends.set(failed);
         Ok(())
     }
 
     async fn check_never_restarted(&self, names: &[&str]) -> anyhow::Result<()> {
-        for (name, before) in self.applications.iter().filter(|(name, _)| names.contains(name)) {
+        for (name, before) in self
+            .applications
+            .iter()
+            .filter(|(name, _)| names.contains(name))
+        {
             let now = containers(&self.shop, &format!("app={name}")).await?;
-            ensure!(now == *before, "{name} has restarted: {before:?} became {now:?}");
+            ensure!(
+                now == *before,
+                "{name} has restarted: {before:?} became {now:?}"
+            );
         }
         Ok(())
     }
@@ -340,12 +447,16 @@ impl<'a> UpgradeTrial<'a> {
     /// including the two that start only now.
     async fn read_history(&self) -> anyhow::Result<()> {
         let paused = format!("subscriptions.pyramid.dev/{OLD_READER}");
-        self.shop.patch_spec(&paused, json!({"state": "Active"})).await?;
+        self.shop
+            .patch_spec(&paused, json!({"state": "Active"}))
+            .await?;
         self.start_consumer(NEW_READER, "Active").await?;
         let count = self.writer.finish(&self.shop, 0).await?;
         self.wait_pusher(NEW_READER, &self.new).await?;
         for name in [OLD_READER, NEW_READER] {
-            self.shop.wait_complete(&format!("deployment/{name}"), "orders", count).await?;
+            self.shop
+                .wait_complete(&format!("deployment/{name}"), "orders", count)
+                .await?;
             let pod = self.shop.pod_name(name).await?;
             let pusher = PodMetrics::for_pusher(self.cluster, self.shop.namespace, &pod);
             let read = "pyramid_pusher_read_bytes_total";
@@ -373,8 +484,14 @@ async fn install_revision(cluster: &Cluster, revision: &Path) -> anyhow::Result<
     cluster.import_images(&archives).await?;
     let chart = format!("'{}'", revision.join("chart").display());
     let install = INSTALL_COMMAND.replace("helm/pyramid", &chart);
-    ensure!(install.contains(&chart), "the command has changed: {install}");
-    cluster.shell(&format!("{PREPARE_SCRIPT}{install} {CHUNK_AGE_VALUE}")).await.map(drop)
+    ensure!(
+        install.contains(&chart),
+        "the command has changed: {install}"
+    );
+    cluster
+        .shell(&format!("{PREPARE_SCRIPT}{install} {CHUNK_AGE_VALUE}"))
+        .await
+        .map(drop)
 }
 
 /// Checks that the bucket has a chunk of the newest version that the checkout writes. Otherwise the
@@ -382,7 +499,10 @@ async fn install_revision(cluster: &Cluster, revision: &Path) -> anyhow::Result<
 async fn check_newest_chunk(cluster: &Cluster) -> anyhow::Result<()> {
     let (store, keys) = (cluster.s3().open().await?, cluster.s3().list("").await?);
     let mut versions = Vec::new();
-    for key in keys.iter().filter(|key| key.as_str().ends_with(CHUNK_SUFFIX)) {
+    for key in keys
+        .iter()
+        .filter(|key| key.as_str().ends_with(CHUNK_SUFFIX))
+    {
         let head = store.get(key, 0..chunk::HEAD_LEN_MAX as u64).await;
         // The Writer may have deleted the chunk since the listing.
         if !matches!(head, Err(object_store::Error::NotFound { .. })) {
@@ -390,14 +510,19 @@ async fn check_newest_chunk(cluster: &Cluster) -> anyhow::Result<()> {
         }
     }
     let newest = chunk::VERSION;
-    ensure!(versions.contains(&newest), "no chunk has version {newest}: {versions:?}");
+    ensure!(
+        versions.contains(&newest),
+        "no chunk has version {newest}: {versions:?}"
+    );
     Ok(())
 }
 
 /// The checkout's CLI plans a recovery from the bucket, and reads all chunks of both builds.
 async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = TestDir::new()?;
-    let backup = shell_blocks(KEYS_DOC).into_iter().find(|it| it.heading == "Back up the key");
+    let backup = shell_blocks(KEYS_DOC)
+        .into_iter()
+        .find(|it| it.heading == "Back up the key");
     let script = format!(
         r#"export BACKUP='{backup_dir}'
         {back_up_key}

@@ -55,14 +55,21 @@ impl FakeWebhookServer {
         let address = accept.local_address()?;
         let incoming = net::incoming(tls.accept_anonymous(accept, Protocols::Http));
         // The API server uses HTTP/1.1.
-        let served = net::server().accept_http1(true).add_routes(Routes::from(router()));
+        let served = net::server()
+            .accept_http1(true)
+            .add_routes(Routes::from(router()));
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             // A server failure surfaces as failed webhook calls.
             drop(served.serve_with_incoming(incoming).await);
         });
         let bundle = BASE64_STANDARD.encode(authority.bundle_pem());
-        Ok(Self { address, bundle, _serving: serving, _dir: dir })
+        Ok(Self {
+            address,
+            bundle,
+            _serving: serving,
+            _dir: dir,
+        })
     }
 
     /// Returns the `clientConfig` for a path of this server.
@@ -184,7 +191,10 @@ impl<'a> WebhookConfiguration<'a> {
             "webhooks": [webhook],
         });
         cluster.apply(&configuration.to_string()).await?;
-        Ok(Self { cluster, name: name.to_owned() })
+        Ok(Self {
+            cluster,
+            name: name.to_owned(),
+        })
     }
 
     /// Deletes the configuration. One that is left after a failure affects only its namespace.
@@ -196,7 +206,11 @@ impl<'a> WebhookConfiguration<'a> {
 
 /// Returns the webhook configuration that the chart installs.
 pub(crate) async fn chart_configuration(cluster: &Cluster) -> anyhow::Result<Value> {
-    let get = ["get", "mutatingwebhookconfigurations", "pyramid-sidecar-injector"];
+    let get = [
+        "get",
+        "mutatingwebhookconfigurations",
+        "pyramid-sidecar-injector",
+    ];
     cluster.kubectl_json(&get).await
 }
 
@@ -215,5 +229,8 @@ fn proxy_is_inserted_once_at_the_requested_index() {
     let others = json!({"initContainers": [{"name": "a"}]});
     assert_eq!(patched(others.clone(), "0"), Some(format!("{list}/0")));
     assert_eq!(patched(others, "-"), Some(format!("{list}/-")));
-    assert_eq!(patched(json!({"initContainers": [{"name": PROXY_CONTAINER}]}), "0"), None);
+    assert_eq!(
+        patched(json!({"initContainers": [{"name": PROXY_CONTAINER}]}), "0"),
+        None
+    );
 }

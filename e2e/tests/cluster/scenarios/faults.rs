@@ -17,7 +17,10 @@ const NAME_LABEL: &str = "app.kubernetes.io/name";
 async fn pods(cluster: &Cluster, names: &str) -> anyhow::Result<Vec<String>> {
     let selector = format!("{NAME_LABEL} in ({names})");
     let found = Shop::system(cluster)
-        .get(&["pods", "--selector", &selector], "{.items[*].metadata.uid}")
+        .get(
+            &["pods", "--selector", &selector],
+            "{.items[*].metadata.uid}",
+        )
         .await?;
     Ok(found.split_whitespace().map(str::to_owned).collect())
 }
@@ -43,14 +46,18 @@ async fn delete_pods(cluster: &Cluster, names: &str) -> anyhow::Result<()> {
             Ok(now.len() == before.len() && now.iter().all(|pod| !before.contains(pod)))
         })
         .await?;
-    Shop::system(cluster).wait_ready(&["pods", "--selector", &selector]).await
+    Shop::system(cluster)
+        .wait_ready(&["pods", "--selector", &selector])
+        .await
 }
 
 /// Kills all processes of the Writer and waits until the kubelet has restarted it in the same Pod.
 pub(super) async fn kill_writer(cluster: &Cluster) -> anyhow::Result<()> {
     let pod_and_container = async || {
         let columns = "{.metadata.uid} {.status.containerStatuses[0].containerID}";
-        let ids = Shop::system(cluster).get(&["pod", WRITER_POD], columns).await?;
+        let ids = Shop::system(cluster)
+            .get(&["pod", WRITER_POD], columns)
+            .await?;
         let (pod, container) = ids.split_once(' ').with_context(|| ids.clone())?;
         Ok::<_, anyhow::Error>((pod.to_owned(), container.to_owned()))
     };
@@ -61,32 +68,47 @@ pub(super) async fn kill_writer(cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(now == pod, "Pod {now} instead of {pod}");
         Ok(!started.is_empty() && started != container)
     };
-    cluster.wait_for("the Writer has restarted", DEADLINE, is_started_again).await?;
+    cluster
+        .wait_for("the Writer has restarted", DEADLINE, is_started_again)
+        .await?;
     Shop::system(cluster).wait_ready(&["pod", WRITER_POD]).await
 }
 
 /// Returns the node that runs the consumer.
 async fn consumer_node(shop: &Shop<'_>) -> anyhow::Result<String> {
-    shop.get(&["pods", "--selector=app=orders-projector"], "{.items[0].spec.nodeName}").await
+    shop.get(
+        &["pods", "--selector=app=orders-projector"],
+        "{.items[0].spec.nodeName}",
+    )
+    .await
 }
 
 /// Returns the restart count of the consumer's application.
 async fn restart_count(shop: &Shop<'_>) -> anyhow::Result<u64> {
     let count = "{.items[0].status.containerStatuses[?(@.name=='orders')].restartCount}";
-    Ok(shop.get(&["pods", "--selector=app=orders-projector"], count).await?.parse()?)
+    Ok(shop
+        .get(&["pods", "--selector=app=orders-projector"], count)
+        .await?
+        .parse()?)
 }
 
 /// Waits until the default Writer's `ObjectStoreReady` condition has this status.
 async fn wait_bucket_ready(cluster: &Cluster, reachable: &str) -> anyhow::Result<()> {
     let condition = format!("--for=condition=ObjectStoreReady={reachable}");
-    Shop::system(cluster).wait(&[&condition, "writers.pyramid.dev/default"]).await.map(drop)
+    Shop::system(cluster)
+        .wait(&[&condition, "writers.pyramid.dev/default"])
+        .await
+        .map(drop)
 }
 
 /// Waits until a node's `Ready` condition has this status.
 async fn wait_node_ready(cluster: &Cluster, node: &str, ready: &str) -> anyhow::Result<()> {
     let condition = format!("--for=condition=Ready={ready}");
     let node = format!("node/{node}");
-    cluster.kubectl(&["wait", TIMEOUT_FLAG, &condition, &node]).await.map(drop)
+    cluster
+        .kubectl(&["wait", TIMEOUT_FLAG, &condition, &node])
+        .await
+        .map(drop)
 }
 
 /// Appends wait while the Writer restarts, and acknowledged records survive both a graceful stop
@@ -106,7 +128,9 @@ async fn check_started_from_checkpoint(cluster: &Cluster) -> anyhow::Result<()> 
     let writer = "--selector=app.kubernetes.io/name=pyramid-writer";
     let logs = ["logs", "--namespace=pyramid-system", writer, "--tail=-1"];
     let output = cluster.kubectl(&logs).await?;
-    let opened = output.lines().find(|line| line.contains("opened the write-ahead log"));
+    let opened = output
+        .lines()
+        .find(|line| line.contains("opened the write-ahead log"));
     let opened = opened.context("the Writer did not log the opening of its WAL")?;
     ensure!(opened.contains("\"checkpoint\":"), "{opened}");
     Ok(())
@@ -128,7 +152,10 @@ pub(crate) async fn delivery_survives_a_bucket_outage(cluster: &Cluster) -> anyh
     let shop = Shop::open_under_load(cluster, "bucket-away").await?;
     cluster.s3().stop().await?;
     let away = async {
-        ensure!(cluster.s3().list("").await.is_err(), "the bucket is still reachable");
+        ensure!(
+            cluster.s3().list("").await.is_err(),
+            "the bucket is still reachable"
+        );
         let filled = shop.append_two_chunks().await?;
         wait_bucket_ready(cluster, "False").await?;
         shop.wait_more_orders(5 * LOAD_RATE).await?;
@@ -156,7 +183,9 @@ pub(crate) async fn consumer_survives_a_node_crash(cluster: &Cluster) -> anyhow:
     noticed?;
     wait_node_ready(cluster, &name, "True").await?;
     let again = async || Ok(restart_count(&shop).await? > started);
-    cluster.wait_for("the application has restarted", DEADLINE, again).await?;
+    cluster
+        .wait_for("the application has restarted", DEADLINE, again)
+        .await?;
     shop.wait_more_orders(2 * LOAD_RATE).await?;
     shop.finish_and_delete().await
 }

@@ -16,8 +16,10 @@ pub(crate) async fn curl_appends_and_a_handler_receives(cluster: &Cluster) -> an
     shop.apply(&(example("subscription")? + target)).await?;
     shop.wait_subscribed().await?;
     let flags = "args: [--http, \"--listen=127.0.0.1:8081\", ";
-    shop.apply(&example("consumer")?.replace("args: [", flags)).await?;
-    shop.wait(&["--for=condition=Available", CONSUMER_DEPLOYMENT]).await?;
+    shop.apply(&example("consumer")?.replace("args: [", flags))
+        .await?;
+    shop.wait(&["--for=condition=Available", CONSUMER_DEPLOYMENT])
+        .await?;
 
     // A forwarded port reaches the Pod's loopback address.
     let port = free_port()?;
@@ -32,10 +34,19 @@ pub(crate) async fn curl_appends_and_a_handler_receives(cluster: &Cluster) -> an
         api {NAMESPACE}%2Forders/records"#
     );
     let read = cluster.shell(&script).await?;
-    ensure!(read.matches("\"offset\":").count() == 2 && read.contains("milk"), "{read}");
+    ensure!(
+        read.matches("\"offset\":").count() == 2 && read.contains("milk"),
+        "{read}"
+    );
     let exec = ["exec", CONSUMER_DEPLOYMENT, "--container=orders", "--"];
-    let print = [&exec[..], &["/orders", "--database", "/data/orders.db", "--print"]].concat();
+    let print = [
+        &exec[..],
+        &["/orders", "--database", "/data/orders.db", "--print"],
+    ]
+    .concat();
     let has_both = async || Ok(shop.kubectl(&print).await? == "\"tea\"\n\"milk\"\n");
-    cluster.wait_for("the table has both records", DEADLINE, has_both).await?;
+    cluster
+        .wait_for("the table has both records", DEADLINE, has_both)
+        .await?;
     shop.delete().await
 }

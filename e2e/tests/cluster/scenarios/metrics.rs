@@ -15,22 +15,40 @@ pub(crate) struct PodMetrics<'a> {
 impl<'a> PodMetrics<'a> {
     /// Returns the endpoint of the default Writer.
     pub(crate) fn for_default_writer(cluster: &'a Cluster) -> Self {
-        Self { cluster, namespace: "pyramid-system", pod: "default-writer-0", port: 7403 }
+        Self {
+            cluster,
+            namespace: "pyramid-system",
+            pod: "default-writer-0",
+            port: 7403,
+        }
     }
 
     /// Returns the endpoint of another Writer's Pod in the system namespace.
     pub(crate) fn for_writer_pod(cluster: &'a Cluster, pod: &'a str) -> Self {
-        Self { pod, ..Self::for_default_writer(cluster) }
+        Self {
+            pod,
+            ..Self::for_default_writer(cluster)
+        }
     }
 
     /// Returns the endpoint of the pusher in a Pod.
     pub(crate) fn for_pusher(cluster: &'a Cluster, namespace: &'a str, pod: &'a str) -> Self {
-        Self { cluster, namespace, pod, port: 7411 }
+        Self {
+            cluster,
+            namespace,
+            pod,
+            port: 7411,
+        }
     }
 
     /// Returns the endpoint of one operator.
     pub(crate) fn for_operator(cluster: &'a Cluster, pod: &'a str) -> Self {
-        Self { cluster, namespace: "pyramid-system", pod, port: 8444 }
+        Self {
+            cluster,
+            namespace: "pyramid-system",
+            pod,
+            port: 8444,
+        }
     }
 
     /// Sums a metric over all operators.
@@ -41,7 +59,9 @@ impl<'a> PodMetrics<'a> {
     ) -> anyhow::Result<u64> {
         let mut sum = 0;
         for pod in operators(cluster).await? {
-            sum += PodMetrics::for_operator(cluster, &pod).sum(name, labels).await?;
+            sum += PodMetrics::for_operator(cluster, &pod)
+                .sum(name, labels)
+                .await?;
         }
         Ok(sum)
     }
@@ -55,12 +75,21 @@ impl<'a> PodMetrics<'a> {
     /// Returns the value of a metric without labels.
     pub(crate) async fn gauge(&self, name: &str) -> anyhow::Result<f64> {
         let text = self.text().await?;
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.with_context(|| format!("{self:?} does not export {name}"))?.parse()?)
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value
+            .with_context(|| format!("{self:?} does not export {name}"))?
+            .parse()?)
     }
 
     async fn text(&self) -> anyhow::Result<String> {
-        let Self { cluster, namespace, pod, port } = self;
+        let Self {
+            cluster,
+            namespace,
+            pod,
+            port,
+        } = self;
         let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}:{port}/proxy/metrics");
         let text = cluster.kubectl(&["get", "--raw", &path]).await?;
         ensure!(text.contains("# TYPE "), "{path} has no metrics: {text:?}");
@@ -80,7 +109,9 @@ pub(crate) async fn operators(cluster: &Cluster) -> anyhow::Result<Vec<String>> 
 fn sum(text: &str, name: &str, labels: &[&str]) -> anyhow::Result<u64> {
     let mut sum = 0;
     for line in text.lines() {
-        let Some((series, value)) = line.rsplit_once(' ') else { continue };
+        let Some((series, value)) = line.rsplit_once(' ') else {
+            continue;
+        };
         let (series_name, series_labels) = series.split_once('{').unwrap_or((series, ""));
         if series_name == name && labels.iter().all(|label| series_labels.contains(label)) {
             sum += value.parse::<u64>().with_context(|| line.to_owned())?;

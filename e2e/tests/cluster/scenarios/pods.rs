@@ -11,22 +11,36 @@ use super::shop::{CONSUMER_DEPLOYMENT, Shop, example, is_complete};
 pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "restricted").await?;
     let rule = "pod-security.kubernetes.io/enforce=restricted";
-    cluster.kubectl(&["label", "namespace", shop.namespace, rule]).await?;
+    cluster
+        .kubectl(&["label", "namespace", shop.namespace, rule])
+        .await?;
     shop.apply_examples(&["stream", "subscription"]).await?;
     shop.wait_subscribed().await?;
-    shop.apply_examples(&["consumer", "job", "producer"]).await?;
+    shop.apply_examples(&["consumer", "job", "producer"])
+        .await?;
     // Verify that the policy is enforced.
     let result = shop.dry_run_pod(&[]).await?;
-    ensure!(!result.success && result.stderr.contains("violates PodSecurity"), "{result:?}");
-    shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
+    ensure!(
+        !result.success && result.stderr.contains("violates PodSecurity"),
+        "{result:?}"
+    );
+    shop.wait(&["--for=condition=Complete", "job/orders-append"])
+        .await?;
     // The CronJob uses its own producer name, so it appends once even if its Job runs twice.
     let other_items = example("job")?.replace("tea\n    coffee\n", "milk\n    sugar\n");
-    ensure!(other_items.contains("milk"), "the example has changed: {other_items}");
+    ensure!(
+        other_items.contains("milk"),
+        "the example has changed: {other_items}"
+    );
     let nightly = other_items.replace("orders-append", "nightly");
-    let (file, job) = nightly.split_once("---\n").context("expected a ConfigMap and a Job")?;
+    let (file, job) = nightly
+        .split_once("---\n")
+        .context("expected a ConfigMap and a Job")?;
     shop.apply(file).await?;
     let (_, spec) = job.split_once("spec:\n").unwrap_or_default();
-    let indented = spec.lines().fold(String::new(), |text, line| format!("{text}    {line}\n"));
+    let indented = spec
+        .lines()
+        .fold(String::new(), |text, line| format!("{text}    {line}\n"));
     shop.apply(&format!(
         "apiVersion: batch/v1\n\
          kind: CronJob\n\
@@ -35,8 +49,10 @@ pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> 
     ))
     .await?;
     // Trigger the CronJob immediately.
-    shop.kubectl(&["create", "job", "tonight", "--from=cronjob/nightly"]).await?;
-    shop.wait(&["--for=condition=Complete", "job/tonight"]).await?;
+    shop.kubectl(&["create", "job", "tonight", "--from=cronjob/nightly"])
+        .await?;
+    shop.wait(&["--for=condition=Complete", "job/tonight"])
+        .await?;
     shop.wait_more_orders(20).await?;
     shop.wait_producer().await?;
     // Each of the two Jobs adds exactly two records to those of the producer.
@@ -55,27 +71,41 @@ pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow:
     let _retries = cluster.expect_crashes(shop.namespace, "orders-append");
     shop.apply_examples(&["job"]).await?;
     let is_explained = async || {
-        let log =
-            shop.kubectl(&["logs", "job/orders-append", "--container=pyramid-pusher"]).await?;
+        let log = shop
+            .kubectl(&["logs", "job/orders-append", "--container=pyramid-pusher"])
+            .await?;
         Ok(log.contains("once the namespace has a Stream"))
     };
-    cluster.wait_for("the pusher logs what it waits for", DEADLINE, is_explained).await?;
+    cluster
+        .wait_for("the pusher logs what it waits for", DEADLINE, is_explained)
+        .await?;
     shop.apply_examples(&["stream"]).await?;
     let non_root = "securityContext:\n        runAsNonRoot: true";
     let unusual = "dnsConfig: {options: [{name: ndots, value: '3'}]}\n      \
                    securityContext:\n        runAsUser: 0";
     let consumer = example("consumer")?;
-    ensure!(consumer.contains(non_root), "the example has changed: {consumer}");
+    ensure!(
+        consumer.contains(non_root),
+        "the example has changed: {consumer}"
+    );
     shop.apply(&consumer.replace(non_root, unusual)).await?;
-    shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
-    shop.wait(&["--for=condition=Available", "deployment/orders-projector"]).await?;
+    shop.wait(&["--for=condition=Complete", "job/orders-append"])
+        .await?;
+    shop.wait(&["--for=condition=Available", "deployment/orders-projector"])
+        .await?;
     let pod = async || {
-        shop.get(&["pods", "-l", "app=orders-projector"], "{.items[*].metadata.uid}").await
+        shop.get(
+            &["pods", "-l", "app=orders-projector"],
+            "{.items[*].metadata.uid}",
+        )
+        .await
     };
     let before = pod().await?;
     shop.apply_examples(&["subscription"]).await?;
     let receives = async || is_complete(&shop.check(CONSUMER_DEPLOYMENT).await?, 2);
-    cluster.wait_for("both records are delivered", DEADLINE, receives).await?;
+    cluster
+        .wait_for("both records are delivered", DEADLINE, receives)
+        .await?;
     ensure!(pod().await? == before, "the Pod was replaced");
     shop.delete().await
 }
@@ -89,16 +119,22 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
     shop.apply_examples(&["stream"]).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
     shop.apply_examples(&["job"]).await?;
-    shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
-    for (name, readiness) in
-        [("caught-up", "CaughtUp"), ("connected", "Connected"), ("local", "Local")]
-    {
+    shop.wait(&["--for=condition=Complete", "job/orders-append"])
+        .await?;
+    for (name, readiness) in [
+        ("caught-up", "CaughtUp"),
+        ("connected", "Connected"),
+        ("local", "Local"),
+    ] {
         let own = format!("dev/subscriptions: {name}\n");
         let annotations = format!(
             "dev/subscriptions: orders-projector\n        pyramid.dev/readiness: {readiness}\n"
         );
         let consumer = example("consumer")?.replace("orders-projector", name);
-        ensure!(consumer.contains(&own), "the example has changed: {consumer}");
+        ensure!(
+            consumer.contains(&own),
+            "the example has changed: {consumer}"
+        );
         shop.apply(&consumer.replace(&own, &annotations)).await?;
     }
     // All timestamps are whole seconds of the same clock.
@@ -106,7 +142,8 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
         async |object: &str| shop.get(&[object], "{.metadata.creationTimestamp}").await;
     let ready_field = async |name: &str, field: &str| {
         let path = format!("{{.items[*].status.conditions[?(@.type=='Ready')].{field}}}");
-        shop.get(&["pods", &format!("--selector=app={name}")], &path).await
+        shop.get(&["pods", &format!("--selector=app={name}")], &path)
+            .await
     };
     let ready_since = async |name: &str| ready_field(name, "lastTransitionTime").await;
     let are_ready = async |ready: [&str; 3]| {
@@ -118,25 +155,38 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
         anyhow::Ok(())
     };
 
-    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/local"]).await?;
+    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/local"])
+        .await?;
     are_ready(["True", "False", "False"]).await?;
 
-    shop.apply(&format!("{}  state: Paused\n", example("subscription")?)).await?;
+    shop.apply(&format!("{}  state: Paused\n", example("subscription")?))
+        .await?;
     let subscribed = created_at(SUBSCRIPTION).await?;
-    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/connected"]).await?;
+    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/connected"])
+        .await?;
     are_ready(["True", "True", "False"]).await?;
     let since = ready_since("connected").await?;
-    ensure!(since >= subscribed, "ready at {since}, before the Subscription at {subscribed}");
+    ensure!(
+        since >= subscribed,
+        "ready at {since}, before the Subscription at {subscribed}"
+    );
 
     shop.kubectl(&["create", "configmap", "resumed"]).await?;
-    shop.patch(SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#).await?;
-    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/caught-up"]).await?;
+    shop.patch(SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#)
+        .await?;
+    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/caught-up"])
+        .await?;
     let checked = shop.check("deployment/caught-up").await?;
     ensure!(is_complete(&checked, 2)?, "ready with {checked}");
     are_ready(["True", "True", "True"]).await?;
-    let (since, resumed) =
-        (ready_since("caught-up").await?, created_at("configmap/resumed").await?);
-    ensure!(since >= resumed, "caught up at {since}, before delivery resumed at {resumed}");
+    let (since, resumed) = (
+        ready_since("caught-up").await?,
+        created_at("configmap/resumed").await?,
+    );
+    ensure!(
+        since >= resumed,
+        "caught up at {since}, before delivery resumed at {resumed}"
+    );
     shop.delete().await
 }
 
@@ -146,8 +196,16 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
     let shop = Shop::new(cluster, "ipv6-clients").await?;
     shop.apply_examples(&["stream", "producer"]).await?;
     for (namespace, label, port) in [
-        (SYSTEM_NAMESPACE, "app.kubernetes.io/name: pyramid-operator", 8444),
-        (SYSTEM_NAMESPACE, "app.kubernetes.io/name: pyramid-writer", 7403),
+        (
+            SYSTEM_NAMESPACE,
+            "app.kubernetes.io/name: pyramid-operator",
+            8444,
+        ),
+        (
+            SYSTEM_NAMESPACE,
+            "app.kubernetes.io/name: pyramid-writer",
+            7403,
+        ),
         (shop.namespace, "app: orders-producer", 7411),
     ] {
         let name = format!("ipv6-{port}");
@@ -164,8 +222,12 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
             let page = cluster.kubectl(&["get", "--raw", &path]).await?;
             Ok(page.contains("# TYPE "))
         };
-        cluster.wait_for(&format!("{path} responds"), DEADLINE, responds).await?;
-        cluster.kubectl(&["delete", "service", &name, "--namespace", namespace]).await?;
+        cluster
+            .wait_for(&format!("{path} responds"), DEADLINE, responds)
+            .await?;
+        cluster
+            .kubectl(&["delete", "service", &name, "--namespace", namespace])
+            .await?;
     }
     shop.delete().await
 }

@@ -63,7 +63,10 @@ struct ShellUser<'a> {
 impl ShellUser<'_> {
     async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let pyramid = program("pyramid")?;
-        let programs = pyramid.parent().context("the binary has no parent directory")?.display();
+        let programs = pyramid
+            .parent()
+            .context("the binary has no parent directory")?
+            .display();
         let home = self.home.display();
         let lines = format!(
             "export HOME={home} BACKUP={home}/backup NAMESPACE={NEW_NAMESPACE} \
@@ -79,14 +82,26 @@ impl ShellUser<'_> {
         order: &str,
         count: u64,
     ) -> anyhow::Result<()> {
-        shop.patch(STREAM, r#"{"spec": {"managers": [{"serviceAccount": "default"}]}}"#).await?;
-        self.shell(&format!("pyramid stream append orders {order} --namespace shop")).await?;
+        shop.patch(
+            STREAM,
+            r#"{"spec": {"managers": [{"serviceAccount": "default"}]}}"#,
+        )
+        .await?;
+        self.shell(&format!(
+            "pyramid stream append orders {order} --namespace shop"
+        ))
+        .await?;
         // The new permission takes effect within a minute.
         let is_shipped = async || {
-            self.shell("pyramid stream seal orders --wait --namespace shop").await.map(|_| true)
+            self.shell("pyramid stream seal orders --wait --namespace shop")
+                .await
+                .map(|_| true)
         };
-        self.cluster.wait_for("the order is in the bucket", DEADLINE, is_shipped).await?;
-        shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await
+        self.cluster
+            .wait_for("the order is in the bucket", DEADLINE, is_shipped)
+            .await?;
+        shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count)
+            .await
     }
 }
 
@@ -102,12 +117,24 @@ struct Guide {
 }
 
 fn guide() -> anyhow::Result<Guide> {
-    let backup = shell_blocks(KEYS_DOC).into_iter().filter(|it| it.heading == "Back up the key");
-    let blocks: Vec<String> = backup.chain(shell_blocks(RECOVERY_DOC)).map(|it| it.lines).collect();
+    let backup = shell_blocks(KEYS_DOC)
+        .into_iter()
+        .filter(|it| it.heading == "Back up the key");
+    let blocks: Vec<String> = backup
+        .chain(shell_blocks(RECOVERY_DOC))
+        .map(|it| it.lines)
+        .collect();
     let [keep, install, approve, declare, forget_ca, restart_pushers] =
         <[String; 6]>::try_from(blocks)
             .map_err(|found| anyhow!("expected six blocks: {found:?}"))?;
-    Ok(Guide { keep, install, approve, declare, forget_ca, restart_pushers })
+    Ok(Guide {
+        keep,
+        install,
+        approve,
+        declare,
+        forget_ca,
+        restart_pushers,
+    })
 }
 
 /// Rotates the key by the guide and ends the recovery window, so that a recovery needs the new key.
@@ -118,12 +145,18 @@ async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
         }
     }
     let is_retiring = async || {
-        let status = user.shell("pyramid keys status --namespace pyramid-system").await?;
+        let status = user
+            .shell("pyramid keys status --namespace pyramid-system")
+            .await?;
         Ok(status.contains("key 1 is needed until about "))
     };
-    user.cluster.wait_for("the old key is retiring", DEADLINE, is_retiring).await?;
+    user.cluster
+        .wait_for("the old key is retiring", DEADLINE, is_retiring)
+        .await?;
     let end_window = user.shell("pyramid keys end-window --yes --namespace pyramid-system");
-    let ended = timeout(DEADLINE, end_window).await.context("the old key is still needed")??;
+    let ended = timeout(DEADLINE, end_window)
+        .await
+        .context("the old key is still needed")??;
     let expected = "ended the recovery window; key 1 is unused; key 2 stays in use";
     ensure!(ended.trim_end() == expected, "{ended}");
     Ok(())
@@ -151,8 +184,15 @@ async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
 /// another namespace with a new CA, and the application resumes at its position.
 async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let cluster = user.cluster;
-    let Guide { keep, install, approve, declare, .. } = &guide()?;
-    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND}")).await?;
+    let Guide {
+        keep,
+        install,
+        approve,
+        declare,
+        ..
+    } = &guide()?;
+    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND}"))
+        .await?;
     let shop = create_shop(cluster).await?;
     shop.apply_examples(&["stream", "subscription"]).await?;
     shop.wait_ready(&[STREAM]).await?;
@@ -162,51 +202,97 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.shell(keep).await?;
     Box::pin(rotate_key(user)).await?;
     let (stream_id, before) = (shop.stream_id().await?, bootstrap(&shop).await?);
-    let volume = ["get", "pvc", "projector", "-o", "jsonpath={.spec.volumeName}"];
+    let volume = [
+        "get",
+        "pvc",
+        "projector",
+        "-o",
+        "jsonpath={.spec.volumeName}",
+    ];
     let volume = shop.kubectl(&volume).await?;
     user.shell(DISASTER_SCRIPT).await?;
 
     let claim_ref = json!([{"op": "replace", "path": "/spec/claimRef", "value": {
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": "projector", "namespace": "shop",
     }}]);
-    let patch = ["patch", "pv", &volume, "--type=json", "--patch", &claim_ref.to_string()];
+    let patch = [
+        "patch",
+        "pv",
+        &volume,
+        "--type=json",
+        "--patch",
+        &claim_ref.to_string(),
+    ];
     cluster.kubectl(&patch).await?;
     let shop = create_shop(cluster).await?;
     user.shell(install).await?;
     // A sync from Git applies the Streams before the recovery is approved.
     shop.apply_examples(&["stream", "subscription"]).await?;
-    shop.wait_condition(STREAM, "Ready", "False/WriterNotReady", "").await?;
+    shop.wait_condition(STREAM, "Ready", "False/WriterNotReady", "")
+        .await?;
     user.shell(approve).await?;
     let recovery = recovery_status(&user.shell(declare).await?)?;
     let stream = &recovery["streams"][0];
     let is_whole = stream["name"] == "shop/orders" && stream["nextOffset"] == 2;
     ensure!(is_whole && stream["loss"].is_null(), "{recovery}");
-    ensure!(shop.stream_id().await? == stream_id, "the stream id has changed from {stream_id}");
+    ensure!(
+        shop.stream_id().await? == stream_id,
+        "the stream id has changed from {stream_id}"
+    );
     let now = bootstrap(&shop).await?;
-    ensure!(now["trustDomain"] != before["trustDomain"], "the CA did not change: {now}");
+    ensure!(
+        now["trustDomain"] != before["trustDomain"],
+        "the CA did not change: {now}"
+    );
 
     start_consumer(&shop).await?;
     user.append_and_ship(&shop, "milk", 3).await?;
     let pod = shop.pod_name("orders-projector").await?;
     let pusher = PodMetrics::for_pusher(cluster, shop.namespace, &pod);
-    let pushed = pusher.sum("pyramid_pusher_pushed_records_total", &[]).await?;
-    ensure!(pushed == 1, "{pushed} records were pushed, but only one is new");
+    let pushed = pusher
+        .sum("pyramid_pusher_pushed_records_total", &[])
+        .await?;
+    ensure!(
+        pushed == 1,
+        "{pushed} records were pushed, but only one is new"
+    );
     Ok(())
 }
 
 /// All replicas get empty volumes, and are recovered with the command that the condition suggests.
 async fn recover_from_lost_volumes(user: &ShellUser<'_>) -> anyhow::Result<()> {
-    let home = Shop { cluster: user.cluster, namespace: NEW_NAMESPACE };
-    let writer = ReplicatedWriter { home, name: "default" };
+    let home = Shop {
+        cluster: user.cluster,
+        namespace: NEW_NAMESPACE,
+    };
+    let writer = ReplicatedWriter {
+        home,
+        name: "default",
+    };
     writer.wait_healthy(3).await?;
     writer.destroy_volumes(&[0, 1, 2]).await?;
-    writer.follow_advice("Stalled", "True/QuorumLost", "pyramid.dev/recover=").await?;
+    writer
+        .follow_advice("Stalled", "True/QuorumLost", "pyramid.dev/recover=")
+        .await?;
     writer.wait_healthy(3).await?;
     // The operator redeclares the Stream's permissions only after the Writer is ready.
-    let is_declared =
-        async || Ok(user.shell("pyramid stream info orders --namespace shop").await.is_ok());
-    user.cluster.wait_for("the stream's permissions are restored", DEADLINE, is_declared).await?;
-    let shop = Shop { cluster: user.cluster, namespace: "shop" };
+    let is_declared = async || {
+        Ok(user
+            .shell("pyramid stream info orders --namespace shop")
+            .await
+            .is_ok())
+    };
+    user.cluster
+        .wait_for(
+            "the stream's permissions are restored",
+            DEADLINE,
+            is_declared,
+        )
+        .await?;
+    let shop = Shop {
+        cluster: user.cluster,
+        namespace: "shop",
+    };
     user.append_and_ship(&shop, "bread", 4).await
 }
 
@@ -214,12 +300,27 @@ async fn recover_from_lost_volumes(user: &ShellUser<'_>) -> anyhow::Result<()> {
 /// another team get an empty Writer.
 async fn recover_from_lost_namespace(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let cluster = user.cluster;
-    let Guide { install, approve, declare, forget_ca, restart_pushers, .. } = &guide()?;
-    let home = Shop { cluster, namespace: NEW_NAMESPACE };
-    let shop = Shop { cluster, namespace: "shop" };
+    let Guide {
+        install,
+        approve,
+        declare,
+        forget_ca,
+        restart_pushers,
+        ..
+    } = &guide()?;
+    let home = Shop {
+        cluster,
+        namespace: NEW_NAMESPACE,
+    };
+    let shop = Shop {
+        cluster,
+        namespace: "shop",
+    };
     let cluster_id = home.get(&[WRITER], "{.status.clusterID}").await?;
     let stream_id = shop.stream_id().await?;
-    cluster.kubectl(&["delete", "namespace", NEW_NAMESPACE, "--timeout=600s"]).await?;
+    cluster
+        .kubectl(&["delete", "namespace", NEW_NAMESPACE, "--timeout=600s"])
+        .await?;
 
     user.shell(forget_ca).await?;
     let stall = user.shell(install).await?;
@@ -228,7 +329,8 @@ async fn recover_from_lost_namespace(user: &ShellUser<'_>) -> anyhow::Result<()>
     let other = Shop::new(cluster, "other-team").await?;
     other.apply_examples(&["stream"]).await?;
     for team in [&shop, &other] {
-        team.wait_condition(STREAM, "Ready", "False/WriterNotReady", "").await?;
+        team.wait_condition(STREAM, "Ready", "False/WriterNotReady", "")
+            .await?;
     }
     user.shell(approve).await?;
     let recovery = recovery_status(&user.shell(declare).await?)?;
@@ -236,8 +338,14 @@ async fn recover_from_lost_namespace(user: &ShellUser<'_>) -> anyhow::Result<()>
     user.shell(restart_pushers).await?;
 
     let now = home.get(&[WRITER], "{.status.clusterID}").await?;
-    ensure!(now == cluster_id, "the cluster id has changed from {cluster_id} to {now}");
-    ensure!(shop.stream_id().await? == stream_id, "the stream id has changed from {stream_id}");
+    ensure!(
+        now == cluster_id,
+        "the cluster id has changed from {cluster_id} to {now}"
+    );
+    ensure!(
+        shop.stream_id().await? == stream_id,
+        "the stream id has changed from {stream_id}"
+    );
     other.wait_ready(&[STREAM]).await?;
     user.append_and_ship(&shop, "butter", 5).await
 }
@@ -245,22 +353,35 @@ async fn recover_from_lost_namespace(user: &ShellUser<'_>) -> anyhow::Result<()>
 /// A Writer is deleted with its volume, and its successor starts empty. Its Stream stalls until it is
 /// created again.
 async fn start_empty(cluster: &Cluster) -> anyhow::Result<()> {
-    let home = Shop { cluster, namespace: NEW_NAMESPACE };
+    let home = Shop {
+        cluster,
+        namespace: NEW_NAMESPACE,
+    };
     let shop = Shop::new(cluster, "start-empty").await?;
     let bound = format!("spec: {{writerRef: {{name: brief, namespace: {NEW_NAMESPACE}}}}}\n");
-    let (writer, stream) = (dedicated_writer("brief"), format!("{}{bound}", example("stream")?));
+    let (writer, stream) = (
+        dedicated_writer("brief"),
+        format!("{}{bound}", example("stream")?),
+    );
     home.apply(&writer).await?;
     shop.apply(&stream).await?;
     shop.wait_ready(&[STREAM]).await?;
     let lost = format!("does not have stream {}", shop.stream_id().await?);
-    home.kubectl(&["delete", "writers.pyramid.dev/brief"]).await?;
+    home.kubectl(&["delete", "writers.pyramid.dev/brief"])
+        .await?;
     home.wait(&["--for=delete", "pod/brief-writer-0"]).await?;
     home.kubectl(&["delete", "pvc/data-brief-writer-0"]).await?;
 
     home.apply(&writer).await?;
-    let successor = ReplicatedWriter { home, name: "brief" };
-    successor.follow_advice("Stalled", "True/PrefixInUse", "pyramid.dev/start-empty=").await?;
-    shop.wait_condition(STREAM, "Stalled", "True/StreamLost", &lost).await?;
+    let successor = ReplicatedWriter {
+        home,
+        name: "brief",
+    };
+    successor
+        .follow_advice("Stalled", "True/PrefixInUse", "pyramid.dev/start-empty=")
+        .await?;
+    shop.wait_condition(STREAM, "Stalled", "True/StreamLost", &lost)
+        .await?;
     shop.kubectl(&["delete", STREAM]).await?;
     shop.apply(&stream).await?;
     shop.wait_ready(&[STREAM]).await
@@ -268,7 +389,10 @@ async fn start_empty(cluster: &Cluster) -> anyhow::Result<()> {
 
 pub(crate) async fn writer_is_recovered_from_its_bucket(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = TestDir::new()?;
-    let user = ShellUser { cluster, home: dir.join("home") };
+    let user = ShellUser {
+        cluster,
+        home: dir.join("home"),
+    };
     recover_from_lost_cluster(&user).await?;
     recover_from_lost_volumes(&user).await?;
     Box::pin(recover_from_lost_namespace(&user)).await?;
@@ -284,7 +408,13 @@ pub(super) async fn wait_for_uploads(
     let before = cluster.s3().list("").await?;
     let has_grown =
         async || Ok(added(&before, &cluster.s3().list("").await?, suffix).len() >= count);
-    cluster.wait_for(&format!("{count} more {suffix} objects"), DEADLINE, has_grown).await?;
+    cluster
+        .wait_for(
+            &format!("{count} more {suffix} objects"),
+            DEADLINE,
+            has_grown,
+        )
+        .await?;
     cluster.s3().list("").await
 }
 
@@ -307,7 +437,9 @@ async fn replicate_with_lag(shop: &Shop<'_>) -> anyhow::Result<u64> {
     let mut keys = wait_for_uploads(cluster, ARCHIVE_SUFFIX, 2).await?;
     let late = [
         added(&complete, &keys, CHUNK_SUFFIX).into_iter().next(),
-        added(&complete, &keys, ARCHIVE_SUFFIX).into_iter().nth_back(1),
+        added(&complete, &keys, ARCHIVE_SUFFIX)
+            .into_iter()
+            .nth_back(1),
     ];
     keys.retain(|key| !late.iter().flatten().any(|it| it == key));
     for key in &keys {
@@ -333,10 +465,20 @@ async fn copy_object(
 /// a consumer with an empty database gets every order up to its end, and then the new ones.
 pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = TestDir::new()?;
-    let user = ShellUser { cluster, home: dir.join("home") };
-    let Guide { keep, install, approve, declare, .. } = &guide()?;
+    let user = ShellUser {
+        cluster,
+        home: dir.join("home"),
+    };
+    let Guide {
+        keep,
+        install,
+        approve,
+        declare,
+        ..
+    } = &guide()?;
     let small_chunks = "--set defaultWriter.spec.chunks.maxAgeSeconds=5";
-    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {small_chunks}")).await?;
+    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {small_chunks}"))
+        .await?;
     let shop = Shop::new(cluster, "shop").await?;
     shop.apply_examples(&["stream", "subscription"]).await?;
     shop.wait_subscribed().await?;
@@ -353,23 +495,40 @@ pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> 
 
     // Step 4.
     let shop = Shop::new(cluster, "shop").await?;
-    user.shell(&format!("S3_BUCKET={REPLICA_BUCKET}\n{install}")).await?;
+    user.shell(&format!("S3_BUCKET={REPLICA_BUCKET}\n{install}"))
+        .await?;
     user.shell(approve).await?;
     let recovery = recovery_status(&user.shell(declare).await?)?;
-    let streams = recovery["streams"].as_array().context("the status has no streams")?;
-    let next_offset = streams.iter().find(|stream| stream["name"] == "shop/orders");
-    let recovered = next_offset.and_then(|stream| stream["nextOffset"].as_u64()).unwrap_or(0);
-    ensure!((replicated..consumed).contains(&recovered), "{replicated} to {consumed}: {recovery}");
+    let streams = recovery["streams"]
+        .as_array()
+        .context("the status has no streams")?;
+    let next_offset = streams
+        .iter()
+        .find(|stream| stream["name"] == "shop/orders");
+    let recovered = next_offset
+        .and_then(|stream| stream["nextOffset"].as_u64())
+        .unwrap_or(0);
+    ensure!(
+        (replicated..consumed).contains(&recovered),
+        "{replicated} to {consumed}: {recovery}"
+    );
     let is_reported = streams.iter().any(|stream| stream["loss"].is_string());
-    ensure!(is_reported, "the status does not say what was left out: {recovery}");
+    ensure!(
+        is_reported,
+        "the status does not say what was left out: {recovery}"
+    );
 
     // Step 5.
     shop.apply_examples(&["consumer"]).await?;
-    shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", recovered).await?;
+    shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", recovered)
+        .await?;
     shop.apply_examples(&["producer"]).await?;
     shop.wait_more_orders(20).await?;
     let checked = shop.check(CONSUMER_DEPLOYMENT).await?;
     is_complete(&checked, orders(&checked)?).with_context(|| checked.to_string())?;
-    ensure!(cluster.s3().list("").await? == old_bucket, "the new Writer has used the old bucket");
+    ensure!(
+        cluster.s3().list("").await? == old_bucket,
+        "the new Writer has used the old bucket"
+    );
     Ok(())
 }

@@ -39,7 +39,10 @@ pub(crate) struct ReplicatedWriter<'a> {
 
 impl<'a> ReplicatedWriter<'a> {
     pub(crate) fn default_in(cluster: &'a Cluster) -> Self {
-        Self { home: Shop::system(cluster), name: "default" }
+        Self {
+            home: Shop::system(cluster),
+            name: "default",
+        }
     }
 
     fn object(&self) -> String {
@@ -56,10 +59,14 @@ impl<'a> ReplicatedWriter<'a> {
 
     /// Returns the status. Fails if it does not describe the current spec.
     async fn status(&self) -> anyhow::Result<WriterStatus> {
-        let text = self.home.kubectl(&["get", &self.object(), "-o", "json"]).await?;
+        let text = self
+            .home
+            .kubectl(&["get", &self.object(), "-o", "json"])
+            .await?;
         let writer: Writer = serde_json::from_str(&text)?;
-        let status =
-            writer.status.filter(|it| it.observed_generation == writer.metadata.generation);
+        let status = writer
+            .status
+            .filter(|it| it.observed_generation == writer.metadata.generation);
         status.context("the operator has not seen the spec")
     }
 
@@ -74,15 +81,27 @@ impl<'a> ReplicatedWriter<'a> {
             let status = self.status().await?;
             let is_stable =
                 find(&status.conditions, "Progressing").is_some_and(|it| it.reason == "Stable");
-            let are_healthy = status.members.iter().all(|it| it.message.is_none() && holds(it));
-            ensure!(is_stable && are_healthy && status.members.len() == count, "{}", json!(status));
+            let are_healthy = status
+                .members
+                .iter()
+                .all(|it| it.message.is_none() && holds(it));
+            ensure!(
+                is_stable && are_healthy && status.members.len() == count,
+                "{}",
+                json!(status)
+            );
             // The status may be older than the last fault.
             let ready = "{.items[*].status.conditions[?(@.type=='Ready')].status}{.items[*].metadata.deletionTimestamp}";
             let ready = self.home.get(&["pods", &self.selector()], ready).await?;
-            let claims =
-                self.home.get(&["pvc", &self.selector()], "{.items[*].metadata.uid}").await?;
-            let volumes: Vec<_> =
-                status.members.iter().filter_map(|it| it.volume_uid.as_deref()).collect();
+            let claims = self
+                .home
+                .get(&["pvc", &self.selector()], "{.items[*].metadata.uid}")
+                .await?;
+            let volumes: Vec<_> = status
+                .members
+                .iter()
+                .filter_map(|it| it.volume_uid.as_deref())
+                .collect();
             ensure!(
                 ready == vec!["True"; count].join(" ") && claims == volumes.join(" "),
                 "Pods {ready}, claims {claims}"
@@ -91,7 +110,10 @@ impl<'a> ReplicatedWriter<'a> {
             Ok(true)
         };
         let what = format!("Writer {} has {count} healthy replicas", self.name);
-        self.home.cluster.wait_for(&what, DEADLINE, is_reached).await?;
+        self.home
+            .cluster
+            .wait_for(&what, DEADLINE, is_reached)
+            .await?;
         Ok(members)
     }
 
@@ -103,11 +125,18 @@ impl<'a> ReplicatedWriter<'a> {
     async fn wait_leader(&self) -> anyhow::Result<String> {
         let mut leader = String::new();
         let is_known = async || {
-            leader = self.status().await?.leader.context("the Writer has no leader")?;
+            leader = self
+                .status()
+                .await?
+                .leader
+                .context("the Writer has no leader")?;
             Ok(true)
         };
         let what = format!("Writer {} has a leader", self.name);
-        self.home.cluster.wait_for(&what, DEADLINE, is_known).await?;
+        self.home
+            .cluster
+            .wait_for(&what, DEADLINE, is_known)
+            .await?;
         Ok(leader)
     }
 
@@ -115,26 +144,40 @@ impl<'a> ReplicatedWriter<'a> {
     pub(crate) async fn kill_leader(&self) -> anyhow::Result<()> {
         let (leader, cluster) = (self.wait_leader().await?, self.home.cluster);
         let restarts = async || {
-            self.home.get(&["pod", &leader], "{.status.containerStatuses[*].restartCount}").await
+            self.home
+                .get(
+                    &["pod", &leader],
+                    "{.status.containerStatuses[*].restartCount}",
+                )
+                .await
         };
         let before = restarts().await?;
         cluster.kill_pod(self.home.namespace, &leader).await?;
         // The Pod counts as ready until the kubelet notices the kill.
         let has_restarted = async || Ok(restarts().await? != before);
-        cluster.wait_for("the killed replica restarts", DEADLINE, has_restarted).await
+        cluster
+            .wait_for("the killed replica restarts", DEADLINE, has_restarted)
+            .await
     }
 
     async fn scale(&self, count: usize) -> anyhow::Result<()> {
-        self.home.kubectl(&["scale", &self.object(), &format!("--replicas={count}")]).await?;
+        self.home
+            .kubectl(&["scale", &self.object(), &format!("--replicas={count}")])
+            .await?;
         self.wait_healthy(count).await.map(drop)
     }
 
     /// Deletes the claims of these ordinals, and waits until all three members are healthy again.
     async fn replace_claims(&self, ordinals: &[usize]) -> anyhow::Result<()> {
         let before = self.wait_healthy(3).await?;
-        let claims: Vec<_> = ordinals.iter().map(|ordinal| self.claim(*ordinal)).collect();
+        let claims: Vec<_> = ordinals
+            .iter()
+            .map(|ordinal| self.claim(*ordinal))
+            .collect();
         let claims: Vec<_> = claims.iter().map(String::as_str).collect();
-        self.home.kubectl(&[&["delete", "--wait=false"], &claims[..]].concat()).await?;
+        self.home
+            .kubectl(&[&["delete", "--wait=false"], &claims[..]].concat())
+            .await?;
         self.wait_members(3, |now| ordinals.iter().all(|at| before[*at].id != now.id))
             .await
             .map(drop)
@@ -142,10 +185,19 @@ impl<'a> ReplicatedWriter<'a> {
 
     /// Deletes the claims of these ordinals together with their Pods.
     pub(crate) async fn destroy_volumes(&self, ordinals: &[usize]) -> anyhow::Result<()> {
-        let pods = ordinals.iter().map(|at| format!("pod/{}", pod_name(self.name, *at)));
-        let objects: Vec<_> = ordinals.iter().map(|at| self.claim(*at)).chain(pods).collect();
+        let pods = ordinals
+            .iter()
+            .map(|at| format!("pod/{}", pod_name(self.name, *at)));
+        let objects: Vec<_> = ordinals
+            .iter()
+            .map(|at| self.claim(*at))
+            .chain(pods)
+            .collect();
         let objects: Vec<_> = objects.iter().map(String::as_str).collect();
-        self.home.kubectl(&[&["delete", "--wait=false"], &objects[..]].concat()).await.map(drop)
+        self.home
+            .kubectl(&[&["delete", "--wait=false"], &objects[..]].concat())
+            .await
+            .map(drop)
     }
 
     /// Waits for a condition that suggests a command with this annotation, and runs the command.
@@ -155,20 +207,32 @@ impl<'a> ReplicatedWriter<'a> {
         state: &str,
         annotation: &str,
     ) -> anyhow::Result<()> {
-        self.home.wait_condition(&self.object(), condition, state, annotation).await?;
+        self.home
+            .wait_condition(&self.object(), condition, state, annotation)
+            .await?;
         let status = self.status().await?;
-        let message =
-            &find(&status.conditions, condition).context("the condition is gone")?.message;
+        let message = &find(&status.conditions, condition)
+            .context("the condition is gone")?
+            .message;
         log_line(&format!("  {condition}: {message}"));
-        let command = message.split('`').find(|quoted| quoted.contains(annotation));
-        self.home.cluster.shell(command.context("the advice is gone")?).await.map(drop)
+        let command = message
+            .split('`')
+            .find(|quoted| quoted.contains(annotation));
+        self.home
+            .cluster
+            .shell(command.context("the advice is gone")?)
+            .await
+            .map(drop)
     }
 
     async fn pyramid(&self, arguments: &str) -> anyhow::Result<String> {
         let (program, namespace) = (program("pyramid")?, self.home.namespace);
         self.home
             .cluster
-            .shell(&format!("{} {arguments} --namespace {namespace}", program.display()))
+            .shell(&format!(
+                "{} {arguments} --namespace {namespace}",
+                program.display()
+            ))
             .await
     }
 
@@ -176,19 +240,33 @@ impl<'a> ReplicatedWriter<'a> {
     async fn lead_elsewhere(&self) -> anyhow::Result<Member> {
         let spared = self.home.cluster.node(APPLICATION_NODE)?.name();
         let members = self.wait_healthy(3).await?;
-        let member = members.into_iter().find(|member| member.node_name.as_ref() != Some(&spared));
+        let member = members
+            .into_iter()
+            .find(|member| member.node_name.as_ref() != Some(&spared));
         let member = member.context("all replicas share one node")?;
-        self.pyramid(&format!("replica transfer {} --to {}", self.name, member.id)).await?;
+        self.pyramid(&format!(
+            "replica transfer {} --to {}",
+            self.name, member.id
+        ))
+        .await?;
         Ok(member)
     }
 
     /// Stops the producer, and checks that the leader and the consumer have exactly its orders and
     /// `others` more. Returns their number.
     pub(crate) async fn finish(&self, shop: &Shop<'_>, others: u64) -> anyhow::Result<u64> {
-        let count = self.home.get(&[&self.object()], "{.spec.replicas}").await?.parse()?;
+        let count = self
+            .home
+            .get(&[&self.object()], "{.spec.replicas}")
+            .await?
+            .parse()?;
         self.wait_healthy(count).await?;
         let leader = self.wait_leader().await?;
-        shop.finish_on(PodMetrics::for_writer_pod(self.home.cluster, &leader), others).await
+        shop.finish_on(
+            PodMetrics::for_writer_pod(self.home.cluster, &leader),
+            others,
+        )
+        .await
     }
 }
 
@@ -208,9 +286,13 @@ impl<'a> Trial<'a> {
         namespace: &'static str,
         rate: u64,
     ) -> anyhow::Result<Self> {
-        let shop =
-            Shop::open_on_node(cluster, namespace, &cluster.node(APPLICATION_NODE)?.name(), rate)
-                .await?;
+        let shop = Shop::open_on_node(
+            cluster,
+            namespace,
+            &cluster.node(APPLICATION_NODE)?.name(),
+            rate,
+        )
+        .await?;
         let writer = ReplicatedWriter::default_in(cluster);
         writer.wait_healthy(3).await?;
         Ok(Self { writer, shop })
@@ -238,14 +320,24 @@ impl<'a> Trial<'a> {
         let took = start.elapsed();
         self.shop.wait_more_orders(2 * RATE).await?;
         let log = self.shop.producer_log().await?;
-        let log = log.strip_prefix(&before).context("the producer has restarted")?;
-        ensure!(!log.contains("retrying in"), "{name}: appends failed: {log}");
+        let log = log
+            .strip_prefix(&before)
+            .context("the producer has restarted")?;
+        ensure!(
+            !log.contains("retrying in"),
+            "{name}: appends failed: {log}"
+        );
         let pauses = log.lines().filter_map(|line| {
-            line.strip_prefix("no acknowledgement for ")?.strip_suffix(" ms")?.parse::<u64>().ok()
+            line.strip_prefix("no acknowledgement for ")?
+                .strip_suffix(" ms")?
+                .parse::<u64>()
+                .ok()
         });
         let pause_ms = pauses.max();
         let pause = pause_ms.map_or("below 100".to_owned(), |ms| ms.to_string());
-        log_line(&format!("  {name}: took {took:.0?}; the longest pause was {pause} ms"));
+        log_line(&format!(
+            "  {name}: took {took:.0?}; the longest pause was {pause} ms"
+        ));
         Ok((outcome, pause_ms))
     }
 
@@ -257,11 +349,15 @@ impl<'a> Trial<'a> {
 
 /// The steps that all other scenarios of this module build on, on a Writer of its own.
 pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow::Result<()> {
-    let writer = ReplicatedWriter { home: Shop::system(cluster), name: "elastic" };
+    let writer = ReplicatedWriter {
+        home: Shop::system(cluster),
+        name: "elastic",
+    };
     let shop = Shop::new(cluster, "elastic").await?;
     writer.home.apply(&dedicated_writer(writer.name)).await?;
     let bound = "spec: {writerRef: {name: elastic, namespace: pyramid-system}}\n";
-    shop.apply(&format!("{}{bound}", example("stream")?)).await?;
+    shop.apply(&format!("{}{bound}", example("stream")?))
+        .await?;
     shop.apply_examples(&["subscription"]).await?;
     shop.wait_subscribed().await?;
     shop.apply_examples(&["consumer", "producer"]).await?;
@@ -271,7 +367,10 @@ pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow:
     writer.replace_claims(&[0]).await?;
     shop.wait_more_orders(20).await?;
     let listed = writer.pyramid("replica list elastic").await?;
-    ensure!(listed.matches(" follower ").count() == 2 && listed.contains(" leader "), "{listed}");
+    ensure!(
+        listed.matches(" follower ").count() == 2 && listed.contains(" leader "),
+        "{listed}"
+    );
     shop.apply(&format!(
         "apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {{name: more}}\n{bound}"
     ))
@@ -285,16 +384,24 @@ pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow:
 /// The leader of three replicas is killed under load, on a Writer of its own. The producer may have
 /// to retry, because other scenarios compete for the CPU.
 pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::Result<()> {
-    let writer = ReplicatedWriter { home: Shop::system(cluster), name: "failover" };
+    let writer = ReplicatedWriter {
+        home: Shop::system(cluster),
+        name: "failover",
+    };
     let shop = Shop::new(cluster, "failover").await?;
-    writer.home.apply(&format!("{}  replicas: 3\n", dedicated_writer(writer.name))).await?;
+    writer
+        .home
+        .apply(&format!("{}  replicas: 3\n", dedicated_writer(writer.name)))
+        .await?;
     let bound = "spec: {writerRef: {name: failover, namespace: pyramid-system}}\n";
-    shop.apply(&format!("{}{bound}", example("stream")?)).await?;
+    shop.apply(&format!("{}{bound}", example("stream")?))
+        .await?;
     shop.apply_examples(&["subscription"]).await?;
     shop.wait_subscribed().await?;
     shop.apply_examples(&["consumer"]).await?;
     shop.apply(&producer_with_rate(RATE)?).await?;
-    shop.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+    shop.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG])
+        .await?;
     shop.wait_orders(RATE).await?;
     writer.wait_healthy(3).await?;
 
@@ -303,7 +410,11 @@ pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::R
     writer.finish(&shop, 0).await?;
 
     shop.delete_with_writer(writer.name).await?;
-    writer.home.kubectl(&["delete", "pvc", &writer.selector(), "--wait=false"]).await.map(drop)
+    writer
+        .home
+        .kubectl(&["delete", "pvc", &writer.selector(), "--wait=false"])
+        .await
+        .map(drop)
 }
 
 /// Deletes the leader's Pod again and again, each time as soon as the previous one is back.
@@ -321,7 +432,10 @@ pub(crate) async fn measure_handovers(cluster: &Cluster) -> anyhow::Result<()> {
         slow_ms.extend(pause_ms.filter(|ms| *ms > HANDOVER_PAUSE_MS_MAX));
     }
     trial.finish().await?;
-    ensure!(slow_ms.is_empty(), "pauses over {HANDOVER_PAUSE_MS_MAX} ms: {slow_ms:?}");
+    ensure!(
+        slow_ms.is_empty(),
+        "pauses over {HANDOVER_PAUSE_MS_MAX} ms: {slow_ms:?}"
+    );
     Ok(())
 }
 
@@ -329,8 +443,15 @@ pub(crate) async fn measure_handovers(cluster: &Cluster) -> anyhow::Result<()> {
 pub(crate) async fn leader_is_deleted_killed_and_cut_off(cluster: &Cluster) -> anyhow::Result<()> {
     let trial = Trial::start(cluster, "leader-lost").await?;
     let writer = &trial.writer;
-    trial.survive("nothing happens", trial.shop.wait_more_orders(10 * RATE)).await?;
-    trial.survive("leadership is transferred", writer.pyramid("replica transfer")).await?;
+    trial
+        .survive("nothing happens", trial.shop.wait_more_orders(10 * RATE))
+        .await?;
+    trial
+        .survive(
+            "leadership is transferred",
+            writer.pyramid("replica transfer"),
+        )
+        .await?;
     let leader = writer.lead_elsewhere().await?;
     trial
         .survive(
@@ -342,7 +463,9 @@ pub(crate) async fn leader_is_deleted_killed_and_cut_off(cluster: &Cluster) -> a
     let leader = writer.lead_elsewhere().await?;
     scale_operator(cluster, 0).await?;
     let killed = cluster.kill_pod(writer.home.namespace, &leader.name);
-    let killed = trial.survive("the leader is killed without an operator", killed).await;
+    let killed = trial
+        .survive("the leader is killed without an operator", killed)
+        .await;
     scale_operator(cluster, 2).await?;
     killed?;
 
@@ -352,11 +475,16 @@ pub(crate) async fn leader_is_deleted_killed_and_cut_off(cluster: &Cluster) -> a
     let _exits = cluster.expect_crashes(writer.home.namespace, "pyramid-operator");
     let cut_off = async {
         node.partition().await?;
-        let flows = trial.shop.wait_more_orders(PARTITION_TIME.as_secs() * RATE).await;
+        let flows = trial
+            .shop
+            .wait_more_orders(PARTITION_TIME.as_secs() * RATE)
+            .await;
         node.reconnect().await?;
         flows.and(writer.wait_healthy(3).await)
     };
-    trial.survive("the leader is cut off for a minute", cut_off).await?;
+    trial
+        .survive("the leader is cut off for a minute", cut_off)
+        .await?;
     trial.shop.check_new_stream().await?;
     writer.pyramid("install-check").await?;
     trial.finish().await
@@ -367,11 +495,18 @@ pub(crate) async fn second_drain_waits(cluster: &Cluster) -> anyhow::Result<()> 
     let trial = Trial::start(cluster, "drained").await?;
     let writer = &trial.writer;
     writer.lead_elsewhere().await?;
-    writer.home.wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "").await?;
+    writer
+        .home
+        .wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "")
+        .await?;
     let drain = async |number: u8| {
-        let (node, pods) =
-            (cluster.node(number)?.name(), writer.selector().replace("--", "--pod-"));
-        cluster.kubectl(&["drain", &node, &pods, TIMEOUT_FLAG]).await?;
+        let (node, pods) = (
+            cluster.node(number)?.name(),
+            writer.selector().replace("--", "--pod-"),
+        );
+        cluster
+            .kubectl(&["drain", &node, &pods, TIMEOUT_FLAG])
+            .await?;
         anyhow::Ok(node)
     };
     let drains = async {
@@ -386,14 +521,23 @@ pub(crate) async fn second_drain_waits(cluster: &Cluster) -> anyhow::Result<()> 
         cluster.kubectl(&["uncordon", &second.await?]).await?;
         writer.wait_healthy(3).await
     };
-    trial.survive("two nodes are drained at once", drains).await?;
+    trial
+        .survive("two nodes are drained at once", drains)
+        .await?;
     trial.finish().await
 }
 
 pub(crate) async fn deleted_claims_are_replaced(cluster: &Cluster) -> anyhow::Result<()> {
     let trial = Trial::start(cluster, "claims-deleted").await?;
-    trial.survive("one claim is deleted", trial.writer.replace_claims(&[1])).await?;
-    trial.survive("all three claims are deleted", trial.writer.replace_claims(&[0, 1, 2])).await?;
+    trial
+        .survive("one claim is deleted", trial.writer.replace_claims(&[1]))
+        .await?;
+    trial
+        .survive(
+            "all three claims are deleted",
+            trial.writer.replace_claims(&[0, 1, 2]),
+        )
+        .await?;
     trial.finish().await
 }
 
@@ -401,8 +545,14 @@ pub(crate) async fn damaged_volume_is_replaced(cluster: &Cluster) -> anyhow::Res
     let trial = Trial::start(cluster, "volume-damaged").await?;
     let writer = &trial.writer;
     let member = writer.wait_healthy(3).await?.swap_remove(1);
-    let volume = writer.home.get(&[&writer.claim(1)], "{.spec.volumeName}").await?;
-    let path = writer.home.get(&["pv", &volume], "{.spec.local.path}").await?;
+    let volume = writer
+        .home
+        .get(&[&writer.claim(1)], "{.spec.volumeName}")
+        .await?;
+    let path = writer
+        .home
+        .get(&["pv", &volume], "{.spec.local.path}")
+        .await?;
     let _crashes = cluster.expect_crashes(writer.home.namespace, &member.name);
     let damage = async {
         for file in std::fs::read_dir(format!("{path}/wal"))? {
@@ -411,13 +561,22 @@ pub(crate) async fn damaged_volume_is_replaced(cluster: &Cluster) -> anyhow::Res
                 .open(file?.path())?
                 .write_all_at(&[0xAA; 8192], 0)?;
         }
-        writer.home.kubectl(&["delete", "pod", &member.name]).await?;
         writer
-            .follow_advice("Stalled", "True/VolumeDamaged", "pyramid.dev/replace-volumes=")
+            .home
+            .kubectl(&["delete", "pod", &member.name])
+            .await?;
+        writer
+            .follow_advice(
+                "Stalled",
+                "True/VolumeDamaged",
+                "pyramid.dev/replace-volumes=",
+            )
             .await?;
         writer.wait_members(3, |now| now.id != member.id).await
     };
-    trial.survive("a damaged volume is replaced", damage).await?;
+    trial
+        .survive("a damaged volume is replaced", damage)
+        .await?;
     trial.finish().await
 }
 
@@ -441,7 +600,12 @@ pub(crate) async fn bad_image_stops_at_one_pod(cluster: &Cluster) -> anyhow::Res
         upgrade("missing").await?;
         writer
             .home
-            .wait_condition(&writer.object(), "Degraded", "True/ReplicasUnhealthy", "ImagePull")
+            .wait_condition(
+                &writer.object(),
+                "Degraded",
+                "True/ReplicasUnhealthy",
+                "ImagePull",
+            )
             .await?;
         // This takes longer than the operator waits between two Pods.
         trial.shop.wait_more_orders(20 * RATE).await?;
@@ -450,7 +614,9 @@ pub(crate) async fn bad_image_stops_at_one_pod(cluster: &Cluster) -> anyhow::Res
         ensure!(broken.count() == 1, "{members:?}");
         upgrade_all("0.1.0").await
     };
-    trial.survive("a bad image and its correction", bad_image).await?;
+    trial
+        .survive("a bad image and its correction", bad_image)
+        .await?;
     trial.finish().await
 }
 
@@ -458,13 +624,20 @@ pub(crate) async fn every_size_is_reached(cluster: &Cluster) -> anyhow::Result<(
     let trial = Trial::start(cluster, "scaled").await?;
     let writer = &trial.writer;
     for (from, to) in [(3, 5), (5, 3), (3, 1), (1, 3)] {
-        trial.survive(&format!("scaling from {from} to {to}"), writer.scale(to)).await?;
+        trial
+            .survive(&format!("scaling from {from} to {to}"), writer.scale(to))
+            .await?;
     }
     let delete_all = async {
-        writer.home.kubectl(&["delete", "pods", &writer.selector()]).await?;
+        writer
+            .home
+            .kubectl(&["delete", "pods", &writer.selector()])
+            .await?;
         writer.wait_healthy(3).await
     };
-    trial.survive("all Pods are deleted at once", delete_all).await?;
+    trial
+        .survive("all Pods are deleted at once", delete_all)
+        .await?;
     trial.finish().await
 }
 
@@ -477,20 +650,42 @@ pub(crate) async fn leader_dies_with_its_node(cluster: &Cluster) -> anyhow::Resu
     let die = async {
         node.kill().await?;
         writer
-            .follow_advice("Degraded", "True/ReplicasUnhealthy", "pyramid.dev/replace-volumes=")
+            .follow_advice(
+                "Degraded",
+                "True/ReplicasUnhealthy",
+                "pyramid.dev/replace-volumes=",
+            )
             .await?;
         writer.wait_members(3, |now| now.id != leader.id).await
     };
     let members = trial.survive("the leader's node dies for good", die).await;
     node.start().await?;
-    let moved = members?.iter().position(|member| member.name == leader.name);
+    let moved = members?
+        .iter()
+        .position(|member| member.name == leader.name);
     writer
         .home
-        .wait_condition(&writer.object(), "ReplicasSpread", "False/SharedNode", "2 of 3")
+        .wait_condition(
+            &writer.object(),
+            "ReplicasSpread",
+            "False/SharedNode",
+            "2 of 3",
+        )
         .await?;
-    cluster.kubectl(&["wait", TIMEOUT_FLAG, "--for=condition=Ready", "node", &node.name()]).await?;
+    cluster
+        .kubectl(&[
+            "wait",
+            TIMEOUT_FLAG,
+            "--for=condition=Ready",
+            "node",
+            &node.name(),
+        ])
+        .await?;
     writer.replace_claims(moved.as_slice()).await?;
-    writer.home.wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "").await?;
+    writer
+        .home
+        .wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "")
+        .await?;
     trial.finish().await
 }
 
@@ -502,15 +697,24 @@ pub(crate) async fn last_survivor_continues(cluster: &Cluster) -> anyhow::Result
     for (lost, survivor) in [([0, 1], 2), ([1, 2], 0)] {
         let epoch = writer.status().await?.epoch;
         writer.destroy_volumes(&lost).await?;
-        let annotation = format!("pyramid.dev/continue-from={}@", pod_name(writer.name, survivor));
-        writer.follow_advice("Stalled", "True/QuorumLost", &annotation).await?;
+        let annotation = format!(
+            "pyramid.dev/continue-from={}@",
+            pod_name(writer.name, survivor)
+        );
+        writer
+            .follow_advice("Stalled", "True/QuorumLost", &annotation)
+            .await?;
         writer.wait_healthy(3).await?;
         let now = writer.status().await?.epoch;
-        ensure!(now == epoch.map(|epoch| epoch + 1), "epoch {now:?} after {epoch:?}");
+        ensure!(
+            now == epoch.map(|epoch| epoch + 1),
+            "epoch {now:?} after {epoch:?}"
+        );
     }
     // The consumer halts if it has applied an order that the survivor did not know to be committed.
     // With an empty database, it reads all orders again.
-    shop.kubectl(&["delete", "pod", &shop.pod_name("orders-projector").await?]).await?;
+    shop.kubectl(&["delete", "pod", &shop.pod_name("orders-projector").await?])
+        .await?;
     shop.wait_orders(delivered + 2 * RATE).await?;
     trial.finish().await
 }

@@ -52,16 +52,22 @@ struct ShardedShop<'a> {
 /// An Exclusive Subscription goes from 1 to 4 to 32 shards and from 1 to 3 Pods under a backlog,
 /// while Pods, pushers and the leader are killed. The table has every record once, in order per key.
 pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> anyhow::Result<()> {
-    let (mut run, writer) =
-        (ShardedShop::open(cluster).await?, ReplicatedWriter::default_in(cluster));
+    let (mut run, writer) = (
+        ShardedShop::open(cluster).await?,
+        ReplicatedWriter::default_in(cluster),
+    );
     let one = run.measure_rate(1).await?;
-    run.shop.wait(&["--for=condition=CaughtUp=False", SUBSCRIPTION]).await?;
+    run.shop
+        .wait(&["--for=condition=CaughtUp=False", SUBSCRIPTION])
+        .await?;
 
     run.raise(4).await?;
     run.kill_pusher().await?;
     let four = run.measure_rate(4).await?;
     run.ensure_backlog(4).await?;
-    run.shop.kubectl(&["scale", CONSUMER, "--replicas=3"]).await?;
+    run.shop
+        .kubectl(&["scale", CONSUMER, "--replicas=3"])
+        .await?;
     run.wait_for_pods().await?;
     run.kill_pod().await?;
 
@@ -81,11 +87,20 @@ pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> a
     for pod in run.wait_for_pods().await? {
         run.script_until_success(&pod, &["applied"]).await?;
         run.check_table().await?;
-        run.script_until_success(&pod, &["applied", "customer-17"]).await?;
+        run.script_until_success(&pod, &["applied", "customer-17"])
+            .await?;
     }
-    run.shop.wait(&["--for=condition=CaughtUp", SUBSCRIPTION]).await?;
-    let lowered = run.shop.patch_spec(SUBSCRIPTION, json!({"delivery": {"shards": 16}})).await;
-    let refusal = format!("{:#}", lowered.err().context("the number of shards was lowered")?);
+    run.shop
+        .wait(&["--for=condition=CaughtUp", SUBSCRIPTION])
+        .await?;
+    let lowered = run
+        .shop
+        .patch_spec(SUBSCRIPTION, json!({"delivery": {"shards": 16}}))
+        .await;
+    let refusal = format!(
+        "{:#}",
+        lowered.err().context("the number of shards was lowered")?
+    );
     ensure!(refusal.contains("cannot be lowered"), "{refusal}");
     run.shop.delete().await
 }
@@ -94,14 +109,22 @@ impl<'a> ShardedShop<'a> {
     /// Starts the database and one Pod of the consumer, without shards.
     async fn open(cluster: &'a Cluster) -> anyhow::Result<Self> {
         let print = "import os, sys; print(os.path.realpath(sys.prefix), sys.base_prefix)";
-        let prefixes = cluster.shell(&format!(".tools/python/bin/python -c '{print}'")).await?;
-        let (venv, base) = prefixes.trim().split_once(' ').context("Python printed no prefixes")?;
+        let prefixes = cluster
+            .shell(&format!(".tools/python/bin/python -c '{print}'"))
+            .await?;
+        let (venv, base) = prefixes
+            .trim()
+            .split_once(' ')
+            .context("Python printed no prefixes")?;
         ensure!(
             Path::new("/usr/lib/postgresql").exists(),
             "PostgreSQL is missing; on Debian: apt-get install postgresql"
         );
         let paths = BTreeSet::from(["/bin", "/etc/passwd", "/lib", "/lib64", "/usr", venv, base]);
-        let paths: Vec<_> = paths.into_iter().filter(|path| Path::new(path).exists()).collect();
+        let paths: Vec<_> = paths
+            .into_iter()
+            .filter(|path| Path::new(path).exists())
+            .collect();
 
         let shop = Shop::new(cluster, "shards").await?;
         shop.apply_examples(&["stream"]).await?;
@@ -119,8 +142,10 @@ impl<'a> ShardedShop<'a> {
             "securityContext": {"runAsUser": 65534, "runAsGroup": 65534},
             "readinessProbe": {"tcpSocket": {"port": 5432}, "periodSeconds": 1},
         });
-        shop.apply(&deployment("postgresql", &json!({}), database, &paths)).await?;
-        shop.kubectl(&["rollout", "status", "deployment/postgresql", TIMEOUT_FLAG]).await?;
+        shop.apply(&deployment("postgresql", &json!({}), database, &paths))
+            .await?;
+        shop.kubectl(&["rollout", "status", "deployment/postgresql", TIMEOUT_FLAG])
+            .await?;
 
         let python = format!("{venv}/bin/python");
         let consumer = json!({
@@ -129,40 +154,73 @@ impl<'a> ShardedShop<'a> {
             "env": [{"name": "DATABASE_URL", "value": "postgresql://orders@postgresql/postgres"}],
         });
         let annotations = json!({"pyramid.dev/subscriptions": "orders-projector"});
-        shop.apply(&deployment("consumer", &annotations, consumer, &paths)).await?;
-        Ok(Self { shop, python, appended: 0 })
+        shop.apply(&deployment("consumer", &annotations, consumer, &paths))
+            .await?;
+        Ok(Self {
+            shop,
+            python,
+            appended: 0,
+        })
     }
 
     /// Waits until all Pods of the consumer are ready, and returns their names.
     async fn wait_for_pods(&self) -> anyhow::Result<Vec<String>> {
-        self.shop.kubectl(&["rollout", "status", CONSUMER, TIMEOUT_FLAG]).await?;
+        self.shop
+            .kubectl(&["rollout", "status", CONSUMER, TIMEOUT_FLAG])
+            .await?;
         let selector = ["pods", "--selector=app=consumer"];
         self.shop.wait_ready(&selector).await?;
-        let names = self.shop.get(&selector, "{.items[*].metadata.name}").await?;
+        let names = self
+            .shop
+            .get(&selector, "{.items[*].metadata.name}")
+            .await?;
         Ok(names.split_whitespace().map(str::to_owned).collect())
     }
 
     /// Runs the script in a Pod of the consumer, again and again if it fails.
     async fn script_until_success(&self, pod: &str, arguments: &[&str]) -> anyhow::Result<()> {
-        let exec = ["exec", pod, "--container=consumer", "--", self.python.as_str(), "-c", SCRIPT];
+        let exec = [
+            "exec",
+            pod,
+            "--container=consumer",
+            "--",
+            self.python.as_str(),
+            "-c",
+            SCRIPT,
+        ];
         let command = [&exec[..], arguments].concat();
         let has_succeeded = async || self.shop.kubectl(&command).await.map(|_| true);
         let what = format!("{arguments:?} succeeds in {pod}");
-        self.shop.cluster.wait_for(&what, DEADLINE, has_succeeded).await
+        self.shop
+            .cluster
+            .wait_for(&what, DEADLINE, has_succeeded)
+            .await
     }
 
     /// Returns the only row of a query, with `|` between the columns.
     async fn query(&self, sql: &str) -> anyhow::Result<String> {
         let psql = "set -- \"$0\" /usr/lib/postgresql/*/bin/psql; \
                     exec \"$2\" -XAt -h 127.0.0.1 -U orders -c \"$1\" postgres";
-        let exec = ["exec", "deployment/postgresql", "--", "/bin/sh", "-c", psql, sql];
+        let exec = [
+            "exec",
+            "deployment/postgresql",
+            "--",
+            "/bin/sh",
+            "-c",
+            psql,
+            sql,
+        ];
         Ok(self.shop.kubectl(&exec).await?.trim().to_owned())
     }
 
     /// Returns the number of applied records and the time in seconds.
     async fn progress(&self) -> anyhow::Result<(u32, f64)> {
-        let row = self.query("SELECT count(*), extract(epoch FROM now()) FROM orders").await?;
-        let (count, time) = row.split_once('|').with_context(|| format!("psql printed {row:?}"))?;
+        let row = self
+            .query("SELECT count(*), extract(epoch FROM now()) FROM orders")
+            .await?;
+        let (count, time) = row
+            .split_once('|')
+            .with_context(|| format!("psql printed {row:?}"))?;
         Ok((count.parse()?, time.parse()?))
     }
 
@@ -171,19 +229,26 @@ impl<'a> ShardedShop<'a> {
         let (applied, _) = self.progress().await?;
         let wanted = u64::from(applied) + shards * SHARD_RATE * BACKLOG_SECONDS;
         self.appended = self.appended.max(wanted);
-        self.script_until_success(CONSUMER, &["append", &self.appended.to_string()]).await
+        self.script_until_success(CONSUMER, &["append", &self.appended.to_string()])
+            .await
     }
 
     /// Raises the number of shards under a backlog.
     async fn raise(&mut self, shards: u64) -> anyhow::Result<()> {
         self.ensure_backlog(shards).await?;
-        self.shop.patch_spec(SUBSCRIPTION, json!({"delivery": {"shards": shards}})).await
+        self.shop
+            .patch_spec(SUBSCRIPTION, json!({"delivery": {"shards": shards}}))
+            .await
     }
 
     /// Waits until each of this many shards is applying records, and returns the records per second.
     async fn measure_rate(&mut self, shards: u64) -> anyhow::Result<f64> {
         self.wait_for_pods().await?;
-        let suffix = if shards == 1 { "/orders".to_owned() } else { format!("/{shards}") };
+        let suffix = if shards == 1 {
+            "/orders".to_owned()
+        } else {
+            format!("/{shards}")
+        };
         let sql = format!("SELECT cursor, position FROM positions WHERE cursor LIKE '%{suffix}'");
         let before = self.query(&sql).await?;
         // More records also move a shard that has caught up.
@@ -191,10 +256,15 @@ impl<'a> ShardedShop<'a> {
         self.ensure_backlog(shards).await?;
         let have_moved = async || {
             let now = self.query(&sql).await?;
-            let moved = now.lines().filter(|row| before.lines().all(|old| old != *row));
+            let moved = now
+                .lines()
+                .filter(|row| before.lines().all(|old| old != *row));
             Ok(moved.count() as u64 == shards)
         };
-        self.shop.cluster.wait_for("every shard advances", DEADLINE, have_moved).await?;
+        self.shop
+            .cluster
+            .wait_for("every shard advances", DEADLINE, have_moved)
+            .await?;
         self.ensure_backlog(shards).await?;
         let (first, start) = self.progress().await?;
         sleep(MEASURE_TIME).await;
@@ -212,8 +282,13 @@ impl<'a> ShardedShop<'a> {
 
     /// Kills the pusher and the handler of one Pod, and waits for their restart.
     async fn kill_pod(&self) -> anyhow::Result<()> {
-        let pod = self.wait_for_pods().await?.pop().context("the consumer has no Pod")?;
-        self.wait_for_restart(&pod, self.shop.cluster.kill_pod(self.shop.namespace, &pod)).await
+        let pod = self
+            .wait_for_pods()
+            .await?
+            .pop()
+            .context("the consumer has no Pod")?;
+        self.wait_for_restart(&pod, self.shop.cluster.kill_pod(self.shop.namespace, &pod))
+            .await
     }
 
     async fn wait_for_restart(
@@ -222,12 +297,20 @@ impl<'a> ShardedShop<'a> {
         kill: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
         let restarts = async || {
-            self.shop.get(&["pod", pod], "{.status.initContainerStatuses[0].restartCount}").await
+            self.shop
+                .get(
+                    &["pod", pod],
+                    "{.status.initContainerStatuses[0].restartCount}",
+                )
+                .await
         };
         let before = restarts().await?;
         kill.await?;
         let has_restarted = async || Ok(restarts().await? != before);
-        self.shop.cluster.wait_for("the killed pusher restarts", DEADLINE, has_restarted).await
+        self.shop
+            .cluster
+            .wait_for("the killed pusher restarts", DEADLINE, has_restarted)
+            .await
     }
 
     /// Checks that each key has all of its records, once and in order.
@@ -242,7 +325,10 @@ impl<'a> ShardedShop<'a> {
             ))
             .await?;
         let expected = format!("{0}|{0}|0", self.appended);
-        ensure!(found == expected, "rows, end and wrong rows are {found} instead of {expected}");
+        ensure!(
+            found == expected,
+            "rows, end and wrong rows are {found} instead of {expected}"
+        );
         Ok(())
     }
 }

@@ -47,7 +47,10 @@ pub(crate) fn dedicated_writer(name: &str) -> String {
 impl<'a> Shop<'a> {
     /// Returns the namespace of the Helm release.
     pub(crate) fn system(cluster: &'a Cluster) -> Self {
-        Self { cluster, namespace: SYSTEM_NAMESPACE }
+        Self {
+            cluster,
+            namespace: SYSTEM_NAMESPACE,
+        }
     }
 
     /// Creates an empty namespace.
@@ -57,7 +60,9 @@ impl<'a> Shop<'a> {
         // before it rejects a Pod, even in a dry run.
         let get = ["get", "serviceaccount", "default", "--namespace", namespace];
         let exists = async || cluster.kubectl(&get).await.map(|_| true);
-        cluster.wait_for("the default service account exists", DEADLINE, exists).await?;
+        cluster
+            .wait_for("the default service account exists", DEADLINE, exists)
+            .await?;
         Ok(Self { cluster, namespace })
     }
 
@@ -66,7 +71,13 @@ impl<'a> Shop<'a> {
         cluster: &'a Cluster,
         namespace: &'static str,
     ) -> anyhow::Result<Self> {
-        Self::open_with(cluster, namespace, &example("consumer")?, &example("producer")?).await
+        Self::open_with(
+            cluster,
+            namespace,
+            &example("consumer")?,
+            &example("producer")?,
+        )
+        .await
     }
 
     /// Works like [`Self::open`], with a producer that sends [`LOAD_RATE`] orders per second.
@@ -74,8 +85,13 @@ impl<'a> Shop<'a> {
         cluster: &'a Cluster,
         namespace: &'static str,
     ) -> anyhow::Result<Self> {
-        Self::open_with(cluster, namespace, &example("consumer")?, &producer_with_rate(LOAD_RATE)?)
-            .await
+        Self::open_with(
+            cluster,
+            namespace,
+            &example("consumer")?,
+            &producer_with_rate(LOAD_RATE)?,
+        )
+        .await
     }
 
     /// Works like [`Self::open`], with both applications on this node and `rate` orders per second.
@@ -86,7 +102,10 @@ impl<'a> Shop<'a> {
         rate: u64,
     ) -> anyhow::Result<Self> {
         let place = |yaml: String| {
-            yaml.replace("\n    spec:\n", &format!("\n    spec:\n      nodeName: {node}\n"))
+            yaml.replace(
+                "\n    spec:\n",
+                &format!("\n    spec:\n      nodeName: {node}\n"),
+            )
         };
         Self::open_with(
             cluster,
@@ -116,32 +135,52 @@ impl<'a> Shop<'a> {
     /// Waits until the producer's log can be read. Records can arrive before the kubelet reports
     /// the producer as running and serves its log.
     pub(crate) async fn wait_producer(&self) -> anyhow::Result<()> {
-        self.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG]).await.map(drop)
+        self.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG])
+            .await
+            .map(drop)
     }
 
     /// Runs `kubectl` in this namespace.
     pub(crate) async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        self.cluster.kubectl(&[&["--namespace", self.namespace], arguments].concat()).await
+        self.cluster
+            .kubectl(&[&["--namespace", self.namespace], arguments].concat())
+            .await
     }
 
     /// Returns the result of a JSONPath template on the selected objects.
     pub(crate) async fn get(&self, objects: &[&str], jsonpath: &str) -> anyhow::Result<String> {
-        self.kubectl(&[&["get"], objects, &["-o", &format!("jsonpath={jsonpath}")]].concat()).await
+        self.kubectl(&[&["get"], objects, &["-o", &format!("jsonpath={jsonpath}")]].concat())
+            .await
     }
 
     /// Returns the name of the first Pod with this `app` label.
     pub(crate) async fn pod_name(&self, app: &str) -> anyhow::Result<String> {
-        self.get(&["pods", &format!("--selector=app={app}")], "{.items[0].metadata.name}").await
+        self.get(
+            &["pods", &format!("--selector=app={app}")],
+            "{.items[0].metadata.name}",
+        )
+        .await
     }
 
     /// Creates a minimal Pod with these extra flags in a server-side dry run.
     pub(crate) async fn dry_run_pod(&self, flags: &[&str]) -> anyhow::Result<CommandOutput> {
-        let run = ["--namespace", self.namespace, "run", "x", "--image=x", "--dry-run=server"];
-        self.cluster.try_kubectl(&[&run[..], flags].concat(), None).await
+        let run = [
+            "--namespace",
+            self.namespace,
+            "run",
+            "x",
+            "--image=x",
+            "--dry-run=server",
+        ];
+        self.cluster
+            .try_kubectl(&[&run[..], flags].concat(), None)
+            .await
     }
 
     pub(crate) async fn wait_ready(&self, objects: &[&str]) -> anyhow::Result<()> {
-        self.wait(&[&["--for=condition=Ready"], objects].concat()).await.map(drop)
+        self.wait(&[&["--for=condition=Ready"], objects].concat())
+            .await
+            .map(drop)
     }
 
     /// Waits until the example Stream and Subscription are ready.
@@ -161,7 +200,8 @@ impl<'a> Shop<'a> {
     }
 
     pub(crate) async fn wait(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        self.kubectl(&[&["wait", TIMEOUT_FLAG], arguments].concat()).await
+        self.kubectl(&[&["wait", TIMEOUT_FLAG], arguments].concat())
+            .await
     }
 
     /// Applies these files of `docs/examples/kubernetes` in order.
@@ -221,30 +261,39 @@ impl<'a> Shop<'a> {
     }
 
     pub(crate) async fn producer_log(&self) -> anyhow::Result<String> {
-        self.kubectl(&["logs", PRODUCER_DEPLOYMENT, "--container", "producer"]).await
+        self.kubectl(&["logs", PRODUCER_DEPLOYMENT, "--container", "producer"])
+            .await
     }
 
     /// Returns the producer's log lines about retried appends.
     pub(crate) async fn failed_appends(&self) -> anyhow::Result<Vec<String>> {
         let log = self.producer_log().await?;
-        Ok(log.lines().filter(|line| line.contains("retrying in")).map(str::to_owned).collect())
+        Ok(log
+            .lines()
+            .filter(|line| line.contains("retrying in"))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Returns the next offset of the stream `orders` on the default Writer.
     pub(crate) async fn next_offset(&self) -> anyhow::Result<u64> {
-        self.next_offset_on(PodMetrics::for_default_writer(self.cluster)).await
+        self.next_offset_on(PodMetrics::for_default_writer(self.cluster))
+            .await
     }
 
     /// Returns the next offset of the stream `orders` on this Writer.
     pub(crate) async fn next_offset_on(&self, writer: PodMetrics<'_>) -> anyhow::Result<u64> {
         let stream = format!("stream=\"{}/orders\"", self.namespace);
-        writer.sum("pyramid_writer_stream_next_offset", &[&stream]).await
+        writer
+            .sum("pyramid_writer_stream_next_offset", &[&stream])
+            .await
     }
 
     /// Stops the producer, checks that the default Writer has exactly its acknowledged orders, and
     /// returns their number.
     pub(crate) async fn stop_producer(&self) -> anyhow::Result<u64> {
-        self.stop_producer_on(PodMetrics::for_default_writer(self.cluster), 0).await
+        self.stop_producer_on(PodMetrics::for_default_writer(self.cluster), 0)
+            .await
     }
 
     /// Stops the producer and returns the total, including `others` orders from other producers.
@@ -279,7 +328,8 @@ impl<'a> Shop<'a> {
 
     /// Works like [`Self::finish`] when other producers have appended `others` orders.
     pub(crate) async fn finish_with_others(&self, others: u64) -> anyhow::Result<u64> {
-        self.finish_on(PodMetrics::for_default_writer(self.cluster), others).await
+        self.finish_on(PodMetrics::for_default_writer(self.cluster), others)
+            .await
     }
 
     /// Works like [`Self::finish_with_others`] for a stream on this Writer.
@@ -289,7 +339,8 @@ impl<'a> Shop<'a> {
         others: u64,
     ) -> anyhow::Result<u64> {
         let count = self.stop_producer_on(writer, others).await?;
-        self.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await?;
+        self.wait_complete(CONSUMER_DEPLOYMENT, "orders", count)
+            .await?;
         Ok(count)
     }
 
@@ -324,7 +375,9 @@ impl<'a> Shop<'a> {
     /// Waits until two chunks are in the bucket.
     pub(crate) async fn wait_two_chunks(&self) -> anyhow::Result<()> {
         let shipped = async || Ok(self.objects(".pyc").await?.len() >= 2);
-        self.cluster.wait_for("two chunks are in the bucket", DEADLINE, shipped).await
+        self.cluster
+            .wait_for("two chunks are in the bucket", DEADLINE, shipped)
+            .await
     }
 
     /// Appends slightly more orders than two chunks hold and returns their number.
@@ -334,8 +387,9 @@ impl<'a> Shop<'a> {
             r#"args: ["produce", "--producer", "filler", "--rate", "1000", "--note-bytes", "65536", "--count", "{ORDER_COUNT}"]"#
         );
         let producer = producer_with_args(&arguments)?;
-        let (_, containers) =
-            producer.split_once("      containers:\n").context("the example has no containers")?;
+        let (_, containers) = producer
+            .split_once("      containers:\n")
+            .context("the example has no containers")?;
         self.apply(&format!(
             "apiVersion: batch/v1\nkind: Job\nmetadata: {{name: filler}}\nspec:\n  template:\n    \
              metadata:\n      annotations: {{pyramid.dev/append: orders}}\n    spec:\n      \
@@ -344,7 +398,8 @@ impl<'a> Shop<'a> {
              RuntimeDefault}}}}\n      containers:\n{containers}"
         ))
         .await?;
-        self.wait(&["--for=condition=Complete", "job/filler"]).await?;
+        self.wait(&["--for=condition=Complete", "job/filler"])
+            .await?;
         self.kubectl(&["delete", "job", "filler"]).await?;
         Ok(ORDER_COUNT)
     }
@@ -356,23 +411,37 @@ impl<'a> Shop<'a> {
 
     /// Returns the stream id in the status of the Stream `orders`.
     pub(crate) async fn stream_id(&self) -> anyhow::Result<u64> {
-        let id = self.get(&["streams.pyramid.dev/orders"], "{.status.streamID}").await?;
-        id.parse().with_context(|| format!("invalid stream id {id:?}"))
+        let id = self
+            .get(&["streams.pyramid.dev/orders"], "{.status.streamID}")
+            .await?;
+        id.parse()
+            .with_context(|| format!("invalid stream id {id:?}"))
     }
 
     /// Deletes the namespace, and a Writer from [`dedicated_writer`] with its volume.
     pub(crate) async fn delete_with_writer(self, name: &str) -> anyhow::Result<()> {
         let cluster = self.cluster;
         self.delete().await?;
-        let (writer, claim) =
-            (format!("writers.pyramid.dev/{name}"), format!("pvc/data-{name}-writer-0"));
-        let delete = ["delete", "--namespace", SYSTEM_NAMESPACE, &writer, &claim, "--wait=false"];
+        let (writer, claim) = (
+            format!("writers.pyramid.dev/{name}"),
+            format!("pvc/data-{name}-writer-0"),
+        );
+        let delete = [
+            "delete",
+            "--namespace",
+            SYSTEM_NAMESPACE,
+            &writer,
+            &claim,
+            "--wait=false",
+        ];
         cluster.kubectl(&delete).await.map(drop)
     }
 
     /// Deletes the namespace without waiting.
     pub(crate) async fn delete(self) -> anyhow::Result<()> {
-        self.cluster.kubectl(&["delete", "namespace", self.namespace, "--wait=false"]).await?;
+        self.cluster
+            .kubectl(&["delete", "namespace", self.namespace, "--wait=false"])
+            .await?;
         Ok(())
     }
 
@@ -385,20 +454,30 @@ impl<'a> Shop<'a> {
         state: &str,
         words: &str,
     ) -> anyhow::Result<()> {
-        let (kind, name) =
-            object.split_once('/').with_context(|| format!("{object} has no kind"))?;
+        let (kind, name) = object
+            .split_once('/')
+            .with_context(|| format!("{object} has no kind"))?;
         let selector = format!("--field-selector=metadata.name={name}");
         let field = |name: &str| format!("{{.status.conditions[?(@.type=='{condition}')].{name}}}");
         let (status, reason, message) = (field("status"), field("reason"), field("message"));
         let column = format!("jsonpath={status}/{reason} {message}{{'\\n'}}");
-        let get = ["--namespace", self.namespace, kind, &selector, "-o", &column];
+        let get = [
+            "--namespace",
+            self.namespace,
+            kind,
+            &selector,
+            "-o",
+            &column,
+        ];
 
         let is_match = |line: &str| {
             let (is, message) = line.split_once(' ').unwrap_or((line, ""));
             is == state && message.contains(words)
         };
         let what = format!("{object} reports {condition}={state}, {words:?}");
-        self.cluster.wait_for_line(&what, DEADLINE, &get, is_match).await
+        self.cluster
+            .wait_for_line(&what, DEADLINE, &get, is_match)
+            .await
     }
 
     /// Waits for an event about the object with this uid that has this reason and contains `words`.
@@ -410,29 +489,45 @@ impl<'a> Shop<'a> {
     ) -> anyhow::Result<()> {
         let about = format!("--field-selector=involvedObject.uid={uid}");
         let column = "jsonpath={.reason}: {.message}{'\\n'}";
-        let get = ["--namespace", self.namespace, "events", &about, "-o", column];
+        let get = [
+            "--namespace",
+            self.namespace,
+            "events",
+            &about,
+            "-o",
+            column,
+        ];
         let start = format!("{reason}: ");
-        let is_match =
-            |line: &str| line.strip_prefix(&start).is_some_and(|note| note.contains(words));
+        let is_match = |line: &str| {
+            line.strip_prefix(&start)
+                .is_some_and(|note| note.contains(words))
+        };
         let what = format!("the event {reason}, {words:?}");
-        self.cluster.wait_for_line(&what, DEADLINE, &get, is_match).await
+        self.cluster
+            .wait_for_line(&what, DEADLINE, &get, is_match)
+            .await
     }
 
     /// Returns the uid of an object, which finds its events even after it is deleted.
     pub(crate) async fn uid(&self, object: &str) -> anyhow::Result<String> {
-        let uid = self.kubectl(&["get", object, "-o", "jsonpath={.metadata.uid}"]).await?;
+        let uid = self
+            .kubectl(&["get", object, "-o", "jsonpath={.metadata.uid}"])
+            .await?;
         ensure!(!uid.is_empty(), "{object} has no uid");
         Ok(uid)
     }
 
     /// Merges these fields into the spec of an object.
     pub(crate) async fn patch_spec(&self, object: &str, spec: Value) -> anyhow::Result<()> {
-        self.patch(object, &serde_json::json!({ "spec": spec }).to_string()).await
+        self.patch(object, &serde_json::json!({ "spec": spec }).to_string())
+            .await
     }
 
     /// Applies a JSON merge patch to an object.
     pub(crate) async fn patch(&self, object: &str, patch: &str) -> anyhow::Result<()> {
-        self.kubectl(&["patch", object, "--type=merge", "--patch", patch]).await.map(drop)
+        self.kubectl(&["patch", object, "--type=merge", "--patch", patch])
+            .await
+            .map(drop)
     }
 }
 
@@ -445,10 +540,19 @@ pub(crate) fn example(file: &str) -> anyhow::Result<String> {
 /// Returns the example consumer with its database on this claim, which is writable only with a group.
 pub(crate) fn consumer_with_claim(claim: &str) -> anyhow::Result<String> {
     let consumer = example("consumer")?;
-    ensure!(consumer.contains("emptyDir: {}"), "the example has changed: {consumer}");
+    ensure!(
+        consumer.contains("emptyDir: {}"),
+        "the example has changed: {consumer}"
+    );
     Ok(consumer
-        .replace("emptyDir: {}", &format!("persistentVolumeClaim: {{claimName: {claim}}}"))
-        .replace("runAsNonRoot: true", "runAsNonRoot: true\n        fsGroup: 65532"))
+        .replace(
+            "emptyDir: {}",
+            &format!("persistentVolumeClaim: {{claimName: {claim}}}"),
+        )
+        .replace(
+            "runAsNonRoot: true",
+            "runAsNonRoot: true\n        fsGroup: 65532",
+        ))
 }
 
 /// Returns the example producer with this number of orders per second.
@@ -459,7 +563,10 @@ pub(crate) fn producer_with_rate(rate: u64) -> anyhow::Result<String> {
 /// Returns the example producer with different arguments.
 fn producer_with_args(arguments: &str) -> anyhow::Result<String> {
     let producer = example("producer")?;
-    ensure!(producer.contains(PRODUCER_ARGS), "the example has changed: {producer}");
+    ensure!(
+        producer.contains(PRODUCER_ARGS),
+        "the example has changed: {producer}"
+    );
     Ok(producer.replace(PRODUCER_ARGS, arguments))
 }
 
@@ -473,24 +580,36 @@ pub(crate) async fn objects(
     let all = cluster.s3().list("").await?;
     let of_stream = |key: &&str| key.contains(&chunks) || key.contains(&keys);
     let all = all.iter().map(|key| key.as_str()).filter(of_stream);
-    Ok(all.filter(|key| key.ends_with(ending)).map(str::to_owned).collect())
+    Ok(all
+        .filter(|key| key.ends_with(ending))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Extracts the order count from a report of the sample application.
 pub(crate) fn orders(output: &Value) -> anyhow::Result<u64> {
-    output["orders"].as_u64().with_context(|| format!("no order count in {output}"))
+    output["orders"]
+        .as_u64()
+        .with_context(|| format!("no order count in {output}"))
 }
 
 /// Returns whether the table has `count` orders. Fails if an order is missing, duplicated or out of
 /// its producer's sequence.
 pub(crate) fn is_complete(checked: &Value, count: u64) -> anyhow::Result<bool> {
-    let streams = checked["streams"].as_array().context("the report has no streams")?;
+    let streams = checked["streams"]
+        .as_array()
+        .context("the report has no streams")?;
     let is_correct = checked["gapless"] == true
         && checked["in_sequence"] == true
         && checked["distinct"] == checked["orders"]
-        && streams.iter().all(|stream| stream["first_offset"] == 0 || stream["orders"] == 0);
+        && streams
+            .iter()
+            .all(|stream| stream["first_offset"] == 0 || stream["orders"] == 0);
     let orders = orders(checked)?;
-    ensure!(is_correct && orders <= count, "orders are lost, duplicated, reordered or unexpected");
+    ensure!(
+        is_correct && orders <= count,
+        "orders are lost, duplicated, reordered or unexpected"
+    );
     Ok(orders == count)
 }
 
@@ -503,7 +622,8 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
     let count = shop.ship_two_chunks().await?;
     shop.apply_examples(&["consumer"]).await?;
     for _ in 0..2 {
-        shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await?;
+        shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count)
+            .await?;
         let pod = shop.pod_name("orders-projector").await?;
         let pusher = PodMetrics::for_pusher(cluster, shop.namespace, &pod);
         let read = "pyramid_pusher_read_bytes_total";
@@ -516,7 +636,10 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
             "{from_chunks} bytes from chunks, {from_writer} from the Writer"
         );
         let fallback = pusher.sum("pyramid_pusher_read_fallback", &[]).await?;
-        ensure!(fallback == 0, "the pusher has read chunks through the Writer");
+        ensure!(
+            fallback == 0,
+            "the pusher has read chunks through the Writer"
+        );
         shop.kubectl(&["delete", "pod", &pod]).await?;
     }
     shop.delete().await

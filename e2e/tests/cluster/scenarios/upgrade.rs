@@ -22,16 +22,28 @@ pub(super) const UPGRADE_DOC: &str = include_str!("../../../../docs/guides/upgra
 
 /// Runs the command that the upgrade guide gives for the wait after `helm upgrade`.
 pub(super) async fn wait_as_documented(cluster: &Cluster) -> anyhow::Result<String> {
-    let (_, section) = UPGRADE_DOC.split_once("\n## Upgrade\n").context("no Upgrade section")?;
-    let arguments = section.lines().find_map(|line| line.strip_prefix("$ pyramid "));
+    let (_, section) = UPGRADE_DOC
+        .split_once("\n## Upgrade\n")
+        .context("no Upgrade section")?;
+    let arguments = section
+        .lines()
+        .find_map(|line| line.strip_prefix("$ pyramid "));
     let arguments = arguments.context("the Upgrade section has no wait")?;
-    cluster.shell(&format!("{} {arguments}", program("pyramid")?.display())).await
+    cluster
+        .shell(&format!("{} {arguments}", program("pyramid")?.display()))
+        .await
 }
 
 /// Returns the images of the running Pods that match this label.
 async fn images(shop: &Shop<'_>, label: &str) -> anyhow::Result<Vec<String>> {
     let images = "jsonpath={.items[*].spec['initContainers','containers'][*].image}";
-    let get = ["get", "pods", "--selector", label, "--field-selector=status.phase=Running"];
+    let get = [
+        "get",
+        "pods",
+        "--selector",
+        label,
+        "--field-selector=status.phase=Running",
+    ];
     let found = shop.kubectl(&[&get[..], &["-o", images]].concat()).await?;
     Ok(found.split_whitespace().map(str::to_owned).collect())
 }
@@ -43,7 +55,10 @@ async fn wait_writer_image(system: &Shop<'_>, tag: &str) -> anyhow::Result<()> {
         let label = "app.kubernetes.io/name=pyramid-writer";
         Ok(images(system, label).await? == [image.as_str()])
     };
-    system.cluster.wait_for("the Writer runs the expected image", DEADLINE, replaced).await?;
+    system
+        .cluster
+        .wait_for("the Writer runs the expected image", DEADLINE, replaced)
+        .await?;
     system.wait_ready(&["pod/default-writer-0"]).await.map(drop)
 }
 
@@ -52,7 +67,10 @@ pub(super) async fn tag_next_version(cluster: &Cluster) -> anyhow::Result<()> {
     for program in PROGRAMS {
         let image = format!("localhost/{program}");
         cluster
-            .tag_image(&format!("{image}:0.1.0"), &format!("{image}:{NEXT_VERSION_TAG}"))
+            .tag_image(
+                &format!("{image}:0.1.0"),
+                &format!("{image}:{NEXT_VERSION_TAG}"),
+            )
             .await?;
     }
     Ok(())
@@ -61,8 +79,15 @@ pub(super) async fn tag_next_version(cluster: &Cluster) -> anyhow::Result<()> {
 /// Fails if more appends have failed than the first `before`, and returns the total. A timeout is
 /// tolerated: appends wait 30 s for the Writer, and a busy machine may take longer to start it.
 pub(super) async fn check_failed_appends(shop: &Shop<'_>, before: usize) -> anyhow::Result<usize> {
-    let failed: Vec<_> = shop.failed_appends().await?.into_iter().skip(before).collect();
-    let was_late = failed.first().is_some_and(|first| first.contains("append timed out"));
+    let failed: Vec<_> = shop
+        .failed_appends()
+        .await?
+        .into_iter()
+        .skip(before)
+        .collect();
+    let was_late = failed
+        .first()
+        .is_some_and(|first| first.contains("append timed out"));
     ensure!(failed.is_empty() || was_late, "appends failed: {failed:#?}");
     Ok(before + failed.len())
 }
@@ -77,25 +102,34 @@ pub(crate) async fn upgrade_fails_no_append(cluster: &Cluster) -> anyhow::Result
     // A CRD without its short name stands for that of an older version.
     let older = r#"--patch={"spec":{"names":{"shortNames":null}}}"#;
     let crd = "crd/subscriptions.pyramid.dev";
-    cluster.kubectl(&["patch", crd, "--type=merge", older]).await?;
+    cluster
+        .kubectl(&["patch", crd, "--type=merge", older])
+        .await?;
     cluster.shell(UPGRADE_SCRIPT).await?;
     let names = system.get(&[crd], "{.spec.names.shortNames}").await?;
     ensure!(names.contains("psub"), "the CRD was not upgraded: {names}");
     wait_as_documented(cluster).await?;
     let writers = images(&system, "app.kubernetes.io/name=pyramid-writer").await?;
     let upgraded = format!("localhost/pyramid-writer:{NEXT_VERSION_TAG}");
-    ensure!(writers == [upgraded], "the wait returned while the Writer had {writers:?}");
+    ensure!(
+        writers == [upgraded],
+        "the wait returned while the Writer had {writers:?}"
+    );
     let next = format!("localhost/pyramid-operator:{NEXT_VERSION_TAG}");
     let replaced = async || {
         let operators = images(&system, "app.kubernetes.io/name=pyramid-operator").await?;
         Ok(operators == [next.as_str(), next.as_str()])
     };
-    cluster.wait_for("both operators run the new image", DEADLINE, replaced).await?;
+    cluster
+        .wait_for("both operators run the new image", DEADLINE, replaced)
+        .await?;
     shop.wait_more_orders(5 * LOAD_RATE).await?;
     check_failed_appends(&shop, before).await?;
     // A new Pod gets the new pusher.
-    shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT]).await?;
-    shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+    shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT])
+        .await?;
+    shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG])
+        .await?;
     let pusher = format!("localhost/pyramid-pusher:{NEXT_VERSION_TAG}");
     let consumer = images(&shop, "app=orders-projector").await?;
     ensure!(consumer.contains(&pusher), "the consumer has {consumer:?}");
@@ -109,17 +143,33 @@ pub(crate) async fn reinstall_keeps_data_and_delivery(cluster: &Cluster) -> anyh
     let id = shop.stream_id().await?;
     let retained = ["writers.pyramid.dev/default", "secret/default-writer-kek"];
     let uids = system.get(&retained, "{.items[*].metadata.uid}").await?;
-    cluster.helm(&["uninstall", "pyramid", "--namespace", system.namespace, "--wait"]).await?;
-    let left = system.kubectl(&["get", "deployments", "-o", "name"]).await?;
+    cluster
+        .helm(&[
+            "uninstall",
+            "pyramid",
+            "--namespace",
+            system.namespace,
+            "--wait",
+        ])
+        .await?;
+    let left = system
+        .kubectl(&["get", "deployments", "-o", "name"])
+        .await?;
     ensure!(left.is_empty(), "{left} was not deleted");
     shop.wait_more_orders(5 * LOAD_RATE).await?;
     cluster.shell(&install()).await?;
     let now = system.get(&retained, "{.items[*].metadata.uid}").await?;
-    ensure!(now == uids, "the Writer or its key was replaced: {uids} became {now}");
+    ensure!(
+        now == uids,
+        "the Writer or its key was replaced: {uids} became {now}"
+    );
     wait_writer_image(&system, "0.1.0").await?;
     shop.wait_more_orders(5 * LOAD_RATE).await?;
     shop.check_new_stream().await?;
-    ensure!(shop.stream_id().await? == id, "the stream id has changed from {id}");
+    ensure!(
+        shop.stream_id().await? == id,
+        "the stream id has changed from {id}"
+    );
     shop.finish_and_delete().await
 }
 
@@ -130,15 +180,26 @@ pub(crate) const OPERATOR_DEPLOYMENT: &str = "deployment/pyramid-operator";
 pub(crate) async fn scale_operator(cluster: &Cluster, replicas: u8) -> anyhow::Result<()> {
     let operators = Shop::system(cluster);
     let replicas = replicas.to_string();
-    operators.kubectl(&["scale", OPERATOR_DEPLOYMENT, "--replicas", &replicas]).await?;
-    operators.kubectl(&["rollout", "status", OPERATOR_DEPLOYMENT, TIMEOUT_FLAG]).await?;
-    let get = ["get", "endpointslices", "-l", "kubernetes.io/service-name=pyramid-operator"];
+    operators
+        .kubectl(&["scale", OPERATOR_DEPLOYMENT, "--replicas", &replicas])
+        .await?;
+    operators
+        .kubectl(&["rollout", "status", OPERATOR_DEPLOYMENT, TIMEOUT_FLAG])
+        .await?;
+    let get = [
+        "get",
+        "endpointslices",
+        "-l",
+        "kubernetes.io/service-name=pyramid-operator",
+    ];
     let column = ["-o", "jsonpath={.items[*].endpoints[*].conditions.ready}"];
     let serving = async || {
         let ready = operators.kubectl(&[&get[..], &column].concat()).await?;
         Ok(ready.matches("true").count().to_string() == replicas)
     };
-    cluster.wait_for("the webhook has the expected endpoints", DEADLINE, serving).await
+    cluster
+        .wait_for("the webhook has the expected endpoints", DEADLINE, serving)
+        .await
 }
 
 /// Without operators, delivery continues. Only Pods that request a pusher are blocked, and they
@@ -153,45 +214,86 @@ pub(crate) async fn outage_blocks_only_annotated_pods(cluster: &Cluster) -> anyh
     let held = shop.dry_run_pod(&[annotated]).await?;
     let text = "failed calling webhook \"inject.pyramid.dev\"";
     ensure!(!held.success && held.stderr.contains(text), "{held:?}");
-    let opted_out =
-        shop.dry_run_pod(&[annotated, "--annotations=pyramid.dev/inject=false"]).await?;
+    let opted_out = shop
+        .dry_run_pod(&[annotated, "--annotations=pyramid.dev/inject=false"])
+        .await?;
     ensure!(opted_out.success, "{}", opted_out.stderr);
     // Pods without annotations are admitted and also run.
-    let image = ["run", "plain", "--image=localhost/pyramid-probe:0.1.0", "--restart=Never"];
-    shop.kubectl(&[&image[..], &["--", "wait"]].concat()).await?;
+    let image = [
+        "run",
+        "plain",
+        "--image=localhost/pyramid-probe:0.1.0",
+        "--restart=Never",
+    ];
+    shop.kubectl(&[&image[..], &["--", "wait"]].concat())
+        .await?;
     shop.wait_ready(&["pod/plain"]).await?;
     let test = ["test", "pyramid", "--namespace", "pyramid-system"];
-    ensure!(cluster.helm(&test).await.is_err(), "helm test passes without operators");
+    ensure!(
+        cluster.helm(&test).await.is_err(),
+        "helm test passes without operators"
+    );
     let logs = ["logs", "--namespace", "pyramid-system", "pyramid-self-test"];
     let output = cluster.kubectl(&logs).await?;
     let refused = "Pods that request a pusher are rejected";
-    ensure!(output.contains(refused) && output.contains(text), "{output}");
+    ensure!(
+        output.contains(refused) && output.contains(text),
+        "{output}"
+    );
     // The Pods of Deployments and Jobs are blocked too.
-    shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
+    shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"])
+        .await?;
     let failure = "--for=condition=ReplicaFailure";
     shop.wait(&[failure, "deployment/orders-projector"]).await?;
     shop.apply_examples(&["job"]).await?;
     let of_job = "--field-selector=reason=FailedCreate,involvedObject.kind=Job";
-    let events = ["get", "events", of_job, "-o", "jsonpath={.items[*].message}"];
+    let events = [
+        "get",
+        "events",
+        of_job,
+        "-o",
+        "jsonpath={.items[*].message}",
+    ];
     let has_event = async || Ok(shop.kubectl(&events).await?.contains(text));
-    cluster.wait_for("an event on the Job names the webhook", DEADLINE, has_event).await?;
+    cluster
+        .wait_for("an event on the Job names the webhook", DEADLINE, has_event)
+        .await?;
     scale_operator(cluster, 2).await?;
     // The same helm test now passes and cleans up after itself.
     let passes = async || cluster.helm(&test).await.map(|_| true);
     // The test has timeouts that a busy machine can exceed, so it is retried.
-    cluster.wait_for("helm test passes again", DEADLINE, passes).await?;
+    cluster
+        .wait_for("helm test passes again", DEADLINE, passes)
+        .await?;
     let output = cluster.kubectl(&logs).await?;
-    ensure!(output.contains("pushers are injected in namespace default"), "{output}");
-    ensure!(output.contains("appended and read in namespace pyramid-system"), "{output}");
-    let streams = cluster.kubectl(&["get", "streams.pyramid.dev", "-A", "-o", "name"]).await?;
+    ensure!(
+        output.contains("pushers are injected in namespace default"),
+        "{output}"
+    );
+    ensure!(
+        output.contains("appended and read in namespace pyramid-system"),
+        "{output}"
+    );
+    let streams = cluster
+        .kubectl(&["get", "streams.pyramid.dev", "-A", "-o", "name"])
+        .await?;
     ensure!(!streams.contains("pyramid-install-check"), "{streams}");
-    let permissions = ["get", "roles,rolebindings,serviceaccounts", "-A", "-o", "name"];
+    let permissions = [
+        "get",
+        "roles,rolebindings,serviceaccounts",
+        "-A",
+        "-o",
+        "name",
+    ];
     let left = cluster.kubectl(&permissions).await?;
     ensure!(!left.contains("pyramid-self-test"), "{left}");
     let is_admitted = async || Ok(shop.orders().await? > 0);
     // Kubernetes retries the creation with exponential backoff.
-    cluster.wait_for("the blocked Pod is running", DEADLINE, is_admitted).await?;
-    shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
+    cluster
+        .wait_for("the blocked Pod is running", DEADLINE, is_admitted)
+        .await?;
+    shop.wait(&["--for=condition=Complete", "job/orders-append"])
+        .await?;
     shop.finish_with_others(2).await?;
     shop.delete().await
 }

@@ -35,8 +35,13 @@ fn expected_error(sample: &str) -> Option<&str> {
 pub(crate) async fn server_validates_samples(cluster: &Cluster) -> anyhow::Result<()> {
     let create = ["create", "--dry-run=server", "-f", "-"];
     // One call is enough, because an error names the rejected field.
-    let good = samples("accept")?.iter().map(fs::read_to_string).collect::<Result<Vec<_>, _>>()?;
-    let result = cluster.try_kubectl(&create, Some(&good.join("\n---\n"))).await?;
+    let good = samples("accept")?
+        .iter()
+        .map(fs::read_to_string)
+        .collect::<Result<Vec<_>, _>>()?;
+    let result = cluster
+        .try_kubectl(&create, Some(&good.join("\n---\n")))
+        .await?;
     ensure!(result.success, "{}", result.stderr);
     for path in samples("reject")? {
         let sample = fs::read_to_string(&path)?;
@@ -60,8 +65,9 @@ pub(crate) async fn server_validates_update_samples(cluster: &Cluster) -> anyhow
     for path in [samples("accept-update")?, samples("reject-update")?].concat() {
         let place = path.display();
         let sample = fs::read_to_string(&path)?;
-        let (before, after) =
-            sample.split_once("---\n").with_context(|| format!("one document in {place}"))?;
+        let (before, after) = sample
+            .split_once("---\n")
+            .with_context(|| format!("one document in {place}"))?;
         let created = run(&["create"], before).await?;
         ensure!(created.success, "{place}: {}", created.stderr);
         let result = loop {
@@ -84,15 +90,34 @@ pub(crate) async fn server_validates_update_samples(cluster: &Cluster) -> anyhow
 
 /// The chart's schema rejects misspelt, out-of-range and mistyped values.
 pub(crate) async fn helm_rejects_invalid_values(cluster: &Cluster) -> anyhow::Result<()> {
-    let template = ["template", "other", CHART_DIR, "--set=defaultWriter.create=false", "--set"];
-    cluster.helm(&[&template[..], &["operator.replicas=1"]].concat()).await?;
+    let template = [
+        "template",
+        "other",
+        CHART_DIR,
+        "--set=defaultWriter.create=false",
+        "--set",
+    ];
+    cluster
+        .helm(&[&template[..], &["operator.replicas=1"]].concat())
+        .await?;
     for (value, text) in [
-        ("operator.replicas=none", "at '/operator/replicas': got string, want integer"),
-        ("pki.podLifetimeSeconds=359", "at '/pki/podLifetimeSeconds': minimum: got 359, want 360"),
-        ("operatr.replicas=1", "additional properties 'operatr' not allowed"),
+        (
+            "operator.replicas=none",
+            "at '/operator/replicas': got string, want integer",
+        ),
+        (
+            "pki.podLifetimeSeconds=359",
+            "at '/pki/podLifetimeSeconds': minimum: got 359, want 360",
+        ),
+        (
+            "operatr.replicas=1",
+            "additional properties 'operatr' not allowed",
+        ),
     ] {
         let refused = cluster.helm(&[&template[..], &[value]].concat()).await;
-        let error = refused.err().with_context(|| format!("{value} was accepted"))?;
+        let error = refused
+            .err()
+            .with_context(|| format!("{value} was accepted"))?;
         ensure!(format!("{error:#}").contains(text), "{error:#}");
     }
     Ok(())
@@ -106,16 +131,29 @@ pub(crate) async fn server_accepts_rendered_charts(cluster: &Cluster) -> anyhow:
     for path in files(&Path::new(CHART_DIR).join("ci"))? {
         let path = path.display().to_string();
         let values = ["--values", &path];
-        cluster.helm(&[&["lint", CHART_DIR], &values[..]].concat()).await?;
+        cluster
+            .helm(&[&["lint", CHART_DIR], &values[..]].concat())
+            .await?;
         // The test hooks only apply to an installed release.
         let template = ["template", "pyramid", CHART_DIR, "--skip-tests"];
-        let rendered = cluster.helm(&[&template[..], &namespace, &values].concat()).await?;
+        let rendered = cluster
+            .helm(&[&template[..], &namespace, &values].concat())
+            .await?;
         // This cluster has no Prometheus operator.
         let is_known = |object: &&str| !object.contains("apiVersion: monitoring.coreos.com/");
         let objects: Vec<&str> = rendered.split("\n---\n").filter(is_known).collect();
         // The cluster-scoped objects already exist under the same names.
-        let apply = ["apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", "-"];
-        let result = cluster.try_kubectl(&apply, Some(&objects.join("\n---\n"))).await?;
+        let apply = [
+            "apply",
+            "--server-side",
+            "--force-conflicts",
+            "--dry-run=server",
+            "-f",
+            "-",
+        ];
+        let result = cluster
+            .try_kubectl(&apply, Some(&objects.join("\n---\n")))
+            .await?;
         ensure!(result.success, "{path}: {}", result.stderr);
     }
     shop.delete().await
@@ -126,19 +164,26 @@ pub(crate) async fn incompatible_pods_are_rejected(cluster: &Cluster) -> anyhow:
     let shop = Shop::new(cluster, "refused-pods").await?;
     let run = async |annotation: &str, more: &[&str]| {
         let annotations = format!("--annotations={annotation}");
-        shop.dry_run_pod(&[&[annotations.as_str()], more].concat()).await
+        shop.dry_run_pod(&[&[annotations.as_str()], more].concat())
+            .await
     };
     let on_the_node = r#"--overrides={"spec":{"hostNetwork":true}}"#;
     let append = "pyramid.dev/append=orders";
-    for (annotation, more) in
-        [(append, &[][..]), (append, &["--port=7412"]), ("app=orders", &[on_the_node])]
-    {
+    for (annotation, more) in [
+        (append, &[][..]),
+        (append, &["--port=7412"]),
+        ("app=orders", &[on_the_node]),
+    ] {
         let result = run(annotation, more).await?;
         ensure!(result.success, "{annotation} {more:?}: {}", result.stderr);
     }
     for (annotation, more, text) in [
         (append, &[on_the_node][..], "set hostNetwork to false"),
-        (append, &["--port=7410"], r#"container "x" uses port 7410, which the pusher reserves"#),
+        (
+            append,
+            &["--port=7410"],
+            r#"container "x" uses port 7410, which the pusher reserves"#,
+        ),
         (
             "pyramid.dev/append=Not A Name",
             &[],
@@ -156,24 +201,35 @@ pub(crate) async fn incompatible_pods_are_rejected(cluster: &Cluster) -> anyhow:
 pub(crate) async fn only_listed_appenders_can_append(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "not-an-appender").await?;
     let stream = "spec: {appenders: [{serviceAccount: till}]}\n";
-    shop.apply(&format!("{}{stream}", example("stream")?)).await?;
+    shop.apply(&format!("{}{stream}", example("stream")?))
+        .await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
     let _refusals = cluster.expect_crashes(shop.namespace, "thief");
     for account in ["till", "thief"] {
         shop.kubectl(&["create", "serviceaccount", account]).await?;
         let job = example("job")?
             .replace("name: orders-append", &format!("name: {account}"))
-            .replace("    spec:\n", &format!("    spec:\n      serviceAccountName: {account}\n"));
+            .replace(
+                "    spec:\n",
+                &format!("    spec:\n      serviceAccountName: {account}\n"),
+            );
         shop.apply(&job).await?;
     }
     shop.wait(&["--for=condition=Complete", "job/till"]).await?;
     let refused = async || {
-        let output = shop.kubectl(&["logs", "job/thief", "--container", "append"]).await?;
+        let output = shop
+            .kubectl(&["logs", "job/thief", "--container", "append"])
+            .await?;
         Ok(output.contains("lacks the append permission"))
     };
-    cluster.wait_for("the unlisted Job is refused", DEADLINE, refused).await?;
+    cluster
+        .wait_for("the unlisted Job is refused", DEADLINE, refused)
+        .await?;
     let appended = shop.next_offset().await?;
-    ensure!(appended == 2, "expected the 2 records of one Job, got {appended}");
+    ensure!(
+        appended == 2,
+        "expected the 2 records of one Job, got {appended}"
+    );
     shop.delete().await
 }
 
@@ -187,6 +243,9 @@ kind: Stream
 metadata: {name: late, namespace: default, deletionTimestamp: '9999-12-31T23:59:59-23:00'}
 EOF";
     let output = cluster.shell(script).await?;
-    ensure!(output.contains("cannot have metadata.deletionTimestamp"), "{output}");
+    ensure!(
+        output.contains("cannot have metadata.deletionTimestamp"),
+        "{output}"
+    );
     Ok(())
 }

@@ -25,22 +25,30 @@ async fn reserve_volume(cluster: &Cluster, spec: Value) -> anyhow::Result<Value>
     let mut reserved = Value::Null;
     let reserve = async || {
         let volumes = cluster.kubectl_json(&["get", "persistentvolumes"]).await?;
-        let volumes = volumes["items"].as_array().context("kubectl printed no volume list")?;
+        let volumes = volumes["items"]
+            .as_array()
+            .context("kubectl printed no volume list")?;
         let is_free = |one: &&Value| {
             one["status"]["phase"] == "Available"
                 && one["spec"]["storageClassName"] == "local"
                 && one["spec"]["claimRef"].is_null()
         };
         let volume = volumes.iter().find(is_free).context("no volume is free")?;
-        let name = volume["metadata"]["name"].as_str().context("the volume has no name")?;
+        let name = volume["metadata"]["name"]
+            .as_str()
+            .context("the volume has no name")?;
         // The resource version guards against a concurrent claim by another scenario.
         let version = &volume["metadata"]["resourceVersion"];
         let patch = json!({"metadata": {"resourceVersion": version}, "spec": spec}).to_string();
-        cluster.kubectl(&["patch", "pv", name, "--type=merge", "--patch", &patch]).await?;
+        cluster
+            .kubectl(&["patch", "pv", name, "--type=merge", "--patch", &patch])
+            .await?;
         reserved = volume.clone();
         Ok(true)
     };
-    cluster.wait_for("a volume is reserved", DEADLINE, reserve).await?;
+    cluster
+        .wait_for("a volume is reserved", DEADLINE, reserve)
+        .await?;
     Ok(reserved)
 }
 
@@ -52,12 +60,17 @@ pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> 
     reserve_volume(cluster, json!({"storageClassName": "growing"})).await?;
     let storage = "storage: {size: 16Gi, storageClassName: growing}";
     let writer = dedicated_writer("growing").replace("storage: {size: 1Gi}", storage);
-    ensure!(writer.contains(storage), "the Writer template has changed: {writer}");
+    ensure!(
+        writer.contains(storage),
+        "the Writer template has changed: {writer}"
+    );
     system.apply(&writer).await?;
     system.wait_ready(&[GROWING_WRITER]).await?;
     let pod = system.uid("pod/growing-writer-0").await?;
 
-    system.patch(GROWING_WRITER, r#"{"spec": {"storage": {"size": "32Gi"}}}"#).await?;
+    system
+        .patch(GROWING_WRITER, r#"{"spec": {"storage": {"size": "32Gi"}}}"#)
+        .await?;
     system
         .wait_condition(
             GROWING_WRITER,
@@ -67,13 +80,27 @@ pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> 
         )
         .await?;
     system
-        .wait_event(&system.uid(GROWING_WRITER).await?, "VolumeExpanding", "Expanding the volume")
+        .wait_event(
+            &system.uid(GROWING_WRITER).await?,
+            "VolumeExpanding",
+            "Expanding the volume",
+        )
         .await?;
     let sizes = "jsonpath={.spec.resources.requests.storage} {.status.capacity.storage}";
-    let sizes = system.kubectl(&["get", "pvc", "data-growing-writer-0", "-o", sizes]).await?;
-    ensure!(sizes == "32Gi 16Gi", "unexpected request and capacity: {sizes}");
-    system.wait_condition(GROWING_WRITER, "Ready", "True/Ready", "accepts appends").await?;
-    ensure!(system.uid("pod/growing-writer-0").await? == pod, "the Pod was replaced");
+    let sizes = system
+        .kubectl(&["get", "pvc", "data-growing-writer-0", "-o", sizes])
+        .await?;
+    ensure!(
+        sizes == "32Gi 16Gi",
+        "unexpected request and capacity: {sizes}"
+    );
+    system
+        .wait_condition(GROWING_WRITER, "Ready", "True/Ready", "accepts appends")
+        .await?;
+    ensure!(
+        system.uid("pod/growing-writer-0").await? == pod,
+        "the Pod was replaced"
+    );
 
     // The test plays the driver. New claims then get the new size too, and the log may use it.
     let grown = r#"--patch={"status": {"capacity": {"storage": "32Gi"}}}"#;
@@ -86,18 +113,33 @@ pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> 
             grown,
         ])
         .await?;
-    system.wait_condition(GROWING_WRITER, "Progressing", "False/Stable", "").await?;
+    system
+        .wait_condition(GROWING_WRITER, "Progressing", "False/Stable", "")
+        .await?;
     let template = "{.spec.volumeClaimTemplates[0].spec.resources.requests.storage}";
     ensure!(
-        system.get(&["statefulset/growing-writer"], template).await? == "32Gi",
+        system
+            .get(&["statefulset/growing-writer"], template)
+            .await?
+            == "32Gi",
         "the template is too small"
     );
-    ensure!(system.uid("pod/growing-writer-0").await? != pod, "the Pod has its old log limit");
+    ensure!(
+        system.uid("pod/growing-writer-0").await? != pod,
+        "the Pod has its old log limit"
+    );
 
     system
-        .kubectl(&["delete", GROWING_WRITER, "pvc/data-growing-writer-0", "--wait=false"])
+        .kubectl(&[
+            "delete",
+            GROWING_WRITER,
+            "pvc/data-growing-writer-0",
+            "--wait=false",
+        ])
         .await?;
-    cluster.kubectl(&["delete", "storageclass", "growing"]).await?;
+    cluster
+        .kubectl(&["delete", "storageclass", "growing"])
+        .await?;
     Ok(())
 }
 
@@ -134,28 +176,41 @@ impl<'a> LostWriter<'a> {
     /// Waits for each of these conditions, given as `type=status/reason`.
     async fn wait_condition(self, conditions: &[&str]) -> anyhow::Result<()> {
         for condition in conditions {
-            let (condition, state) =
-                condition.split_once('=').context("expected type=status/reason")?;
-            self.system.wait_condition(WRITER, condition, state, "").await?;
+            let (condition, state) = condition
+                .split_once('=')
+                .context("expected type=status/reason")?;
+            self.system
+                .wait_condition(WRITER, condition, state, "")
+                .await?;
         }
         Ok(())
     }
 
     async fn claim(self) -> anyhow::Result<Value> {
-        self.system.cluster.kubectl_json(&["get", "pvc", CLAIM, "-n", self.system.namespace]).await
+        self.system
+            .cluster
+            .kubectl_json(&["get", "pvc", CLAIM, "-n", self.system.namespace])
+            .await
     }
 
     /// Deletes the claim and the Pod, which the StatefulSet recreates. The old volume keeps its
     /// data.
     async fn replace_claim(self) -> anyhow::Result<()> {
         let before = self.claim().await?["metadata"]["uid"].clone();
-        self.system.kubectl(&["delete", "pvc", CLAIM, "--wait=false"]).await?;
-        self.system.kubectl(&["delete", "pod", POD, "--wait=false"]).await?;
+        self.system
+            .kubectl(&["delete", "pvc", CLAIM, "--wait=false"])
+            .await?;
+        self.system
+            .kubectl(&["delete", "pod", POD, "--wait=false"])
+            .await?;
         let another = async || {
             let now = self.claim().await?;
             Ok(now["metadata"]["uid"] != before && now["status"]["phase"] == "Bound")
         };
-        self.system.cluster.wait_for("another claim is bound", DEADLINE, another).await
+        self.system
+            .cluster
+            .wait_for("another claim is bound", DEADLINE, another)
+            .await
     }
 
     /// Returns the metrics endpoint of the Writer's Pod.
@@ -172,7 +227,10 @@ impl<'a> LostWriter<'a> {
     /// Returns the name of the volume that the claim is bound to.
     async fn volume(self) -> anyhow::Result<String> {
         let claim = self.claim().await?;
-        Ok(claim["spec"]["volumeName"].as_str().context("the claim is not bound")?.to_owned())
+        Ok(claim["spec"]["volumeName"]
+            .as_str()
+            .context("the claim is not bound")?
+            .to_owned())
     }
 
     /// Copies an idle volume to a free one, which is reserved for the next claim named `claim`.
@@ -181,30 +239,54 @@ impl<'a> LostWriter<'a> {
         let (cluster, namespace) = (self.system.cluster, self.system.namespace);
         let spec = json!({"claimRef": claim_ref(namespace, claim)});
         let free = reserve_volume(cluster, spec).await?;
-        let volume = cluster.kubectl_json(&["get", "persistentvolume", volume]).await?;
+        let volume = cluster
+            .kubectl_json(&["get", "persistentvolume", volume])
+            .await?;
         let path = |volume: &Value| volume["spec"]["local"]["path"].as_str().map(str::to_owned);
-        let from = format!("{}/.", path(&volume).context("the volume has no local path")?);
+        let from = format!(
+            "{}/.",
+            path(&volume).context("the volume has no local path")?
+        );
         let to = path(&free).context("the volume has no local path")?;
         // The copy is retried, because the Writer may rename a file concurrently.
-        let is_copied =
-            async || Ok(Command::new("cp").args(["-a", &from, &to]).status().await?.success());
-        cluster.wait_for("the volume is copied", DEADLINE, is_copied).await?;
-        Ok(free["metadata"]["name"].as_str().context("the volume has no name")?.to_owned())
+        let is_copied = async || {
+            Ok(Command::new("cp")
+                .args(["-a", &from, &to])
+                .status()
+                .await?
+                .success())
+        };
+        cluster
+            .wait_for("the volume is copied", DEADLINE, is_copied)
+            .await?;
+        Ok(free["metadata"]["name"]
+            .as_str()
+            .context("the volume has no name")?
+            .to_owned())
     }
 
     /// Reserves a released volume for the next claim named `claim`.
     async fn reserve_released_volume(self, volume: &str, claim: &str) -> anyhow::Result<()> {
         let value = claim_ref(self.system.namespace, claim);
         let patch = json!([{"op": "replace", "path": "/spec/claimRef", "value": value}]);
-        let patch = ["patch", "pv", volume, "--type=json", "--patch", &patch.to_string()];
+        let patch = [
+            "patch",
+            "pv",
+            volume,
+            "--type=json",
+            "--patch",
+            &patch.to_string(),
+        ];
         self.system.cluster.kubectl(&patch).await.map(drop)
     }
 
     /// Starts a second Writer with the same bucket prefix and key, on a volume that is reserved for
     /// its claim.
     async fn start_second_writer(self, name: &str, volume: &str) -> anyhow::Result<()> {
-        let (cluster_id, claim) =
-            (self.get("jsonpath={.status.clusterID}").await?, claim_name(name));
+        let (cluster_id, claim) = (
+            self.get("jsonpath={.status.clusterID}").await?,
+            claim_name(name),
+        );
         self.system
             .apply(&format!(
                 "apiVersion: v1\n\
@@ -226,16 +308,28 @@ impl<'a> LostWriter<'a> {
     async fn wait_refused(self, name: &str) -> anyhow::Result<()> {
         let writer = writer_object(name);
         let is_reported = async || {
-            let messages = self.system.get(&[&writer], "{.status.conditions[*].message}").await?;
-            ensure!(messages.contains("another Writer uses these objects"), "{messages}");
+            let messages = self
+                .system
+                .get(&[&writer], "{.status.conditions[*].message}")
+                .await?;
+            ensure!(
+                messages.contains("another Writer uses these objects"),
+                "{messages}"
+            );
             Ok(true)
         };
-        self.system.cluster.wait_for(&format!("{writer} is refused"), DEADLINE, is_reported).await
+        self.system
+            .cluster
+            .wait_for(&format!("{writer} is refused"), DEADLINE, is_reported)
+            .await
     }
 
     async fn delete_second_writer(self, name: &str) -> anyhow::Result<()> {
         let (writer, claim) = (writer_object(name), format!("pvc/{}", claim_name(name)));
-        self.system.kubectl(&["delete", &writer, &claim, "--wait=false"]).await.map(drop)
+        self.system
+            .kubectl(&["delete", &writer, &claim, "--wait=false"])
+            .await
+            .map(drop)
     }
 }
 
@@ -259,29 +353,40 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     system.apply(&dedicated_writer("lost")).await?;
     writer.wait_condition(&["Ready=True/Ready"]).await?;
     let original = writer.volume().await?;
-    let copy = writer.copy_volume(&original, &claim_name(WRITER_ON_COPY)).await?;
+    let copy = writer
+        .copy_volume(&original, &claim_name(WRITER_ON_COPY))
+        .await?;
     writer.start_second_writer(WRITER_ON_COPY, &copy).await?;
     // This step must come first: the original must still run, and must not have stored newer objects.
     writer.wait_refused(WRITER_ON_COPY).await?;
     let shop = Shop::new(cluster, "volume-lost").await?;
     let bound = "spec: {writerRef: {name: lost, namespace: pyramid-system}}\n";
-    shop.apply(&format!("{}{bound}", example("stream")?)).await?;
+    shop.apply(&format!("{}{bound}", example("stream")?))
+        .await?;
     shop.apply_examples(&["subscription"]).await?;
     shop.wait_subscribed().await?;
     shop.apply_examples(&["consumer", "producer"]).await?;
     shop.wait_orders(20).await?;
-    writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
+    writer
+        .wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"])
+        .await?;
     ensure!(writer.is_ready().await, "the replica is not ready");
     let known = "jsonpath={.status.clusterID} {.status.members[*]['id','volumeUID']}";
     let before = writer.get(known).await?;
     ensure!(before.len() > 40, "{before:?}");
 
     writer.replace_claim().await?;
-    let lost =
-        ["Ready=False/VolumeLost", "StorageReady=False/VolumeLost", "Stalled=True/VolumeLost"];
+    let lost = [
+        "Ready=False/VolumeLost",
+        "StorageReady=False/VolumeLost",
+        "Stalled=True/VolumeLost",
+    ];
     writer.wait_condition(&lost).await?;
     // The producer keeps retrying its appends during this time.
-    let (orders, appended) = (shop.orders().await?, shop.next_offset_on(writer.metrics()).await?);
+    let (orders, appended) = (
+        shop.orders().await?,
+        shop.next_offset_on(writer.metrics()).await?,
+    );
     ensure!(
         appended == 0,
         "{appended} records were written to the empty volume after {orders} orders"
@@ -289,14 +394,22 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     ensure!(!writer.is_ready().await, "the replica is ready");
     let mark = writer.claim().await?["metadata"]["annotations"]["pyramid.dev/cluster-id"].clone();
     ensure!(mark.is_null(), "the empty volume is marked with {mark}");
-    ensure!(writer.get(known).await? == before, "the identity has changed from {before}");
+    ensure!(
+        writer.get(known).await? == before,
+        "the identity has changed from {before}"
+    );
 
     // No Writer runs on the original volume, so the Writer on the copy takes over the objects.
     let restored = writer.copy_volume(&original, CLAIM).await?;
     writer.replace_claim().await?;
     let bound = writer.volume().await?;
-    ensure!(bound == restored, "the claim has {bound} and not {restored}");
-    writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
+    ensure!(
+        bound == restored,
+        "the claim has {bound} and not {restored}"
+    );
+    writer
+        .wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"])
+        .await?;
     writer.delete_second_writer(WRITER_ON_COPY).await?;
     let cluster_id = before.split(' ').next().unwrap_or_default();
     ensure!(
@@ -306,8 +419,12 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     shop.wait_more_orders(20).await?;
 
     // The original volume starts second and is refused, while the copy keeps all orders.
-    writer.reserve_released_volume(&original, &claim_name(WRITER_ON_ORIGINAL)).await?;
-    writer.start_second_writer(WRITER_ON_ORIGINAL, &original).await?;
+    writer
+        .reserve_released_volume(&original, &claim_name(WRITER_ON_ORIGINAL))
+        .await?;
+    writer
+        .start_second_writer(WRITER_ON_ORIGINAL, &original)
+        .await?;
     shop.finish_on(writer.metrics(), 0).await?;
     writer.wait_refused(WRITER_ON_ORIGINAL).await?;
     writer.wait_condition(&["Ready=True/Ready"]).await?;

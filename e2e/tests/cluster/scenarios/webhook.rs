@@ -38,7 +38,9 @@ fn review() -> Value {
 /// Returns the review with the value at a JSON pointer replaced.
 fn review_with(pointer: &str, value: Value) -> anyhow::Result<String> {
     let mut review = review();
-    *review.pointer_mut(pointer).with_context(|| pointer.to_owned())? = value;
+    *review
+        .pointer_mut(pointer)
+        .with_context(|| pointer.to_owned())? = value;
     Ok(review.to_string())
 }
 
@@ -46,7 +48,9 @@ fn review_with(pointer: &str, value: Value) -> anyhow::Result<String> {
 /// such depth would overflow the stack.
 fn nested_review(depth: usize) -> String {
     let lists = format!("{}0{}", "[".repeat(depth), "]".repeat(depth));
-    review().to_string().replace(r#""image":"x""#, &format!(r#""image":{lists}"#))
+    review()
+        .to_string()
+        .replace(r#""image":"x""#, &format!(r#""image":{lists}"#))
 }
 
 /// Returns the review with an annotation of this size.
@@ -61,17 +65,28 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     let shop = Shop::new(cluster, "webhook-called").await?;
     shop.apply_examples(&["stream"]).await?;
     copy_bootstrap(cluster, shop.namespace, shop.namespace).await?;
-    let caller = ProbePod { cluster, namespace: shop.namespace, pod: "caller" }.create().await?;
+    let caller = ProbePod {
+        cluster,
+        namespace: shop.namespace,
+        pod: "caller",
+    }
+    .create()
+    .await?;
     caller.wait_ready().await?;
     let before = OperatorHealth::collect(cluster).await?;
     let post = async |body: &str, more: &[&str]| {
-        let response = caller.probe(&[&["post"], more].concat(), Some(body)).await?;
+        let response = caller
+            .probe(&[&["post"], more].concat(), Some(body))
+            .await?;
         Ok::<_, anyhow::Error>(response["done"].clone())
     };
 
     // The response echoes whatever uid the caller sent.
     let others = review_with("/request/uid", json!("of another"))?;
-    for (review, uid) in [(review().to_string(), "of-the-caller"), (others, "of another")] {
+    for (review, uid) in [
+        (review().to_string(), "of-the-caller"),
+        (others, "of another"),
+    ] {
         let response = post(&review, &[]).await?;
         let reviewed = &response["body"]["response"];
         let is_correct = reviewed["uid"] == uid
@@ -100,9 +115,15 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
         (nested_review(100_000), 400),
         (padded_review(2 << 20)?, 200),
         (padded_review(4 << 20)?, 413),
-        (review_with("/apiVersion", json!("admission.k8s.io/v1beta1"))?, 400),
+        (
+            review_with("/apiVersion", json!("admission.k8s.io/v1beta1"))?,
+            400,
+        ),
         (review_with("/kind", json!("ConversionReview"))?, 400),
-        (review_with("/request/resource/resource", json!("deployments"))?, 400),
+        (
+            review_with("/request/resource/resource", json!("deployments"))?,
+            400,
+        ),
         (review_with("/request/uid", json!(7))?, 400),
         ("no review".to_owned(), 400),
     ] {
@@ -130,9 +151,17 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     ensure!(endless["status"] == 408, "{endless}");
 
     let after = OperatorHealth::collect(cluster).await?;
-    ensure!(after.bad_requests - before.bad_requests >= 8, "{before:?}, then {after:?}");
-    ensure!(after.panics == 0 && after.pods == before.pods, "{before:?}, then {after:?}");
-    let pods = shop.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].metadata.name}"]).await?;
+    ensure!(
+        after.bad_requests - before.bad_requests >= 8,
+        "{before:?}, then {after:?}"
+    );
+    ensure!(
+        after.panics == 0 && after.pods == before.pods,
+        "{before:?}, then {after:?}"
+    );
+    let pods = shop
+        .kubectl(&["get", "pods", "-o", "jsonpath={.items[*].metadata.name}"])
+        .await?;
     ensure!(pods == "caller", "unexpected Pods: {pods}");
     shop.delete().await
 }
@@ -145,7 +174,15 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
     let shop = Shop::new(cluster, "webhook-beside-flood").await?;
     let start_pod = async |namespace, pod| {
         copy_bootstrap(cluster, flooding.namespace, namespace).await?;
-        ProbePod { cluster, namespace, pod }.create().await?.wait_ready().await
+        ProbePod {
+            cluster,
+            namespace,
+            pod,
+        }
+        .create()
+        .await?
+        .wait_ready()
+        .await
     };
     let (pod, other) = tokio::try_join!(
         start_pod(flooding.namespace, "flood"),
@@ -158,7 +195,9 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
     };
     let issued = async || {
         let start = Instant::now();
-        let response = other.probe(&["issue", "--token=/token/token"], None).await?;
+        let response = other
+            .probe(&["issue", "--token=/token/token"], None)
+            .await?;
         ensure!(response["done"]["for_clients"] == true, "{response}");
         anyhow::Ok(start.elapsed())
     };
@@ -175,7 +214,10 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
         // The issuer allows each Pod one request per second.
         error = repeat(Duration::from_secs(1), issued, &mut issues) => return Err(error),
     };
-    ensure!(flooded["done"] == json!({"started": 2000, "refused_by_issuer": true}), "{flooded}");
+    ensure!(
+        flooded["done"] == json!({"started": 2000, "refused_by_issuer": true}),
+        "{flooded}"
+    );
     // If the webhook had no capacity left, the API server would wait for seconds and then fail.
     let (usual, during) = (median(usual)?, median(during)?);
     ensure!(
@@ -209,7 +251,10 @@ async fn repeat(
 
 fn median(mut times: Vec<Duration>) -> anyhow::Result<Duration> {
     times.sort_unstable();
-    times.get(times.len() / 2).copied().context("no request completed")
+    times
+        .get(times.len() / 2)
+        .copied()
+        .context("no request completed")
 }
 
 /// A snapshot of the operators' health.
@@ -236,7 +281,9 @@ impl OperatorHealth {
             )
             .await?,
             panics: PodMetrics::sum_over_operators(cluster, panics, &[]).await?,
-            pods: cluster.kubectl(&[&get[..], &[label, "-o", columns]].concat()).await?,
+            pods: cluster
+                .kubectl(&[&get[..], &[label, "-o", columns]].concat())
+                .await?,
         })
     }
 }
@@ -266,7 +313,11 @@ pub(crate) async fn broken_webhook_blocks_only_annotated_pods(
     nowhere["service"]["name"] = json!("nobody");
     let silent = webhooks.client("/silent");
     for (broken, fixed, text) in [
-        (&untrusted, &right, "x509: certificate signed by unknown authority"),
+        (
+            &untrusted,
+            &right,
+            "x509: certificate signed by unknown authority",
+        ),
         (&nowhere, &right, "service \"nobody\" not found"),
         (&silent, &webhooks.client("/allow"), "deadline exceeded"),
     ] {
@@ -277,7 +328,9 @@ pub(crate) async fn broken_webhook_blocks_only_annotated_pods(
             expect_only_annotated_blocked(&shop, text).await?;
             WebhookConfiguration::copy_of_chart(cluster, name, shop.namespace, fixed).await?;
             let is_admitted = async || Ok(shop.dry_run_pod(&[PUSHER_ANNOTATION]).await?.success);
-            cluster.wait_for("the fixed webhook admits Pods", DEADLINE, is_admitted).await
+            cluster
+                .wait_for("the fixed webhook admits Pods", DEADLINE, is_admitted)
+                .await
         };
         let outcome = outcome.await;
         copy.remove().await?;
@@ -294,7 +347,9 @@ async fn expect_only_annotated_blocked(shop: &Shop<'_>, text: &str) -> anyhow::R
         ensure!(result.stderr.contains(text), "{text:?}: {result:?}");
         Ok(true)
     };
-    shop.cluster.wait_for("the webhook is broken", DEADLINE, held).await?;
+    shop.cluster
+        .wait_for("the webhook is broken", DEADLINE, held)
+        .await?;
     expect_admitted(shop, &[]).await?;
     expect_admitted(shop, &[PUSHER_ANNOTATION, OPT_OUT_ANNOTATION]).await?;
     expect_admitted(shop, &["--annotations=app=orders"]).await
@@ -311,14 +366,25 @@ pub(crate) async fn ca_bundle_is_restored(cluster: &Cluster) -> anyhow::Result<(
         json!([{"op": "remove", "path": path}]),
     ] {
         let change = change.to_string();
-        let patch = ["patch", "mutatingwebhookconfigurations", "pyramid-sidecar-injector"];
+        let patch = [
+            "patch",
+            "mutatingwebhookconfigurations",
+            "pyramid-sidecar-injector",
+        ];
         let changed = [&patch[..], &["--type=json", "--patch", &change]].concat();
         let changed = cluster.kubectl_json(&changed).await?;
-        ensure!(changed["webhooks"] != right, "nothing was changed by {change}");
+        ensure!(
+            changed["webhooks"] != right,
+            "nothing was changed by {change}"
+        );
         let replaced = async || Ok(chart_configuration(cluster).await?["webhooks"] == right);
-        cluster.wait_for("the CA bundle is restored", DEADLINE, replaced).await?;
+        cluster
+            .wait_for("the CA bundle is restored", DEADLINE, replaced)
+            .await?;
         let is_admitted = async || Ok(shop.dry_run_pod(&[PUSHER_ANNOTATION]).await?.success);
-        cluster.wait_for("Pods are admitted", DEADLINE, is_admitted).await?;
+        cluster
+            .wait_for("Pods are admitted", DEADLINE, is_admitted)
+            .await?;
     }
     shop.delete().await
 }

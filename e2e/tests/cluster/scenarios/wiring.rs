@@ -50,12 +50,18 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     // This Writer may not run here. The operator cannot even read the ConfigMap that it names,
     // which must not block the bootstrap configuration of the namespace.
     let unseen = "    caConfigMapRef: {name: unseen}\n";
-    shop.apply(&format!("{}{unseen}", dedicated_writer("here"))).await?;
+    shop.apply(&format!("{}{unseen}", dedicated_writer("here")))
+        .await?;
     let add = "to run Writers in namespace wiring; add it to the chart value writerNamespaces";
-    shop.wait_condition(LOCAL_WRITER, "Ready", "False/NamespaceNotEnabled", add).await?;
-    shop.wait_condition(LOCAL_WRITER, "Stalled", "True/NamespaceNotEnabled", add).await?;
-    shop.wait_event(&shop.uid(LOCAL_WRITER).await?, "NamespaceNotEnabled", add).await?;
-    let objects = shop.kubectl(&["get", "statefulsets,services,secrets,pvc", "-o", "name"]).await?;
+    shop.wait_condition(LOCAL_WRITER, "Ready", "False/NamespaceNotEnabled", add)
+        .await?;
+    shop.wait_condition(LOCAL_WRITER, "Stalled", "True/NamespaceNotEnabled", add)
+        .await?;
+    shop.wait_event(&shop.uid(LOCAL_WRITER).await?, "NamespaceNotEnabled", add)
+        .await?;
+    let objects = shop
+        .kubectl(&["get", "statefulsets,services,secrets,pvc", "-o", "name"])
+        .await?;
     ensure!(objects.is_empty(), "unexpected objects: {objects}");
 
     // Create one Stream with a working Writer and two without.
@@ -68,48 +74,88 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     }
     let bound = "Bound to Writer pyramid-system/default";
     shop.wait_ready(&[ORDERS_STREAM]).await?;
-    shop.wait_event(&shop.uid(ORDERS_STREAM).await?, "StreamBound", bound).await?;
+    shop.wait_event(&shop.uid(ORDERS_STREAM).await?, "StreamBound", bound)
+        .await?;
     let unserved = "Writer wiring/here is not ready yet";
-    shop.wait_condition("streams.pyramid.dev/unserved", "Ready", "False/WriterNotReady", unserved)
-        .await?;
+    shop.wait_condition(
+        "streams.pyramid.dev/unserved",
+        "Ready",
+        "False/WriterNotReady",
+        unserved,
+    )
+    .await?;
     let create = "Writer wiring/nobody not found; create it";
-    shop.wait_condition(MISBOUND_STREAM, "Accepted", "False/WriterNotFound", create).await?;
-    shop.apply(&dedicated_writer("nobody")).await?;
-    shop.wait_condition(MISBOUND_STREAM, "Accepted", "True/Accepted", "by Writer wiring/nobody")
+    shop.wait_condition(MISBOUND_STREAM, "Accepted", "False/WriterNotFound", create)
         .await?;
+    shop.apply(&dedicated_writer("nobody")).await?;
+    shop.wait_condition(
+        MISBOUND_STREAM,
+        "Accepted",
+        "True/Accepted",
+        "by Writer wiring/nobody",
+    )
+    .await?;
 
     // Create Subscriptions whose Streams span two Writers or do not exist.
-    shop.apply(&subscription("both", &["orders", "unserved"])).await?;
+    shop.apply(&subscription("both", &["orders", "unserved"]))
+        .await?;
     let several = "pyramid-system/default, wiring/here); create one Subscription per Writer";
-    shop.wait_condition(TWO_WRITER_SUBSCRIPTION, "ResolvedRefs", "False/MultipleWriters", several)
-        .await?;
-    shop.wait_condition(TWO_WRITER_SUBSCRIPTION, "Stalled", "True/MultipleWriters", several)
-        .await?;
-    shop.patch(TWO_WRITER_SUBSCRIPTION, r#"{"spec": {"streams": [{"name": "orders"}]}}"#).await?;
+    shop.wait_condition(
+        TWO_WRITER_SUBSCRIPTION,
+        "ResolvedRefs",
+        "False/MultipleWriters",
+        several,
+    )
+    .await?;
+    shop.wait_condition(
+        TWO_WRITER_SUBSCRIPTION,
+        "Stalled",
+        "True/MultipleWriters",
+        several,
+    )
+    .await?;
+    shop.patch(
+        TWO_WRITER_SUBSCRIPTION,
+        r#"{"spec": {"streams": [{"name": "orders"}]}}"#,
+    )
+    .await?;
     shop.wait_ready(&[TWO_WRITER_SUBSCRIPTION]).await?;
     shop.apply(&subscription("refunded", &["refunds"])).await?;
     let missing = "Streams not found: wiring/refunds";
-    shop.wait_condition(REFUNDS_SUBSCRIPTION, "ResolvedRefs", "False/StreamNotFound", missing)
-        .await?;
+    shop.wait_condition(
+        REFUNDS_SUBSCRIPTION,
+        "ResolvedRefs",
+        "False/StreamNotFound",
+        missing,
+    )
+    .await?;
     shop.apply(&stream("refunds", "")).await?;
     shop.wait_ready(&[REFUNDS_SUBSCRIPTION]).await?;
 
     // A deleted Stream keeps its records, and a recreated Stream reports that it has adopted them.
     let writer = system.uid(DEFAULT_WRITER).await?;
-    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Programmed", "in Writer").await?;
+    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Programmed", "in Writer")
+        .await?;
     // A Subscription also leaves the Writer, without this event, once its last Stream is gone. The
     // operator has one watch per kind and may see two deletions in either order, so the second waits.
     shop.kubectl(&["delete", REFUNDS_SUBSCRIPTION]).await?;
     let removed = "Removed subscription wiring/refunded because its Subscription was deleted";
-    system.wait_event(&writer, "SubscriptionRemoved", removed).await?;
+    system
+        .wait_event(&writer, "SubscriptionRemoved", removed)
+        .await?;
     shop.kubectl(&["delete", REFUNDS_STREAM]).await?;
     let closed = "Closed stream wiring/refunds because its Stream was deleted";
     system.wait_event(&writer, "StreamClosed", closed).await?;
     shop.apply(&stream("refunds", "")).await?;
     let kept = "adopted the records of a previous Stream";
-    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Reattached", kept).await?;
-    shop.wait_event(&shop.uid(REFUNDS_STREAM).await?, "StreamReattached", "Adopted the records")
+    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Reattached", kept)
         .await?;
+    shop.wait_event(
+        &shop.uid(REFUNDS_STREAM).await?,
+        "StreamReattached",
+        "Adopted the records",
+    )
+    .await?;
     shop.delete().await
 }
 
@@ -119,26 +165,50 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     let shop = Shop::new(cluster, "not-delivered").await?;
     let run = async |pod: &str, subscription: &str| {
         let annotation = format!("--annotations=pyramid.dev/subscriptions={subscription}");
-        let run = ["run", pod, IDLE_IMAGE, "--restart=Never", &annotation, "--", "wait"];
+        let run = [
+            "run",
+            pod,
+            IDLE_IMAGE,
+            "--restart=Never",
+            &annotation,
+            "--",
+            "wait",
+        ];
         shop.kubectl(&run).await
     };
     shop.apply_examples(&["stream"]).await?;
-    shop.apply(&format!("{}  state: Paused\n", example("subscription")?)).await?;
-    run("mistaken", "order-projector").await?;
-    shop.wait_ready(&[ORDERS_STREAM, ORDERS_SUBSCRIPTION]).await?;
-    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/Paused", "spec.state is Paused")
+    shop.apply(&format!("{}  state: Paused\n", example("subscription")?))
         .await?;
-    shop.patch(ORDERS_SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#).await?;
+    run("mistaken", "order-projector").await?;
+    shop.wait_ready(&[ORDERS_STREAM, ORDERS_SUBSCRIPTION])
+        .await?;
+    shop.wait_condition(
+        ORDERS_SUBSCRIPTION,
+        "Delivering",
+        "False/Paused",
+        "spec.state is Paused",
+    )
+    .await?;
+    shop.patch(ORDERS_SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#)
+        .await?;
     let annotation = "annotation of the Pods";
-    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/NoPushers", annotation).await?;
+    shop.wait_condition(
+        ORDERS_SUBSCRIPTION,
+        "Delivering",
+        "False/NoPushers",
+        annotation,
+    )
+    .await?;
 
     run("deaf", "orders-projector").await?;
     let deaf = "Stream not-delivered/orders in pod deaf: ";
-    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/Retrying", deaf).await?;
+    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/Retrying", deaf)
+        .await?;
     let alice = CliUser::new(cluster, shop.namespace).await?;
     let mistaken = "Pods reference the missing Subscription order-projector: mistaken";
     wait_pod_findings(cluster, &alice, &[mistaken]).await?;
-    shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"]).await?;
+    shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"])
+        .await?;
     shop.apply_examples(&["consumer"]).await?;
     shop.wait_condition(
         ORDERS_SUBSCRIPTION,
@@ -158,12 +228,19 @@ async fn wait_pod_findings(
 ) -> anyhow::Result<()> {
     let is_reported = async || {
         let output = user.try_pyramid(&["install-check"]).await?.stdout;
-        let found = output.lines().filter_map(|line| line.strip_prefix("FAILED  pods"));
+        let found = output
+            .lines()
+            .filter_map(|line| line.strip_prefix("FAILED  pods"));
         let found: Vec<&str> = found.map(str::trim).collect();
-        ensure!(output.contains("pushers are injected") && found == expected, "{output}");
+        ensure!(
+            output.contains("pushers are injected") && found == expected,
+            "{output}"
+        );
         Ok(true)
     };
-    cluster.wait_for("install-check reports the Pods", DEADLINE, is_reported).await
+    cluster
+        .wait_for("install-check reports the Pods", DEADLINE, is_reported)
+        .await
 }
 
 /// A Pod that is annotated after its creation, like one that predates the installation, has no
@@ -171,11 +248,26 @@ async fn wait_pod_findings(
 pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "annotated-late").await?;
     let alice = CliUser::new(cluster, shop.namespace).await?;
-    let create = ["create", "deployment", "late", IDLE_IMAGE, "--", "/pyramid-probe", "wait"];
+    let create = [
+        "create",
+        "deployment",
+        "late",
+        IDLE_IMAGE,
+        "--",
+        "/pyramid-probe",
+        "wait",
+    ];
     shop.kubectl(&create).await?;
-    shop.wait(&["--for=condition=Available", "deployment/late"]).await?;
-    let pod = shop.get(&["pods", "--selector=app=late"], "{.items[*].metadata.name}").await?;
-    shop.kubectl(&["annotate", "pod", &pod, "pyramid.dev/append=orders"]).await?;
+    shop.wait(&["--for=condition=Available", "deployment/late"])
+        .await?;
+    let pod = shop
+        .get(
+            &["pods", "--selector=app=late"],
+            "{.items[*].metadata.name}",
+        )
+        .await?;
+    shop.kubectl(&["annotate", "pod", &pod, "pyramid.dev/append=orders"])
+        .await?;
     let late = format!("Pods request a pusher but have none: {pod}");
     wait_pod_findings(cluster, &alice, &[late.as_str()]).await?;
 
@@ -193,15 +285,23 @@ pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyho
     let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "no-bucket").await?;
     let known = "jsonpath={.status.clusterID}";
-    let before = system.kubectl(&["get", DEFAULT_WRITER, "-o", known]).await?;
-    ensure!(before.len() == 32, "the default Writer has no cluster id: {before:?}");
+    let before = system
+        .kubectl(&["get", DEFAULT_WRITER, "-o", known])
+        .await?;
+    ensure!(
+        before.len() == 32,
+        "the default Writer has no cluster id: {before:?}"
+    );
     let moved = format!(
         "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --reset-then-reuse-values \
          --set defaultWriter.spec.objectStore.bucket=other 2>&1 || echo failed\n"
     );
     let output = cluster.shell(&moved).await?;
     let is_refused = output.contains("objectStore.bucket is immutable");
-    ensure!(is_refused && output.trim_end().ends_with("failed"), "{output}");
+    ensure!(
+        is_refused && output.trim_end().ends_with("failed"),
+        "{output}"
+    );
     let without = format!(
         "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --wait --timeout 600s \
          --reset-values --set defaultWriter.create=false {}\n",
@@ -210,14 +310,18 @@ pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyho
     cluster.shell(&without).await?;
     let named = async {
         // This fails if Helm has deleted the Writer.
-        system.kubectl(&["delete", DEFAULT_WRITER, TIMEOUT_FLAG]).await?;
+        system
+            .kubectl(&["delete", DEFAULT_WRITER, TIMEOUT_FLAG])
+            .await?;
         shop.apply_examples(&["stream"]).await?;
         let needs = "let the chart create one: helm upgrade pyramid <chart> ";
-        shop.wait_condition(ORDERS_STREAM, "Accepted", "False/NoDefaultWriter", needs).await?;
+        shop.wait_condition(ORDERS_STREAM, "Accepted", "False/NoDefaultWriter", needs)
+            .await?;
         let message = "jsonpath={.status.conditions[?(@.type=='Accepted')].message}";
         let message = shop.kubectl(&["get", ORDERS_STREAM, "-o", message]).await?;
-        let (_, command) =
-            message.split_once("create one: ").context("the message has no command")?;
+        let (_, command) = message
+            .split_once("create one: ")
+            .context("the message has no command")?;
         anyhow::Ok(command.to_owned())
     };
     let named = named.await;
@@ -229,7 +333,9 @@ pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyho
         "{usual}--set defaultWriter.create=true --set defaultWriter.spec.objectStore.bucket=<bucket>"
     );
     let command = named.as_deref().unwrap_or(&usual);
-    let command = command.replace("<chart>", "helm/pyramid").replace("<bucket>", "$S3_BUCKET");
+    let command = command
+        .replace("<chart>", "helm/pyramid")
+        .replace("<bucket>", "$S3_BUCKET");
     let storage = "--set defaultWriter.spec.objectStore";
     let given = format!(
         "{command} --wait --timeout 600s {storage}.endpoint=$S3_ENDPOINT \
@@ -240,8 +346,19 @@ pub(crate) async fn default_writer_follows_the_chart(cluster: &Cluster) -> anyho
     ensure!(named == usual, "unexpected command: {named}");
     shop.wait_ready(&[ORDERS_STREAM]).await?;
     let uid = system.uid(DEFAULT_WRITER).await?;
-    system.wait_event(&uid, "AdoptingVolumes", "Adopting the volumes of a previous Writer").await?;
-    let after = system.kubectl(&["get", DEFAULT_WRITER, "-o", known]).await?;
-    ensure!(after == before, "the cluster id changed from {before} to {after}");
+    system
+        .wait_event(
+            &uid,
+            "AdoptingVolumes",
+            "Adopting the volumes of a previous Writer",
+        )
+        .await?;
+    let after = system
+        .kubectl(&["get", DEFAULT_WRITER, "-o", known])
+        .await?;
+    ensure!(
+        after == before,
+        "the cluster id changed from {before} to {after}"
+    );
     shop.delete().await
 }

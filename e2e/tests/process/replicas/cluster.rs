@@ -65,14 +65,18 @@ impl Cluster {
     pub(crate) async fn bootstrap(&mut self, cluster_id: [u8; 16]) -> anyhow::Result<()> {
         self.start_stopped_replicas().await?;
         let voters = self.new_replicas(&Host::ALL);
-        wait_until("the cluster is bootstrapped", PROGRESS_TIMEOUT, async || {
-            let Err(status) = pyramid_membership::bootstrap(cluster_id, &voters, |_| {}).await
-            else {
-                return Ok(true);
-            };
-            ensure!(Refusal::from_status(&status).retry, status);
-            Ok(false)
-        })
+        wait_until(
+            "the cluster is bootstrapped",
+            PROGRESS_TIMEOUT,
+            async || {
+                let Err(status) = pyramid_membership::bootstrap(cluster_id, &voters, |_| {}).await
+                else {
+                    return Ok(true);
+                };
+                ensure!(Refusal::from_status(&status).retry, status);
+                Ok(false)
+            },
+        )
         .await
     }
 
@@ -88,7 +92,11 @@ impl Cluster {
 
     /// Returns the hosts whose replicas are down.
     pub(super) fn stopped(&self) -> Vec<Host> {
-        self.0.iter().filter(|it| it.process.is_none()).map(|it| it.host).collect()
+        self.0
+            .iter()
+            .filter(|it| it.process.is_none())
+            .map(|it| it.host)
+            .collect()
     }
 
     /// Restarts the replicas on these hosts with empty data directories.
@@ -114,7 +122,10 @@ impl Cluster {
 
     /// Starts the replicas that are down.
     pub(crate) async fn start_stopped_replicas(&mut self) -> anyhow::Result<()> {
-        let missing = self.0.iter_mut().filter(|replica| replica.process.is_none());
+        let missing = self
+            .0
+            .iter_mut()
+            .filter(|replica| replica.process.is_none());
         let starts = missing.map(async |replica| {
             replica.process = Some(replica.spec.start().await?);
             anyhow::Ok(())
@@ -124,7 +135,10 @@ impl Cluster {
 
     /// Fails if a replica has exited on its own.
     pub(super) fn check_running(&mut self) -> anyhow::Result<()> {
-        let mut processes = self.0.iter_mut().filter_map(|replica| replica.process.as_mut());
+        let mut processes = self
+            .0
+            .iter_mut()
+            .filter_map(|replica| replica.process.as_mut());
         processes.try_for_each(Process::check_running)
     }
 
@@ -140,7 +154,12 @@ impl Cluster {
         hosts: &[Host],
     ) -> anyhow::Result<(Host, GetInfoResponse)> {
         let waits = hosts.iter().map(|host| {
-            Box::pin(async { Ok((*host, self.replica(*host).wait_for(|info| info.leader).await?)) })
+            Box::pin(async {
+                Ok((
+                    *host,
+                    self.replica(*host).wait_for(|info| info.leader).await?,
+                ))
+            })
         });
         select_all(waits).await.0
     }
@@ -176,12 +195,23 @@ impl Replica {
             ("--raft-listen", address(host, RAFT_PORT)),
             ("--admin-listen", address(host, ADMIN_PORT)),
         ];
-        let spec = ProcessSpec { name, log: mount_point.with_extension("log"), ..writer.clone() };
-        let spec =
-            spec.flags(listeners).flags([("--data-dir", mount_point.join("data").display())]);
+        let spec = ProcessSpec {
+            name,
+            log: mount_point.with_extension("log"),
+            ..writer.clone()
+        };
+        let spec = spec
+            .flags(listeners)
+            .flags([("--data-dir", mount_point.join("data").display())]);
         let spec = host.spec(disk.spec(spec));
         let admin = channel(identities.operator(), &address(host, ADMIN_PORT))?;
-        Ok(Self { process: None, disk, admin: AdminClient::new(admin), spec, host })
+        Ok(Self {
+            process: None,
+            disk,
+            admin: AdminClient::new(admin),
+            spec,
+            host,
+        })
     }
 
     /// Starts another, empty replica on the same host.
@@ -191,23 +221,40 @@ impl Replica {
     ) -> anyhow::Result<(Process, NewReplica)> {
         let [writer_address, raft_address, admin] = [WRITER_PORT, RAFT_PORT, ADMIN_PORT]
             .map(|port| address(self.host, port + SPARE_PORT_OFFSET));
-        let (name, data_dir) =
-            (format!("{}-spare", self.spec.name), self.spec.log.with_extension("spare"));
-        let spec =
-            ProcessSpec { name, log: data_dir.with_extension("spare.log"), ..self.spec.clone() };
+        let (name, data_dir) = (
+            format!("{}-spare", self.spec.name),
+            self.spec.log.with_extension("spare"),
+        );
+        let spec = ProcessSpec {
+            name,
+            log: data_dir.with_extension("spare.log"),
+            ..self.spec.clone()
+        };
         let listeners = [
             ("--listen", &writer_address),
             ("--raft-listen", &raft_address),
             ("--admin-listen", &admin),
         ];
-        let process =
-            spec.flags(listeners).flags([("--data-dir", data_dir.display())]).start().await?;
+        let process = spec
+            .flags(listeners)
+            .flags([("--data-dir", data_dir.display())])
+            .start()
+            .await?;
         let admin = AdminClient::new(channel(identities.operator(), &admin)?);
-        Ok((process, NewReplica { admin, raft_address, writer_address }))
+        Ok((
+            process,
+            NewReplica {
+                admin,
+                raft_address,
+                writer_address,
+            },
+        ))
     }
 
     pub(super) fn process(&self) -> anyhow::Result<&Process> {
-        self.process.as_ref().with_context(|| format!("{} is not running", self.spec.name))
+        self.process
+            .as_ref()
+            .with_context(|| format!("{} is not running", self.spec.name))
     }
 
     /// Returns the directory of the WAL as seen from this process.

@@ -14,11 +14,13 @@ impl FaultInjector<'_> {
         let [first, second, third] = Host::ALL;
         let damaged = self.cluster().stopped();
         self.cluster_mut().wipe(&damaged).await?;
-        self.resize("replace", self.cluster().new_replicas(&Host::ALL)).await?;
+        self.resize("replace", self.cluster().new_replicas(&Host::ALL))
+            .await?;
 
         let leader = self.cluster().leader().await?;
         let [kept, other] = leader.others();
-        self.resize("3 to 1", self.cluster().new_replicas(&[kept])).await?;
+        self.resize("3 to 1", self.cluster().new_replicas(&[kept]))
+            .await?;
         for host in [leader, other] {
             self.cluster()
                 .replica(host)
@@ -26,18 +28,28 @@ impl FaultInjector<'_> {
                 .await?;
         }
         self.cluster_mut().wipe(&[leader, other]).await?;
-        self.resize("1 to 3", self.cluster().new_replicas(&Host::ALL)).await?;
+        self.resize("1 to 3", self.cluster().new_replicas(&Host::ALL))
+            .await?;
 
         let identities = &self.run.env.identities;
-        let (_fourth_process, fourth) =
-            self.cluster().replica(second).start_spare(identities).await?;
-        let (_fifth_process, fifth) = self.cluster().replica(third).start_spare(identities).await?;
+        let (_fourth_process, fourth) = self
+            .cluster()
+            .replica(second)
+            .start_spare(identities)
+            .await?;
+        let (_fifth_process, fifth) = self
+            .cluster()
+            .replica(third)
+            .start_spare(identities)
+            .await?;
         let three = self.cluster().new_replicas(&Host::ALL);
         self.spares = vec![fourth, fifth];
-        self.resize("3 to 5", [three.clone(), self.spares.clone()].concat()).await?;
+        self.resize("3 to 5", [three.clone(), self.spares.clone()].concat())
+            .await?;
         self.resize("5 to 3", three).await?;
         self.spares.clear();
-        self.resize("3 to 1", self.cluster().new_replicas(&[first])).await
+        self.resize("3 to 1", self.cluster().new_replicas(&[first]))
+            .await
     }
 
     /// Makes `voters` the only members, while the producer runs.
@@ -51,13 +63,20 @@ impl FaultInjector<'_> {
             ..MemberChange::default()
         };
         let before = plan::members(&change.run(|_| {}).await?);
-        let leaving =
-            before.iter().filter(|it| voters.iter().all(|new| new.raft_address != it.raft_address));
+        let leaving = before
+            .iter()
+            .filter(|it| voters.iter().all(|new| new.raft_address != it.raft_address));
         (change.remove, change.add) = (leaving.map(|member| member.node_id).collect(), voters);
         let after = change.run(|_| {}).await?;
-        ensure!((after.voters.len(), after.peers.len() + 1) == (count, count), "{name}: {after:?}");
+        ensure!(
+            (after.voters.len(), after.peers.len() + 1) == (count, count),
+            "{name}: {after:?}"
+        );
         self.wait_for_append().await?;
-        let (pause_ms, took) = (self.producer.take_longest_pause().as_millis(), started.elapsed());
+        let (pause_ms, took) = (
+            self.producer.take_longest_pause().as_millis(),
+            started.elapsed(),
+        );
         log_line(&format!(
             "members: {name:<8} voters {:?}, longest pause {pause_ms} ms, took {took:.1?}",
             after.voters

@@ -66,8 +66,10 @@ async fn try_bootstrap(
     others: &[&str],
 ) -> anyhow::Result<bool> {
     let cluster_id = CLUSTER_ID.to_vec();
-    let bootstrap =
-        BootstrapRequest { cluster_id: cluster_id.clone().into(), ..Default::default() };
+    let bootstrap = BootstrapRequest {
+        cluster_id: cluster_id.clone().into(),
+        ..Default::default()
+    };
     if admin.bootstrap(bootstrap).await.is_err() {
         return Ok(false);
     }
@@ -79,12 +81,23 @@ async fn try_bootstrap(
         expected: None,
     };
     let retention_ms = u64::try_from(RETENTION_MAX_AGE.as_millis())?;
-    let visits = StreamSettings { retention_ms, ..StreamSettings::default() };
-    let mut streams: Vec<_> =
-        subscribed.iter().chain(others).map(|&name| put(name, None)).collect();
+    let visits = StreamSettings {
+        retention_ms,
+        ..StreamSettings::default()
+    };
+    let mut streams: Vec<_> = subscribed
+        .iter()
+        .chain(others)
+        .map(|&name| put(name, None))
+        .collect();
     streams.push(put(RETENTION_STREAM, Some(visits)));
-    let streams = PutStreamsRequest { cluster_id: cluster_id.into(), streams };
-    let Ok(response) = admin.put_streams(streams).await else { return Ok(false) };
+    let streams = PutStreamsRequest {
+        cluster_id: cluster_id.into(),
+        streams,
+    };
+    let Ok(response) = admin.put_streams(streams).await else {
+        return Ok(false);
+    };
     let is_put = |put: &PutStreamResult| matches!(put.result, Some(PutOutcome::Stream(_)));
     if !response.into_inner().results.iter().all(is_put) {
         return Ok(false);
@@ -109,7 +122,11 @@ pub(super) fn subscription(
 }
 
 fn object(name: &str, generation: u64) -> ObjectRef {
-    ObjectRef { uid: format!("uid-{name}"), generation, ..Default::default() }
+    ObjectRef {
+        uid: format!("uid-{name}"),
+        generation,
+        ..Default::default()
+    }
 }
 
 /// Declares a subscription as soon as the Writer is available.
@@ -130,11 +147,19 @@ async fn try_declare(
     subscription: PutSubscription,
 ) -> anyhow::Result<bool> {
     let (cluster_id, subscriptions) = (CLUSTER_ID.to_vec().into(), vec![subscription]);
-    let request = PutSubscriptionsRequest { cluster_id, subscriptions };
-    let Ok(response) = admin.put_subscriptions(request).await else { return Ok(false) };
+    let request = PutSubscriptionsRequest {
+        cluster_id,
+        subscriptions,
+    };
+    let Ok(response) = admin.put_subscriptions(request).await else {
+        return Ok(false);
+    };
     let response = response.into_inner();
-    let refused: Vec<_> =
-        response.results.iter().filter_map(|result| result.refused.as_ref()).collect();
+    let refused: Vec<_> = response
+        .results
+        .iter()
+        .filter_map(|result| result.refused.as_ref())
+        .collect();
     let may_retry = refused.iter().all(|refusal| refusal.retry);
     ensure!(may_retry, "the subscription was refused: {response:?}");
     Ok(refused.is_empty())
@@ -149,7 +174,9 @@ pub(super) fn admin_at(
     address: &str,
 ) -> anyhow::Result<AdminClient<Channel>> {
     let connect = network.connector(Host::Clients);
-    Ok(AdminClient::new(pyramid_runtime::net::channel(connect, address)?))
+    Ok(AdminClient::new(pyramid_runtime::net::channel(
+        connect, address,
+    )?))
 }
 
 /// Requests a leadership transfer from one replica to another. Both are given by their index.
@@ -157,22 +184,34 @@ pub(super) async fn transfer(network: &SimNetwork, from: usize, to: usize) -> an
     let mut admin = admin_at(network, &ReplicaAddresses::for_replica(from).admin)?;
     let members = plan::members(admin.get_info(GetInfoRequest {}).await?.get_ref());
     let address = ReplicaAddresses::for_replica(to).raft;
-    let to = members.iter().rfind(|it| it.raft_address == address).context("not a member")?.node_id;
+    let to = members
+        .iter()
+        .rfind(|it| it.raft_address == address)
+        .context("not a member")?
+        .node_id;
     let cluster_id = CLUSTER_ID.to_vec().into();
-    admin.transfer_leadership(TransferLeadershipRequest { cluster_id, to }).await?;
+    admin
+        .transfer_leadership(TransferLeadershipRequest { cluster_id, to })
+        .await?;
     Ok(())
 }
 
 /// Returns the Writer's status.
 pub(super) async fn writer_info(network: &SimNetwork) -> anyhow::Result<GetInfoResponse> {
-    Ok(admin(network)?.get_info(GetInfoRequest {}).await?.into_inner())
+    Ok(admin(network)?
+        .get_info(GetInfoRequest {})
+        .await?
+        .into_inner())
 }
 
 /// Waits until the Writer wraps with this key and no longer needs an older one.
 pub(super) async fn wait_rotated(network: &SimNetwork, kek_id: &str) -> anyhow::Result<()> {
     loop {
         // The call fails while the Writer is starting.
-        let keks = writer_info(network).await.map(|info| info.keks).unwrap_or_default();
+        let keks = writer_info(network)
+            .await
+            .map(|info| info.keks)
+            .unwrap_or_default();
         if let Some((newest, older)) = keks.split_last()
             && newest.id == kek_id
             && older.iter().all(|older| older.unused)
@@ -202,10 +241,22 @@ pub(super) async fn append_through(
     value_bytes: usize,
 ) -> anyhow::Result<u64> {
     let record = |number| numbered_record(number, value_bytes);
-    let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?.bytes().clone();
-    let request = AppendRequest { stream: stream.to_owned(), records, ..AppendRequest::default() };
+    let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?
+        .bytes()
+        .clone();
+    let request = AppendRequest {
+        stream: stream.to_owned(),
+        records,
+        ..AppendRequest::default()
+    };
     let responses = client.append(tokio_stream::iter([request])).await?;
-    match responses.into_inner().message().await?.context("append has no response")?.result {
+    match responses
+        .into_inner()
+        .message()
+        .await?
+        .context("append has no response")?
+        .result
+    {
         Some(AppendResult::Appended(appended)) => {
             appended.next_offset.context("response has no next offset")
         }
@@ -215,12 +266,21 @@ pub(super) async fn append_through(
 
 pub(super) fn writer(network: &SimNetwork) -> anyhow::Result<WriterClient<Channel>> {
     let connect = network.connector(Host::Clients);
-    Ok(WriterClient::new(pyramid_runtime::net::channel(connect, WRITER_ADDRESS)?))
+    Ok(WriterClient::new(pyramid_runtime::net::channel(
+        connect,
+        WRITER_ADDRESS,
+    )?))
 }
 
 async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<StreamInfo> {
-    let request = GetStreamRequest { stream: stream.to_owned() };
-    writer.get_stream(request).await.ok().map(tonic::Response::into_inner)
+    let request = GetStreamRequest {
+        stream: stream.to_owned(),
+    };
+    writer
+        .get_stream(request)
+        .await
+        .ok()
+        .map(tonic::Response::into_inner)
 }
 
 /// Returns the state of a stream as soon as the Writer is available.
@@ -241,19 +301,33 @@ pub(super) async fn ship(
     recorder: &HistoryRecorder,
 ) -> anyhow::Result<()> {
     let mut writer = writer(network)?;
-    let seal = SealRequest { stream: stream.to_owned(), stream_id: None };
+    let seal = SealRequest {
+        stream: stream.to_owned(),
+        stream_id: None,
+    };
     let sealed = loop {
         match writer.seal(seal.clone()).await {
             Ok(response) => break response.into_inner().sealed_offset,
             Err(_) => sleep(POLL_INTERVAL).await,
         }
     };
-    let op = recorder.invoke("checker", Invocation::Chunks { stream: stream.to_owned() });
+    let op = recorder.invoke(
+        "checker",
+        Invocation::Chunks {
+            stream: stream.to_owned(),
+        },
+    );
     loop {
         if let Some(info) = info(&mut writer, stream).await
             && info.shipped_offset >= sealed
         {
-            recorder.ok("checker", op, OperationResult::Chunks { count: info.chunk_count });
+            recorder.ok(
+                "checker",
+                op,
+                OperationResult::Chunks {
+                    count: info.chunk_count,
+                },
+            );
             return Ok(());
         }
         sleep(POLL_INTERVAL).await;

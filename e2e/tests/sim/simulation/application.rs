@@ -76,7 +76,9 @@ impl ApplicationDefect {
     }
 
     fn fails_at(self, push: &PushRequest) -> bool {
-        let (Some(base), Some(next)) = (&push.base, &push.next) else { return false };
+        let (Some(base), Some(next)) = (&push.base, &push.next) else {
+            return false;
+        };
         let is_pushed = |offset| (base.offset..next.offset).contains(&offset);
         matches!(self, Self::PoisonRecord(offset) if is_pushed(offset))
     }
@@ -117,7 +119,10 @@ impl SimApplication {
     }
 
     pub(super) fn with_handler(self, handler: Handler) -> Self {
-        Self { handler: Some(handler), ..self }
+        Self {
+            handler: Some(handler),
+            ..self
+        }
     }
 
     /// Starts the application in every pod that a plan can have.
@@ -192,11 +197,16 @@ impl SimApplication {
 
     pub(super) fn record_effects(&self, stream: &str, complete: bool) -> anyhow::Result<()> {
         let application = APPLICATION_NAME.to_owned();
-        let call = Invocation::Effects { application, stream: stream.to_owned(), complete };
+        let call = Invocation::Effects {
+            application,
+            stream: stream.to_owned(),
+            complete,
+        };
         let op = self.recorder.invoke("checker", call);
         let rows = self.database.read(|tables| tables.sorted_rows(stream))?;
         let position = self.database.position(stream)?;
-        self.recorder.ok("checker", op, OperationResult::Effects { rows, position });
+        self.recorder
+            .ok("checker", op, OperationResult::Effects { rows, position });
         Ok(())
     }
 }
@@ -243,7 +253,9 @@ impl SimConsumerService {
         let (handling, left, before, after) = self.random_handling(push.records.len());
         if let PushHandling::Defer = handling {
             self.recorder.fail(APPLICATION_NAME, op, "not ready");
-            return Ok(PushResult::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
+            return Ok(PushResult::NotReady(NotReady {
+                retry_after_ms: RETRY_AFTER_MS,
+            }));
         }
         let defect = *self.defect.borrow();
         if let ApplicationDefect::RejectedRecord(offset) = defect
@@ -251,7 +263,10 @@ impl SimConsumerService {
             && self.database.stored(&push.cursor) == push.base
         {
             self.recorder.fail(APPLICATION_NAME, op, "rejected");
-            return Ok(PushResult::Rejected(Rejected { offset, reason: "invalid".to_owned() }));
+            return Ok(PushResult::Rejected(Rejected {
+                offset,
+                reason: "invalid".to_owned(),
+            }));
         }
         if let Some(handler) = &self.handler
             && !push.records.is_empty()
@@ -267,13 +282,18 @@ impl SimConsumerService {
                 self.recorder.ok(
                     APPLICATION_NAME,
                     op,
-                    OperationResult::Accepted { next: push.next.offset },
+                    OperationResult::Accepted {
+                        next: push.next.offset,
+                    },
                 );
                 sleep(after).await;
-                Ok(PushResult::Accepted(Accepted { next: Some(push.next) }))
+                Ok(PushResult::Accepted(Accepted {
+                    next: Some(push.next),
+                }))
             }
             Err(stored) => {
-                self.recorder.fail(APPLICATION_NAME, op, format!("stored {stored:?}"));
+                self.recorder
+                    .fail(APPLICATION_NAME, op, format!("stored {stored:?}"));
                 Ok(PushResult::WrongOffset(WrongOffset { stored }))
             }
         }
@@ -338,7 +358,9 @@ impl Consumer for SimConsumerService {
         if fault == Some(RequestFault::SlowResponse) {
             sleep(SLOW_RESPONSE_TIME).await;
         }
-        Ok(Response::new(PushResponse { result: Some(result) }))
+        Ok(Response::new(PushResponse {
+            result: Some(result),
+        }))
     }
 }
 
@@ -378,7 +400,11 @@ impl PushTracker {
         if is_contended {
             inner.contended = Some(stream.to_owned());
         }
-        InFlightPush { pushes: self.clone(), stream: stream.to_owned(), pod }
+        InFlightPush {
+            pushes: self.clone(),
+            stream: stream.to_owned(),
+            pod,
+        }
     }
 
     /// Returns a stream that several pods pushed concurrently, if there was one.
@@ -388,7 +414,12 @@ impl PushTracker {
 
     /// Returns the number of pushes of a stream that were accepted from a pod.
     pub(super) fn accepted_count(&self, stream: &str, pod: usize) -> u64 {
-        self.0.lock().accepted.get(&(stream.to_owned(), pod)).copied().unwrap_or(0)
+        self.0
+            .lock()
+            .accepted
+            .get(&(stream.to_owned(), pod))
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Returns the pod whose push of a stream was accepted last.

@@ -92,11 +92,17 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     }
     churn.machine.store.clear_faults();
     let names = objects::names()?;
-    let pages = churn.observed_objects.iter().filter_map(|key| names.parse_page(key)).count();
+    let pages = churn
+        .observed_objects
+        .iter()
+        .filter_map(|key| names.parse_page(key))
+        .count();
     churn.fill_pages().await?;
     churn.withhold_pages().await?;
     churn.advance(SETTLE_TIMEOUT).await?;
-    idle::observe_idle_writer(&mut churn.machine).await.context("after the churn")?;
+    idle::observe_idle_writer(&mut churn.machine)
+        .await
+        .context("after the churn")?;
     churn.remove_old_keks().await?;
     churn.machine.stop();
     churn.machine.wait_for_exit().await??;
@@ -114,7 +120,11 @@ impl ChurnSimulation {
             70..80 => self.trim(name).await?,
             80..85 => self.delete(name).await?,
             85..88 => {
-                let crash = if self.rng.random() { CrashKind::Kill } else { CrashKind::PowerCut };
+                let crash = if self.rng.random() {
+                    CrashKind::Kill
+                } else {
+                    CrashKind::PowerCut
+                };
                 self.machine.crash(crash);
                 self.crashes += 1;
                 sleep(self.pause()).await;
@@ -142,7 +152,14 @@ impl ChurnSimulation {
     /// Creates a stream whose chunks are neither trimmed nor merged, so that they fill pages.
     async fn fill_pages(&mut self) -> anyhow::Result<()> {
         let name = "paged";
-        self.put_with(name.into(), StreamSettings { chunk_bytes: 1, ..Default::default() }).await?;
+        self.put_with(
+            name.into(),
+            StreamSettings {
+                chunk_bytes: 1,
+                ..Default::default()
+            },
+        )
+        .await?;
         for _ in 0..12 {
             self.append(name.into()).await;
         }
@@ -161,7 +178,9 @@ impl ChurnSimulation {
         let withheld: Vec<_> = pairs.flatten().collect();
         withheld.iter().for_each(|(key, _)| store.lose(key));
         sleep(PAGE_LOSS_DURATION).await;
-        withheld.into_iter().for_each(|(key, bytes)| store.tamper(key, bytes.clone()));
+        withheld
+            .into_iter()
+            .for_each(|(key, bytes)| store.tamper(key, bytes.clone()));
         Ok(())
     }
 
@@ -171,7 +190,8 @@ impl ChurnSimulation {
 
     async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
         self.check_snapshots()?;
-        self.observed_objects.extend(self.machine.store.objects().into_iter().map(|(key, _)| key));
+        self.observed_objects
+            .extend(self.machine.store.objects().into_iter().map(|(key, _)| key));
         tokio::select! {
             ended = self.machine.wait_for_exit() => match ended? {
                 Ok(()) => bail!("the Writer stopped"),
@@ -183,11 +203,16 @@ impl ChurnSimulation {
 
     /// Checks that the oldest snapshot still has all of its chunks and pages.
     fn check_snapshots(&self) -> anyhow::Result<()> {
-        let (store, names, keks) =
-            (&self.machine.store, objects::names()?, self.machine.key_file.keks()?);
+        let (store, names, keks) = (
+            &self.machine.store,
+            objects::names()?,
+            self.machine.key_file.keks()?,
+        );
         let mut snapshots = store.objects().into_iter();
         let oldest = snapshots.find_map(|(key, bytes)| Some((names.parse_snapshot(&key)?, bytes)));
-        let Some((SnapshotName { index, term, .. }, bytes)) = oldest else { return Ok(()) };
+        let Some((SnapshotName { index, term, .. }, bytes)) = oldest else {
+            return Ok(());
+        };
         let image = snapshot_object::open(
             "",
             &bytes,
@@ -197,7 +222,10 @@ impl ChurnSimulation {
         )?;
         let mut missing = objects::missing_objects(&State::decode(&image)?, store, &keks)?;
         missing.retain(|key| key.as_str().starts_with(&names.all_chunks_prefix()));
-        ensure!(missing.is_empty(), "the snapshot at index {index} lacks {missing:?}");
+        ensure!(
+            missing.is_empty(),
+            "the snapshot at index {index} lacks {missing:?}"
+        );
         Ok(())
     }
 
@@ -224,8 +252,10 @@ impl ChurnSimulation {
             permissions: Some(StreamPermissions::default()),
             expected: None,
         };
-        let request =
-            PutStreamsRequest { cluster_id: CLUSTER_ID.to_vec().into(), streams: vec![put] };
+        let request = PutStreamsRequest {
+            cluster_id: CLUSTER_ID.to_vec().into(),
+            streams: vec![put],
+        };
         let mut admin = admin::admin(&self.network)?;
         try_call(admin.put_streams(request)).await;
         Ok(())
@@ -238,47 +268,76 @@ impl ChurnSimulation {
 
     async fn seal(&self, stream: String) -> anyhow::Result<()> {
         let mut writer = admin::writer(&self.network)?;
-        try_call(writer.seal(SealRequest { stream, stream_id: None })).await;
+        try_call(writer.seal(SealRequest {
+            stream,
+            stream_id: None,
+        }))
+        .await;
         Ok(())
     }
 
     async fn trim(&mut self, name: String) -> anyhow::Result<()> {
-        let Some(info) = self.info(&name).await? else { return Ok(()) };
+        let Some(info) = self.info(&name).await? else {
+            return Ok(());
+        };
         let first_offset = self.rng.random_range(0..=info.next_offset);
-        let request = TrimRequest { stream: name, stream_id: Some(info.stream_id), first_offset };
+        let request = TrimRequest {
+            stream: name,
+            stream_id: Some(info.stream_id),
+            first_offset,
+        };
         let mut writer = admin::writer(&self.network)?;
         try_call(writer.trim(request)).await;
         Ok(())
     }
 
     async fn delete(&self, name: String) -> anyhow::Result<()> {
-        let Some(info) = self.info(&name).await? else { return Ok(()) };
+        let Some(info) = self.info(&name).await? else {
+            return Ok(());
+        };
         let cluster_id = CLUSTER_ID.to_vec().into();
-        let request = DeleteStreamRequest { cluster_id, name, stream_id: info.stream_id };
+        let request = DeleteStreamRequest {
+            cluster_id,
+            name,
+            stream_id: info.stream_id,
+        };
         let mut admin = admin::admin(&self.network)?;
         try_call(admin.delete_stream(request)).await;
         Ok(())
     }
 
     async fn info(&self, name: &str) -> anyhow::Result<Option<StreamInfo>> {
-        let request = GetStreamRequest { stream: name.to_owned() };
+        let request = GetStreamRequest {
+            stream: name.to_owned(),
+        };
         let mut writer = admin::writer(&self.network)?;
-        Ok(try_call(writer.get_stream(request)).await.map(tonic::Response::into_inner))
+        Ok(try_call(writer.get_stream(request))
+            .await
+            .map(tonic::Response::into_inner))
     }
 
     /// Removes the older KEKs once the Writer no longer needs them.
     async fn remove_old_keks(&mut self) -> anyhow::Result<()> {
         let keks = self.machine.key_file.keks()?;
         let rotated = admin::wait_rotated(&self.network, keks.newest_id());
-        timeout(CALL_TIMEOUT, rotated).await.context("an older key is still in use")??;
+        timeout(CALL_TIMEOUT, rotated)
+            .await
+            .context("an older key is still in use")??;
         self.machine.key_file.remove_old_keys()
     }
 
     /// Compares the objects in the store with those that the log references.
     fn verify(&self, pages: usize) -> anyhow::Result<ChurnStats> {
         let found = checkpoint::find(&self.machine.disk, &CLUSTER_ID)?;
-        let state = found.newest.context("no checkpoint after a clean stop")?.image.state;
-        ensure!(state.all_deleting().count() == 0, "a deleted stream still has objects");
+        let state = found
+            .newest
+            .context("no checkpoint after a clean stop")?
+            .image
+            .state;
+        ensure!(
+            state.all_deleting().count() == 0,
+            "a deleted stream still has objects"
+        );
         let names = objects::names()?;
         let objects = self.machine.store.objects().into_iter().map(|(key, _)| key);
         let (archive, objects): (Vec<_>, Vec<_>) =
@@ -294,10 +353,19 @@ impl ChurnSimulation {
         ensure!(left.is_empty(), "orphaned objects remain: {left:?}");
         let newest = state.snapshot().context("no snapshot was published")?;
         let newest = names.snapshot(newest.epoch, newest.index, newest.term, newest.r);
-        ensure!(snapshots.contains(&newest) && snapshots.len() <= 3, "{newest}, {snapshots:?}");
-        let oldest = snapshots.first().and_then(|key| names.parse_snapshot(key)).map(|it| it.index);
+        ensure!(
+            snapshots.contains(&newest) && snapshots.len() <= 3,
+            "{newest}, {snapshots:?}"
+        );
+        let oldest = snapshots
+            .first()
+            .and_then(|key| names.parse_snapshot(key))
+            .map(|it| it.index);
         let first = archive.first().and_then(|key| names.parse_archive(key));
-        ensure!(first.map(|it| it.last) >= oldest, "{first:?} is older than all snapshots");
+        ensure!(
+            first.map(|it| it.last) >= oldest,
+            "{first:?} is older than all snapshots"
+        );
         let left = others.len() + snapshots.len() + archive.len();
         Ok(ChurnStats {
             deleted_objects: self.observed_objects.len().saturating_sub(left),

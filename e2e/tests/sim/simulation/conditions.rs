@@ -161,23 +161,42 @@ struct ConditionSimulation {
 pub(super) async fn conditions(seed: u64) -> anyhow::Result<ConditionEvents> {
     let mut rng = StdRng::seed_from_u64(seed);
     let replicas = if seed.is_multiple_of(2) { 1 } else { 3 };
-    let checkpoint_bytes =
-        if seed % 4 < 2 { SIZES.checkpoint_bytes } else { FREQUENT_CHECKPOINT_BYTES };
+    let checkpoint_bytes = if seed % 4 < 2 {
+        SIZES.checkpoint_bytes
+    } else {
+        FREQUENT_CHECKPOINT_BYTES
+    };
     let network = SimNetwork::new(rng.random(), LATENCY_MAX);
-    let sizes = WriterSizes { checkpoint_bytes, ..SIZES };
+    let sizes = WriterSizes {
+        checkpoint_bytes,
+        ..SIZES
+    };
     let machine = SimMachine::new(&sizes, &network, rng.random())?;
     let writer = SimReplicaSet::new(machine, replicas, &network)?;
     let workload = Arc::new(Workload::new());
     let probe = SimClient::new(&workload, &network, &writer.addresses(), rng.random())?;
     let voters = watch::Sender::new((0..replicas).collect());
     let (clients, reconciler) = (JoinSet::new(), JoinSet::new());
-    let mut run =
-        ConditionSimulation { network, writer, workload, clients, probe, reconciler, voters, rng };
+    let mut run = ConditionSimulation {
+        network,
+        writer,
+        workload,
+        clients,
+        probe,
+        reconciler,
+        voters,
+        rng,
+    };
 
     let ended = timeout(RUN_TIMEOUT, Box::pin(run.run())).await;
     let epochs = ended.context("the Writer is unavailable")??;
-    let report = check(ORDERS, &epochs).verdict().map_err(|report| anyhow!("\n{report}"))?;
-    run.workload.count(ConditionEvent::UnknownWritten, report.counts.unknown_found > 0);
+    let report = check(ORDERS, &epochs)
+        .verdict()
+        .map_err(|report| anyhow!("\n{report}"))?;
+    run.workload.count(
+        ConditionEvent::UnknownWritten,
+        report.counts.unknown_found > 0,
+    );
     Ok(run.workload.events())
 }
 
@@ -189,7 +208,10 @@ impl ConditionSimulation {
             ConditionFault::LostResponses,
         ];
         if self.writer.len() > 1 {
-            faults.extend([ConditionFault::CutOffLeader, ConditionFault::TransferAndReturn]);
+            faults.extend([
+                ConditionFault::CutOffLeader,
+                ConditionFault::TransferAndReturn,
+            ]);
         }
         faults.shuffle(&mut self.rng);
         let faults = faults.repeat(EPOCHS * FAULTS_PER_EPOCH);
@@ -199,25 +221,41 @@ impl ConditionSimulation {
         let (mut epochs, mut lost_position) = (Vec::<Epoch>::new(), None);
         for turn in faults.chunks(FAULTS_PER_EPOCH).take(EPOCHS) {
             let (number, start) = Box::pin(self.read_stream()).await?;
-            let is_reverted = epochs.last().is_some_and(|it| it.end.cursors != start.cursors);
-            self.workload.count(ConditionEvent::RevertedCursor, is_reverted);
+            let is_reverted = epochs
+                .last()
+                .is_some_and(|it| it.end.cursors != start.cursors);
+            self.workload
+                .count(ConditionEvent::RevertedCursor, is_reverted);
             self.start_clients()?;
             if let Some(position) = lost_position {
                 self.probe.try_probe_key(position).await?;
             }
             for fault in turn {
-                Box::pin(self.inject(*fault)).await.with_context(|| format!("{fault:?}"))?;
+                Box::pin(self.inject(*fault))
+                    .await
+                    .with_context(|| format!("{fault:?}"))?;
             }
             let is_last = epochs.len() + 1 == EPOCHS;
-            let bucket = if is_last { None } else { Some(Box::pin(self.copy_bucket()).await?) };
+            let bucket = if is_last {
+                None
+            } else {
+                Some(Box::pin(self.copy_bucket()).await?)
+            };
             self.advance(LOAD_TIME).await?;
             self.clients = JoinSet::new();
             let (_, end) = Box::pin(self.read_stream()).await?;
             if let Some(bucket) = bucket {
                 lost_position = Some(self.workload.newest_position());
-                Box::pin(self.recover(bucket, &start)).await.context("a recovery")?;
+                Box::pin(self.recover(bucket, &start))
+                    .await
+                    .context("a recovery")?;
             }
-            epochs.push(Epoch { number, start, appends: self.workload.take_appends(), end });
+            epochs.push(Epoch {
+                number,
+                start,
+                appends: self.workload.take_appends(),
+                end,
+            });
         }
         Ok(epochs)
     }
@@ -251,7 +289,11 @@ impl ConditionSimulation {
             {
                 return Ok(leader);
             }
-            ensure!(Instant::now() < end, "the replicas do not converge{}", self.writer.describe());
+            ensure!(
+                Instant::now() < end,
+                "the replicas do not converge{}",
+                self.writer.describe()
+            );
             self.advance(POLL_INTERVAL).await?;
         }
     }
@@ -270,7 +312,9 @@ impl ConditionSimulation {
             ConditionFault::RestartAll => self.writer.restart(CrashKind::PowerCut),
             ConditionFault::LostResponses => self.network.block(host, Host::Clients),
             ConditionFault::CutOffLeader => {
-                others.iter().for_each(|it| self.network.partition(host, Host::Writer(*it)));
+                others
+                    .iter()
+                    .for_each(|it| self.network.partition(host, Host::Writer(*it)));
             }
             ConditionFault::TransferAndReturn => self.transfer(leader, others[0]).await,
         }
@@ -278,15 +322,22 @@ impl ConditionSimulation {
         self.network.heal();
         self.writer[leader].start();
         let successor = self.wait_for_leader().await?;
-        self.workload.count(ConditionEvent::Failover, successor != leader);
+        self.workload
+            .count(ConditionEvent::Failover, successor != leader);
         if fault == ConditionFault::TransferAndReturn && successor != leader {
             self.transfer(successor, leader).await;
         }
         let outcome = self.probe.try_probe_key(position).await?;
         let is_new_term = successor != leader
-            || matches!(fault, ConditionFault::KillLeader | ConditionFault::RestartAll);
+            || matches!(
+                fault,
+                ConditionFault::KillLeader | ConditionFault::RestartAll
+            );
         let is_refused = matches!(outcome, Outcome::KeyChanged(_));
-        self.workload.count(ConditionEvent::ConflictAcrossTerms, is_new_term && is_refused);
+        self.workload.count(
+            ConditionEvent::ConflictAcrossTerms,
+            is_new_term && is_refused,
+        );
         Ok(())
     }
 
@@ -299,7 +350,11 @@ impl ConditionSimulation {
     async fn copy_bucket(&mut self) -> anyhow::Result<Vec<(ObjectKey, Bytes)>> {
         // A restarted Writer may wait long for its claim, and load would only cost time.
         self.clients = JoinSet::new();
-        let index = self.writer.committed_state()?.context("no log")?.next_index();
+        let index = self
+            .writer
+            .committed_state()?
+            .context("no log")?
+            .next_index();
         self.probe.change_probe_key().await?;
         let end = Instant::now() + WAIT_TIMEOUT;
         while archive_end(&self.writer.store)? <= index {
@@ -325,23 +380,35 @@ impl ConditionSimulation {
         }
         let store = Arc::clone(&self.writer.store);
         store.objects().iter().for_each(|(key, _)| store.lose(key));
-        bucket.into_iter().for_each(|(key, bytes)| store.tamper(&key, bytes));
-        let options = Options { take_over: true, allow_loss: true, ..Options::default() };
+        bucket
+            .into_iter()
+            .for_each(|(key, bytes)| store.tamper(&key, bytes));
+        let options = Options {
+            take_over: true,
+            allow_loss: true,
+            ..Options::default()
+        };
         let report = self.writer[0].recover(options)?.await?;
 
         let names = objects::names()?;
-        let snapshot = report.snapshot.as_ref().and_then(|key| names.parse_snapshot(key));
+        let snapshot = report
+            .snapshot
+            .as_ref()
+            .and_then(|key| names.parse_snapshot(key));
         let snapshot_index = snapshot.map(|it| it.index);
         let replayed = report.index.context("no index")? - snapshot_index.unwrap_or(0);
         let has_cursors = snapshot_index.is_some() && !start.cursors.is_empty();
-        self.workload.count(ConditionEvent::SnapshotWithCursors, has_cursors);
-        self.workload.count(ConditionEvent::LongReplay, replayed >= LONG_REPLAY_ENTRIES);
+        self.workload
+            .count(ConditionEvent::SnapshotWithCursors, has_cursors);
+        self.workload
+            .count(ConditionEvent::LongReplay, replayed >= LONG_REPLAY_ENTRIES);
 
         if let Some(observer) = &self.writer.observer {
             let found = checkpoint::find(&self.writer[0].disk.copy(1), &CLUSTER_ID)?.newest;
             observer.continue_from(found.context("no checkpoint")?.image.state);
             let (network, voters) = (self.network.clone(), self.voters.subscribe());
-            self.reconciler.spawn(reconcile(network, self.writer.len(), voters));
+            self.reconciler
+                .spawn(reconcile(network, self.writer.len(), voters));
         }
         self.writer.iter_mut().for_each(SimMachine::start);
         Ok(())
@@ -353,27 +420,43 @@ impl ConditionSimulation {
         self.advance(QUIET_PERIOD).await?;
         let info = admin::stream_info(&self.network, ORDERS).await?;
         let (stream_id, epoch, offset) = (info.stream_id, info.epoch, info.next_offset);
-        self.workload.add_position(Position { stream_id, epoch, offset });
+        self.workload.add_position(Position {
+            stream_id,
+            epoch,
+            offset,
+        });
         let (mut writer, mut log) = (admin::writer(&self.network)?, Vec::<u64>::new());
         while (log.len() as u64) < offset {
             let start = Some(Start::Offset(log.len() as u64));
-            let request = ReadRequest { stream: ORDERS.to_owned(), start, ..Default::default() };
+            let request = ReadRequest {
+                stream: ORDERS.to_owned(),
+                start,
+                ..Default::default()
+            };
             let mut responses = writer.read(request).await?.into_inner();
             while let Some(response) = responses.message().await? {
                 if let Some(Item::Refused(refusal)) = &response.item {
                     ensure!(refusal.retry, "the read was refused: {refusal:?}");
                     sleep(POLL_INTERVAL).await;
                 }
-                let Some(Item::Batches(batches)) = response.item else { continue };
+                let Some(Item::Batches(batches)) = response.item else {
+                    continue;
+                };
                 for batch in batches.batches {
                     log.extend(decode_run(&Batch::decode(batch)?)?.records);
                 }
             }
         }
         // The clients use too few cursors for a second page.
-        let request = ListCursorsRequest { stream: ORDERS.to_owned(), after: String::new() };
+        let request = ListCursorsRequest {
+            stream: ORDERS.to_owned(),
+            after: String::new(),
+        };
         let listed = writer.list_cursors(request).await?.into_inner().cursors;
-        let cursors = listed.into_iter().map(|cursor| (cursor.name, cursor.value)).collect();
+        let cursors = listed
+            .into_iter()
+            .map(|cursor| (cursor.name, cursor.value))
+            .collect();
         Ok((epoch, StreamContents { log, cursors }))
     }
 }

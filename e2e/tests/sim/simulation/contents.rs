@@ -21,10 +21,17 @@ pub(super) fn check(lines: &[HistoryLine], epochs: &EpochStarts) -> anyhow::Resu
             let epoch = epochs.range(..=number).next_back().map(|(_, epoch)| *epoch);
             calls.insert(*op, (epoch.unwrap_or(0), call));
         }
-        let HistoryEvent::Ok { op, result } = event else { continue };
+        let HistoryEvent::Ok { op, result } = event else {
+            continue;
+        };
         let (epoch, call) = calls[op];
-        let Some((stream, runs)) = observed_records(call, result) else { continue };
-        for (offset, record) in runs.into_iter().flat_map(|run| (run.first..).zip(run.records)) {
+        let Some((stream, runs)) = observed_records(call, result) else {
+            continue;
+        };
+        for (offset, record) in runs
+            .into_iter()
+            .flat_map(|run| (run.first..).zip(run.records))
+        {
             match contents.entry((epoch, stream, offset)) {
                 Entry::Vacant(entry) => {
                     entry.insert((record, process));
@@ -51,12 +58,28 @@ fn observed_records<'a>(
 ) -> Option<(&'a str, Vec<RecordRun>)> {
     match (call, result) {
         (
-            Invocation::Append { stream, records, .. },
-            OperationResult::Appended { first: Some(first), .. },
+            Invocation::Append {
+                stream, records, ..
+            },
+            OperationResult::Appended {
+                first: Some(first), ..
+            },
         )
-        | (Invocation::Push { stream, records, base: Some(first), .. }, _) => {
-            Some((stream.as_str(), vec![RecordRun { first: *first, records: records.clone() }]))
-        }
+        | (
+            Invocation::Push {
+                stream,
+                records,
+                base: Some(first),
+                ..
+            },
+            _,
+        ) => Some((
+            stream.as_str(),
+            vec![RecordRun {
+                first: *first,
+                records: records.clone(),
+            }],
+        )),
         (Invocation::Read { stream, .. }, OperationResult::Read { pieces, .. }) => {
             Some((stream.as_str(), pieces.clone()))
         }
@@ -75,17 +98,39 @@ mod tests {
     fn append(record: u64) -> (Invocation, OperationResult) {
         let (stream, records) = ("orders".to_owned(), vec![record]);
         (
-            Invocation::Append { stream, session: 0, records, expected: None, producer: None },
-            OperationResult::Appended { first: Some(5), next: Some(6), duplicate: false },
+            Invocation::Append {
+                stream,
+                session: 0,
+                records,
+                expected: None,
+                producer: None,
+            },
+            OperationResult::Appended {
+                first: Some(5),
+                next: Some(6),
+                duplicate: false,
+            },
         )
     }
 
     fn read(record: u64) -> (Invocation, OperationResult) {
         let (stream, path) = ("orders".to_owned(), ReadPath::Writer);
-        let pieces = vec![RecordRun { first: 5, records: vec![record] }];
+        let pieces = vec![RecordRun {
+            first: 5,
+            records: vec![record],
+        }];
         (
-            Invocation::Read { stream, session: 0, from: 5, path, complete: false },
-            OperationResult::Read { pieces, caught_up: None },
+            Invocation::Read {
+                stream,
+                session: 0,
+                from: 5,
+                path,
+                complete: false,
+            },
+            OperationResult::Read {
+                pieces,
+                caught_up: None,
+            },
         )
     }
 
@@ -93,7 +138,13 @@ mod tests {
         let (subscription, stream) = ("till".to_owned(), "orders".to_owned());
         let records = vec![record];
         (
-            Invocation::Push { subscription, stream, base: Some(5), next: 6, records },
+            Invocation::Push {
+                subscription,
+                stream,
+                base: Some(5),
+                next: 6,
+                records,
+            },
             OperationResult::Accepted { next: 6 },
         )
     }

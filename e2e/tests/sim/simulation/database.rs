@@ -24,14 +24,29 @@ pub(super) struct Transaction {
 
 impl Transaction {
     pub(super) fn parse(push: PushRequest) -> anyhow::Result<Self> {
-        let PushRequest { stream, cursor, base, next, positions, batches, .. } = push;
+        let PushRequest {
+            stream,
+            cursor,
+            base,
+            next,
+            positions,
+            batches,
+            ..
+        } = push;
         let mut records = Vec::new();
         for batch in batches {
             let run = decode_run(&Batch::decode(batch)?)?;
             records.extend((run.first..).zip(run.records));
         }
         let next = next.context("push has no next position")?;
-        Ok(Self { stream, cursor, base, next, positions, records })
+        Ok(Self {
+            stream,
+            cursor,
+            base,
+            next,
+            positions,
+            records,
+        })
     }
 
     /// Makes this a partial acceptance without the last `count` records. At least one must remain.
@@ -82,14 +97,22 @@ impl Tables {
 
     /// Returns the positions that are not sealed.
     pub(super) fn open_positions(&self) -> impl Iterator<Item = Position> {
-        self.positions.values().copied().filter(|position| !is_seal(*position))
+        self.positions
+            .values()
+            .copied()
+            .filter(|position| !is_seal(*position))
     }
 
     /// Returns the offset and the number of each record of a stream, sorted by offset.
     pub(super) fn sorted_rows(&self, stream: &str) -> Vec<(u64, u64)> {
         let by_key = self.rows.get(stream).into_iter().flat_map(BTreeMap::values);
         let mut rows: Vec<_> = by_key
-            .flat_map(|rows| rows.offsets.iter().copied().zip(rows.numbers.iter().copied()))
+            .flat_map(|rows| {
+                rows.offsets
+                    .iter()
+                    .copied()
+                    .zip(rows.numbers.iter().copied())
+            })
             .collect();
         rows.sort_unstable();
         rows
@@ -97,7 +120,11 @@ impl Tables {
 }
 
 pub(super) fn is_seal(position: Position) -> bool {
-    position.try_into().ok().and_then(ShardCount::of_seal).is_some()
+    position
+        .try_into()
+        .ok()
+        .and_then(ShardCount::of_seal)
+        .is_some()
 }
 
 /// An invariant that is checked after every commit.
@@ -131,7 +158,12 @@ impl SimDatabase {
 
     /// Works like [`Tables::commit`], and checks the invariant.
     pub(super) fn commit(&self, push: &Transaction) -> Result<(), Option<Position>> {
-        let DatabaseState { tables, invariant, counts, error } = &mut *self.0.lock();
+        let DatabaseState {
+            tables,
+            invariant,
+            counts,
+            error,
+        } = &mut *self.0.lock();
         tables.commit(push).inspect_err(|stored| {
             counts.refused_by_seal += u64::from(stored.is_some_and(is_seal));
         })?;
@@ -150,7 +182,11 @@ impl SimDatabase {
     /// Reads the tables. Fails if the application has failed at any push.
     pub(super) fn read<T>(&self, read: impl FnOnce(&Tables) -> T) -> anyhow::Result<T> {
         let inner = self.0.lock();
-        ensure!(inner.error.is_none(), "the application failed at a push: {:?}", inner.error);
+        ensure!(
+            inner.error.is_none(),
+            "the application failed at a push: {:?}",
+            inner.error
+        );
         Ok(read(&inner.tables))
     }
 
@@ -171,7 +207,13 @@ impl SimDatabase {
     /// Deletes the records from this offset on, and leaves the positions as they are.
     pub(super) fn undo(&self, stream: &str, offset: u64) {
         let mut inner = self.0.lock();
-        for rows in inner.tables.rows.get_mut(stream).into_iter().flat_map(BTreeMap::values_mut) {
+        for rows in inner
+            .tables
+            .rows
+            .get_mut(stream)
+            .into_iter()
+            .flat_map(BTreeMap::values_mut)
+        {
             let kept = rows.offsets.partition_point(|row| *row < offset);
             rows.offsets.truncate(kept);
             rows.numbers.truncate(kept);
@@ -189,7 +231,13 @@ impl SimDatabase {
 
     /// Returns the stored record numbers of a stream, in the order of their offsets.
     pub(super) fn records(&self, stream: &str) -> anyhow::Result<Vec<u64>> {
-        self.read(|tables| tables.sorted_rows(stream).into_iter().map(|(_, it)| it).collect())
+        self.read(|tables| {
+            tables
+                .sorted_rows(stream)
+                .into_iter()
+                .map(|(_, it)| it)
+                .collect()
+        })
     }
 
     /// Returns the stored offset of a stream without shards.

@@ -103,7 +103,14 @@ pub(super) async fn failover(seed: u64) -> anyhow::Result<FailoverStats> {
     let machine = machine.with_short_waits().with_recovery_window(WINDOW);
     let writer = SimReplicaSet::new(machine, 1, &network)?.observed();
     let (sampled, changes, stats) = Default::default();
-    let mut run = FailoverSimulation { network, writer, rng, sampled, changes, stats };
+    let mut run = FailoverSimulation {
+        network,
+        writer,
+        rng,
+        sampled,
+        changes,
+        stats,
+    };
 
     let start_ms = run.now_ms();
     run.writer[0].start();
@@ -137,10 +144,15 @@ impl FailoverSimulation {
     async fn run_load(&mut self) -> anyhow::Result<()> {
         let mut streams = vec![self.create("brief-0").await?];
         for name in [ORDERS, LEDGER, RETENTION_STREAM] {
-            streams.push((name.to_owned(), admin::stream_info(&self.network, name).await?));
+            streams.push((
+                name.to_owned(),
+                admin::stream_info(&self.network, name).await?,
+            ));
         }
-        let (mut client, rotation_step) =
-            (admin::writer(&self.network)?, self.rng.random_range(1..STEPS));
+        let (mut client, rotation_step) = (
+            admin::writer(&self.network)?,
+            self.rng.random_range(1..STEPS),
+        );
         for step in 1..=STEPS {
             let (name, info) = &mut streams[self.rng.random_range(0..4_usize)];
             let first = number_of(info.stream_id, info.next_offset);
@@ -150,15 +162,27 @@ impl FailoverSimulation {
                 admin::append_through(client.clone(), name, numbers, value_bytes).await?;
             if step.is_multiple_of(STEPS_PER_TRIM) {
                 let (stream, info) = streams[1].clone();
-                let first_offset = info.next_offset.saturating_sub(self.rng.random_range(0..10));
+                let first_offset = info
+                    .next_offset
+                    .saturating_sub(self.rng.random_range(0..10));
                 let stream_id = Some(info.stream_id);
-                client.trim(TrimRequest { stream, stream_id, first_offset }).await?;
+                client
+                    .trim(TrimRequest {
+                        stream,
+                        stream_id,
+                        first_offset,
+                    })
+                    .await?;
             }
             if step.is_multiple_of(STEPS_PER_DELETION) {
                 let next = self.create(&format!("brief-{step}")).await?;
                 let (name, info) = std::mem::replace(&mut streams[0], next);
                 let cluster_id = CLUSTER_ID.to_vec().into();
-                let request = DeleteStreamRequest { cluster_id, name, stream_id: info.stream_id };
+                let request = DeleteStreamRequest {
+                    cluster_id,
+                    name,
+                    stream_id: info.stream_id,
+                };
                 admin::admin(&self.network)?.delete_stream(request).await?;
             }
             if step == rotation_step {
@@ -173,20 +197,34 @@ impl FailoverSimulation {
     /// Creates a stream, and at first also the cluster with its usual streams.
     async fn create(&self, name: &str) -> anyhow::Result<(String, StreamInfo)> {
         admin::bootstrap_with(&self.network, DeliveryMode::Broadcast, &STREAMS, &[name]).await?;
-        Ok((name.to_owned(), admin::stream_info(&self.network, name).await?))
+        Ok((
+            name.to_owned(),
+            admin::stream_info(&self.network, name).await?,
+        ))
     }
 
     /// Records how the bucket has changed since the last sample.
     fn sample(&mut self) {
-        let (time_ms, current) = (self.now_ms(), BTreeMap::from_iter(self.writer.store.objects()));
+        let (time_ms, current) = (
+            self.now_ms(),
+            BTreeMap::from_iter(self.writer.store.objects()),
+        );
         for (key, bytes) in &current {
             if self.sampled.remove(key).as_ref() != Some(bytes) {
                 let (key, bytes) = (key.clone(), Some(bytes.clone()));
-                self.changes.push(BucketChange { time_ms, key, bytes });
+                self.changes.push(BucketChange {
+                    time_ms,
+                    key,
+                    bytes,
+                });
             }
         }
         for key in std::mem::replace(&mut self.sampled, current).into_keys() {
-            self.changes.push(BucketChange { time_ms, key, bytes: None });
+            self.changes.push(BucketChange {
+                time_ms,
+                key,
+                bytes: None,
+            });
             self.stats.deleted_objects += 1;
         }
     }
@@ -198,7 +236,9 @@ impl FailoverSimulation {
         for change in &self.changes {
             // Most changes are quick, so that a recovery gets far enough to meet the slow ones.
             let is_slow = self.rng.random_ratio(1, 4);
-            let delay_ms = self.rng.random_range(0..=if is_slow { lag_ms } else { lag_ms / 10 });
+            let delay_ms = self
+                .rng
+                .random_range(0..=if is_slow { lag_ms } else { lag_ms / 10 });
             if change.time_ms + delay_ms > time_ms {
                 continue;
             }
@@ -213,15 +253,22 @@ impl FailoverSimulation {
 
     fn state_at(&self, index: u64) -> anyhow::Result<State> {
         let observer = self.writer.observer.as_ref().context("no observer")?;
-        observer.state_at(index).with_context(|| format!("entry {index} was never committed"))
+        observer
+            .state_at(index)
+            .with_context(|| format!("entry {index} was never committed"))
     }
 
     /// Returns the log time and index at the end of each archive object up to `time_ms`, in order.
     fn archive_ends(&self, time_ms: u64) -> anyhow::Result<Vec<(u64, u64)>> {
         let names = objects::names()?;
-        let puts = self.changes.iter().filter(|it| it.time_ms <= time_ms && it.bytes.is_some());
+        let puts = self
+            .changes
+            .iter()
+            .filter(|it| it.time_ms <= time_ms && it.bytes.is_some());
         let indexes = puts.filter_map(|it| Some(names.parse_archive(&it.key)?.last));
-        indexes.map(|index| Ok((self.state_at(index)?.time_ms(), index))).collect()
+        indexes
+            .map(|index| Ok((self.state_at(index)?.time_ms(), index)))
+            .collect()
     }
 
     /// Checks that a recovery from a copy loses no more than the lag.
@@ -236,7 +283,10 @@ impl FailoverSimulation {
         // The last of these objects may have sealed a chunk that is late.
         let arrived = self.archive_ends(time_ms - lag_ms)?;
         let index_min = arrived.iter().rev().nth(1).map(|(_, index)| *index);
-        ensure!(report.index >= index_min, "{index_min:?} arrived within {lag_ms} ms: {report:?}");
+        ensure!(
+            report.index >= index_min,
+            "{index_min:?} arrived within {lag_ms} ms: {report:?}"
+        );
         self.stats.early_ends += usize::from(!report.tail.is_empty());
         self.stats.rebuilt_objects += report.rebuilt_objects.len();
         Ok(())
@@ -246,24 +296,47 @@ impl FailoverSimulation {
     async fn check_earlier_time(&mut self, time_ms: u64) -> anyhow::Result<()> {
         let mut ends = self.archive_ends(time_ms)?;
         ends.retain(|(end_ms, _)| end_ms + millis(WINDOW) > time_ms + ROUNDING_MS);
-        let oldest_ms = ends.first().context("nothing was archived in the window")?.0;
+        let oldest_ms = ends
+            .first()
+            .context("nothing was archived in the window")?
+            .0;
         // A deletion that is only slightly early shows at the start of the window.
         let is_oldest = self.rng.random_ratio(1, 3);
-        let until_ms =
-            if is_oldest { oldest_ms } else { self.rng.random_range(oldest_ms..=time_ms) };
+        let until_ms = if is_oldest {
+            oldest_ms
+        } else {
+            self.rng.random_range(oldest_ms..=time_ms)
+        };
         let copy = self.copy(time_ms, 0, true);
-        let report = self.recover(copy, Options { until_ms: Some(until_ms), ..OPTIONS }).await;
+        let report = self
+            .recover(
+                copy,
+                Options {
+                    until_ms: Some(until_ms),
+                    ..OPTIONS
+                },
+            )
+            .await;
         let report = report.with_context(|| format!("until {until_ms}"))?;
-        let index_min = ends.iter().rfind(|(end_ms, _)| *end_ms <= until_ms).map(|it| it.1);
+        let index_min = ends
+            .iter()
+            .rfind(|(end_ms, _)| *end_ms <= until_ms)
+            .map(|it| it.1);
         let is_exact = report.index >= index_min && report.time_ms <= until_ms;
-        ensure!(is_exact, "{index_min:?} was archived by {until_ms}: {report:?}");
+        ensure!(
+            is_exact,
+            "{index_min:?} was archived by {until_ms}: {report:?}"
+        );
         let is_created_later = |loss: &Loss| {
             matches!(loss, Loss::LeftOut { stream, .. }
                 if report.streams.iter().all(|it| it.name != *stream))
         };
         let is_whole =
             report.tail.iter().all(is_created_later) && report.rebuilt_objects.is_empty();
-        ensure!(is_whole, "objects for {until_ms} were deleted early: {report:?}");
+        ensure!(
+            is_whole,
+            "objects for {until_ms} were deleted early: {report:?}"
+        );
         Ok(())
     }
 
@@ -277,13 +350,25 @@ impl FailoverSimulation {
         machine.store = Arc::clone(&copy);
         let planned = machine.open_recovery(Arc::clone(&copy), options)?.await?;
         let expected = self.state_at(planned.report().index.context("no index")?)?;
-        ensure!(*planned.state() == expected, "{:?} differs from {expected:?}", planned.state());
-        self.stats.records += check_records(&planned, &expected).await.context("the plan")?;
+        ensure!(
+            *planned.state() == expected,
+            "{:?} differs from {expected:?}",
+            planned.state()
+        );
+        self.stats.records += check_records(&planned, &expected)
+            .await
+            .context("the plan")?;
 
         let report = machine.recover(options)?.await?;
-        ensure!(report.index == planned.report().index, "the plan was {:?}", planned.report());
+        ensure!(
+            report.index == planned.report().index,
+            "the plan was {:?}",
+            planned.report()
+        );
         let stored = machine.open_recovery(copy, OPTIONS)?.await?;
-        self.stats.records += check_records(&stored, &expected).await.context("the new epoch")?;
+        self.stats.records += check_records(&stored, &expected)
+            .await
+            .context("the new epoch")?;
         Ok(report)
     }
 }
@@ -292,7 +377,10 @@ impl FailoverSimulation {
 async fn check_records(recovery: &Recovery, expected: &State) -> anyhow::Result<u64> {
     recovery.check()?;
     let (report, mut count) = (recovery.report(), 0);
-    ensure!(report.streams.len() == expected.streams().count(), "other streams: {report:?}");
+    ensure!(
+        report.streams.len() == expected.streams().count(),
+        "other streams: {report:?}"
+    );
     for stream in expected.streams() {
         let (name, mut numbers) = (stream.name.as_str(), Vec::new());
         let visit = |batch: &Batch| -> anyhow::Result<()> {
@@ -304,8 +392,13 @@ async fn check_records(recovery: &Recovery, expected: &State) -> anyhow::Result<
         };
         Box::pin(recovery.export(name, visit)).await?;
         let offsets = stream.first.get()..stream.next.get();
-        let appended = offsets.clone().map(|it| (it, Some(number_of(stream.id.get(), it))));
-        ensure!(numbers.iter().copied().eq(appended), "{name} is not {offsets:?}: {numbers:?}");
+        let appended = offsets
+            .clone()
+            .map(|it| (it, Some(number_of(stream.id.get(), it))));
+        ensure!(
+            numbers.iter().copied().eq(appended),
+            "{name} is not {offsets:?}: {numbers:?}"
+        );
         count += offsets.end - offsets.start;
     }
     Ok(count)

@@ -109,7 +109,11 @@ struct HandoverSimulation {
 pub(super) async fn handovers(seed: u64) -> anyhow::Result<HandoverReport> {
     let recorder = Arc::new(HistoryRecorder::start());
     let mut simulation = HandoverSimulation::start(seed, &recorder).await?;
-    let removal = if seed.is_multiple_of(2) { Change::StopPod } else { Change::KillPod };
+    let removal = if seed.is_multiple_of(2) {
+        Change::StopPod
+    } else {
+        Change::KillPod
+    };
     let mut faults = [removal, Change::KillApplication, Change::CrashLoop];
     faults.shuffle(&mut simulation.rng);
     simulation.step(Change::AddPods(1)).await?;
@@ -124,7 +128,11 @@ pub(super) async fn handovers(seed: u64) -> anyhow::Result<HandoverReport> {
     simulation.step(Change::RepairApplication).await?;
     simulation.verify().await?;
     let moves = simulation.application.pushes().takeovers();
-    Ok(HandoverReport { pauses: simulation.pauses, moves, history: recorder.lines() })
+    Ok(HandoverReport {
+        pauses: simulation.pauses,
+        moves,
+        history: recorder.lines(),
+    })
 }
 
 impl HandoverSimulation {
@@ -134,7 +142,10 @@ impl HandoverSimulation {
         let plan = SimPlan::random(&mut rng);
         let network = SimNetwork::new(rng.random(), plan.latency_max);
         // A chunk for every record would take most of the CPU time.
-        let sizes = WriterSizes { chunk_age: Duration::from_secs(60), ..plan.sizes };
+        let sizes = WriterSizes {
+            chunk_age: Duration::from_secs(60),
+            ..plan.sizes
+        };
         let mut machine = SimMachine::new(&sizes, &network, rng.random())?.with_rare_heartbeats();
         machine.start();
         let names = &STREAMS[..rng.random_range(5..=STREAMS.len())];
@@ -208,7 +219,8 @@ impl HandoverSimulation {
                 for factor in [1, 2, 4, 8] {
                     let started = at + RESTART_BACKOFF * factor;
                     at = started + TICK * self.rng.random_range(1..=2_u32);
-                    self.restarts.extend([(started, pod, true), (at, pod, false)]);
+                    self.restarts
+                        .extend([(started, pod, true), (at, pod, false)]);
                 }
             }
             Change::RepairApplication => {
@@ -255,20 +267,28 @@ impl HandoverSimulation {
         let shares: Vec<_> = self.healthy.iter().map(share_of).collect();
         let least = self.streams.len() / shares.len();
         shares.iter().sum::<usize>() == self.streams.len()
-            && shares.iter().all(|share| (least..=least + 1).contains(share))
+            && shares
+                .iter()
+                .all(|share| (least..=least + 1).contains(share))
     }
 
     /// Waits until the streams are spread and stay so. Returns the longest time without delivery.
     async fn settle(&mut self) -> anyhow::Result<Duration> {
         let (started, mut longest) = (Instant::now(), Duration::ZERO);
         while !self.is_spread() {
-            ensure!(started.elapsed() < SPREAD_TIMEOUT, "the streams did not spread evenly");
+            ensure!(
+                started.elapsed() < SPREAD_TIMEOUT,
+                "the streams did not spread evenly"
+            );
             longest = longest.max(self.tick().await?);
         }
         let (spread_at, spread) = (Instant::now(), self.holders());
         while spread_at.elapsed() < STABLE_PERIOD {
             longest = longest.max(self.tick().await?);
-            ensure!(self.holders() == spread, "a stream moved again after {spread:?}");
+            ensure!(
+                self.holders() == spread,
+                "a stream moved again after {spread:?}"
+            );
         }
         Ok(longest)
     }
@@ -289,14 +309,25 @@ impl HandoverSimulation {
             && at <= Instant::now()
         {
             self.restarts.pop_front();
-            if is_start { self.application.start_pod(pod) } else { self.application.kill_pod(pod) }
+            if is_start {
+                self.application.start_pod(pod)
+            } else {
+                self.application.kill_pod(pod)
+            }
         }
         let contended = self.application.pushes().contended_stream();
-        ensure!(contended.is_none(), "two pods pushed {contended:?} concurrently");
+        ensure!(
+            contended.is_none(),
+            "two pods pushed {contended:?} concurrently"
+        );
         let (database, mut longest) = (self.application.database(), Duration::ZERO);
         for stream in &mut self.streams {
             let pause = stream.delivered_at.elapsed();
-            ensure!(pause <= stream.pause_max, "{} had no delivery for {pause:?}", stream.name);
+            ensure!(
+                pause <= stream.pause_max,
+                "{} had no delivery for {pause:?}",
+                stream.name
+            );
             longest = longest.max(pause);
             let delivered = database.position(stream.name)?.unwrap_or(0);
             if delivered > stream.delivered {
@@ -311,10 +342,15 @@ impl HandoverSimulation {
         let database = self.application.database();
         for &StreamProgress { name, appended, .. } in &self.streams {
             let what = format!("{name} is delivered");
-            wait_until(&what, PAUSE_MAX, async || Ok(database.position(name)? == Some(appended)))
-                .await?;
+            wait_until(&what, PAUSE_MAX, async || {
+                Ok(database.position(name)? == Some(appended))
+            })
+            .await?;
             let records = database.records(name)?;
-            ensure!(records.iter().copied().eq(0..appended), "{name} has {records:?}");
+            ensure!(
+                records.iter().copied().eq(0..appended),
+                "{name} has {records:?}"
+            );
         }
         Ok(())
     }

@@ -51,7 +51,10 @@ pub(super) async fn observe_idle_writer(machine: &mut SimMachine) -> anyhow::Res
         () = sleep(OBSERVATION_PERIOD) => {}
     }
     let entries = last_entry(machine)? - last;
-    ensure!(HEARTBEATS.contains(&entries), "an idle Writer appended {entries} entries");
+    ensure!(
+        HEARTBEATS.contains(&entries),
+        "an idle Writer appended {entries} entries"
+    );
     // The log is so short that a single entry can trigger a checkpoint.
     let written = machine.disk.trace().into_iter().skip(operations);
     let checkpoints = written
@@ -62,7 +65,10 @@ pub(super) async fn observe_idle_writer(machine: &mut SimMachine) -> anyhow::Res
         "an idle Writer wrote {checkpoints} checkpoints"
     );
     let changes = store.changes() - changes;
-    ensure!(HEARTBEATS.contains(&changes), "an idle Writer changed {changes} objects");
+    ensure!(
+        HEARTBEATS.contains(&changes),
+        "an idle Writer changed {changes} objects"
+    );
     Ok(store.calls() - calls)
 }
 
@@ -80,8 +86,13 @@ pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     let mut machine = SimMachine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
     let recorder = Arc::new(HistoryRecorder::start());
     let mut application = SimApplication::new(&recorder, &network, rng.random());
-    let mut pusher =
-        SimPusher::new(0, vec![WRITER_ADDRESS.to_owned()], &network, &machine.store, rng.random());
+    let mut pusher = SimPusher::new(
+        0,
+        vec![WRITER_ADDRESS.to_owned()],
+        &network,
+        &machine.store,
+        rng.random(),
+    );
     machine.start();
     admin::bootstrap(&network, DeliveryMode::Exclusive).await?;
     application.start();
@@ -126,11 +137,17 @@ pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
         sleep(POLL_INTERVAL).await;
         let info = admin::writer_info(&network).await?;
         used_max = used_max.max(100 * info.wal_bytes / info.wal_bytes_max);
-        ensure!(started.elapsed() < CHUNK_AGE, "no snapshot was published in time");
+        ensure!(
+            started.elapsed() < CHUNK_AGE,
+            "no snapshot was published in time"
+        );
     }
     Ok(used_max)
 }
 
 fn has_snapshot(store: &MemoryStore) -> bool {
-    store.objects().iter().any(|(key, _)| key.as_str().ends_with(".pys"))
+    store
+        .objects()
+        .iter()
+        .any(|(key, _)| key.as_str().ends_with(".pys"))
 }

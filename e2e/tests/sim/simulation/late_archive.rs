@@ -33,7 +33,11 @@ pub(super) struct LateArchive {
 
 impl LateArchive {
     pub(super) fn new(store: Arc<MemoryStore>, seed: u64) -> Self {
-        Self { store, entropy: SeededEntropy::new(seed), uploads: Mutex::default() }
+        Self {
+            store,
+            entropy: SeededEntropy::new(seed),
+            uploads: Mutex::default(),
+        }
     }
 
     fn deliver_abandoned(&self) {
@@ -53,9 +57,15 @@ impl ObjectStore for LateArchive {
         if key.as_str().ends_with(".pya") {
             self.deliver_abandoned();
             let awaited = Arc::new(bytes.clone());
-            self.uploads.lock().insert(key.clone(), Arc::clone(&awaited));
+            self.uploads
+                .lock()
+                .insert(key.clone(), Arc::clone(&awaited));
             let is_slow = self.entropy.u64().is_multiple_of(UPLOADS_PER_SLOW_ONE);
-            let delay_ms_max = if is_slow { SLOW_DELAY_MS_MAX } else { DELAY_MS_MAX };
+            let delay_ms_max = if is_slow {
+                SLOW_DELAY_MS_MAX
+            } else {
+                DELAY_MS_MAX
+            };
             sleep(Duration::from_millis(self.entropy.u64() % delay_ms_max)).await;
             self.uploads.lock().remove(key);
             drop(awaited);

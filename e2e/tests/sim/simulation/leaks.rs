@@ -31,9 +31,16 @@ impl LeakedKeys {
     /// Copies the keys of all streams.
     pub(super) fn leak(&mut self, state: &State, keks: &Keks) {
         self.leaks.extend(state.streams().filter_map(|stream| {
-            let (wrapped, key) =
-                (stream.wrapped_key.clone(), keks.unwrap(&stream.wrapped_key).ok()?);
-            Some(Leak { stream_id: stream.id, wrapped, key, successor: None })
+            let (wrapped, key) = (
+                stream.wrapped_key.clone(),
+                keks.unwrap(&stream.wrapped_key).ok()?,
+            );
+            Some(Leak {
+                stream_id: stream.id,
+                wrapped,
+                key,
+                successor: None,
+            })
         }));
     }
 
@@ -45,8 +52,16 @@ impl LeakedKeys {
         keks: &Keks,
     ) -> anyhow::Result<()> {
         let names = objects::names()?;
-        for Leak { stream_id, wrapped, key, successor } in &mut self.leaks {
-            let Some(stream) = state.stream(*stream_id) else { continue };
+        for Leak {
+            stream_id,
+            wrapped,
+            key,
+            successor,
+        } in &mut self.leaks
+        {
+            let Some(stream) = state.stream(*stream_id) else {
+                continue;
+            };
             // A power cut or a recovery can undo a rotation.
             successor.take_if(|(wrapped, _)| *wrapped != stream.wrapped_key);
             if stream.wrapped_key.kek_id == wrapped.kek_id
@@ -58,8 +73,13 @@ impl LeakedKeys {
                 successor.get_or_insert_with(|| (stream.wrapped_key.clone(), stream.next));
             for chunk in objects::chunks_from(stream, *from, chunks, keks)? {
                 let name = names.chunk_of(*stream_id, &chunk);
-                let Some(bytes) = chunks.get(&name) else { continue };
-                ensure!(Chunk::open("", key, bytes).is_err(), "a leaked key opens {name}");
+                let Some(bytes) = chunks.get(&name) else {
+                    continue;
+                };
+                ensure!(
+                    Chunk::open("", key, bytes).is_err(),
+                    "a leaked key opens {name}"
+                );
                 *from = Offset::new(chunk.next_offset);
                 self.protected_chunks += 1;
             }

@@ -62,7 +62,12 @@ struct ReadProgress {
 impl LocalReader {
     pub(super) fn new(network: &SimNetwork, protocol: Protocol, stream: &str) -> Self {
         let connect = network.connector(Host::Clients);
-        Self { connect, protocol, stream: stream.to_owned(), progress: Arc::default() }
+        Self {
+            connect,
+            protocol,
+            stream: stream.to_owned(),
+            progress: Arc::default(),
+        }
     }
 
     /// Follows the stream from its start, and continues at its position whenever a call ends. It
@@ -77,7 +82,9 @@ impl LocalReader {
                         self.progress.lock().stalls += 1;
                         sleep(stall.duration).await;
                     }
-                    let Some(records) = call.receive().await? else { break };
+                    let Some(records) = call.receive().await? else {
+                        break;
+                    };
                     self.progress.lock().records.extend(records);
                 }
             }
@@ -109,9 +116,15 @@ impl LocalReader {
                 );
                 let mut io = BufReader::new(self.connect.connect(&address).await?);
                 io.write_all(request.as_bytes()).await?;
-                let status = read_line(&mut io).await.context("the response has no status")?;
+                let status = read_line(&mut io)
+                    .await
+                    .context("the response has no status")?;
                 ensure!(status.contains(" 200 "), "the read was refused: {status}");
-                while !read_line(&mut io).await.context("the headers end early")?.is_empty() {}
+                while !read_line(&mut io)
+                    .await
+                    .context("the headers end early")?
+                    .is_empty()
+                {}
                 Ok(ReadCall::Http(io))
             }
         }
@@ -146,7 +159,9 @@ impl ReadCall {
         let mut records = Vec::new();
         match self {
             Self::Grpc(responses) => {
-                let Ok(Some(response)) = responses.message().await else { return Ok(None) };
+                let Ok(Some(response)) = responses.message().await else {
+                    return Ok(None);
+                };
                 if let Some(Item::Batches(batches)) = response.item {
                     for batch in batches.batches {
                         records.extend(decode_run(&Batch::decode(batch)?)?.records);
@@ -154,7 +169,9 @@ impl ReadCall {
                 }
             }
             Self::Http(io) => {
-                let Some(line) = read_line(io).await else { return Ok(None) };
+                let Some(line) = read_line(io).await else {
+                    return Ok(None);
+                };
                 if !line.is_empty() && !line.starts_with(r#"{"error""#) {
                     let record = JsonRecord::parse(line.as_bytes())?;
                     records.push(record_number(&record.value).context("a record is corrupt")?);

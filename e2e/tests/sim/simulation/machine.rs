@@ -54,7 +54,11 @@ pub(super) struct ReplicaAddresses {
 impl ReplicaAddresses {
     pub(super) fn for_replica(index: usize) -> Self {
         let [writer, raft, admin] = [7400, 7401, 7402].map(|port| format!("writer-{index}:{port}"));
-        Self { writer, raft, admin }
+        Self {
+            writer,
+            raft,
+            admin,
+        }
     }
 
     /// Routes new connections for [`WRITER_ADDRESS`] and [`ADMIN_ADDRESS`] to this replica.
@@ -127,7 +131,13 @@ impl SimMachine {
         network: &SimNetwork,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        Ok(Self::from_parts(0, config(sizes)?, KeyFile::new(seed)?, network, seed))
+        Ok(Self::from_parts(
+            0,
+            config(sizes)?,
+            KeyFile::new(seed)?,
+            network,
+            seed,
+        ))
     }
 
     fn from_parts(
@@ -170,16 +180,30 @@ impl SimMachine {
     pub(super) fn second_writer(&mut self, disk: SimDisk) -> anyhow::Result<Self> {
         let seed = self.rng.random();
         let network = SimNetwork::new(seed, Duration::ZERO);
-        let second =
-            Self::from_parts(0, self.config.clone(), self.key_file.copy()?, &network, seed);
-        Ok(Self { disk, store: Arc::clone(&self.store), clock: Arc::clone(&self.clock), ..second })
+        let second = Self::from_parts(
+            0,
+            self.config.clone(),
+            self.key_file.copy()?,
+            &network,
+            seed,
+        );
+        Ok(Self {
+            disk,
+            store: Arc::clone(&self.store),
+            clock: Arc::clone(&self.clock),
+            ..second
+        })
     }
 
     /// Creates the machine of another replica, with the same object store and keys.
     pub(super) fn peer(&mut self, index: usize) -> anyhow::Result<Self> {
         let (config, key_file) = (self.config.clone(), self.key_file.copy()?);
         let peer = Self::from_parts(index, config, key_file, &self.network, self.rng.random());
-        Ok(Self { store: Arc::clone(&self.store), late_archive: self.late_archive.clone(), ..peer })
+        Ok(Self {
+            store: Arc::clone(&self.store),
+            late_archive: self.late_archive.clone(),
+            ..peer
+        })
     }
 
     /// Creates a machine on the same network with the same keys, but with another object store. It
@@ -189,7 +213,12 @@ impl SimMachine {
         index: usize,
         store: Arc<MemoryStore>,
     ) -> anyhow::Result<Self> {
-        Ok(Self { store, late_archive: None, has_raft_port: true, ..self.peer(index)? })
+        Ok(Self {
+            store,
+            late_archive: None,
+            has_raft_port: true,
+            ..self.peer(index)?
+        })
     }
 
     /// Sets the WAL budget of the next start.
@@ -220,7 +249,11 @@ impl SimMachine {
             threads: Threads::Inline,
             buffer_bytes: self.rng.random_range(1..20_000),
         };
-        Ok(Box::pin(Recovery::open(source, options, watch::Sender::default())))
+        Ok(Box::pin(Recovery::open(
+            source,
+            options,
+            watch::Sender::default(),
+        )))
     }
 
     /// Discards the disk and rebuilds it from the object store and the key file. The Writer must be
@@ -232,7 +265,9 @@ impl SimMachine {
         self.disk = SimDisk::new();
         let opening = self.open_recovery(Arc::clone(&self.store), options)?;
         let (disk, wal) = (Arc::new(self.disk.clone()), self.wal);
-        Ok(Box::pin(async move { Ok(opening.await?.run(&mut DataDir::open(disk)?, &wal).await?) }))
+        Ok(Box::pin(async move {
+            Ok(opening.await?.run(&mut DataDir::open(disk)?, &wal).await?)
+        }))
     }
 
     /// Makes the Writer scan for orphaned and lost objects every second and delete orphans after
@@ -298,7 +333,11 @@ impl SimMachine {
         let (is_frozen, defect) = (self.is_frozen.subscribe(), self.defect.subscribe());
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
-            store: Arc::new(StoreClient { store, is_frozen, defect }),
+            store: Arc::new(StoreClient {
+                store,
+                is_frozen,
+                defect,
+            }),
             keks: SharedKeks::load(&self.key_file.path()).expect("the key file is valid"),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
@@ -336,7 +375,8 @@ impl SimMachine {
     /// Sets or ends the defect. Returns whether that takes effect only at the next start.
     pub(super) fn set_defect(&mut self, defect: Option<Fault>) -> anyhow::Result<bool> {
         let before = self.defect.send_replace(defect);
-        self.network.set_small_only(self.host(), defect == Some(Fault::LargePacketLoss));
+        self.network
+            .set_small_only(self.host(), defect == Some(Fault::LargePacketLoss));
         self.disk.set_stalled(defect == Some(Fault::StalledDisk));
         self.set_disk_speed();
         self.key_file.write_with(defect, self.rng.random())?;
@@ -346,7 +386,11 @@ impl SimMachine {
 
     fn set_disk_speed(&self) {
         let is_slow = self.defect() == Some(Fault::SlowDisk);
-        self.disk.set_sync_time(if is_slow { SLOW_FLUSH_TIME } else { Duration::ZERO });
+        self.disk.set_sync_time(if is_slow {
+            SLOW_FLUSH_TIME
+        } else {
+            Duration::ZERO
+        });
     }
 
     /// Replaces the disk with an empty one. The Writer must be down.
@@ -373,7 +417,8 @@ impl SimMachine {
     pub(super) fn set_paused(&self, is_paused: bool) {
         let is_paused = is_paused && self.is_started();
         self.network.set_paused(self.host(), is_paused);
-        self.disk.set_stalled(is_paused || self.defect() == Some(Fault::StalledDisk));
+        self.disk
+            .set_stalled(is_paused || self.defect() == Some(Fault::StalledDisk));
         self.is_frozen.send_replace(is_paused || !self.is_started());
     }
 
@@ -384,7 +429,10 @@ impl SimMachine {
         };
         let ended = ended.context("the Writer panicked")?;
         let is_requested = self.shutdown.is_cancelled();
-        ensure!(is_requested || ended.is_err(), "the Writer stopped for no reason");
+        ensure!(
+            is_requested || ended.is_err(),
+            "the Writer stopped for no reason"
+        );
         Ok(ended)
     }
 
@@ -405,7 +453,8 @@ impl SimMachine {
             CrashKind::PowerCut => {
                 // Vary the survival rate, so that sometimes almost all or almost nothing survives.
                 let survives = self.rng.random_range(0..=10_u32);
-                self.disk.after_power_cut(|_| self.rng.random_range(0..10) < survives)
+                self.disk
+                    .after_power_cut(|_| self.rng.random_range(0..10) < survives)
             }
         };
         // Remaining tasks of the old process must not write to the disk.
@@ -434,8 +483,14 @@ impl SimMachine {
 
     /// Returns whether a Writer has run for long enough to delete trimmed or orphaned chunks.
     pub(super) fn may_delete_chunks(&self) -> bool {
-        let wait = self.config.chunks.delete_wait.min(self.config.chunks.orphan_age);
-        self.runs.first().is_some_and(|(started, _)| self.uptime_since(*started) >= wait)
+        let wait = self
+            .config
+            .chunks
+            .delete_wait
+            .min(self.config.chunks.orphan_age);
+        self.runs
+            .first()
+            .is_some_and(|(started, _)| self.uptime_since(*started) >= wait)
     }
 
     /// Returns the disk operations of all processes so far.
@@ -537,7 +592,9 @@ impl StoreLayer for StoreClient {
 fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     let line = "pyramid-writer --data-dir data --object-store file:objects --kek-file kek \
                 --max-memory-bytes 201326592 --recovery-window 10s";
-    let mut config = Args::try_parse_from(line.split_whitespace())?.replica.into_config()?;
+    let mut config = Args::try_parse_from(line.split_whitespace())?
+        .replica
+        .into_config()?;
     config.segment_bytes = sizes.segment_bytes;
     config.cache_bytes_max = sizes.cache_bytes;
     config.checkpoint_bytes = sizes.checkpoint_bytes;
@@ -564,7 +621,11 @@ pub(super) struct WallClock {
 impl WallClock {
     fn new() -> Self {
         let (ahead_ms, ahead_ms_max) = Default::default();
-        Self { started: Instant::now(), ahead_ms, ahead_ms_max }
+        Self {
+            started: Instant::now(),
+            ahead_ms,
+            ahead_ms_max,
+        }
     }
 
     pub(super) fn jump(&self, by_ms: i64) {
@@ -584,7 +645,8 @@ impl WallClock {
 
 impl Clock for WallClock {
     fn wall_ms(&self) -> u64 {
-        self.true_ms().saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
+        self.true_ms()
+            .saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
     }
 }
 
@@ -600,7 +662,11 @@ pub(super) struct KeyFile {
 impl KeyFile {
     /// Creates a file with one key.
     pub(super) fn new(seed: u64) -> anyhow::Result<Self> {
-        let mut file = Self { dir: tempfile::tempdir()?, keys: Vec::new(), count: 0 };
+        let mut file = Self {
+            dir: tempfile::tempdir()?,
+            keys: Vec::new(),
+            count: 0,
+        };
         file.rotate(seed)?;
         Ok(file)
     }
@@ -608,7 +674,11 @@ impl KeyFile {
     /// Creates another file with the same keys.
     pub(super) fn copy(&self) -> anyhow::Result<Self> {
         let (keys, count) = (self.keys.clone(), self.count);
-        let copy = Self { dir: tempfile::tempdir()?, keys, count };
+        let copy = Self {
+            dir: tempfile::tempdir()?,
+            keys,
+            count,
+        };
         copy.write()?;
         Ok(copy)
     }

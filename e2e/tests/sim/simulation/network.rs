@@ -98,7 +98,9 @@ impl LinkFaults {
 
 impl NetworkState {
     fn close(&mut self, is_closed: impl Fn(&SimConnection) -> bool) {
-        self.open.extract_if(.., |open| is_closed(open)).for_each(|closed| closed.relay.abort());
+        self.open
+            .extract_if(.., |open| is_closed(open))
+            .for_each(|closed| closed.relay.abort());
     }
 
     fn incarnation(&self, host: Host) -> u64 {
@@ -136,7 +138,10 @@ impl SimNetwork {
     /// Listens on `address`, replacing any previous listener.
     pub(super) fn listen(&self, host: Host, address: &str) -> Box<dyn Accept> {
         let (sender, receiver) = mpsc::channel(BACKLOG);
-        self.0.lock().listeners.insert(address.to_owned(), (host, sender));
+        self.0
+            .lock()
+            .listeners
+            .insert(address.to_owned(), (host, sender));
         Box::new(SimListener(sync::Mutex::new(receiver)))
     }
 
@@ -151,22 +156,34 @@ impl SimNetwork {
 
     /// Routes new connections for `address` to the listener of `target`.
     pub(super) fn route(&self, address: &str, target: &str) {
-        self.0.lock().routes.insert(address.to_owned(), target.to_owned());
+        self.0
+            .lock()
+            .routes
+            .insert(address.to_owned(), target.to_owned());
     }
 
     /// Closes the connections that have reached `host` through `address`.
     pub(super) fn disconnect(&self, address: &str, host: Host) {
-        self.0.lock().close(|open| open.ends[1] == host && open.address == address);
+        self.0
+            .lock()
+            .close(|open| open.ends[1] == host && open.address == address);
     }
 
     /// Returns whether a connection has reached `host` through `address`.
     pub(super) fn is_connected(&self, address: &str, host: Host) -> bool {
-        self.0.lock().open.iter().any(|open| open.ends[1] == host && open.address == address)
+        self.0
+            .lock()
+            .open
+            .iter()
+            .any(|open| open.ends[1] == host && open.address == address)
     }
 
     /// Drops the packets in one direction, until [`SimNetwork::heal`].
     pub(super) fn block(&self, from: Host, to: Host) {
-        self.0.lock().links.send_if_modified(|links| links.blocked.insert([from, to]));
+        self.0
+            .lock()
+            .links
+            .send_if_modified(|links| links.blocked.insert([from, to]));
     }
 
     /// Drops the packets in both directions, until [`SimNetwork::heal`].
@@ -177,27 +194,46 @@ impl SimNetwork {
 
     /// Ends all packet loss.
     pub(super) fn heal(&self) {
-        self.0.lock().links.send_modify(|links| links.blocked.clear());
+        self.0
+            .lock()
+            .links
+            .send_modify(|links| links.blocked.clear());
     }
 
     /// Stops or resumes all traffic of a host.
     pub(super) fn set_paused(&self, host: Host, is_paused: bool) {
-        self.0.lock().links.send_if_modified(|LinkFaults { paused, .. }| {
-            if is_paused { paused.insert(host) } else { paused.remove(&host) }
-        });
+        self.0
+            .lock()
+            .links
+            .send_if_modified(|LinkFaults { paused, .. }| {
+                if is_paused {
+                    paused.insert(host)
+                } else {
+                    paused.remove(&host)
+                }
+            });
     }
 
     /// Starts or ends the loss of the large packets that a replica sends to the others.
     pub(super) fn set_small_only(&self, host: Host, is_limited: bool) {
-        self.0.lock().links.send_if_modified(|LinkFaults { small_only, .. }| {
-            if is_limited { small_only.insert(host) } else { small_only.remove(&host) }
-        });
+        self.0
+            .lock()
+            .links
+            .send_if_modified(|LinkFaults { small_only, .. }| {
+                if is_limited {
+                    small_only.insert(host)
+                } else {
+                    small_only.remove(&host)
+                }
+            });
     }
 
     /// Breaks a random connection. Returns `false` if there is none.
     pub(super) fn break_random_connection(&self) -> bool {
         let mut inner = self.0.lock();
-        inner.open.retain(|connection| !connection.relay.is_finished());
+        inner
+            .open
+            .retain(|connection| !connection.relay.is_finished());
         if inner.open.is_empty() {
             return false;
         }
@@ -230,7 +266,10 @@ impl SimNetwork {
     async fn wait_open(&self, link: [Host; 2], len: usize) {
         let mut links = self.0.lock().links.subscribe();
         while !links.borrow_and_update().passes(link, len) {
-            links.changed().await.expect("the network keeps the sender alive");
+            links
+                .changed()
+                .await
+                .expect("the network keeps the sender alive");
         }
     }
 
@@ -295,7 +334,11 @@ impl Connect for SimConnector {
                     network.relay((number, false), back, far_read, near_write)
                 );
             });
-            inner.open.push(SimConnection { ends: outward, address: address.to_owned(), relay });
+            inner.open.push(SimConnection {
+                ends: outward,
+                address: address.to_owned(),
+                relay,
+            });
         }
         listener.send(there).await.map_err(|_| refused())?;
         Ok(Box::new(here))
@@ -309,7 +352,10 @@ impl Accept for SimListener {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self.0.lock().await.recv().await {
             Some(io) => {
-                let peer = Peer { address: "in memory".to_owned(), ..Peer::default() };
+                let peer = Peer {
+                    address: "in memory".to_owned(),
+                    ..Peer::default()
+                };
                 Ok(AcceptedConnection::new(Box::new(io), peer))
             }
             // Another listener has replaced this one.

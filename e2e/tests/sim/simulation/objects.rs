@@ -35,7 +35,12 @@ pub(super) fn referenced_objects(
     let mut keys = BTreeSet::from([names.cluster_file()]);
     for stream in state.streams() {
         keys.extend(stream.key_object_r.map(|r| names.key_object(stream.id, r)));
-        keys.extend(stream.pages.iter().map(|page| names.page_of(stream.id, page)));
+        keys.extend(
+            stream
+                .pages
+                .iter()
+                .map(|page| names.page_of(stream.id, page)),
+        );
         let chunks = chunks_from(stream, Offset::START, &objects, keks)?;
         keys.extend(chunks.iter().map(|chunk| names.chunk_of(stream.id, chunk)));
     }
@@ -73,12 +78,20 @@ pub(super) struct OpenedLog {
 pub(super) fn open_log(disk: SimDisk, config: wal::Config) -> anyhow::Result<Option<OpenedLog>> {
     disk.set_capacity(None);
     let directory = DataDir::open(Arc::new(disk))?;
-    let DataDirState::Member(identity) = directory.contents() else { return Ok(None) };
+    let DataDirState::Member(identity) = directory.contents() else {
+        return Ok(None);
+    };
     let disk = directory.disk();
     let newest = checkpoint::find(&**disk, &CLUSTER_ID)?.newest;
-    let (base, state) = newest.map(|newest| (newest.base, newest.image.state)).unzip();
+    let (base, state) = newest
+        .map(|newest| (newest.base, newest.image.state))
+        .unzip();
     let (wal, ..) = Wal::open_driven(Arc::clone(disk), config, &identity, base.as_ref())?;
-    Ok(Some(OpenedLog { node_id: identity.node_id, wal, state: state.unwrap_or_default() }))
+    Ok(Some(OpenedLog {
+        node_id: identity.node_id,
+        wal,
+        state: state.unwrap_or_default(),
+    }))
 }
 
 /// Returns the state that the next start would recover from the newest checkpoint and the log after
@@ -86,7 +99,9 @@ pub(super) fn open_log(disk: SimDisk, config: wal::Config) -> anyhow::Result<Opt
 pub(super) fn recovered_state(machine: &SimMachine) -> anyhow::Result<Option<State>> {
     // Work on a copy, because the real disk counts operations and may have a fault pending.
     let opened = open_log(machine.disk.after_kill(), machine.wal)?;
-    let Some(OpenedLog { wal, mut state, .. }) = opened else { return Ok(None) };
+    let Some(OpenedLog { wal, mut state, .. }) = opened else {
+        return Ok(None);
+    };
     let next = state.applied().map_or(0, |applied| applied.index + 1);
     for entry in wal.entries(next..u64::MAX, None)? {
         state.apply(entry.id, &Entry::decode(&entry.payload)?);
@@ -125,8 +140,18 @@ pub(super) async fn verify(machine: &SimMachine) -> anyhow::Result<()> {
     };
     let opening = Recovery::open(source, Options::default(), watch::Sender::default());
     let recovery = Box::pin(opening).await.context("plan a recovery")?;
-    let options = VerifyOptions { reads_all: true, end_ms_min: None };
-    let findings = recovery.verify(options).await.context("verify the object store")?.findings;
-    ensure!(findings.is_empty(), "the object store is damaged: {findings:?}");
+    let options = VerifyOptions {
+        reads_all: true,
+        end_ms_min: None,
+    };
+    let findings = recovery
+        .verify(options)
+        .await
+        .context("verify the object store")?
+        .findings;
+    ensure!(
+        findings.is_empty(),
+        "the object store is damaged: {findings:?}"
+    );
     Ok(())
 }

@@ -86,8 +86,13 @@ impl InvariantChecker {
     pub(super) fn continue_from(&self, state: State) {
         let mut observations = self.0.lock();
         let id = state.applied().expect("a recovered state has an index");
-        let entry = LogEntry { id, payload: Entry::Blank.encode() };
-        observations.committed.insert(id.index, (entry, state.clone()));
+        let entry = LogEntry {
+            id,
+            payload: Entry::Blank.encode(),
+        };
+        observations
+            .committed
+            .insert(id.index, (entry, state.clone()));
         observations.newest = Some(state);
         observations.leaders.clear();
         observations.nodes.clear();
@@ -98,7 +103,11 @@ impl InvariantChecker {
     pub(super) fn leader_changes(&self) -> usize {
         let observations = self.0.lock();
         let leaders = observations.leaders.values();
-        leaders.clone().zip(leaders.skip(1)).filter(|(one, next)| one != next).count()
+        leaders
+            .clone()
+            .zip(leaders.skip(1))
+            .filter(|(one, next)| one != next)
+            .count()
     }
 
     /// Records the disk on which a process of the machine with this index starts.
@@ -121,7 +130,10 @@ impl InvariantChecker {
         };
         // A clone has its own read cursor.
         let wal = member.wal.clone();
-        self.0.lock().nodes.insert(member.node_id, (index, wal.flushed()));
+        self.0
+            .lock()
+            .nodes
+            .insert(member.node_id, (index, wal.flushed()));
         let (mut status, mut progress) = (member.consensus.watch_status(), member.view.progress());
         let mut unchecked = 0;
         loop {
@@ -129,7 +141,9 @@ impl InvariantChecker {
                 let leader = *self.0.lock().leaders.entry(term).or_insert(index);
                 assert_eq!(leader, index, "term {term} has two leaders");
             }
-            member.view.read(|state, _| self.0.lock().check(&member, &wal, state, &mut unchecked));
+            member
+                .view
+                .read(|state, _| self.0.lock().check(&member, &wal, state, &mut unchecked));
             tokio::select! {
                 biased;
                 Ok(()) = status.changed() => {}
@@ -143,7 +157,9 @@ impl InvariantState {
     /// Checks a replica's state, and the entries that it has applied from `unchecked` on.
     fn check(&mut self, member: &Member, wal: &Wal, state: &State, unchecked: &mut u64) {
         let index = member.node_id;
-        let Some(applied) = state.applied().filter(|id| id.index >= *unchecked) else { return };
+        let Some(applied) = state.applied().filter(|id| id.index >= *unchecked) else {
+            return;
+        };
         let log = wal.log_state();
         // Between the installation of a snapshot and its purge, the log may end in abandoned entries.
         let is_replaced = log.last.is_some_and(|last| last.index < applied.index);
@@ -153,15 +169,22 @@ impl InvariantState {
             log.first_index.unwrap_or(0).max(*unchecked)
         };
         // A read fails if the disk has just crashed. Another process then shows the same entries.
-        let Ok(entries) = wal.entries(first..applied.index + 1, None) else { return };
+        let Ok(entries) = wal.entries(first..applied.index + 1, None) else {
+            return;
+        };
         for entry in entries {
             match self.get(entry.id.index) {
                 Some((known, _)) => assert_eq!(entry, *known, "replica {index} has another entry"),
                 None => self.commit(member, entry),
             }
         }
-        let (_, expected) = self.get(applied.index).expect("the applied entry is in the log");
-        assert_eq!(state, expected, "replica {index} has another state at {applied:?}");
+        let (_, expected) = self
+            .get(applied.index)
+            .expect("the applied entry is in the log");
+        assert_eq!(
+            state, expected,
+            "replica {index} has another state at {applied:?}"
+        );
         *unchecked = applied.index + 1;
     }
 
@@ -180,7 +203,10 @@ impl InvariantState {
                 newest.voters.iter().copied().collect(),
                 newest.outgoing.iter().copied().collect(),
             ],
-            state.membership().map(|(_, stored)| voter_sets(stored)).unwrap_or_default(),
+            state
+                .membership()
+                .map(|(_, stored)| voter_sets(stored))
+                .unwrap_or_default(),
         ];
         let is_quorum = |counts: &dyn Fn(&u64) -> bool| {
             let is_majority = |set: &Vec<u64>| {
@@ -190,7 +216,9 @@ impl InvariantState {
         };
         let has_entry = |last: LogId| last.term >= id.term && last.index >= id.index;
         let has_flushed = |node: &u64| {
-            self.nodes.get(node).is_some_and(|it| it.1.borrow().is_some_and(has_entry))
+            self.nodes
+                .get(node)
+                .is_some_and(|it| it.1.borrow().is_some_and(has_entry))
         };
         if !is_quorum(&has_flushed) {
             // A replica acknowledges entries before it serves, and only its disk shows those.
@@ -204,7 +232,11 @@ impl InvariantState {
             );
         }
 
-        let skew_ms = |node: &u64| self.nodes.get(node).map(|it| self.clocks[it.0].skew_max_ms());
+        let skew_ms = |node: &u64| {
+            self.nodes
+                .get(node)
+                .map(|it| self.clocks[it.0].skew_max_ms())
+        };
         let skews = self.clocks.iter().map(|clock| clock.skew_max_ms());
         let reached = skews.filter(|ms| is_quorum(&|node| skew_ms(node) >= Some(*ms)));
         self.skew_max_ms = reached.fold(self.skew_max_ms, u64::max);
@@ -228,5 +260,9 @@ impl InvariantState {
 }
 
 fn voter_sets(membership: &Membership) -> Vec<Vec<u64>> {
-    membership.configurations.iter().map(|voters| voters.node_ids.clone()).collect()
+    membership
+        .configurations
+        .iter()
+        .map(|voters| voters.node_ids.clone())
+        .collect()
 }

@@ -263,12 +263,17 @@ impl SimPlan {
         let turn = seed % Scenario::REPLICATED.len() as u64;
         let scenario = Scenario::REPLICATED[usize::try_from(turn).unwrap()];
         let wal_bytes = BUDGET_SEGMENTS_REPLICATED * single.sizes.segment_bytes;
-        let mut faults: Vec<_> = Fault::REPLICATED.into_iter().filter(|_| rng.random()).collect();
+        let mut faults: Vec<_> = Fault::REPLICATED
+            .into_iter()
+            .filter(|_| rng.random())
+            .collect();
         if faults.contains(&Fault::Resize) {
             faults.retain(|fault| !Fault::MISCONFIGURATIONS.contains(fault));
         }
         // A change of the members takes several steps, so it is drawn more often.
-        let changes = [Fault::Resize, Fault::LostDisk].into_iter().filter(|it| faults.contains(it));
+        let changes = [Fault::Resize, Fault::LostDisk]
+            .into_iter()
+            .filter(|it| faults.contains(it));
         faults.extend(changes.collect::<Vec<_>>().repeat(2));
         Self {
             replicas,
@@ -276,7 +281,10 @@ impl SimPlan {
             steps: single.steps + 4,
             // Every replica writes every entry, so a run uses fewer entries to stay fast.
             records_per_step: single.records_per_step / 4,
-            sizes: WriterSizes { wal_bytes, ..single.sizes },
+            sizes: WriterSizes {
+                wal_bytes,
+                ..single.sizes
+            },
             scenario,
             ..single
         }
@@ -288,13 +296,19 @@ impl SimPlan {
         if scenario == Scenario::LostVolume {
             self.steps += 8;
             // A recovered Writer has one voter until the others have joined.
-            self.faults.retain(|fault| !Fault::MISCONFIGURATIONS.contains(fault));
+            self.faults
+                .retain(|fault| !Fault::MISCONFIGURATIONS.contains(fault));
         } else if scenario == Scenario::Rotations {
             (self.steps, self.pause_max) = (40, Duration::from_millis(1_500));
             self.records_per_step /= 3;
-            self.faults =
-                vec![Fault::KekRotation, Fault::KillWriter, Fault::PowerCut, Fault::StoreFailure];
-            self.faults.extend((self.replicas > 1).then_some(Fault::Transfer));
+            self.faults = vec![
+                Fault::KekRotation,
+                Fault::KillWriter,
+                Fault::PowerCut,
+                Fault::StoreFailure,
+            ];
+            self.faults
+                .extend((self.replicas > 1).then_some(Fault::Transfer));
         } else if scenario == Scenario::SmallBudget {
             // Only the budget causes checkpoints, and seals the records of quiet streams.
             self.sizes.segment_bytes = 64 << 10;
@@ -308,7 +322,10 @@ impl SimPlan {
 
     /// Generates a random plan for a single replica.
     pub(super) fn random(rng: &mut StdRng) -> Self {
-        let faults = Fault::SINGLE_REPLICA.into_iter().filter(|_| rng.random()).collect();
+        let faults = Fault::SINGLE_REPLICA
+            .into_iter()
+            .filter(|_| rng.random())
+            .collect();
         let segment_bytes = 4096 * rng.random_range(16..64);
         Self {
             replicas: 1,

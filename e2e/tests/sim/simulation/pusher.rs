@@ -74,7 +74,11 @@ impl SimPusher {
 
     /// Uses the production limits and timers, so that no short timeout hides a stall.
     pub(super) fn with_defaults(self) -> Self {
-        Self { pushes_max: DEFAULT_PUSHES_MAX, timing: Timing::DEFAULT, ..self }
+        Self {
+            pushes_max: DEFAULT_PUSHES_MAX,
+            timing: Timing::DEFAULT,
+            ..self
+        }
     }
 
     /// Starts the pusher. One that is still shutting down is killed first, as after a grace period.
@@ -83,7 +87,10 @@ impl SimPusher {
         let (host, application) = (Host::Pusher(self.pod), Target::grpc(address(self.pod)));
         let config = Config {
             writers: self.writers.clone(),
-            subscriptions: vec![Subscription { name: SUBSCRIPTION.to_owned(), application }],
+            subscriptions: vec![Subscription {
+                name: SUBSCRIPTION.to_owned(),
+                application,
+            }],
             pod: format!("pod-{}", self.pod),
             local: None,
             ops: None,
@@ -105,7 +112,11 @@ impl SimPusher {
         let local = local_address(self.pod);
         let local = Some((local.parse()?, self.network.listen(host, &local)));
         let (ready, _receiver) = oneshot::channel();
-        let ports = Ports { local, ops: None, local_hosts: Vec::new() };
+        let ports = Ports {
+            local,
+            ops: None,
+            local_hosts: Vec::new(),
+        };
         self.shutdown = CancellationToken::new();
         let running = run_with(config, environment, ports, ready, self.shutdown.clone());
         self.running.spawn(Box::pin(running));
@@ -145,5 +156,7 @@ pub(super) async fn wait_for_exit(pushers: &mut [SimPusher]) -> anyhow::Result<(
 
 /// Returns a fetcher for the in-memory object store.
 pub(super) fn fetcher(store: &Arc<MemoryStore>) -> Fetcher {
-    Fetcher::new().with_memory(Arc::clone(store) as _).with_threads(Threads::Inline)
+    Fetcher::new()
+        .with_memory(Arc::clone(store) as _)
+        .with_threads(Threads::Inline)
 }

@@ -25,7 +25,9 @@ pub(super) async fn reconcile(
     mut wanted: watch::Receiver<Vec<usize>>,
 ) -> anyhow::Result<usize> {
     let addresses: Vec<_> = (0..count).map(ReplicaAddresses::for_replica).collect();
-    let admins = addresses.iter().map(|it| admin::admin_at(&network, &it.admin));
+    let admins = addresses
+        .iter()
+        .map(|it| admin::admin_at(&network, &it.admin));
     let mut admins = admins.collect::<anyhow::Result<Vec<_>>>()?;
     loop {
         sleep(POLL_INTERVAL).await;
@@ -40,7 +42,10 @@ pub(super) async fn reconcile(
             )
         });
         let infos = join_all(infos).await;
-        let leaders = infos.iter().enumerate().filter_map(|(at, info)| Some((at, info.as_ref()?)));
+        let leaders = infos
+            .iter()
+            .enumerate()
+            .filter_map(|(at, info)| Some((at, info.as_ref()?)));
         let Some((mut callee, leader)) =
             leaders.filter(|it| it.1.leader).max_by_key(|it| it.1.term)
         else {
@@ -51,8 +56,11 @@ pub(super) async fn reconcile(
             writer_address: addresses[*index].writer.clone(),
             volume: infos[*index].as_ref().map_or(Volume::Unknown, Volume::of),
         };
-        let step =
-            plan::next_step(leader, &indexes.iter().map(voter).collect::<Vec<_>>(), |_| false);
+        let step = plan::next_step(
+            leader,
+            &indexes.iter().map(voter).collect::<Vec<_>>(),
+            |_| false,
+        );
         if let Step::Wipe(index) = step {
             return Ok(indexes[index]);
         } else if let Step::Adopt { index, .. } = step {

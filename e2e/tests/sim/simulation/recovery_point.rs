@@ -63,7 +63,10 @@ impl RecoveryPointChecker {
 
     /// Forgets the appends of a Writer whose volumes are lost.
     pub(super) fn reset(&mut self) {
-        *self = Self { highest: self.highest, ..Self::new() };
+        *self = Self {
+            highest: self.highest,
+            ..Self::new()
+        };
     }
 
     pub(super) fn next_sample_at(&self) -> Instant {
@@ -78,7 +81,9 @@ impl RecoveryPointChecker {
         self.record_exemptions(writer, now);
         let end = archive_end(&writer.store)?;
         self.unarchived.retain(|(_, index)| *index >= end);
-        let Some(&(appended_at, index)) = self.unarchived.front() else { return Ok(()) };
+        let Some(&(appended_at, index)) = self.unarchived.front() else {
+            return Ok(());
+        };
         let age = now - appended_at.max(self.exempt_until);
         self.highest = self.highest.max(age);
         ensure!(
@@ -120,17 +125,31 @@ impl RecoveryPointChecker {
 
 /// Returns the next log index, and the number of records that were ever appended.
 fn progress(state: &State) -> (u64, u64) {
-    (state.next_index(), state.streams().map(|stream| stream.next.get()).sum())
+    (
+        state.next_index(),
+        state.streams().map(|stream| stream.next.get()).sum(),
+    )
 }
 
 /// Returns the first log index that neither the newest snapshot nor the archive after it has.
 pub(super) fn archive_end(store: &MemoryStore) -> anyhow::Result<u64> {
     let (names, objects) = (objects::names()?, store.objects());
-    let snapshot = objects.iter().filter_map(|(key, _)| names.parse_snapshot(key)).max();
+    let snapshot = objects
+        .iter()
+        .filter_map(|(key, _)| names.parse_snapshot(key))
+        .max();
     let (epoch, start) = snapshot.map_or((0, 0), |it| (it.epoch, it.index + 1));
     // The keys of one epoch are in the order of their first entries.
-    let archives = objects.iter().filter_map(|(key, _)| names.parse_archive(key));
+    let archives = objects
+        .iter()
+        .filter_map(|(key, _)| names.parse_archive(key));
     Ok(archives
         .filter(|it| it.epoch >= epoch)
-        .fold(start, |end, it| if it.first <= end { end.max(it.last + 1) } else { end }))
+        .fold(start, |end, it| {
+            if it.first <= end {
+                end.max(it.last + 1)
+            } else {
+                end
+            }
+        }))
 }

@@ -53,16 +53,28 @@ impl SimReplicaSet {
         let peers = (1..count).map(|index| first.peer(index));
         let mut machines = peers.collect::<anyhow::Result<Vec<_>>>()?;
         machines.insert(0, first);
-        let set = Self { store, machines, network: network.clone(), observer: None };
+        let set = Self {
+            store,
+            machines,
+            network: network.clone(),
+            observer: None,
+        };
         Ok(if count > 1 { set.observed() } else { set })
     }
 
     /// Records the log, and checks the invariants between replicas even if there is only one.
     pub(super) fn observed(mut self) -> Self {
-        let clocks = self.iter().map(|machine| Arc::clone(&machine.clock)).collect();
+        let clocks = self
+            .iter()
+            .map(|machine| Arc::clone(&machine.clock))
+            .collect();
         let observer = InvariantChecker::new(clocks);
-        self.iter_mut().for_each(|machine| machine.enable_replication(&observer));
-        Self { observer: Some(observer), ..self }
+        self.iter_mut()
+            .for_each(|machine| machine.enable_replication(&observer));
+        Self {
+            observer: Some(observer),
+            ..self
+        }
     }
 
     /// Bootstraps the cluster and declares its streams and subscription, retrying until all exist.
@@ -83,7 +95,9 @@ impl SimReplicaSet {
     pub(super) async fn wait_for_exit(
         &mut self,
     ) -> anyhow::Result<(usize, Result<(), replica::Error>)> {
-        let exits = self.iter_mut().map(|machine| Box::pin(machine.wait_for_exit()));
+        let exits = self
+            .iter_mut()
+            .map(|machine| Box::pin(machine.wait_for_exit()));
         let (ended, index, _) = select_all(exits).await;
         Ok((index, ended?))
     }
@@ -96,7 +110,9 @@ impl SimReplicaSet {
 
     /// Returns the address of each replica's stream API.
     pub(super) fn addresses(&self) -> Vec<String> {
-        (0..self.len()).map(|index| ReplicaAddresses::for_replica(index).writer).collect()
+        (0..self.len())
+            .map(|index| ReplicaAddresses::for_replica(index).writer)
+            .collect()
     }
 
     /// Returns the indexes of all replicas but one.
@@ -108,7 +124,8 @@ impl SimReplicaSet {
     /// the first. Like a corrected DNS record, this leaves connections to other replicas open.
     pub(super) fn route_raft(&self, index: usize, to: usize) {
         let address = ReplicaAddresses::for_replica(index).raft;
-        self.network.route(&address, &ReplicaAddresses::for_replica(to).raft);
+        self.network
+            .route(&address, &ReplicaAddresses::for_replica(to).raft);
         if to != index {
             self.network.disconnect(&address, Host::Writer(index));
         }
@@ -123,7 +140,9 @@ impl SimReplicaSet {
 
     /// Returns how often another replica has become the leader.
     pub(super) fn leader_changes(&self) -> usize {
-        self.observer.as_ref().map_or(0, InvariantChecker::leader_changes)
+        self.observer
+            .as_ref()
+            .map_or(0, InvariantChecker::leader_changes)
     }
 
     /// Returns whether there is a leader, and every machine is a voter and has applied its whole log.
@@ -171,11 +190,23 @@ impl SimReplicaSet {
 /// Makes `count` replicas the voters of a new cluster, retrying until that has succeeded.
 async fn bootstrap_voters(network: &SimNetwork, count: usize) -> anyhow::Result<()> {
     let mut voters = Vec::new();
-    for ReplicaAddresses { writer, raft, admin } in (0..count).map(ReplicaAddresses::for_replica) {
+    for ReplicaAddresses {
+        writer,
+        raft,
+        admin,
+    } in (0..count).map(ReplicaAddresses::for_replica)
+    {
         let admin = admin::admin_at(network, &admin)?;
-        voters.push(NewReplica { admin, raft_address: raft, writer_address: writer });
+        voters.push(NewReplica {
+            admin,
+            raft_address: raft,
+            writer_address: writer,
+        });
     }
-    while pyramid_membership::bootstrap(CLUSTER_ID, &voters, |_| {}).await.is_err() {
+    while pyramid_membership::bootstrap(CLUSTER_ID, &voters, |_| {})
+        .await
+        .is_err()
+    {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())

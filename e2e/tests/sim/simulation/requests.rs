@@ -34,8 +34,13 @@ pub(super) enum RequestFault {
 }
 
 impl RequestFault {
-    const ALL: [Self; 5] =
-        [Self::Lost, Self::Late, Self::Doubled, Self::LostResponse, Self::SlowResponse];
+    const ALL: [Self; 5] = [
+        Self::Lost,
+        Self::Late,
+        Self::Doubled,
+        Self::LostResponse,
+        Self::SlowResponse,
+    ];
 }
 
 /// The faults of the requests to all pods.
@@ -58,7 +63,9 @@ impl RequestFaults {
         let mode = self.0.lock().mode;
         match mode {
             RequestMode::Reliable => None,
-            RequestMode::Lossy => RequestFault::ALL.get(rng.random_range(0..FAULT_ODDS)).copied(),
+            RequestMode::Lossy => RequestFault::ALL
+                .get(rng.random_range(0..FAULT_ODDS))
+                .copied(),
             RequestMode::Stalled => Some(RequestFault::Late),
         }
     }

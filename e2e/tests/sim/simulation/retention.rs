@@ -49,12 +49,19 @@ impl RetentionTracker {
 
     /// Checks that no record younger than the stream's maximum age has been trimmed.
     pub(super) fn check_age(&self, state: &State, writer: &SimReplicaSet) -> anyhow::Result<()> {
-        let stream = state.streams().find(|stream| stream.name.as_str() == RETENTION_STREAM);
+        let stream = state
+            .streams()
+            .find(|stream| stream.name.as_str() == RETENTION_STREAM);
         let first_offset = stream.map_or(0, |stream| stream.first.get());
         let records = self.0.lock();
         // All records before this one are older.
-        let newest_gone = records.iter().rev().find(|(_, offset)| *offset < first_offset);
-        let Some((sent, offset)) = newest_gone else { return Ok(()) };
+        let newest_gone = records
+            .iter()
+            .rev()
+            .find(|(_, offset)| *offset < first_offset);
+        let Some((sent, offset)) = newest_gone else {
+            return Ok(());
+        };
         let age = writer.uptime_since(*sent);
         ensure!(
             age + ROUNDING_TOLERANCE >= RETENTION_MAX_AGE,
@@ -67,9 +74,21 @@ impl RetentionTracker {
     /// Waits until all records far older than the stream's maximum age have been trimmed.
     pub(super) async fn expire(&self, network: &SimNetwork) -> anyhow::Result<()> {
         let is_old = |sent: &Instant| sent.elapsed() >= 2 * RETENTION_MAX_AGE;
-        let newest_old = self.0.lock().iter().rev().find(|(sent, _)| is_old(sent)).copied();
-        let Some((_, offset)) = newest_old else { return Ok(()) };
-        while admin::stream_info(network, RETENTION_STREAM).await?.first_offset <= offset {
+        let newest_old = self
+            .0
+            .lock()
+            .iter()
+            .rev()
+            .find(|(sent, _)| is_old(sent))
+            .copied();
+        let Some((_, offset)) = newest_old else {
+            return Ok(());
+        };
+        while admin::stream_info(network, RETENTION_STREAM)
+            .await?
+            .first_offset
+            <= offset
+        {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())

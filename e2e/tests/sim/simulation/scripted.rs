@@ -76,7 +76,13 @@ fn run_script(
         let mut writer = SimReplicaSet::new(SimMachine::new(sizes, &network, 1)?, count, &network)?;
         writer.iter_mut().for_each(SimMachine::start);
         let (leader, followers) = (0, Vec::new());
-        let mut it = ScriptedCluster { network, writer, leader, followers, acknowledged: 0 };
+        let mut it = ScriptedCluster {
+            network,
+            writer,
+            leader,
+            followers,
+            acknowledged: 0,
+        };
         it.writer.bootstrap(DeliveryMode::Broadcast).await?;
         it.append().await?;
         it.advance(ELECTION_TIMEOUT).await?;
@@ -85,7 +91,10 @@ fn run_script(
         it.followers = it.writer.others(it.leader);
         script(&mut it).await
     };
-    run_simulated(1, async { timeout(Duration::from_secs(120), Box::pin(played)).await? }).unwrap();
+    run_simulated(1, async {
+        timeout(Duration::from_secs(120), Box::pin(played)).await?
+    })
+    .unwrap();
 }
 
 type ScriptResult = anyhow::Result<()>;
@@ -105,7 +114,8 @@ impl ScriptedCluster {
 
     fn partition(&self, index: usize, others: &[usize]) {
         for other in others {
-            self.network.partition(Host::Writer(index), Host::Writer(*other));
+            self.network
+                .partition(Host::Writer(index), Host::Writer(*other));
         }
     }
 
@@ -121,7 +131,11 @@ impl ScriptedCluster {
     async fn wait_for(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) -> ScriptResult {
         let end = Instant::now() + FAILOVER_TIMEOUT;
         while !is_met(self) {
-            ensure!(Instant::now() < end, "{what}: timed out{}", self.writer.describe());
+            ensure!(
+                Instant::now() < end,
+                "{what}: timed out{}",
+                self.writer.describe()
+            );
             self.advance(REPLICATION_DELAY).await?;
         }
         Ok(())
@@ -133,14 +147,19 @@ impl ScriptedCluster {
     }
 
     async fn converge(&mut self) -> ScriptResult {
-        self.wait_for("the replicas converge", |it| it.writer.has_converged()).await
+        self.wait_for("the replicas converge", |it| it.writer.has_converged())
+            .await
     }
 
     /// Proposes an entry at the first leader, and returns its id without waiting for the commit.
     async fn propose(&self) -> Option<LogId> {
         let leader = self.member(self.leader);
         drop(
-            timeout(REPLICATION_DELAY, leader.appender.command(Command::SetTime(SetTime {}))).await,
+            timeout(
+                REPLICATION_DELAY,
+                leader.appender.command(Command::SetTime(SetTime {})),
+            )
+            .await,
         );
         leader.wal.log_state().last
     }
@@ -155,8 +174,13 @@ impl ScriptedCluster {
                 }
             }
         };
-        let next_offset = timeout(FAILOVER_TIMEOUT, appending).await.context("append a record")?;
-        ensure!(next_offset > self.acknowledged, "an acknowledged record is lost");
+        let next_offset = timeout(FAILOVER_TIMEOUT, appending)
+            .await
+            .context("append a record")?;
+        ensure!(
+            next_offset > self.acknowledged,
+            "an acknowledged record is lost"
+        );
         self.acknowledged = next_offset;
         Ok(())
     }
@@ -185,13 +209,25 @@ fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
         let (term, end) = (old.consensus.term(), Instant::now() + FAILOVER_TIMEOUT);
         // The target accepts the transfer, and dies before it has stored its vote.
         it.writer[target].disk.set_stalled(true);
-        drop(timeout(5 * REPLICATION_DELAY, admin::transfer(&it.network, it.leader, target)).await);
+        drop(
+            timeout(
+                5 * REPLICATION_DELAY,
+                admin::transfer(&it.network, it.leader, target),
+            )
+            .await,
+        );
         it.kill(target);
-        ensure!(old.consensus.leader_term().is_none(), "the transfer has not started");
+        ensure!(
+            old.consensus.leader_term().is_none(),
+            "the transfer has not started"
+        );
         while old.consensus.term() == term {
             let read = timeout(REPLICATION_DELAY, old.consensus.read_barrier()).await;
             ensure!(!matches!(read, Ok(Ok(()))), "the old leader served a read");
-            ensure!(Instant::now() < end, "no election within {FAILOVER_TIMEOUT:?}");
+            ensure!(
+                Instant::now() < end,
+                "no election within {FAILOVER_TIMEOUT:?}"
+            );
             it.advance(REPLICATION_DELAY).await?;
         }
         it.append().await?;
@@ -204,13 +240,22 @@ fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
 fn transfer_to_a_lagging_replica_keeps_the_leader() {
     run_script(3, &QUIET_SIZES, async |it| {
         let (leader, target) = (it.member(it.leader), it.followers[0]);
-        let leadership = leader.appender.leadership().context("the leader does not serve")?;
+        let leadership = leader
+            .appender
+            .leadership()
+            .context("the leader does not serve")?;
         it.writer[target].disk.set_stalled(true);
         it.append().await?;
         let transferred = admin::transfer(&it.network, it.leader, target).await;
-        ensure!(transferred.is_err(), "a replica without the whole log became the leader");
+        ensure!(
+            transferred.is_err(),
+            "a replica without the whole log became the leader"
+        );
         it.append().await?;
-        ensure!(!leadership.ended.is_cancelled(), "the leadership was interrupted");
+        ensure!(
+            !leadership.ended.is_cancelled(),
+            "the leadership was interrupted"
+        );
         it.heal().await
     });
 }
@@ -230,13 +275,22 @@ fn longer_log_with_a_lower_term_wins_the_election() {
         it.network.route(&address, "nowhere");
         it.network.disconnect(&address, Host::Writer(higher));
         it.writer[third].disk.set_stalled(true);
-        it.wait_for("a campaign starts", |it| it.member(higher).consensus.term() > term).await?;
+        it.wait_for("a campaign starts", |it| {
+            it.member(higher).consensus.term() > term
+        })
+        .await?;
         it.kill(third);
         it.network.heal();
         it.writer.route_raft(higher, higher);
         it.writer[longer].start();
-        it.wait_for("the longer log wins", |it| it.writer.leader() == Some(longer)).await?;
-        ensure!(it.member(longer).wal.entry(last.unwrap()).is_ok(), "the log was not longer");
+        it.wait_for("the longer log wins", |it| {
+            it.writer.leader() == Some(longer)
+        })
+        .await?;
+        ensure!(
+            it.member(longer).wal.entry(last.unwrap()).is_ok(),
+            "the log was not longer"
+        );
         it.heal().await
     });
 }
@@ -257,9 +311,12 @@ fn two_copies_of_five_do_not_commit_an_entry() {
         let second = it.propose().await;
         it.writer[late].start();
         let has_both = |it: &ScriptedCluster| {
-            it.writer[late].member().is_some_and(|late| *late.wal.flushed().borrow() == second)
+            it.writer[late]
+                .member()
+                .is_some_and(|late| *late.wal.flushed().borrow() == second)
         };
-        it.wait_for("a third replica has both entries", has_both).await?;
+        it.wait_for("a third replica has both entries", has_both)
+            .await?;
         it.advance(REPLICATION_DELAY).await?;
         ensure!(
             first < second && it.last_applied(leader) == first,
@@ -292,13 +349,22 @@ fn deposed_leader_drops_its_uncommitted_entries() {
     run_script(3, &QUIET_SIZES, async |it| {
         it.partition(it.leader, &it.followers);
         let uncommitted = it.propose().await;
-        ensure!(uncommitted > it.last_applied(it.leader), "the entry was not proposed");
+        ensure!(
+            uncommitted > it.last_applied(it.leader),
+            "the entry was not proposed"
+        );
         it.wait_for_new_leader().await?;
         it.append().await?;
         it.heal().await?;
         it.kill(it.leader);
         it.heal().await?;
-        ensure!(it.member(it.leader).wal.entry(uncommitted.unwrap()).is_err(), "the entry is back");
+        ensure!(
+            it.member(it.leader)
+                .wal
+                .entry(uncommitted.unwrap())
+                .is_err(),
+            "the entry is back"
+        );
         Ok(())
     });
 }
@@ -308,9 +374,20 @@ fn deposed_leader_drops_its_uncommitted_entries() {
 fn idle_leader_sends_a_snapshot_to_a_follower_behind_its_purge() {
     run_script(3, &BUSY_SIZES, async |it| {
         let (leader, behind) = (it.member(it.leader), it.followers[0]);
-        let needed = it.member(behind).wal.log_state().last.map(|last| last.index + 1);
+        let needed = it
+            .member(behind)
+            .wal
+            .log_state()
+            .last
+            .map(|last| last.index + 1);
         it.kill(behind);
-        while leader.wal.log_state().purged.map(|purged| purged.upto.index) <= needed {
+        while leader
+            .wal
+            .log_state()
+            .purged
+            .map(|purged| purged.upto.index)
+            <= needed
+        {
             it.append().await?;
             it.advance(REPLICATION_DELAY).await?;
         }
@@ -344,10 +421,23 @@ fn replica_at_a_wrong_address_does_not_count_twice() {
         }
         let entry = it.propose().await;
         it.advance(2 * ELECTION_TIMEOUT).await?;
-        ensure!(it.last_applied(it.leader) < entry, "two of five replicas committed an entry");
-        let errors = it.member(it.leader).consensus.peers().into_iter().filter_map(|it| it.error);
-        let refusals = errors.filter(|error| error.contains("the address belongs to")).count();
-        ensure!(refusals == 3, "{refusals} of 3 wrong addresses are reported");
+        ensure!(
+            it.last_applied(it.leader) < entry,
+            "two of five replicas committed an entry"
+        );
+        let errors = it
+            .member(it.leader)
+            .consensus
+            .peers()
+            .into_iter()
+            .filter_map(|it| it.error);
+        let refusals = errors
+            .filter(|error| error.contains("the address belongs to"))
+            .count();
+        ensure!(
+            refusals == 3,
+            "{refusals} of 3 wrong addresses are reported"
+        );
         it.heal().await
     });
 }
@@ -365,7 +455,10 @@ fn vote_that_is_not_durable_elects_no_leader() {
         let votes = [stalled, healthy].map(|index| it.member(index).wal.log_state().vote.unwrap());
         let mut newer = votes.iter().filter(|vote| vote.term > term).peekable();
         ensure!(newer.peek().is_some(), "no campaign has started");
-        ensure!(newer.all(|vote| !vote.committed), "a leader was elected: {votes:?}");
+        ensure!(
+            newer.all(|vote| !vote.committed),
+            "a leader was elected: {votes:?}"
+        );
         it.kill(stalled);
         it.heal().await
     });
@@ -379,7 +472,10 @@ fn fast_clock_of_a_new_leader_does_not_move_log_time() {
         it.writer[fast].clock.jump(23 * 3_600_000);
         admin::transfer(&it.network, it.leader, fast).await?;
         it.append().await?;
-        ensure!(it.writer.leader() == Some(fast), "the record has another leader's time");
+        ensure!(
+            it.writer.leader() == Some(fast),
+            "the record has another leader's time"
+        );
         it.converge().await
     });
 }
@@ -400,8 +496,13 @@ fn checkpoint_is_never_ahead_of_the_local_log() {
             it.last_applied(it.leader) > flushed,
             "the leader has applied only flushed entries"
         );
-        let covered = checkpoint::find(&disk, &CLUSTER_ID)?.newest.map(|newest| newest.base.covers);
-        ensure!(covered <= flushed, "a checkpoint covers {covered:?}, the log ends at {flushed:?}");
+        let covered = checkpoint::find(&disk, &CLUSTER_ID)?
+            .newest
+            .map(|newest| newest.base.covers);
+        ensure!(
+            covered <= flushed,
+            "a checkpoint covers {covered:?}, the log ends at {flushed:?}"
+        );
         it.kill(it.leader);
         it.heal().await
     });

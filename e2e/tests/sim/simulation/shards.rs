@@ -177,15 +177,26 @@ pub(super) async fn shards(seed: u64) -> anyhow::Result<ShardReport> {
     let mut run = ShardSimulation::start(seed, &recorder).await?;
     let ended = timeout(RUN_TIMEOUT, Box::pin(run.run(seed))).await;
     if let Err(error) = ended.context("the Writer is unavailable").flatten() {
-        let positions = run.database.read(|tables| tables.positions.clone()).unwrap_or_default();
+        let positions = run
+            .database
+            .read(|tables| tables.positions.clone())
+            .unwrap_or_default();
         let reports = run.reports().await?;
         return Err(error.context(format!("with {positions:?} and {reports:?}")));
     }
     let counts = run.database.counts();
-    let late = run.events.get(&ShardEvent::LatePushOnSeal).copied().unwrap_or(0);
+    let late = run
+        .events
+        .get(&ShardEvent::LatePushOnSeal)
+        .copied()
+        .unwrap_or(0);
     run.events.insert(ShardEvent::Split, counts.splits);
-    run.events.insert(ShardEvent::OutdatedPusher, counts.refused_by_seal - late);
-    Ok(ShardReport { events: run.events, history: recorder.lines() })
+    run.events
+        .insert(ShardEvent::OutdatedPusher, counts.refused_by_seal - late);
+    Ok(ShardReport {
+        events: run.events,
+        history: recorder.lines(),
+    })
 }
 
 impl ShardSimulation {
@@ -194,23 +205,38 @@ impl ShardSimulation {
         let plan = SimPlan::random(&mut rng);
         let network = SimNetwork::new(rng.random(), plan.latency_max);
         // After a restore, the shards read from chunks.
-        let sizes = WriterSizes { chunk_age: Duration::from_secs(5), ..plan.sizes };
+        let sizes = WriterSizes {
+            chunk_age: Duration::from_secs(5),
+            ..plan.sizes
+        };
         let machine = SimMachine::new(&sizes, &network, rng.random())?;
         let mut writer = SimReplicaSet::new(machine, 1, &network)?;
         writer[0].start();
-        let mode =
-            if seed.is_multiple_of(2) { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
+        let mode = if seed.is_multiple_of(2) {
+            DeliveryMode::Exclusive
+        } else {
+            DeliveryMode::Broadcast
+        };
         admin::bootstrap_with(&network, mode, &[ORDERS], &[]).await?;
         let stream = admin::stream_info(&network, ORDERS).await?;
 
         let mut application = SimApplication::new(recorder, &network, rng.random());
-        let (database, checker) =
-            (application.database(), Arc::new(Mutex::new(ShardChecker::new())));
+        let (database, checker) = (
+            application.database(),
+            Arc::new(Mutex::new(ShardChecker::new())),
+        );
         let shared = Arc::clone(&checker);
         database.set_invariant(Box::new(move |tables: &Tables| shared.lock().check(tables)));
         application.start();
-        let pusher =
-            |pod| SimPusher::new(pod, writer.addresses(), &network, &writer.store, rng.random());
+        let pusher = |pod| {
+            SimPusher::new(
+                pod,
+                writer.addresses(),
+                &network,
+                &writer.store,
+                rng.random(),
+            )
+        };
         let mut pushers: Vec<_> = (0..PODS_MAX).map(pusher).collect();
         pushers.iter_mut().try_for_each(SimPusher::start)?;
         Ok(Self {
@@ -242,13 +268,18 @@ impl ShardSimulation {
         Box::pin(self.raise_at_rejection(2, Some(0))).await?;
         self.inject_faults().await?;
         // `None` is a raise without a disaster.
-        let (other, factor) =
-            if seed % 4 < 2 { (Disaster::InFlight, 4) } else { (Disaster::PushersSurvive, 2) };
+        let (other, factor) = if seed % 4 < 2 {
+            (Disaster::InFlight, 4)
+        } else {
+            (Disaster::PushersSurvive, 2)
+        };
         let mut changes = [None, Some(Disaster::PartlyApplied), Some(other)];
         changes.shuffle(&mut self.rng);
         for change in changes {
             if let Some(disaster) = change {
-                Box::pin(self.outlast(disaster)).await.with_context(|| format!("{disaster:?}"))?;
+                Box::pin(self.outlast(disaster))
+                    .await
+                    .with_context(|| format!("{disaster:?}"))?;
             } else {
                 Box::pin(self.raise_at_rejection(factor, None)).await?;
             }
@@ -327,15 +358,37 @@ impl ShardSimulation {
         skips.dedup_by_key(|skip| skip.sort_key());
         self.generation += 1;
         let plain = admin::subscription(self.mode, &[ORDERS], self.generation);
-        admin::declare(&self.network, PutSubscription { shards: self.shards, skips, ..plain }).await
+        admin::declare(
+            &self.network,
+            PutSubscription {
+                shards: self.shards,
+                skips,
+                ..plain
+            },
+        )
+        .await
     }
 
     /// Adds a skip to the next declaration, unless there is one at this position with this key.
     fn add_skip(&mut self, offset: u64, to_offset: u64, key: &'static str) {
-        let at = Some(Position { stream_id: self.stream_id, epoch: self.epoch, offset });
+        let at = Some(Position {
+            stream_id: self.stream_id,
+            epoch: self.epoch,
+            offset,
+        });
         let (stream, key) = (ORDERS.to_owned(), key.into());
-        let skip = Skip { stream, at, to_offset, key, ..Skip::default() };
-        if self.skips.iter().all(|other| other.sort_key() != skip.sort_key()) {
+        let skip = Skip {
+            stream,
+            at,
+            to_offset,
+            key,
+            ..Skip::default()
+        };
+        if self
+            .skips
+            .iter()
+            .all(|other| other.sort_key() != skip.sort_key())
+        {
             self.checker.lock().add_skip(skip.clone());
             self.skips.push(skip);
         }
@@ -367,10 +420,12 @@ impl ShardSimulation {
         self.append(APPEND_RECORDS_MAX).await?;
         let end = self.checker.lock().next_offset();
         let offset = end + self.rng.random_range(0..APPEND_RECORDS_MAX);
-        self.application.set_defect(ApplicationDefect::RejectedRecord(offset));
+        self.application
+            .set_defect(ApplicationDefect::RejectedRecord(offset));
         self.append(APPEND_RECORDS_MAX).await?;
         let is_halted = |report: &StreamStatus| report.state() == PushState::HaltedRejected;
-        self.wait_for_report("the rejection halts", |it| is_halted(it).then_some(())).await?;
+        self.wait_for_report("the rejection halts", |it| is_halted(it).then_some(()))
+            .await?;
         if let Some(pod) = cut_off {
             self.cut_off(pod);
         }
@@ -396,7 +451,9 @@ impl ShardSimulation {
             run.database.read(|tables| {
                 run.checker.lock().is_complete(tables)
                     && tables.open_positions().count() == run.shards as usize
-                    && tables.open_positions().all(|position| position.epoch == run.epoch)
+                    && tables
+                        .open_positions()
+                        .all(|position| position.epoch == run.epoch)
             })
         })
         .await?;
@@ -446,7 +503,10 @@ impl ShardSimulation {
         let backup = self.backups.choose(&mut self.rng).filter(|_| !is_lost);
         let backup = backup.cloned().unwrap_or_default();
         let positions = self.database.read(|tables| tables.positions.len())?;
-        self.count(ShardEvent::RestoredSplit, positions > backup.positions.len().max(1));
+        self.count(
+            ShardEvent::RestoredSplit,
+            positions > backup.positions.len().max(1),
+        );
         self.database.restore(backup);
         Ok(())
     }
@@ -458,7 +518,10 @@ impl ShardSimulation {
         let time = TICK.mul_f64(self.rng.random_range(0.0..1.0));
         self.advance(time).await?;
         self.collect_late()?;
-        let chosen = [self.late.last().cloned(), self.late.choose(&mut self.rng).cloned()];
+        let chosen = [
+            self.late.last().cloned(),
+            self.late.choose(&mut self.rng).cloned(),
+        ];
         for push in chosen.iter().flatten() {
             self.deliver(push);
         }
@@ -496,21 +559,36 @@ impl ShardSimulation {
     async fn outlast(&mut self, disaster: Disaster) -> anyhow::Result<()> {
         tracing::info!(?disaster, "losing the volume");
         self.settle().await?;
-        let index = self.writer.committed_state()?.context("no log")?.next_index();
+        let index = self
+            .writer
+            .committed_state()?
+            .context("no log")?
+            .next_index();
         self.append(APPEND_RECORDS_MAX).await?;
-        self.wait_for("the log is archived", |run| Ok(archive_end(&run.writer.store)? > index))
-            .await?;
+        self.wait_for("the log is archived", |run| {
+            Ok(archive_end(&run.writer.store)? > index)
+        })
+        .await?;
         self.settle().await?;
         let bucket = self.writer.store.objects();
 
         self.append_and_crash(disaster).await?;
         let store = Arc::clone(&self.writer.store);
         store.objects().iter().for_each(|(key, _)| store.lose(key));
-        bucket.into_iter().for_each(|(key, bytes)| store.tamper(&key, bytes));
-        let options = Options { take_over: true, allow_loss: true, ..Options::default() };
+        bucket
+            .into_iter()
+            .for_each(|(key, bytes)| store.tamper(&key, bytes));
+        let options = Options {
+            take_over: true,
+            allow_loss: true,
+            ..Options::default()
+        };
         let report = self.writer[0].recover(options)?.await?;
         let stream = report.streams.iter().find(|stream| stream.name == ORDERS);
-        let safe_offset = stream.context("the stream is not recovered")?.next_offset.get();
+        let safe_offset = stream
+            .context("the stream is not recovered")?
+            .next_offset
+            .get();
         self.checker.lock().end_epoch(self.epoch, safe_offset);
         self.writer[0].start();
         self.epoch = admin::stream_info(&self.network, ORDERS).await?.epoch;
@@ -518,7 +596,8 @@ impl ShardSimulation {
         if disaster == Disaster::PushersSurvive {
             let is_halted =
                 |report: &StreamStatus| report.state() == PushState::HaltedShardMismatch;
-            self.wait_for_report("the lost raise halts", |it| is_halted(it).then_some(())).await?;
+            self.wait_for_report("the lost raise halts", |it| is_halted(it).then_some(()))
+                .await?;
             self.count(ShardEvent::LostRaise, true);
             self.declare(Vec::new()).await?;
         } else {
@@ -551,13 +630,18 @@ impl ShardSimulation {
         }
         self.application.requests().set_mode(RequestMode::Stalled);
         self.append(APPEND_RECORDS_MAX).await?;
-        self.wait_for("records are pushed", |run| Ok(run.applicable_late()?.is_some())).await?;
+        self.wait_for("records are pushed", |run| {
+            Ok(run.applicable_late()?.is_some())
+        })
+        .await?;
         self.writer[0].crash(CrashKind::Kill);
         self.pushers.iter_mut().for_each(SimPusher::kill);
         self.advance(POLL_INTERVAL).await?;
         self.application.requests().set_mode(RequestMode::Reliable);
         if disaster == Disaster::PartlyApplied {
-            let push = self.applicable_late()?.context("the late request is gone")?;
+            let push = self
+                .applicable_late()?
+                .context("the late request is gone")?;
             self.deliver(&push);
         }
         Ok(())
@@ -567,12 +651,15 @@ impl ShardSimulation {
     async fn enter_epoch(&mut self, safe_offset: u64) -> anyhow::Result<()> {
         // The shards without this record have no reason of their own to store the new epoch.
         self.append(1).await?;
-        let past = self.database.read(|tables| self.checker.lock().unsafe_positions(tables))?;
+        let past = self
+            .database
+            .read(|tables| self.checker.lock().unsafe_positions(tables))?;
         if !past.is_empty() {
             self.undo_and_move(&past, safe_offset).await?;
         }
         self.wait_for("a record of the new epoch is applied", |run| {
-            run.database.read(|tables| tables.applied_epoch == run.epoch)
+            run.database
+                .read(|tables| tables.applied_epoch == run.epoch)
         })
         .await?;
         self.collect_late()?;
@@ -587,7 +674,9 @@ impl ShardSimulation {
 
     /// Follows the message of the halt, which must name one move for all of these positions.
     async fn undo_and_move(&mut self, past: &[Position], safe_offset: u64) -> anyhow::Result<()> {
-        let open = self.database.read(|tables| tables.open_positions().count())?;
+        let open = self
+            .database
+            .read(|tables| tables.open_positions().count())?;
         self.count(ShardEvent::PartialHalt, past.len() < open);
         // Every shard has work now, and must still wait.
         self.append(APPEND_RECORDS_MAX).await?;
@@ -600,7 +689,9 @@ impl ShardSimulation {
             (report.state() == PushState::HaltedEpochChanged && past.iter().all(is_moved))
                 .then_some(skip)
         };
-        let skip = self.wait_for_report("the halt names one move", suggested_move).await?;
+        let skip = self
+            .wait_for_report("the halt names one move", suggested_move)
+            .await?;
         self.database.undo(ORDERS, safe_offset);
         self.declare(vec![skip]).await?;
         self.count(ShardEvent::Move, true);
@@ -638,9 +729,15 @@ impl ShardSimulation {
 
 /// Returns the skip that the `pyramid sub move` command in a message would add.
 fn parse_move(message: &str) -> Option<Skip> {
-    let command = message.split('`').find(|quoted| quoted.starts_with("pyramid sub move "))?;
+    let command = message
+        .split('`')
+        .find(|quoted| quoted.starts_with("pyramid sub move "))?;
     let value = |flag: &str| command.split(' ').skip_while(|word| *word != flag).nth(1);
-    let position = |flag: &str| Some(Position::from(value(flag)?.parse::<PositionToken>().ok()?.0));
+    let position = |flag: &str| {
+        Some(Position::from(
+            value(flag)?.parse::<PositionToken>().ok()?.0,
+        ))
+    };
     let through = value("--through").map(str::parse::<u64>).transpose().ok()?;
     Some(Skip {
         stream: value("--stream")?.to_owned(),

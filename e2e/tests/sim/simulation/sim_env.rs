@@ -183,13 +183,23 @@ impl SimEnv {
         if matches!(plan.scenario, Scenario::LostVolume | Scenario::RolledBack) {
             writer = writer.observed();
         }
-        let pusher =
-            |pod| SimPusher::new(pod, writer.addresses(), &network, &writer.store, rng.random());
+        let pusher = |pod| {
+            SimPusher::new(
+                pod,
+                writer.addresses(),
+                &network,
+                &writer.store,
+                rng.random(),
+            )
+        };
         let pushers = (0..plan.pods).map(pusher).collect();
         let application = SimApplication::new(&recorder, &network, rng.random());
         let load = LoadGenerator::new(
             Arc::clone(&recorder),
-            AppendSizes { records_max: 4, value_bytes: 8..60 },
+            AppendSizes {
+                records_max: 4,
+                value_bytes: 8..60,
+            },
         );
         Ok(Self {
             plan,
@@ -237,7 +247,9 @@ impl SimEnv {
             self.start_reconciler();
         }
         for _ in 0..self.plan.steps {
-            self.load.record_permits.add_permits(self.plan.records_per_step);
+            self.load
+                .record_permits
+                .add_permits(self.plan.records_per_step);
             let pause = self.random_duration(self.plan.pause_max);
             self.advance(pause).await?;
             self.inject_fault()?;
@@ -251,8 +263,13 @@ impl SimEnv {
         self.heal().await?;
         self.check_objects()?;
         let scenario = self.plan.scenario;
-        self.finish_scenario().await.with_context(|| format!("scenario {scenario:?}"))?;
-        let report = self.verify().await.context("after all faults were healed")?;
+        self.finish_scenario()
+            .await
+            .with_context(|| format!("scenario {scenario:?}"))?;
+        let report = self
+            .verify()
+            .await
+            .context("after all faults were healed")?;
         if scenario == Scenario::Fenced {
             self.fence().await.context("scenario Fenced")?;
         }
@@ -262,9 +279,18 @@ impl SimEnv {
     /// Bootstraps the cluster and declares the streams and the subscription, if they do not exist.
     async fn bootstrap(&mut self) -> anyhow::Result<()> {
         let is_exclusive = self.plan.is_exclusive;
-        let mode = if is_exclusive { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
+        let mode = if is_exclusive {
+            DeliveryMode::Exclusive
+        } else {
+            DeliveryMode::Broadcast
+        };
         let bootstrapping = self.writer.bootstrap(mode);
-        self.run_until(BOOTSTRAP_TIMEOUT, "the cluster is bootstrapped", bootstrapping).await
+        self.run_until(
+            BOOTSTRAP_TIMEOUT,
+            "the cluster is bootstrapped",
+            bootstrapping,
+        )
+        .await
     }
 
     fn start_appenders(&mut self) {
@@ -272,17 +298,38 @@ impl SimEnv {
         let [first, last] = [0, self.plan.pods - 1]
             .map(|pod| self.endpoint(TargetService::Local, vec![local_address(pod)]));
         let appenders = [
-            ("producer", ORDERS, &writer, AppenderKind::Producer { sessions_per_epoch: 4 }),
+            (
+                "producer",
+                ORDERS,
+                &writer,
+                AppenderKind::Producer {
+                    sessions_per_epoch: 4,
+                },
+            ),
             (
                 "local-producer",
                 ORDERS,
                 &first,
-                AppenderKind::Producer { sessions_per_epoch: u32::MAX },
+                AppenderKind::Producer {
+                    sessions_per_epoch: u32::MAX,
+                },
             ),
             ("plain", ORDERS, &writer, AppenderKind::Plain),
             ("conditional", ORDERS, &writer, AppenderKind::Conditional),
-            ("ledger-conditional", LEDGER, &last, AppenderKind::Conditional),
-            ("ledger-producer", LEDGER, &writer, AppenderKind::Producer { sessions_per_epoch: 9 }),
+            (
+                "ledger-conditional",
+                LEDGER,
+                &last,
+                AppenderKind::Conditional,
+            ),
+            (
+                "ledger-producer",
+                LEDGER,
+                &writer,
+                AppenderKind::Producer {
+                    sessions_per_epoch: 9,
+                },
+            ),
         ];
         for (name, stream, endpoint, kind) in appenders {
             let (load, seed) = (&self.load, self.rng.random());
@@ -303,7 +350,11 @@ impl SimEnv {
     }
 
     fn endpoint(&self, service: TargetService, addresses: Vec<String>) -> Endpoint {
-        Endpoint { service, connect: self.network.connector(Host::Clients), addresses }
+        Endpoint {
+            service,
+            connect: self.network.connector(Host::Clients),
+            addresses,
+        }
     }
 
     fn source(&mut self, stream: &str) -> SourceStream {
@@ -325,7 +376,12 @@ impl SimEnv {
     async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         loop {
-            let next = self.scheduled.iter().map(|(at, _)| *at).min().filter(|at| *at <= end);
+            let next = self
+                .scheduled
+                .iter()
+                .map(|(at, _)| *at)
+                .min()
+                .filter(|at| *at <= end);
             let ended = tokio::select! {
                 biased;
                 ended = self.writer.wait_for_exit() => Some(ended?),
@@ -364,7 +420,10 @@ impl SimEnv {
     }
 
     fn run_due(&mut self, now: Instant) -> anyhow::Result<()> {
-        let due = self.scheduled.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
+        let due = self
+            .scheduled
+            .extract_if(.., |(at, _)| *at <= now)
+            .collect::<Vec<_>>();
         due.into_iter().try_for_each(|(_, next)| self.next(next))
     }
 
@@ -440,7 +499,9 @@ impl SimEnv {
                 self.next(next)?;
             }
         }
-        self.writer.iter().for_each(|machine| machine.disk.clear_faults());
+        self.writer
+            .iter()
+            .for_each(|machine| machine.disk.clear_faults());
         self.network.stall(Duration::ZERO);
         if self.plan.replicas > 1 {
             return self.heal_replicas().await;
@@ -454,14 +515,21 @@ impl SimEnv {
     fn check_objects(&mut self) -> anyhow::Result<()> {
         let now = self.writer.store.objects().into_iter();
         let prefix = objects::names()?.all_chunks_prefix();
-        let now = now.filter(|(key, _)| key.as_str().starts_with(&prefix)).collect();
+        let now = now
+            .filter(|(key, _)| key.as_str().starts_with(&prefix))
+            .collect();
         let before = std::mem::replace(&mut self.chunks, now);
         let may_delete = self.writer.iter().any(SimMachine::may_delete_chunks);
         for (key, bytes) in before {
-            let is_kept = self.chunks.get(&key).map_or(may_delete, |now| *now == bytes);
+            let is_kept = self
+                .chunks
+                .get(&key)
+                .map_or(may_delete, |now| *now == bytes);
             ensure!(is_kept, "{key} was changed or deleted");
         }
-        let Some(state) = self.writer.committed_state()? else { return Ok(()) };
+        let Some(state) = self.writer.committed_state()? else {
+            return Ok(());
+        };
         self.retention.check_age(&state, &self.writer)?;
         let keks = self.writer[0].key_file.shared_keks()?;
         self.leaked.check(&state, &self.chunks, &keks)?;
@@ -469,7 +537,10 @@ impl SimEnv {
         if self.plan.scenario == Scenario::LostKeyObjects {
             missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT_SUFFIX));
         }
-        ensure!(missing.is_empty(), "referenced objects are missing: {missing:?}");
+        ensure!(
+            missing.is_empty(),
+            "referenced objects are missing: {missing:?}"
+        );
         Ok(())
     }
 
@@ -486,8 +557,15 @@ impl SimEnv {
         let is_late = delays.iter().any(|fault| self.plan.faults.contains(fault))
             || self.plan.scenario == Scenario::SlowApplication;
         let is_strict = self.plan.is_exclusive && !is_late;
-        let contended = self.application.pushes().contended_stream().filter(|_| is_strict);
-        ensure!(contended.is_none(), "two pods pushed {contended:?} concurrently");
+        let contended = self
+            .application
+            .pushes()
+            .contended_stream()
+            .filter(|_| is_strict);
+        ensure!(
+            contended.is_none(),
+            "two pods pushed {contended:?} concurrently"
+        );
         Ok(())
     }
 
@@ -514,14 +592,22 @@ impl SimEnv {
     pub(super) fn trace(&self) -> RunTrace {
         RunTrace {
             history: self.recorder.lines(),
-            disk: self.writer.iter().flat_map(SimMachine::operations).collect(),
+            disk: self
+                .writer
+                .iter()
+                .flat_map(SimMachine::operations)
+                .collect(),
             objects: self.writer.store.objects(),
         }
     }
 
     /// Returns how often another pod took over an Exclusive stream.
     pub(super) fn takeovers(&self) -> u64 {
-        if self.plan.is_exclusive { self.application.pushes().takeovers() } else { 0 }
+        if self.plan.is_exclusive {
+            self.application.pushes().takeovers()
+        } else {
+            0
+        }
     }
 
     pub(super) fn leader_changes(&self) -> usize {
@@ -542,7 +628,9 @@ impl SimEnv {
             return Ok(());
         }
         let chosen = self.rng.random_range(0..self.plan.faults.len());
-        let Some(fault) = self.plan.faults.get(chosen).copied() else { return Ok(()) };
+        let Some(fault) = self.plan.faults.get(chosen).copied() else {
+            return Ok(());
+        };
         tracing::info!(?fault, "injecting fault");
         if self.inject(fault)? {
             *self.faults.entry(fault).or_default() += 1;
@@ -569,7 +657,11 @@ impl SimEnv {
             Fault::KillWriter => self.schedule_crash(index, CrashKind::Kill),
             Fault::PowerCut => self.schedule_crash(index, CrashKind::PowerCut),
             Fault::FailingDisk => {
-                self.crash = if self.rng.random() { CrashKind::Kill } else { CrashKind::PowerCut };
+                self.crash = if self.rng.random() {
+                    CrashKind::Kill
+                } else {
+                    CrashKind::PowerCut
+                };
                 self.writer[index].schedule_disk_failure();
             }
             Fault::FullDisk => return Ok(self.fill_disk(index)),
@@ -622,7 +714,9 @@ impl SimEnv {
     /// Leaves little or no space on a replica's disk. Returns `false` if it has just crashed.
     fn fill_disk(&mut self, index: usize) -> bool {
         let disk = &self.writer[index].disk;
-        let Ok(volume) = disk.volume() else { return false };
+        let Ok(volume) = disk.volume() else {
+            return false;
+        };
         let used = volume.total_bytes - volume.free_bytes;
         let left = self.rng.random_range(0..2 * self.plan.sizes.segment_bytes);
         disk.set_capacity(Some(used + left));
@@ -643,7 +737,9 @@ impl SimEnv {
         self.writer.store.fail_at_random(rates, self.rng.random());
         // A hanging upload would outlast that scenario's time limit for shipping.
         if self.rng.random_range(0..4) == 0 && self.plan.scenario != Scenario::DefectiveMinority {
-            self.writer.store.fail_next(StoreOperation::Put, StoreFault::Hang);
+            self.writer
+                .store
+                .fail_next(StoreOperation::Put, StoreFault::Hang);
         }
         self.schedule(Duration::from_secs(5), ScheduledAction::HealStore);
     }
@@ -651,14 +747,18 @@ impl SimEnv {
     /// Sets a replica's wall clock forward or back, by minutes or by hours.
     fn jump_clock(&mut self, index: usize) {
         let unit_ms = if self.rng.random() { 60_000 } else { 3_600_000 };
-        self.writer[index].clock.jump(self.rng.random_range(-25 * unit_ms..=25 * unit_ms));
+        self.writer[index]
+            .clock
+            .jump(self.rng.random_range(-25 * unit_ms..=25 * unit_ms));
     }
 
     /// Starts a replica, and may crash it before it has read its whole disk.
     fn start_writer(&mut self, index: usize) {
         self.writer[index].start();
-        let crashes =
-            [(Fault::KillWriter, CrashKind::Kill), (Fault::PowerCut, CrashKind::PowerCut)];
+        let crashes = [
+            (Fault::KillWriter, CrashKind::Kill),
+            (Fault::PowerCut, CrashKind::PowerCut),
+        ];
         for (fault, crash) in crashes {
             if self.plan.faults.contains(&fault) && self.rng.random_range(0..4) == 0 {
                 self.crash_at_next_operations(index, crash);
@@ -679,14 +779,21 @@ impl SimEnv {
     fn crash_at_next_operations(&mut self, index: usize, crash: CrashKind) {
         self.crash = crash;
         self.writer[index].schedule_disk_crash();
-        self.schedule(Duration::from_millis(200), ScheduledAction::Crash(index, crash));
+        self.schedule(
+            Duration::from_millis(200),
+            ScheduledAction::Crash(index, crash),
+        );
     }
 
     /// Either kills a pusher or stops it gracefully.
     fn stop_pusher(&mut self, pod: usize) {
         let is_killed = self.rng.random();
         if let Some(pusher) = self.pushers.get_mut(pod) {
-            if is_killed { pusher.kill() } else { pusher.stop() }
+            if is_killed {
+                pusher.kill()
+            } else {
+                pusher.stop()
+            }
         }
     }
 
@@ -705,19 +812,24 @@ impl SimEnv {
             // Even the first upload of an object may be lost.
             Scenario::LostKeyObjects => self.lose_key_objects(),
             Scenario::SlowApplication => {
-                self.application.set_defect(ApplicationDefect::Slow(TIME_PER_RECORD));
+                self.application
+                    .set_defect(ApplicationDefect::Slow(TIME_PER_RECORD));
             }
             Scenario::PoisonRecord => {
                 let offset = self.rng.random_range(0..POISON_OFFSET_MAX);
-                self.application.set_defect(ApplicationDefect::PoisonRecord(offset));
+                self.application
+                    .set_defect(ApplicationDefect::PoisonRecord(offset));
             }
             Scenario::MaxAge => {
                 let (visits, network) = (self.retention.clone(), self.network.clone());
-                self.appenders.spawn(visits.append(network, self.load.stop.clone()));
+                self.appenders
+                    .spawn(visits.append(network, self.load.stop.clone()));
             }
             Scenario::SmallBudget => {
                 let index = self.pick_replica();
-                let segments = self.rng.random_range(BUDGET_SEGMENTS_MIN..=4 * BUDGET_SEGMENTS_MIN);
+                let segments = self
+                    .rng
+                    .random_range(BUDGET_SEGMENTS_MIN..=4 * BUDGET_SEGMENTS_MIN);
                 self.writer[index].set_wal_budget(segments * self.plan.sizes.segment_bytes);
             }
             Scenario::CopiedVolume
@@ -764,7 +876,8 @@ impl SimEnv {
             Scenario::MaxAge => {
                 let (visits, network) = (self.retention.clone(), self.network.clone());
                 let expired = visits.expire(&network);
-                self.run_until(SHIPPING_TIMEOUT, "expired records are trimmed", expired).await
+                self.run_until(SHIPPING_TIMEOUT, "expired records are trimmed", expired)
+                    .await
             }
             Scenario::DefectiveMinority => self.outlast_defect().await,
             Scenario::RolledBack => Box::pin(self.roll_back_volumes()).await,
@@ -805,7 +918,10 @@ impl SimEnv {
     async fn restore_key_objects(&mut self) -> anyhow::Result<()> {
         let end = Instant::now() + SHIPPING_TIMEOUT;
         loop {
-            let state = self.writer.committed_state()?.context("the Writer has no log")?;
+            let state = self
+                .writer
+                .committed_state()?
+                .context("the Writer has no log")?;
             let missing = objects::missing_objects(
                 &state,
                 &self.writer.store,
@@ -814,7 +930,10 @@ impl SimEnv {
             if missing.is_empty() {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "lost and not stored again: {missing:?}");
+            ensure!(
+                Instant::now() < end,
+                "lost and not stored again: {missing:?}"
+            );
             self.advance(Duration::from_secs(1)).await?;
         }
     }
@@ -831,7 +950,10 @@ impl SimEnv {
         self.advance(time).await?;
         let store = Arc::clone(&self.writer.store);
         store.fail_at_random(
-            FaultRates { fail_before: 1_000, ..FaultRates::default() },
+            FaultRates {
+                fail_before: 1_000,
+                ..FaultRates::default()
+            },
             self.rng.random(),
         );
         self.advance(OUTAGE_DURATION).await?;
@@ -840,7 +962,10 @@ impl SimEnv {
 
         if self.rng.random() {
             self.writer[0].stop();
-            self.writer[0].wait_for_exit().await?.context("stop the Writer")?;
+            self.writer[0]
+                .wait_for_exit()
+                .await?
+                .context("stop the Writer")?;
         }
         self.writer[0].crash(CrashKind::Kill);
         copy.crash(CrashKind::Kill);
@@ -853,10 +978,14 @@ impl SimEnv {
 
     /// Waits until the Writer of a copied volume has refused to start.
     async fn expect_refusal(&mut self, copy: &mut SimMachine) -> anyhow::Result<()> {
-        let ended =
-            self.run_until(REFUSAL_TIMEOUT, "the copy is refused", copy.wait_for_exit()).await?;
+        let ended = self
+            .run_until(REFUSAL_TIMEOUT, "the copy is refused", copy.wait_for_exit())
+            .await?;
         let is_refused = matches!(ended, Err(replica::Error::Ownership(_)));
-        ensure!(is_refused, "the Writer of the copy exited for another reason: {ended:?}");
+        ensure!(
+            is_refused,
+            "the Writer of the copy exited for another reason: {ended:?}"
+        );
         Ok(())
     }
 
@@ -866,7 +995,10 @@ impl SimEnv {
         let end = self.application.reachable_offset(end);
         let database = self.application.database();
         let processed = async move {
-            while database.position(stream)?.is_none_or(|position| position < end) {
+            while database
+                .position(stream)?
+                .is_none_or(|position| position < end)
+            {
                 sleep(admin::POLL_INTERVAL).await;
             }
             Ok(())
@@ -892,21 +1024,29 @@ impl SimEnv {
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
             let shipping = admin::ship(&network, stream, &recorder);
-            self.run_until(SHIPPING_TIMEOUT, "everything is shipped", shipping).await?;
+            self.run_until(SHIPPING_TIMEOUT, "everything is shipped", shipping)
+                .await?;
         }
         if self.plan.scenario == Scenario::LostKeyObjects {
             // Before this point, the entry that records a lost key object may still be uncommitted.
             self.restore_key_objects().await?;
         }
         self.remove_old_keks().await?;
-        self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher]).await?;
+        self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher])
+            .await?;
         objects::verify(&self.writer[0]).await?;
         self.converge().await?;
         self.check_objects()?;
         // The minimum activity is checked across all runs instead.
-        let minimum =
-            MinActivity { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
-        Ok(check(&self.disasters.remove_lost_records(self.recorder.lines()), &minimum)?)
+        let minimum = MinActivity {
+            acknowledged_records: 0,
+            sealed_chunks: 0,
+            faults: BTreeMap::new(),
+        };
+        Ok(check(
+            &self.disasters.remove_lost_records(self.recorder.lines()),
+            &minimum,
+        )?)
     }
 
     /// Checks that another pod takes over all Exclusive streams when the active pusher is gone.
@@ -935,7 +1075,12 @@ impl SimEnv {
             }
             Ok(())
         };
-        self.run_until(HEALED_REQUEST_TIMEOUT, "another pod takes over", taking_over).await?;
+        self.run_until(
+            HEALED_REQUEST_TIMEOUT,
+            "another pod takes over",
+            taking_over,
+        )
+        .await?;
         self.check_leases()
     }
 
@@ -954,7 +1099,10 @@ impl SimEnv {
     async fn next_offset(&mut self, stream: &str) -> anyhow::Result<u64> {
         let network = self.network.clone();
         let info = admin::stream_info(&network, stream);
-        Ok(self.run_until(HEALED_REQUEST_TIMEOUT, "the Writer responds", info).await?.next_offset)
+        Ok(self
+            .run_until(HEALED_REQUEST_TIMEOUT, "the Writer responds", info)
+            .await?
+            .next_offset)
     }
 
     /// Waits until the application has all of a stream.
@@ -967,7 +1115,8 @@ impl SimEnv {
             }
             Ok(())
         };
-        self.run_until(HEALED_REQUEST_TIMEOUT, "everything is pushed", delivered).await
+        self.run_until(HEALED_REQUEST_TIMEOUT, "everything is pushed", delivered)
+            .await
     }
 
     /// Reads every stream on these paths.
@@ -977,7 +1126,8 @@ impl SimEnv {
             let source = self.source(stream);
             for path in paths {
                 let reading = source.read_final(*path);
-                self.run_until(HEALED_REQUEST_TIMEOUT, "the read completes", reading).await?;
+                self.run_until(HEALED_REQUEST_TIMEOUT, "the read completes", reading)
+                    .await?;
             }
         }
         Ok(())

@@ -102,7 +102,8 @@ struct Readers {
 impl Readers {
     fn start(&mut self, protocol: Protocol, stream: &str, stall: Option<Stall>) -> LocalReader {
         let reader = LocalReader::new(&self.network, protocol, stream);
-        self.tasks.spawn(reader.clone().run(stall.into_iter().collect()));
+        self.tasks
+            .spawn(reader.clone().run(stall.into_iter().collect()));
         reader
     }
 
@@ -115,10 +116,17 @@ impl Readers {
         stalls.shuffle(rng);
         for (protocol, duration) in stalls {
             let stream = streams[rng.random_range(0..streams.len())];
-            let stall = Stall { records: rng.random_range(0..10), duration };
+            let stall = Stall {
+                records: rng.random_range(0..10),
+                duration,
+            };
             let reader = self.start(protocol, stream, Some(stall));
-            if duration == FOREVER { &mut self.stopping } else { &mut self.continuing }
-                .push(reader);
+            if duration == FOREVER {
+                &mut self.stopping
+            } else {
+                &mut self.continuing
+            }
+            .push(reader);
         }
     }
 }
@@ -139,14 +147,24 @@ pub(super) async fn stalls(seed: u64) -> anyhow::Result<StallReport> {
     let recorder = Arc::new(HistoryRecorder::start());
     machine.start();
     let subscribed = [&BACKLOGS[..], &[PROBE]].concat();
-    admin::bootstrap_with(&network, DeliveryMode::Broadcast, &subscribed, &[HISTORY, OUTBOX])
-        .await?;
+    admin::bootstrap_with(
+        &network,
+        DeliveryMode::Broadcast,
+        &subscribed,
+        &[HISTORY, OUTBOX],
+    )
+    .await?;
     fill(&network, &[HISTORY]).await?;
     admin::ship(&network, HISTORY, &recorder).await?;
     pushers[0].start()?;
 
     let (tasks, stopping, continuing) = (JoinSet::new(), Vec::new(), Vec::new());
-    let mut readers = Readers { network: network.clone(), tasks, stopping, continuing };
+    let mut readers = Readers {
+        network: network.clone(),
+        tasks,
+        stopping,
+        continuing,
+    };
     let mut protocols = Protocol::ALL;
     protocols.shuffle(&mut rng);
     // The first readers stall on live records, the next on the WAL, and the last in a chunk.
@@ -159,8 +177,10 @@ pub(super) async fn stalls(seed: u64) -> anyhow::Result<StallReport> {
     let followers = Protocol::ALL.map(|protocol| readers.start(protocol, PROBE, None));
     let history_reader = readers.start(Protocol::Grpc, HISTORY, None);
 
-    let local =
-        WriterClient::new(net::channel(network.connector(Host::Clients), &local_address(0))?);
+    let local = WriterClient::new(net::channel(
+        network.connector(Host::Clients),
+        &local_address(0),
+    )?);
     let stalls = consumer_stalls(&mut rng);
     let push_time = Duration::from_millis(rng.random_range(200..=1_000));
     let handler = appending_handler(local.clone(), stalls.clone(), push_time);
@@ -184,7 +204,10 @@ pub(super) async fn stalls(seed: u64) -> anyhow::Result<StallReport> {
         checked = Box::pin(checks) => checked?,
     };
     let stats = collect_stats(&network, &readers.stopping, probes).await?;
-    Ok(StallReport { stats, history: recorder.lines() })
+    Ok(StallReport {
+        stats,
+        history: recorder.lines(),
+    })
 }
 
 /// Appends [`RECORDS`] to each of these streams, directly at the Writer.
@@ -253,7 +276,9 @@ async fn run_probes(
         append_in_time(local.clone(), PROBE, count).await?;
         count += 1;
         let consumer = expect_records("the consumer of probe", count, || database.records(PROBE));
-        let followers = followers.iter().map(|follower| expect_read(follower, count));
+        let followers = followers
+            .iter()
+            .map(|follower| expect_read(follower, count));
         tokio::try_join!(consumer, try_join_all(followers))?;
         sleep(PROBE_INTERVAL).await;
     }
@@ -288,8 +313,10 @@ async fn check_readers(
     }
     let checks = continuing.iter().map(|reader| async move {
         let what = format!("{} continues to the end", reader.name());
-        wait_until(&what, READ_TIMEOUT, async || Ok(reader.record_count() as u64 >= RECORDS))
-            .await?;
+        wait_until(&what, READ_TIMEOUT, async || {
+            Ok(reader.record_count() as u64 >= RECORDS)
+        })
+        .await?;
         expect_read(reader, RECORDS).await
     });
     try_join_all(checks).await.map(drop)
@@ -313,7 +340,10 @@ async fn expect_records(
             return Ok(());
         }
         let what = format!("{name} gets record {}", before.len());
-        wait_until(&what, PAUSE_MAX, async || Ok(records()?.len() > before.len())).await?;
+        wait_until(&what, PAUSE_MAX, async || {
+            Ok(records()?.len() > before.len())
+        })
+        .await?;
     }
 }
 
@@ -327,7 +357,10 @@ async fn collect_stats(
         let info = admin::stream_info(network, stream).await?;
         unshipped += info.next_offset - info.shipped_offset;
     }
-    let unread: u64 = stopped.iter().map(|reader| RECORDS - reader.record_count() as u64).sum();
+    let unread: u64 = stopped
+        .iter()
+        .map(|reader| RECORDS - reader.record_count() as u64)
+        .sum();
     Ok(StallStats {
         unshipped_bytes: unshipped * RECORD_BYTES as u64,
         stopped_readers: stopped.len(),

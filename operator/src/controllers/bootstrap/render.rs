@@ -48,24 +48,44 @@ pub(crate) fn render(
     let domain = issuer.cluster_domain;
     let mut bootstrap = Bootstrap {
         trust_domain: issuer.trust_domain.to_owned(),
-        issuer: format!("{SERVICE_NAME}.{}.svc.{domain}:{ISSUER_PORT}", issuer.namespace),
+        issuer: format!(
+            "{SERVICE_NAME}.{}.svc.{domain}:{ISSUER_PORT}",
+            issuer.namespace
+        ),
         ..Bootstrap::default()
     };
     for stream in streams {
         let own = stream.namespace().unwrap_or_default();
-        let Some(name) = WriterName::from_stream(stream) else { continue };
-        let Some(entry) = writers.get(&name).filter(|entry| allows_namespace(entry.writer, &own))
+        let Some(name) = WriterName::from_stream(stream) else {
+            continue;
+        };
+        let Some(entry) = writers
+            .get(&name)
+            .filter(|entry| allows_namespace(entry.writer, &own))
         else {
             continue;
         };
-        bootstrap.writers.entry(name.to_string()).or_insert_with(|| address(&name, entry, domain));
-        bootstrap.streams.insert(format!("{own}/{}", stream.name_any()), name.to_string());
+        bootstrap
+            .writers
+            .entry(name.to_string())
+            .or_insert_with(|| address(&name, entry, domain));
+        bootstrap
+            .streams
+            .insert(format!("{own}/{}", stream.name_any()), name.to_string());
     }
     for (subscription, name) in subscriptions {
-        let Some(entry) = writers.get(name) else { continue };
-        let Some(route) = route(subscription, name) else { continue };
-        bootstrap.writers.insert(name.to_string(), address(name, entry, domain));
-        bootstrap.subscriptions.insert(subscription.name_any(), route);
+        let Some(entry) = writers.get(name) else {
+            continue;
+        };
+        let Some(route) = route(subscription, name) else {
+            continue;
+        };
+        bootstrap
+            .writers
+            .insert(name.to_string(), address(name, entry, domain));
+        bootstrap
+            .subscriptions
+            .insert(subscription.name_any(), route);
     }
     bootstrap
 }
@@ -93,9 +113,15 @@ fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> W
     let spec = &entry.writer.spec;
     let endpoint = spec.object_store.endpoint.as_deref().unwrap_or_default();
     // Until the members match the spec, the leader may have a higher ordinal.
-    let members = entry.writer.status.iter().flat_map(|status| &status.members);
+    let members = entry
+        .writer
+        .status
+        .iter()
+        .flat_map(|status| &status.members);
     let last = members.filter_map(|member| pod_ordinal(&member.name)).max();
-    let count = usize::try_from(spec.replicas).unwrap_or_default().max(last.map_or(0, |it| it + 1));
+    let count = usize::try_from(spec.replicas)
+        .unwrap_or_default()
+        .max(last.map_or(0, |it| it + 1));
     WriterAddress {
         replicas: (0..count).map(replica).collect(),
         object_store_ca: entry.object_store_ca.clone(),
@@ -117,7 +143,9 @@ pub(super) struct UnresolvedObjects {
 pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &UnresolvedObjects) {
     let mut writers = BTreeSet::new();
     for name in &unresolved.streams {
-        let writer = before.writer_of(name).filter(|_| !now.streams.contains_key(name));
+        let writer = before
+            .writer_of(name)
+            .filter(|_| !now.streams.contains_key(name));
         if let Some(writer) = writer {
             now.streams.insert(name.clone(), writer.to_owned());
             writers.insert(writer);
@@ -131,7 +159,9 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
     }
     for writer in writers {
         if let Some(address) = before.writers.get(writer) {
-            now.writers.entry(writer.to_owned()).or_insert_with(|| address.clone());
+            now.writers
+                .entry(writer.to_owned())
+                .or_insert_with(|| address.clone());
         }
     }
 }
@@ -152,10 +182,25 @@ const PUNCTUATION_BYTES: usize = 6;
 /// fill the ConfigMap. Entries of the ConfigMap's `own` namespace therefore come first, and the
 /// others follow from smallest to largest, each limited to [`FOREIGN_NAMESPACE_BYTES_MAX`].
 pub(super) fn truncate_to_capacity(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap {
-    let Bootstrap { trust_domain, issuer, writers, subscriptions, streams, omitted: _ } = all;
-    let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
+    let Bootstrap {
+        trust_domain,
+        issuer,
+        writers,
+        subscriptions,
+        streams,
+        omitted: _,
+    } = all;
+    let bootstrap = Bootstrap {
+        trust_domain,
+        issuer,
+        ..Bootstrap::default()
+    };
     let remaining = capacity.saturating_sub(bootstrap.to_json().len() + ENVELOPE_BYTES);
-    let mut fitted = BootstrapPacker { bootstrap, addresses: writers, remaining };
+    let mut fitted = BootstrapPacker {
+        bootstrap,
+        addresses: writers,
+        remaining,
+    };
     for (name, route) in subscriptions {
         let len = entry_len(&name, &route) + fitted.added_address_len(&route.writer);
         if fitted.admit(&route.writer, len) {
@@ -165,7 +210,11 @@ pub(super) fn truncate_to_capacity(all: Bootstrap, own: &str, capacity: usize) -
     let mut namespaces: Vec<_> = group_by_namespace(streams).into_iter().collect();
     namespaces.sort_by_cached_key(|(name, streams)| (name != own, fitted.namespace_len(streams)));
     for (name, streams) in namespaces {
-        let mut share = if name == own { capacity } else { FOREIGN_NAMESPACE_BYTES_MAX };
+        let mut share = if name == own {
+            capacity
+        } else {
+            FOREIGN_NAMESPACE_BYTES_MAX
+        };
         for (stream, writer) in streams {
             let len = entry_len(&stream, &writer) + fitted.added_address_len(&writer);
             if len > share {
@@ -193,7 +242,9 @@ impl BootstrapPacker {
         if self.bootstrap.writers.contains_key(writer) {
             return 0;
         }
-        self.addresses.get(writer).map_or(0, |address| entry_len(writer, address))
+        self.addresses
+            .get(writer)
+            .map_or(0, |address| entry_len(writer, address))
     }
 
     /// Reserves `len` bytes for an entry and its Writer's address, and includes the address. Returns
@@ -205,7 +256,10 @@ impl BootstrapPacker {
         };
         self.remaining = remaining;
         if let Some(address) = self.addresses.get(writer) {
-            self.bootstrap.writers.entry(writer.to_owned()).or_insert_with(|| address.clone());
+            self.bootstrap
+                .writers
+                .entry(writer.to_owned())
+                .or_insert_with(|| address.clone());
         }
         true
     }
@@ -213,9 +267,17 @@ impl BootstrapPacker {
     /// Returns the size of one namespace's streams, including the addresses of their Writers.
     fn namespace_len(&self, streams: &BTreeMap<String, String>) -> usize {
         let writers: BTreeSet<&String> = streams.values().collect();
-        let addresses = writers.into_iter().filter_map(|name| self.addresses.get_key_value(name));
-        let addresses: usize = addresses.map(|(name, address)| entry_len(name, address)).sum();
-        addresses + streams.iter().map(|(name, writer)| entry_len(name, writer)).sum::<usize>()
+        let addresses = writers
+            .into_iter()
+            .filter_map(|name| self.addresses.get_key_value(name));
+        let addresses: usize = addresses
+            .map(|(name, address)| entry_len(name, address))
+            .sum();
+        addresses
+            + streams
+                .iter()
+                .map(|(name, writer)| entry_len(name, writer))
+                .sum::<usize>()
     }
 }
 
@@ -226,8 +288,13 @@ fn group_by_namespace(
 ) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut namespaces: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for (stream, writer) in streams {
-        let Some((namespace, _)) = stream.split_once('/') else { continue };
-        namespaces.entry(namespace.to_owned()).or_default().insert(stream, writer);
+        let Some((namespace, _)) = stream.split_once('/') else {
+            continue;
+        };
+        namespaces
+            .entry(namespace.to_owned())
+            .or_default()
+            .insert(stream, writer);
     }
     for (namespace, streams) in &mut namespaces {
         let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
@@ -235,8 +302,12 @@ fn group_by_namespace(
             *counts.entry(writer).or_default() += 1;
         }
         // Ties are broken by name to keep the output deterministic.
-        let most = counts.into_iter().max_by_key(|(name, count)| (*count, Reverse(*name)));
-        let Some(writer) = most.map(|(name, _)| name.clone()) else { continue };
+        let most = counts
+            .into_iter()
+            .max_by_key(|(name, count)| (*count, Reverse(*name)));
+        let Some(writer) = most.map(|(name, _)| name.clone()) else {
+            continue;
+        };
         streams.retain(|_, other| *other != writer);
         streams.insert(other_streams(namespace), writer);
     }
@@ -264,7 +335,10 @@ mod tests {
     }
 
     fn name(name: &str) -> WriterName {
-        WriterName { namespace: "pyramid-system".into(), name: name.into() }
+        WriterName {
+            namespace: "pyramid-system".into(),
+            name: name.into(),
+        }
     }
 
     fn subscription(port: i32) -> Subscription {
@@ -279,10 +353,23 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     fn route_has_the_path_and_the_limits() {
         let yaml = "metadata: {name: s}
 spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2, maxPushBytes: 3}}";
-        let writer = WriterName { namespace: "a".into(), name: "w".into() };
-        let limits = PushLimits { push_records_max: Some(2), push_bytes_max: Some(3) };
-        let expected = SubscriptionRoute { http_path: Some("/a".into()), limits, ..route_at(1) };
-        assert_eq!(route(&serde_saphyr::from_str(yaml).unwrap(), &writer), Some(expected));
+        let writer = WriterName {
+            namespace: "a".into(),
+            name: "w".into(),
+        };
+        let limits = PushLimits {
+            push_records_max: Some(2),
+            push_bytes_max: Some(3),
+        };
+        let expected = SubscriptionRoute {
+            http_path: Some("/a".into()),
+            limits,
+            ..route_at(1)
+        };
+        assert_eq!(
+            route(&serde_saphyr::from_str(yaml).unwrap(), &writer),
+            Some(expected)
+        );
     }
 
     const ISSUER: IssuerLocation<'_> = IssuerLocation {
@@ -302,14 +389,30 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
             objectStore: {bucket: abc, endpoint: 'http://s3:8333'}}";
         let [a, b] = [writer("a", spec), writer("b", OPEN_WRITER_SPEC)];
         let writers = [
-            (name("a"), WriterInfo { writer: &a, object_store_ca: None }),
-            (name("b"), WriterInfo { writer: &b, object_store_ca: Some("PEM".into()) }),
+            (
+                name("a"),
+                WriterInfo {
+                    writer: &a,
+                    object_store_ca: None,
+                },
+            ),
+            (
+                name("b"),
+                WriterInfo {
+                    writer: &b,
+                    object_store_ca: Some("PEM".into()),
+                },
+            ),
         ];
         let orders = stream("shop", "orders", &spec_bound_to("a"));
         let bare = stream("shop", "bare", "{}");
         let subscription = subscription(6000);
-        let bootstrap =
-            render(&[&orders, &bare], &[(&subscription, name("b"))], &writers.into(), ISSUER);
+        let bootstrap = render(
+            &[&orders, &bare],
+            &[(&subscription, name("b"))],
+            &writers.into(),
+            ISSUER,
+        );
         let replica = |n| format!("a-writer-{n}.a-writer-peers.pyramid-system.svc.k8s.test:7400");
         let a = WriterAddress {
             replicas: vec![replica(0), replica(1), replica(2)],
@@ -329,7 +432,11 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         let expected = Bootstrap {
             trust_domain: "td".into(),
             issuer: "pyramid-operator.pyramid-system.svc.k8s.test:8443".into(),
-            writers: [("pyramid-system/a".into(), a), ("pyramid-system/b".into(), b)].into(),
+            writers: [
+                ("pyramid-system/a".into(), a),
+                ("pyramid-system/b".into(), b),
+            ]
+            .into(),
             subscriptions: [("projector".into(), route)].into(),
             streams: [("shop/orders".into(), "pyramid-system/a".into())].into(),
             omitted: 0,
@@ -341,12 +448,22 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
     fn stream_without_usable_writer_is_omitted() {
         let orders = stream("shop", "orders", &spec_bound_to("a"));
         let named = |writer: &Writer, key: WriterName| {
-            let writers = [(key, WriterInfo { writer, object_store_ca: None })].into();
+            let writers = [(
+                key,
+                WriterInfo {
+                    writer,
+                    object_store_ca: None,
+                },
+            )]
+            .into();
             render(&[&orders], &[], &writers, ISSUER).streams.len()
         };
         assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("a")), 1);
         assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("b")), 0);
-        assert_eq!(named(&writer("a", "{objectStore: {bucket: abc}}"), name("a")), 0);
+        assert_eq!(
+            named(&writer("a", "{objectStore: {bucket: abc}}"), name("a")),
+            0
+        );
     }
 
     #[test]
@@ -365,20 +482,29 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
     }
 
     fn route_at(port: u16) -> SubscriptionRoute {
-        SubscriptionRoute { writer: "a/w".to_owned(), port, ..Default::default() }
+        SubscriptionRoute {
+            writer: "a/w".to_owned(),
+            port,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn only_unresolved_entries_are_carried_over() {
         let named = |names: [&str; 2]| names.map(str::to_owned).into();
         let before = Bootstrap {
-            writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:1"))]
-                .into(),
+            writers: [
+                ("a/v".to_owned(), address("v:1")),
+                ("a/w".to_owned(), address("w:1")),
+            ]
+            .into(),
             // The carried-over stream was covered by the wildcard entry.
             streams: [("s/*", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
-            subscriptions: ["gone", "kept", "known"].map(|s| (s.to_owned(), route_at(1))).into(),
+            subscriptions: ["gone", "kept", "known"]
+                .map(|s| (s.to_owned(), route_at(1)))
+                .into(),
             ..Bootstrap::default()
         };
         let mut now = Bootstrap {
@@ -393,13 +519,19 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         };
         carry_over(&mut now, &before, &unresolved);
         let expected = Bootstrap {
-            writers: [("a/v".to_owned(), address("v:1")), ("a/w".to_owned(), address("w:2"))]
-                .into(),
+            writers: [
+                ("a/v".to_owned(), address("v:1")),
+                ("a/w".to_owned(), address("w:2")),
+            ]
+            .into(),
             streams: [("s/kept", "a/v"), ("s/known", "a/w")]
                 .map(|(stream, writer)| (stream.to_owned(), writer.to_owned()))
                 .into(),
-            subscriptions: [("kept".to_owned(), route_at(1)), ("known".to_owned(), route_at(2))]
-                .into(),
+            subscriptions: [
+                ("kept".to_owned(), route_at(1)),
+                ("known".to_owned(), route_at(2)),
+            ]
+            .into(),
             ..Bootstrap::default()
         };
         assert_eq!(now, expected);
@@ -418,8 +550,13 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
     /// Returns a configuration with `streams` and the Writers `a/v` and `a/w`.
     fn bootstrap(streams: impl IntoIterator<Item = (String, &'static str)>) -> Bootstrap {
         Bootstrap {
-            writers: ["a/v", "a/w"].map(|name| (name.to_owned(), address_with_ca(10))).into(),
-            streams: streams.into_iter().map(|(name, to)| (name, to.to_owned())).collect(),
+            writers: ["a/v", "a/w"]
+                .map(|name| (name.to_owned(), address_with_ca(10)))
+                .into(),
+            streams: streams
+                .into_iter()
+                .map(|(name, to)| (name, to.to_owned()))
+                .collect(),
             ..Bootstrap::default()
         }
     }
@@ -465,10 +602,18 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         let others = (0..20).flat_map(|number| many_streams(&format!("evil-{number}"), 5_000));
         let mut all =
             bootstrap(others.chain([stream_entry("zoo/bills"), stream_entry("shop/orders")]));
-        let route = SubscriptionRoute { writer: "a/w".to_owned(), port: 1, ..Default::default() };
-        all.subscriptions.insert("projector".to_owned(), route.clone());
+        let route = SubscriptionRoute {
+            writer: "a/w".to_owned(),
+            port: 1,
+            ..Default::default()
+        };
+        all.subscriptions
+            .insert("projector".to_owned(), route.clone());
         let fitted = truncate_to_capacity(all, "shop", capacity);
-        assert_eq!(fitted.subscriptions, [("projector".to_owned(), route)].into());
+        assert_eq!(
+            fitted.subscriptions,
+            [("projector".to_owned(), route)].into()
+        );
         for stream in ["shop/orders", "zoo/bills"] {
             assert_eq!(fitted.writer_of(stream), Some("a/w"), "{stream}");
         }
@@ -479,8 +624,12 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
     #[test]
     fn oversized_writer_is_omitted_with_its_streams() {
         let mut all = bootstrap([("evil/a".to_owned(), "a/v"), stream_entry("shop/orders")]);
-        all.writers.insert("a/v".to_owned(), address_with_ca(CAPACITY));
-        let mut expected = Bootstrap { omitted: 1, ..bootstrap([stream_entry("shop/*")]) };
+        all.writers
+            .insert("a/v".to_owned(), address_with_ca(CAPACITY));
+        let mut expected = Bootstrap {
+            omitted: 1,
+            ..bootstrap([stream_entry("shop/*")])
+        };
         expected.writers.remove("a/v");
         assert_eq!(truncate_to_capacity(all, "shop", CAPACITY), expected);
     }
@@ -504,6 +653,9 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
             all.writers.insert("a/w".to_owned(), address);
             truncate_to_capacity(all, own, CAPACITY).omitted
         };
-        assert_eq!([omitted("shop", 0), omitted("shop", 1), omitted("evil", 1)], [0, 1, 0]);
+        assert_eq!(
+            [omitted("shop", 0), omitted("shop", 1), omitted("evil", 1)],
+            [0, 1, 0]
+        );
     }
 }

@@ -59,7 +59,11 @@ pub(crate) struct ObjectKey {
 
 impl ObjectKey {
     pub(crate) fn stream(namespace: &str, name: &str) -> Self {
-        Self { kind: ObjectKind::Stream, namespace: namespace.to_owned(), name: name.to_owned() }
+        Self {
+            kind: ObjectKind::Stream,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }
     }
 
     pub(crate) fn subscription(namespace: &str, name: &str) -> Self {
@@ -78,8 +82,14 @@ impl ObjectKey {
             "subscription" => ObjectKind::Subscription,
             _ => return None,
         };
-        let uids = object.object.iter().flat_map(|it| [it.uid.len(), it.namespace_uid.len()]);
-        if uids.chain([object.content_sha256.len()]).any(|len| len > LISTED_FIELD_BYTES_MAX) {
+        let uids = object
+            .object
+            .iter()
+            .flat_map(|it| [it.uid.len(), it.namespace_uid.len()]);
+        if uids
+            .chain([object.content_sha256.len()])
+            .any(|len| len > LISTED_FIELD_BYTES_MAX)
+        {
             return None;
         }
         let (namespace, name) = object.name.split_once('/')?;
@@ -165,19 +175,37 @@ pub(crate) struct DesiredState {
 impl DesiredState {
     /// Returns the declaration that the Writer holds after it has accepted this one.
     pub(crate) fn to_declaration(&self, stream_id: u64, info: Option<StreamStats>) -> Declaration {
-        let Self { object, content_sha256 } = self.clone();
-        Declaration { object, content_sha256, stream_id, info }
+        let Self {
+            object,
+            content_sha256,
+        } = self.clone();
+        Declaration {
+            object,
+            content_sha256,
+            stream_id,
+            info,
+        }
     }
 
     pub(crate) fn stream(put: &pb::PutStream) -> Self {
-        let content = pb::PutStream { object: None, expected: None, ..put.clone() };
-        Self { object: put.object.clone().unwrap_or_default(), content_sha256: sha256(&content) }
+        let content = pb::PutStream {
+            object: None,
+            expected: None,
+            ..put.clone()
+        };
+        Self {
+            object: put.object.clone().unwrap_or_default(),
+            content_sha256: sha256(&content),
+        }
     }
 
     /// Hashes `put` as the Writer does.
     pub(crate) fn subscription(put: &pb::PutSubscription) -> Self {
         let content = put.content();
-        Self { object: put.object.clone().unwrap_or_default(), content_sha256: sha256(&content) }
+        Self {
+            object: put.object.clone().unwrap_or_default(),
+            content_sha256: sha256(&content),
+        }
     }
 }
 
@@ -253,7 +281,10 @@ struct ActiveListing {
 
 impl CacheState {
     fn lookup(&self, name: &ObjectKey) -> DeclarationState {
-        self.entries.get(name).map(|entry| entry.state.clone()).unwrap_or_default()
+        self.entries
+            .get(name)
+            .map(|entry| entry.state.clone())
+            .unwrap_or_default()
     }
 
     /// Records that the first listing exceeded [`FIRST_LISTING_TIMEOUT`]. If pages have arrived,
@@ -261,7 +292,10 @@ impl CacheState {
     fn record_timeout(&mut self, writer: &WriterName) {
         if self.entries.is_empty() {
             let message = "the initial listing has not completed yet".to_owned();
-            let error = AdminError::Unreachable { address: writer.to_string(), message };
+            let error = AdminError::Unreachable {
+                address: writer.to_string(),
+                message,
+            };
             self.last_failure = Some((Instant::now(), error));
         } else {
             self.last_slow_listing = Some(Instant::now());
@@ -337,7 +371,9 @@ impl DeclarationCache {
         let listing = self.start_listing(writer);
         let listed = async {
             let replica = writer.leader(writers)?;
-            replica.list_config(|page| self.add_page(writer, listing, page)).await?;
+            replica
+                .list_config(|page| self.add_page(writer, listing, page))
+                .await?;
             self.check_listing(writer, listing)
         };
         match listed.await {
@@ -352,7 +388,11 @@ impl DeclarationCache {
 
     /// Returns whether the [`scan_pause`] after the Writer's last listing is over.
     pub(crate) fn is_listing_due(&self, writer: &WriterTarget) -> bool {
-        self.writer_state(writer).state.lock().next_listing_at.is_none_or(|at| at <= Instant::now())
+        self.writer_state(writer)
+            .state
+            .lock()
+            .next_listing_at
+            .is_none_or(|at| at <= Instant::now())
     }
 
     /// Returns true once if a slow first listing has completed. The caller must then enqueue the
@@ -382,7 +422,11 @@ impl DeclarationCache {
         let view = self.writer_state(writer);
         let state = view.state.lock();
         let found = state.entries.iter().filter(|(name, entry)| {
-            entry.state.declared.as_ref().is_some_and(|declared| is_wanted(name, declared))
+            entry
+                .state
+                .declared
+                .as_ref()
+                .is_some_and(|declared| is_wanted(name, declared))
         });
         found.map(|(name, _)| name.clone()).collect()
     }
@@ -403,9 +447,14 @@ impl DeclarationCache {
     pub(crate) fn recovery_point_ms(&self, writer: &WriterTarget) -> Option<u64> {
         let view = self.writer_state(writer);
         let state = view.state.lock();
-        let streams =
-            state.entries.values().filter_map(|entry| entry.state.declared.as_ref()?.info);
-        let oldest = streams.map(|info| info.recovery_point_ms).filter(|ms| *ms > 0).min();
+        let streams = state
+            .entries
+            .values()
+            .filter_map(|entry| entry.state.declared.as_ref()?.info);
+        let oldest = streams
+            .map(|info| info.recovery_point_ms)
+            .filter(|ms| *ms > 0)
+            .min();
         state.is_synced.then(|| oldest.unwrap_or(0))
     }
 
@@ -432,7 +481,10 @@ impl DeclarationCache {
         writers: &'a [WriterTarget],
         name: &ObjectKey,
     ) -> Vec<&'a WriterTarget> {
-        writers.iter().filter(|writer| self.has_declaration(writer, name)).collect()
+        writers
+            .iter()
+            .filter(|writer| self.has_declaration(writer, name))
+            .collect()
     }
 
     /// Records a declaration that the Writer has accepted.
@@ -444,7 +496,10 @@ impl DeclarationCache {
         declared: Declaration,
     ) {
         self.change(writer, name, |known| {
-            *known = DeclarationState { declared: Some(declared), last_sent: Some(wanted) };
+            *known = DeclarationState {
+                declared: Some(declared),
+                last_sent: Some(wanted),
+            };
         });
     }
 
@@ -452,7 +507,11 @@ impl DeclarationCache {
     pub(crate) fn mark_reattached(&self, writer: &WriterTarget, name: &ObjectKey, uid: String) {
         let view = self.writer_state(writer);
         let mut state = view.state.lock();
-        state.entries.entry(name.clone()).or_default().reattached_uid = Some(uid);
+        state
+            .entries
+            .entry(name.clone())
+            .or_default()
+            .reattached_uid = Some(uid);
     }
 
     /// Returns whether the Stream with `uid` reattached to previous records in any Writer.
@@ -460,14 +519,20 @@ impl DeclarationCache {
         uid.is_some()
             && self.writers.lock().values().any(|view| {
                 let state = view.state.lock();
-                state.entries.get(name).is_some_and(|entry| entry.reattached_uid.as_deref() == uid)
+                state
+                    .entries
+                    .get(name)
+                    .is_some_and(|entry| entry.reattached_uid.as_deref() == uid)
             })
     }
 
     /// Records that the operator closed or reopened the stream.
     pub(crate) fn set_closed(&self, writer: &WriterTarget, name: &ObjectKey, closed: bool) {
         self.change(writer, name, |known| {
-            if let Some(info) = known.declared.as_mut().and_then(|declared| declared.info.as_mut())
+            if let Some(info) = known
+                .declared
+                .as_mut()
+                .and_then(|declared| declared.info.as_mut())
             {
                 info.closed = closed;
             }
@@ -532,8 +597,16 @@ impl DeclarationCache {
             return;
         }
         for listed in page {
-            let Some(name) = ObjectKey::from_listing(&listed) else { continue };
-            let pb::ConfiguredObject { object, content_sha256, stream_id, stream, .. } = listed;
+            let Some(name) = ObjectKey::from_listing(&listed) else {
+                continue;
+            };
+            let pb::ConfiguredObject {
+                object,
+                content_sha256,
+                stream_id,
+                stream,
+                ..
+            } = listed;
             let declared = Declaration {
                 object: object.unwrap_or_default(),
                 // Copy the hash, because the decoded slice would keep the whole page in memory.
@@ -561,7 +634,9 @@ impl DeclarationCache {
         let neighbors = writers
             .iter()
             .filter(|(other, _)| other.name.namespace == writer.name.namespace && *other != writer);
-        neighbors.map(|(_, view)| view.state.lock().entries.len()).sum()
+        neighbors
+            .map(|(_, view)| view.state.lock().entries.len())
+            .sum()
     }
 
     /// Fails if pages of the listing were dropped because the namespace exceeded its limit.
@@ -594,7 +669,10 @@ impl DeclarationCache {
             if entry.last_listing < listing.number {
                 entry.state.declared = None;
             }
-            let DeclarationState { declared, last_sent: put } = &entry.state;
+            let DeclarationState {
+                declared,
+                last_sent: put,
+            } = &entry.state;
             if let Some(put) = put
                 && !declared
                     .as_ref()
@@ -622,12 +700,22 @@ mod tests {
     use crate::controllers::cache::writers::WriterName;
 
     fn writer() -> WriterTarget {
-        let name = WriterName { namespace: "a".into(), name: "w".into() };
-        WriterTarget { name, cluster_id: [7; 16] }
+        let name = WriterName {
+            namespace: "a".into(),
+            name: "w".into(),
+        };
+        WriterTarget {
+            name,
+            cluster_id: [7; 16],
+        }
     }
 
     fn object(generation: u64) -> pb::ObjectRef {
-        pb::ObjectRef { uid: "u".into(), generation, ..Default::default() }
+        pb::ObjectRef {
+            uid: "u".into(),
+            generation,
+            ..Default::default()
+        }
     }
 
     fn declaration(generation: u64, closed: bool) -> Declaration {
@@ -635,12 +723,18 @@ mod tests {
             object: object(generation),
             content_sha256: Bytes::from_static(b"x"),
             stream_id: 5,
-            info: Some(StreamStats { closed, ..StreamStats::default() }),
+            info: Some(StreamStats {
+                closed,
+                ..StreamStats::default()
+            }),
         }
     }
 
     fn desired_state(generation: u64) -> DesiredState {
-        DesiredState { object: object(generation), content_sha256: Bytes::from_static(b"x") }
+        DesiredState {
+            object: object(generation),
+            content_sha256: Bytes::from_static(b"x"),
+        }
     }
 
     fn listed_object(name: &str, declared: &Declaration) -> pb::ConfiguredObject {
@@ -650,9 +744,10 @@ mod tests {
             object: Some(declared.object.clone()),
             content_sha256: declared.content_sha256.clone(),
             stream_id: declared.stream_id,
-            stream: declared
-                .info
-                .map(|info| pb::StreamInfo { closed: info.closed, ..pb::StreamInfo::default() }),
+            stream: declared.info.map(|info| pb::StreamInfo {
+                closed: info.closed,
+                ..pb::StreamInfo::default()
+            }),
         }
     }
 
@@ -688,7 +783,11 @@ mod tests {
         let after_timeout = async |page| {
             let declarations = DeclarationCache::default();
             declarations.add_page(&writer(), declarations.start_listing(&writer()), page);
-            declarations.writer_state(&writer()).state.lock().record_timeout(&writer().name);
+            declarations
+                .writer_state(&writer())
+                .state
+                .lock()
+                .record_timeout(&writer().name);
             let known = declarations.lookup(&writers, &writer(), &orders).await;
             known.map_err(|error| error.to_string())
         };
@@ -706,10 +805,17 @@ mod tests {
         let listing = declarations.start_listing(&writer());
         let page = vec![listed_object("bank/a", &declaration(1, false))];
         declarations.add_page(&writer(), listing, page);
-        declarations.writer_state(&writer()).state.lock().record_timeout(&writer().name);
+        declarations
+            .writer_state(&writer())
+            .state
+            .lock()
+            .record_timeout(&writer().name);
         assert!(!declarations.take_deferred_lookups(&writer()));
         declarations.finish_listing(&writer(), listing);
-        assert_eq!([(); 2].map(|()| declarations.take_deferred_lookups(&writer())), [true, false]);
+        assert_eq!(
+            [(); 2].map(|()| declarations.take_deferred_lookups(&writer())),
+            [true, false]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -729,7 +835,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn writer_is_listed_again_as_soon_as_it_recovers() {
         let declarations = DeclarationCache::default();
-        apply_listing(&declarations, vec![listed_object("shop/a", &declaration(1, false))]);
+        apply_listing(
+            &declarations,
+            vec![listed_object("shop/a", &declaration(1, false))],
+        );
         assert!(!declarations.is_listing_due(&writer()));
         declarations.clear_failure(&writer().name);
         assert!(declarations.is_listing_due(&writer()));
@@ -742,9 +851,14 @@ mod tests {
         declarations.put(&writer(), &orders, desired_state(2), declaration(2, false));
         let list = |objects| apply_listing(&declarations, objects);
         let none: [ObjectKey; 0] = [];
-        assert_eq!(list(vec![listed_object("shop/orders", &declaration(2, false))]), none);
-        let other =
-            Declaration { content_sha256: Bytes::from_static(b"y"), ..declaration(2, false) };
+        assert_eq!(
+            list(vec![listed_object("shop/orders", &declaration(2, false))]),
+            none
+        );
+        let other = Declaration {
+            content_sha256: Bytes::from_static(b"y"),
+            ..declaration(2, false)
+        };
         for drift in [declaration(1, false), declaration(2, true), other] {
             assert_eq!(
                 list(vec![listed_object("shop/orders", &drift)]),
@@ -768,11 +882,20 @@ mod tests {
         let none: [ObjectKey; 0] = [];
         declarations.add_page(&writer(), listing, old.to_vec());
         assert_eq!(declarations.finish_listing(&writer(), listing), none);
-        let expected = [(bills.clone(), declaration(1, false)), (orders, declaration(2, false))];
+        let expected = [
+            (bills.clone(), declaration(1, false)),
+            (orders, declaration(2, false)),
+        ];
         assert_eq!(all_declarations(&declarations, &writer()), expected);
-        assert_eq!(declarations.writers_declaring(&[writer()], &bills), [&writer()]);
+        assert_eq!(
+            declarations.writers_declaring(&[writer()], &bills),
+            [&writer()]
+        );
         declarations.record_removal(&writer(), &bills);
-        assert_eq!(declarations.writers_declaring(&[writer()], &bills), [] as [&WriterTarget; 0]);
+        assert_eq!(
+            declarations.writers_declaring(&[writer()], &bills),
+            [] as [&WriterTarget; 0]
+        );
     }
 
     #[test]
@@ -783,7 +906,10 @@ mod tests {
         assert!(!declarations.is_reattached(&orders, Some("mine")));
         declarations.mark_reattached(&writer(), &orders, "mine".to_owned());
         // The marker survives listings and later declarations.
-        apply_listing(&declarations, vec![listed_object("shop/orders", &declaration(1, false))]);
+        apply_listing(
+            &declarations,
+            vec![listed_object("shop/orders", &declaration(1, false))],
+        );
         declarations.put(&writer(), &orders, desired_state(2), declaration(2, false));
         assert!(declarations.is_reattached(&orders, Some("mine")));
         assert!(!declarations.is_reattached(&orders, Some("other")));
@@ -795,7 +921,10 @@ mod tests {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
         declarations.put(&writer(), &orders, desired_state(1), declaration(1, false));
-        let recreated = WriterTarget { cluster_id: [8; 16], ..writer() };
+        let recreated = WriterTarget {
+            cluster_id: [8; 16],
+            ..writer()
+        };
         assert!(all_declarations(&declarations, &recreated).is_empty());
         declarations.retain(&[recreated]);
         assert!(all_declarations(&declarations, &writer()).is_empty());
@@ -817,9 +946,16 @@ mod tests {
     #[test]
     fn recovery_point_is_the_oldest_unshipped_record() {
         let declarations = DeclarationCache::default();
-        assert_eq!(declarations.recovery_point_ms(&writer()), None, "no listing has been read yet");
+        assert_eq!(
+            declarations.recovery_point_ms(&writer()),
+            None,
+            "no listing has been read yet"
+        );
         let stream = |name: &str, recovery_point_ms| {
-            let stream = pb::StreamInfo { recovery_point_ms, ..pb::StreamInfo::default() };
+            let stream = pb::StreamInfo {
+                recovery_point_ms,
+                ..pb::StreamInfo::default()
+            };
             pb::ConfiguredObject {
                 stream: Some(stream),
                 ..listed_object(name, &declaration(1, false))
@@ -830,7 +966,11 @@ mod tests {
         assert_ne!(declarations.listed_at_ms(&writer()), 0);
         apply_listing(
             &declarations,
-            vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)],
+            vec![
+                stream("shop/a", 0),
+                stream("shop/b", 3),
+                stream("shop/c", 2),
+            ],
         );
         assert_eq!(declarations.recovery_point_ms(&writer()), Some(2));
     }
@@ -839,7 +979,11 @@ mod tests {
     fn listed_name_that_is_a_path_is_ignored() {
         let key = |name: &str| {
             let (kind, name) = ("stream".to_owned(), name.to_owned());
-            ObjectKey::from_listing(&pb::ConfiguredObject { kind, name, ..Default::default() })
+            ObjectKey::from_listing(&pb::ConfiguredObject {
+                kind,
+                name,
+                ..Default::default()
+            })
         };
         assert_eq!(key("shop/orders.v1").unwrap().to_string(), "shop/orders.v1");
         for name in ["shop/?watch=true", "shop/../../secrets/a", "../a", "shop/"] {
@@ -868,12 +1012,20 @@ mod tests {
     fn writers_of_one_namespace_share_the_entry_limit() {
         let declarations = DeclarationCache::default();
         let list = |namespace: &str, name: &str, numbers: std::ops::Range<usize>| {
-            let name = WriterName { namespace: namespace.into(), name: name.into() };
+            let name = WriterName {
+                namespace: namespace.into(),
+                name: name.into(),
+            };
             let writer = WriterTarget { name, ..writer() };
             let listing = declarations.start_listing(&writer);
             let page = numbers.map(|n| listed_object(&format!("a/{n}"), &declaration(1, false)));
             declarations.add_page(&writer, listing, page.collect());
-            let len = declarations.writer_state(&writer).state.lock().entries.len();
+            let len = declarations
+                .writer_state(&writer)
+                .state
+                .lock()
+                .entries
+                .len();
             (declarations.check_listing(&writer, listing).is_ok(), len)
         };
         assert_eq!(list("a", "v", 1..OBJECTS_MAX), (true, OBJECTS_MAX - 1));

@@ -46,7 +46,11 @@ impl StreamIndex {
         }
         let mut state = self.state.lock();
         let before = std::mem::replace(&mut *state, after);
-        let keys = before.owned.values().flat_map(HashMap::values).map(|stream| key(stream));
+        let keys = before
+            .owned
+            .values()
+            .flat_map(HashMap::values)
+            .map(|stream| key(stream));
         let deleted = keys.filter(|key| state.get(key).is_none()).collect();
         drop(state);
         // This fails for a relist, which is not the first call.
@@ -65,7 +69,13 @@ impl StreamIndex {
 
     pub(crate) fn owned_by(&self, namespace: &str) -> Vec<CachedStream> {
         let state = self.state.lock();
-        state.owned.get(namespace).into_iter().flat_map(HashMap::values).cloned().collect()
+        state
+            .owned
+            .get(namespace)
+            .into_iter()
+            .flat_map(HashMap::values)
+            .cloned()
+            .collect()
     }
 
     /// Returns the Streams that a service account of `namespace` may use, and all that cannot be
@@ -75,7 +85,9 @@ impl StreamIndex {
         let state = self.state.lock();
         for client in [namespace, ALL_NAMESPACES] {
             let pairs = state.shared.range((client.to_owned(), Arc::default())..);
-            let keys = pairs.take_while(|(other, _)| other == client).map(|(_, key)| key);
+            let keys = pairs
+                .take_while(|(other, _)| other == client)
+                .map(|(_, key)| key);
             let foreign = keys.filter(|key| key.0 != namespace);
             streams.extend(foreign.filter_map(|key| state.get(key)).cloned());
         }
@@ -92,8 +104,12 @@ impl IndexState {
         let key = Arc::new(key(&stream));
         let before = self.remove(&key);
         let clients = shared_with(&stream).into_iter();
-        self.shared.extend(clients.map(|client| (client, Arc::clone(&key))));
-        self.owned.entry(key.0.clone()).or_default().insert(key.1.clone(), stream);
+        self.shared
+            .extend(clients.map(|client| (client, Arc::clone(&key))));
+        self.owned
+            .entry(key.0.clone())
+            .or_default()
+            .insert(key.1.clone(), stream);
         before
     }
 
@@ -117,7 +133,9 @@ fn key(stream: &DeserializeGuard<Stream>) -> NamespacedName {
 
 /// Returns the namespaces other than its own that may use the Stream.
 fn shared_with(guarded: &DeserializeGuard<Stream>) -> BTreeSet<String> {
-    let Ok(stream) = &guarded.0 else { return [ALL_NAMESPACES.to_owned()].into() };
+    let Ok(stream) = &guarded.0 else {
+        return [ALL_NAMESPACES.to_owned()].into();
+    };
     let mut namespaces = authorized_namespaces(stream);
     namespaces.remove(stream.metadata.namespace.as_deref().unwrap_or_default());
     namespaces
@@ -154,7 +172,11 @@ mod tests {
     }
 
     fn visible(index: &StreamIndex, namespace: &str) -> Vec<String> {
-        let mut names: Vec<_> = index.visible_in(namespace).iter().map(|s| s.name_any()).collect();
+        let mut names: Vec<_> = index
+            .visible_in(namespace)
+            .iter()
+            .map(|s| s.name_any())
+            .collect();
         names.sort();
         names
     }
@@ -167,17 +189,37 @@ mod tests {
         }
         index.insert(stream("shop", "own", &listing("appenders", "shop")));
         index.insert(stream("web", "other", &listing("appenders", "shop2")));
-        assert_eq!(visible(&index, "shop"), ["appenders", "managers", "own", "readers"]);
-        assert_eq!(visible(&index, "bank"), ["appenders", "managers", "readers"]);
-        assert_eq!((index.owned_by("shop").len(), index.owned_by("shop2").len()), (1, 0));
+        assert_eq!(
+            visible(&index, "shop"),
+            ["appenders", "managers", "own", "readers"]
+        );
+        assert_eq!(
+            visible(&index, "bank"),
+            ["appenders", "managers", "readers"]
+        );
+        assert_eq!(
+            (index.owned_by("shop").len(), index.owned_by("shop2").len()),
+            (1, 0)
+        );
     }
 
     #[test]
     fn updates_and_deletions_leave_no_entries() {
         let index = StreamIndex::default();
-        assert!(index.insert(stream("bank", "a", &listing("appenders", "shop"))).is_none());
-        assert!(index.insert(stream("bank", "a", &listing("appenders", "web"))).is_some());
-        assert_eq!((visible(&index, "shop").len(), visible(&index, "web").len()), (0, 1));
+        assert!(
+            index
+                .insert(stream("bank", "a", &listing("appenders", "shop")))
+                .is_none()
+        );
+        assert!(
+            index
+                .insert(stream("bank", "a", &listing("appenders", "web")))
+                .is_some()
+        );
+        assert_eq!(
+            (visible(&index, "shop").len(), visible(&index, "web").len()),
+            (0, 1)
+        );
         index.remove(&stream("bank", "a", &json!({})));
         let state = index.state.lock();
         assert!(state.owned.is_empty() && state.shared.is_empty());
@@ -187,7 +229,10 @@ mod tests {
     fn undecodable_stream_is_visible_everywhere() {
         let index = StreamIndex::default();
         index.insert(stream("bank", "a", &json!({"deletionPolicy": "Later"})));
-        assert_eq!([visible(&index, "bank"), visible(&index, "shop")], [["a"], ["a"]]);
+        assert_eq!(
+            [visible(&index, "bank"), visible(&index, "shop")],
+            [["a"], ["a"]]
+        );
     }
 
     #[test]
@@ -197,7 +242,10 @@ mod tests {
         assert_eq!(index.wait_for_sync().now_or_never(), None);
         assert_eq!(index.replace(vec![a, Arc::clone(&b)]), []);
         assert_eq!(index.wait_for_sync().now_or_never(), Some(()));
-        assert_eq!(index.replace(vec![b, c]), [("shop".to_owned(), "a".to_owned())]);
+        assert_eq!(
+            index.replace(vec![b, c]),
+            [("shop".to_owned(), "a".to_owned())]
+        );
         assert_eq!(visible(&index, "shop"), ["b", "c"]);
     }
 }

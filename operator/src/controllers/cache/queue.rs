@@ -65,7 +65,11 @@ struct QueueState {
 
 impl<K> Default for WorkQueue<K> {
     fn default() -> Self {
-        Self { state: Mutex::default(), changed: Notify::new(), kind: PhantomData }
+        Self {
+            state: Mutex::default(),
+            changed: Notify::new(),
+            kind: PhantomData,
+        }
     }
 }
 
@@ -79,7 +83,10 @@ impl<K: Resource<DynamicType = ()>> WorkQueue<K> {
     }
 
     pub(crate) fn extend(&self, objects: impl IntoIterator<Item = ObjectRef<K>>) {
-        for ObjectRef { namespace, name, .. } in objects {
+        for ObjectRef {
+            namespace, name, ..
+        } in objects
+        {
             self.state.lock().push(QueueKey { namespace, name });
         }
         self.changed.notify_one();
@@ -99,7 +106,9 @@ impl<K: Resource<DynamicType = ()>> WorkQueue<K> {
             }
             let due = self.state.lock().delayed.first().map(|(at, _)| *at);
             match due {
-                Some(at) => timeout_at(at, self.changed.notified()).await.unwrap_or_default(),
+                Some(at) => timeout_at(at, self.changed.notified())
+                    .await
+                    .unwrap_or_default(),
                 None => self.changed.notified().await,
             }
         }
@@ -107,8 +116,12 @@ impl<K: Resource<DynamicType = ()>> WorkQueue<K> {
 
     /// Releases an object that [`Self::next`] returned.
     pub(crate) fn finish(&self, object: ObjectRef<K>, requeue: Requeue) {
-        let ObjectRef { namespace, name, .. } = object;
-        self.state.lock().finish(QueueKey { namespace, name }, requeue);
+        let ObjectRef {
+            namespace, name, ..
+        } = object;
+        self.state
+            .lock()
+            .finish(QueueKey { namespace, name }, requeue);
         self.changed.notify_one();
     }
 }
@@ -142,7 +155,10 @@ impl QueueState {
             self.push(key);
         }
         let turn = self.turns.iter().position(|namespace| {
-            let running = self.running.iter().filter(|key| key.namespace == *namespace);
+            let running = self
+                .running
+                .iter()
+                .filter(|key| key.namespace == *namespace);
             running.count() < RUNNING_PER_NAMESPACE_MAX
         })?;
         let namespace = self.turns.remove(turn)?;
@@ -154,14 +170,18 @@ impl QueueState {
             self.turns.push_back(namespace.clone());
         }
         let key = QueueKey { namespace, name };
-        self.entries.insert(key.clone(), EntryState::Running { is_pushed: false });
+        self.entries
+            .insert(key.clone(), EntryState::Running { is_pushed: false });
         self.running.push(key.clone());
         Some(key)
     }
 
     fn finish(&mut self, key: QueueKey, requeue: Requeue) {
         self.running.retain(|running| *running != key);
-        if matches!(self.entries.remove(&key), Some(EntryState::Running { is_pushed: true })) {
+        if matches!(
+            self.entries.remove(&key),
+            Some(EntryState::Running { is_pushed: true })
+        ) {
             self.push(key);
         } else if let Requeue::After(delay) = requeue {
             let at = Instant::now() + delay;
@@ -195,7 +215,10 @@ mod tests {
     async fn namespaces_take_turns_and_duplicates_are_dropped() {
         let queue = WorkQueue::default();
         queue.extend(["a/3", "a/1", "a/3", "a/2", "b/1", "c/1", "c/2"].map(object));
-        assert_eq!(start_all(&queue), ["a/3", "b/1", "c/1", "a/1", "c/2", "a/2"].map(object));
+        assert_eq!(
+            start_all(&queue),
+            ["a/3", "b/1", "c/1", "a/1", "c/2", "a/2"].map(object)
+        );
     }
 
     #[tokio::test(start_paused = true)]

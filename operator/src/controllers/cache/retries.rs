@@ -34,7 +34,11 @@ impl FailureClass {
     pub(crate) fn from_writer_error(error: &AdminError) -> Self {
         // No watch event reports that a share has room again.
         let may_pass = error.is_transient() || matches!(error, AdminError::ShareExhausted { .. });
-        if may_pass { Self::Transient } else { Self::Permanent }
+        if may_pass {
+            Self::Transient
+        } else {
+            Self::Permanent
+        }
     }
 
     pub(crate) fn from_api_error(error: &kube::Error) -> Self {
@@ -44,7 +48,11 @@ impl FailureClass {
         } else {
             matches!(error, kube::Error::SerdeError(_))
         };
-        if is_permanent { Self::Permanent } else { Self::Transient }
+        if is_permanent {
+            Self::Permanent
+        } else {
+            Self::Transient
+        }
     }
 
     fn backoff_max(self) -> Duration {
@@ -82,7 +90,9 @@ fn retry_delay(object: &str, count: u32, failure: FailureClass) -> Duration {
 /// Returns the delay after `count` consecutive failures, without jitter.
 pub(crate) fn backoff(count: u32, failure: FailureClass) -> Duration {
     let doublings = count.saturating_sub(1).min(DOUBLINGS_MAX);
-    BACKOFF_MIN.saturating_mul(1 << doublings).min(failure.backoff_max())
+    BACKOFF_MIN
+        .saturating_mul(1 << doublings)
+        .min(failure.backoff_max())
 }
 
 /// Extends `wait` by up to 20%. The jitter is derived from `object` and `count`, so it is
@@ -96,7 +106,12 @@ pub(crate) fn with_jitter(object: &str, count: u32, wait: Duration) -> Duration 
 
 /// Returns the key under which the failures of an object are counted.
 pub(crate) fn retry_key<K: Resource<DynamicType = ()>>(object: &K) -> String {
-    format!("{} {}/{}", K::kind(&()), object.namespace().unwrap_or_default(), object.name_any())
+    format!(
+        "{} {}/{}",
+        K::kind(&()),
+        object.namespace().unwrap_or_default(),
+        object.name_any()
+    )
 }
 
 #[cfg(test)]
@@ -109,7 +124,10 @@ mod tests {
         for count in 0..40_u32 {
             let exact = Duration::from_secs(2_u64.saturating_pow(count)).min(BACKOFF_MAX);
             let wait = retries.record_failure("a", FailureClass::Permanent);
-            assert!(wait >= exact && wait <= exact.mul_f64(1.2), "failure {count}: {wait:?}");
+            assert!(
+                wait >= exact && wait <= exact.mul_f64(1.2),
+                "failure {count}: {wait:?}"
+            );
         }
     }
 
@@ -117,8 +135,15 @@ mod tests {
     fn transient_backoff_stays_below_15_seconds() {
         let longest = |failure| {
             let retries = RetryTracker::default();
-            let of = |object: &str| (0..40).map(|_| retries.record_failure(object, failure)).max();
-            (0..100).filter_map(|n| of(&format!("object-{n}"))).max().unwrap()
+            let of = |object: &str| {
+                (0..40)
+                    .map(|_| retries.record_failure(object, failure))
+                    .max()
+            };
+            (0..100)
+                .filter_map(|n| of(&format!("object-{n}")))
+                .max()
+                .unwrap()
         };
         let transient = longest(FailureClass::Transient);
         assert!(transient > Duration::from_secs(12) && transient < Duration::from_secs(15));
@@ -140,7 +165,10 @@ mod tests {
         let first = ["a", "b"].map(|name| retries.record_failure(name, FailureClass::Permanent));
         let second = retries.record_failure("b", FailureClass::Permanent);
         retries.reset("a");
-        assert_eq!(retries.record_failure("a", FailureClass::Permanent), first[0]);
+        assert_eq!(
+            retries.record_failure("a", FailureClass::Permanent),
+            first[0]
+        );
         assert!(retries.record_failure("b", FailureClass::Permanent) > second);
     }
 
@@ -157,18 +185,40 @@ mod tests {
         let message = String::new();
         let [a, b, c, d] = [(); 4].map(|()| message.clone());
         for (error, failure) in [
-            (AdminError::Unreachable { address: a, message }, FailureClass::Transient),
             (
-                AdminError::Unavailable { message: b, retry_after: Duration::ZERO },
+                AdminError::Unreachable {
+                    address: a,
+                    message,
+                },
                 FailureClass::Transient,
             ),
-            (AdminError::ShareExhausted { message: c.clone() }, FailureClass::Transient),
-            (AdminError::Conflict { message: c.clone() }, FailureClass::Permanent),
+            (
+                AdminError::Unavailable {
+                    message: b,
+                    retry_after: Duration::ZERO,
+                },
+                FailureClass::Transient,
+            ),
+            (
+                AdminError::ShareExhausted { message: c.clone() },
+                FailureClass::Transient,
+            ),
+            (
+                AdminError::Conflict { message: c.clone() },
+                FailureClass::Permanent,
+            ),
             (AdminError::Denied { message: c }, FailureClass::Permanent),
-            (AdminError::Invalid { message: d.clone() }, FailureClass::Permanent),
+            (
+                AdminError::Invalid { message: d.clone() },
+                FailureClass::Permanent,
+            ),
             (AdminError::Internal { message: d }, FailureClass::Permanent),
         ] {
-            assert_eq!(FailureClass::from_writer_error(&error), failure, "{error:?}");
+            assert_eq!(
+                FailureClass::from_writer_error(&error),
+                failure,
+                "{error:?}"
+            );
         }
     }
 
@@ -185,6 +235,9 @@ mod tests {
             assert_eq!(classify(code), FailureClass::Permanent, "{code}");
         }
         let no_response = kube::Error::Service("connection refused".into());
-        assert_eq!(FailureClass::from_api_error(&no_response), FailureClass::Transient);
+        assert_eq!(
+            FailureClass::from_api_error(&no_response),
+            FailureClass::Transient
+        );
     }
 }

@@ -43,7 +43,13 @@ type FingerprintMap<K, F> = HashMap<ObjectRef<GuardedObject<K>>, F>;
 /// Hashes the parts of an object that affect reconciliation.
 fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (&meta.uid, meta.generation, &meta.labels, &meta.annotations, &meta.finalizers)
+    (
+        &meta.uid,
+        meta.generation,
+        &meta.labels,
+        &meta.annotations,
+        &meta.finalizers,
+    )
         .hash(&mut hasher);
     meta.deletion_timestamp.is_some().hash(&mut hasher);
     for condition in conditions {
@@ -84,16 +90,26 @@ impl StreamFingerprint {
                 let mut routing = DefaultHasher::new();
                 (writer, authorized_namespaces(stream)).hash(&mut routing);
                 let hash = fingerprint(&stream.metadata, conditions, &id);
-                Self { hash, routing: routing.finish() }
+                Self {
+                    hash,
+                    routing: routing.finish(),
+                }
             }
-            Err(invalid) => Self { hash: fingerprint(&invalid.metadata, &[], &()), routing: 0 },
+            Err(invalid) => Self {
+                hash: fingerprint(&invalid.metadata, &[], &()),
+                routing: 0,
+            },
         }
     }
 }
 
 /// Returns the namespaces whose `pyramid-bootstrap` lists the Stream.
 fn client_namespaces(guarded: &GuardedObject<Stream>) -> BTreeSet<String> {
-    guarded.0.as_ref().map(authorized_namespaces).unwrap_or_default()
+    guarded
+        .0
+        .as_ref()
+        .map(authorized_namespaces)
+        .unwrap_or_default()
 }
 
 fn subscription_fingerprint(guarded: &GuardedObject<Subscription>) -> u64 {
@@ -141,9 +157,10 @@ impl WriterFingerprint {
                     is_ready: ready.is_some_and(|ready| ready.status == True.as_str()),
                 }
             }
-            Err(invalid) => {
-                Self { hash: fingerprint(&invalid.metadata, &[], &()), is_ready: false }
-            }
+            Err(invalid) => Self {
+                hash: fingerprint(&invalid.metadata, &[], &()),
+                is_ready: false,
+            },
         }
     }
 
@@ -153,7 +170,11 @@ impl WriterFingerprint {
             return WriterChange::BecameReady;
         }
         let is_same = before.is_some_and(|before| before.hash == self.hash);
-        if is_same { WriterChange::Unchanged } else { WriterChange::Changed }
+        if is_same {
+            WriterChange::Unchanged
+        } else {
+            WriterChange::Changed
+        }
     }
 }
 
@@ -240,12 +261,15 @@ impl Cache {
             Event::InitDone => {
                 let before = std::mem::take(previous);
                 for object in self.stores.subscriptions.state() {
-                    previous
-                        .insert(ObjectRef::from_obj(&*object), subscription_fingerprint(&object));
+                    previous.insert(
+                        ObjectRef::from_obj(&*object),
+                        subscription_fingerprint(&object),
+                    );
                 }
                 for deleted in before.keys().filter(|name| !previous.contains_key(name)) {
                     let namespace = deleted.namespace.as_deref().unwrap_or_default();
-                    self.deleted.add(ObjectKey::subscription(namespace, &deleted.name));
+                    self.deleted
+                        .add(ObjectKey::subscription(namespace, &deleted.name));
                 }
                 self.enqueue_all();
             }
@@ -341,28 +365,41 @@ impl Cache {
     }
 
     fn enqueue_namespaces<'a>(&self, namespaces: impl IntoIterator<Item = &'a String>) {
-        self.queues.namespaces.extend(namespaces.into_iter().map(|name| ObjectRef::new(name)));
+        self.queues
+            .namespaces
+            .extend(namespaces.into_iter().map(|name| ObjectRef::new(name)));
     }
 
     fn enqueue_all_in(&self, namespace: &str) {
         self.enqueue_namespaces([&namespace.to_owned()]);
         let Self { stores, queues, .. } = self;
         let is_inside = |meta: &ObjectMeta| meta.namespace.as_deref() == Some(namespace);
-        queues.streams.push_all(&self.stream_index.owned_by(namespace));
         queues
-            .subscriptions
-            .push_all(&stores.subscriptions.state_filter(|object| is_inside(object.meta())));
+            .streams
+            .push_all(&self.stream_index.owned_by(namespace));
+        queues.subscriptions.push_all(
+            &stores
+                .subscriptions
+                .state_filter(|object| is_inside(object.meta())),
+        );
     }
 
     /// Enqueues the Subscriptions that name or select the Stream, or park in it.
     fn enqueue_subscriptions_of(&self, stream: &GuardedObject<Stream>) {
         let uses = |guarded: &GuardedObject<Subscription>| {
-            guarded.0.as_ref().is_ok_and(|subscription| refers_to(subscription, stream.meta()))
+            guarded
+                .0
+                .as_ref()
+                .is_ok_and(|subscription| refers_to(subscription, stream.meta()))
         };
         let found = self.stores.subscriptions.state_filter(uses);
         self.queues.subscriptions.push_all(&found);
         self.enqueue_namespaces(
-            found.iter().filter_map(|object| object.namespace()).collect::<Vec<_>>().iter(),
+            found
+                .iter()
+                .filter_map(|object| object.namespace())
+                .collect::<Vec<_>>()
+                .iter(),
         );
     }
 
@@ -384,7 +421,10 @@ impl Cache {
     fn dependent_streams(&self, writer: &WriterName) -> Vec<Arc<GuardedObject<Stream>>> {
         let uses = |guarded: &GuardedObject<Stream>| {
             let Ok(stream) = &guarded.0 else { return false };
-            stream.status.as_ref().is_none_or(|status| status.stream_id.is_none())
+            stream
+                .status
+                .as_ref()
+                .is_none_or(|status| status.stream_id.is_none())
                 || WriterName::from_stream(stream).is_none_or(|bound| bound == *writer)
         };
         self.stores.streams.state_filter(uses)
@@ -409,13 +449,28 @@ impl Cache {
 /// Returns whether the Subscription names or selects the Stream. The selector is evaluated here,
 /// because resolving it again would scan the whole namespace for each changed Stream.
 fn refers_to(subscription: &Subscription, stream: &ObjectMeta) -> bool {
-    let own = subscription.metadata.namespace.as_deref().unwrap_or_default();
+    let own = subscription
+        .metadata
+        .namespace
+        .as_deref()
+        .unwrap_or_default();
     let namespace = stream.namespace.as_deref().unwrap_or_default();
     let target = subscription.spec.on_reject.as_ref().map(|it| &it.park_to);
-    let is_named = subscription.spec.streams.iter().flatten().chain(target).any(|reference| {
-        stream.name.as_ref() == Some(&reference.name) && reference.namespace_or(own) == namespace
-    });
-    let selector = subscription.spec.stream_selector.as_ref().filter(|_| own == namespace);
+    let is_named = subscription
+        .spec
+        .streams
+        .iter()
+        .flatten()
+        .chain(target)
+        .any(|reference| {
+            stream.name.as_ref() == Some(&reference.name)
+                && reference.namespace_or(own) == namespace
+        });
+    let selector = subscription
+        .spec
+        .stream_selector
+        .as_ref()
+        .filter(|_| own == namespace);
     let selector = selector.and_then(|selector| Selector::try_from(selector.clone()).ok());
     is_named || selector.is_some_and(|it| it.matches(&stream.labels.clone().unwrap_or_default()))
 }
@@ -439,8 +494,12 @@ async fn run<K, S: Default>(
 {
     let api = Api::<K>::all(cache.context.client.clone());
     let mut state = S::default();
-    let mut events =
-        pin!(watcher::watcher(api, config).backoff(watch_backoff()).modify(strip).reflect(store));
+    let mut events = pin!(
+        watcher::watcher(api, config)
+            .backoff(watch_backoff())
+            .modify(strip)
+            .reflect(store)
+    );
     loop {
         let event = tokio::select! {
             biased;
@@ -474,12 +533,25 @@ pub(crate) fn start(
     let (writers, write_writers) = store();
     let (namespaces, write_namespaces) = store();
     let (bootstraps, write_bootstraps) = store();
-    let stores = ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps };
+    let stores = ReflectorStores {
+        streams,
+        subscriptions,
+        writers,
+        namespaces,
+        bootstraps,
+    };
     let cache = Arc::new(Cache::new(context, stores, bound));
     let stop = || shutdown.clone();
     let shared = || Arc::clone(&cache);
     let all = watch_config;
-    tasks.spawn(run(shared(), all(), strip_stream, write_streams, stop(), Cache::on_stream));
+    tasks.spawn(run(
+        shared(),
+        all(),
+        strip_stream,
+        write_streams,
+        stop(),
+        Cache::on_stream,
+    ));
     tasks.spawn(run(
         shared(),
         all(),
@@ -488,7 +560,14 @@ pub(crate) fn start(
         stop(),
         Cache::on_subscription,
     ));
-    tasks.spawn(run(shared(), all(), strip_writer, write_writers, stop(), Cache::on_writer));
+    tasks.spawn(run(
+        shared(),
+        all(),
+        strip_writer,
+        write_writers,
+        stop(),
+        Cache::on_writer,
+    ));
     tasks.spawn(run(
         shared(),
         all(),
@@ -545,7 +624,13 @@ status:
         subscriptions: store::Store<GuardedObject<Subscription>>,
     ) -> Cache {
         let (writers, namespaces, bootstraps) = (store().0, store().0, store().0);
-        let stores = ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps };
+        let stores = ReflectorStores {
+            streams,
+            subscriptions,
+            writers,
+            namespaces,
+            bootstraps,
+        };
         let client = kube::Client::new(tower::service_fn(never_respond), "shop");
         let context = Context::for_tests(client, Settings::for_tests());
         Cache::new(Arc::new(context), stores, Arc::default())
@@ -562,7 +647,11 @@ status:
             strip_subscription(&mut subscription);
             cache.on_subscription(&mut fingerprints, &Event::Apply(subscription));
             let queue = &cache.queues.subscriptions;
-            queue.next().now_or_never().map(|it| queue.finish(it, Requeue::OnChange)).is_some()
+            queue
+                .next()
+                .now_or_never()
+                .map(|it| queue.finish(it, Requeue::OnChange))
+                .is_some()
         };
         assert!(is_enqueued_by(""));
         assert!(is_enqueued_by("pyramid.dev/retry: a"));
@@ -576,11 +665,26 @@ status:
         let (subscriptions, mut write_subscriptions) = store();
         let cache = new_cache(streams, subscriptions);
         for (metadata, spec) in [
-            ("name: red, namespace: shop", "streamSelector: {matchLabels: {team: red}}"),
-            ("name: blue, namespace: shop", "streamSelector: {matchLabels: {team: blue}}"),
-            ("name: elsewhere, namespace: web", "streamSelector: {}, streams: [{name: orders}]"),
-            ("name: named, namespace: web", "streams: [{name: orders, namespace: shop}]"),
-            ("name: parks, namespace: shop", "onReject: {parkTo: {name: orders}}"),
+            (
+                "name: red, namespace: shop",
+                "streamSelector: {matchLabels: {team: red}}",
+            ),
+            (
+                "name: blue, namespace: shop",
+                "streamSelector: {matchLabels: {team: blue}}",
+            ),
+            (
+                "name: elsewhere, namespace: web",
+                "streamSelector: {}, streams: [{name: orders}]",
+            ),
+            (
+                "name: named, namespace: web",
+                "streams: [{name: orders, namespace: shop}]",
+            ),
+            (
+                "name: parks, namespace: shop",
+                "onReject: {parkTo: {name: orders}}",
+            ),
         ] {
             let yaml = format!("{{metadata: {{{metadata}}}, spec: {{{spec}}}}}");
             let subscription = DeserializeGuard(Ok(serde_saphyr::from_str(&yaml).unwrap()));
@@ -595,7 +699,10 @@ status:
             let mut names = BTreeSet::new();
             while let Some(subscription) = cache.queues.subscriptions.next().now_or_never() {
                 names.insert(subscription.name.clone());
-                cache.queues.subscriptions.finish(subscription, Requeue::OnChange);
+                cache
+                    .queues
+                    .subscriptions
+                    .finish(subscription, Requeue::OnChange);
             }
             Vec::from_iter(names)
         };
@@ -616,7 +723,11 @@ status:
             Some(observe("Unknown", MEMBERS_YAML, 1)),
             None,
         ] {
-            assert_eq!(ready.change_since(before), WriterChange::BecameReady, "{before:?}");
+            assert_eq!(
+                ready.change_since(before),
+                WriterChange::BecameReady,
+                "{before:?}"
+            );
         }
         assert_eq!(ready.change_since(Some(ready)), WriterChange::Unchanged);
     }

@@ -35,19 +35,28 @@ pub(crate) struct WriterName {
 
 impl WriterName {
     pub(crate) fn from_writer(writer: &Writer) -> Self {
-        Self { namespace: writer.namespace().unwrap_or_default(), name: writer.name_any() }
+        Self {
+            namespace: writer.namespace().unwrap_or_default(),
+            name: writer.name_any(),
+        }
     }
 
     /// Resolves the `writerRef` of a Stream in the namespace `own`.
     pub(crate) fn from_reference(reference: &WriterRef, own: &str) -> Self {
         let namespace = reference.namespace.as_deref().unwrap_or(own);
-        Self { namespace: namespace.to_owned(), name: reference.name.clone() }
+        Self {
+            namespace: namespace.to_owned(),
+            name: reference.name.clone(),
+        }
     }
 
     /// Returns the Writer in the Stream's `spec.writerRef`.
     pub(crate) fn from_stream(stream: &Stream) -> Option<Self> {
         let namespace = stream.metadata.namespace.as_deref().unwrap_or_default();
-        Some(Self::from_reference(stream.spec.writer_ref.as_ref()?, namespace))
+        Some(Self::from_reference(
+            stream.spec.writer_ref.as_ref()?,
+            namespace,
+        ))
     }
 }
 
@@ -78,7 +87,10 @@ impl WriterTarget {
             return None;
         }
         let cluster_id = cluster_id(status.cluster_id.as_deref()?)?;
-        Some(Self { name: WriterName::from_writer(writer), cluster_id })
+        Some(Self {
+            name: WriterName::from_writer(writer),
+            cluster_id,
+        })
     }
 }
 
@@ -101,15 +113,24 @@ pub(crate) enum WriterAvailability {
 
 impl WriterAvailability {
     pub(crate) fn from_status(writer: &Writer, now: Timestamp) -> Self {
-        let Some(reason) = outage_reason(writer) else { return Self::Up };
-        let conditions =
-            writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
+        let Some(reason) = outage_reason(writer) else {
+            return Self::Up;
+        };
+        let conditions = writer
+            .status
+            .as_ref()
+            .map(|status| &*status.conditions)
+            .unwrap_or_default();
         let ready = find(conditions, types::READY);
         // This condition stays Unknown while no replica leads, even if `Ready` flips between
         // False and Unknown.
         let bucket = find(conditions, types::OBJECT_STORE_READY);
         let bucket = bucket.filter(|c| c.status == Unknown.as_str());
-        let since = ready.into_iter().chain(bucket).map(|c| c.last_transition_time.0).min();
+        let since = ready
+            .into_iter()
+            .chain(bucket)
+            .map(|c| c.last_transition_time.0)
+            .min();
         // A time in the future is caused by clock skew.
         let elapsed = Duration::try_from(now.duration_since(since.unwrap_or(now)));
         let remaining = RESTART_GRACE_PERIOD.saturating_sub(elapsed.unwrap_or_default());
@@ -122,13 +143,19 @@ impl WriterAvailability {
         } else if reason == reasons::APPENDS_REFUSED {
             Self::RefusesAppends(format!("Writer {name} refuses appends; see its conditions"))
         } else {
-            Self::Down(format!("Writer {name} is not ready: {reason}; see its conditions"))
+            Self::Down(format!(
+                "Writer {name} is not ready: {reason}; see its conditions"
+            ))
         }
     }
 
     /// Returns the availability for a Subscription, which needs no appends.
     pub(crate) fn for_reads(self) -> Self {
-        if matches!(self, Self::RefusesAppends(_)) { Self::Up } else { self }
+        if matches!(self, Self::RefusesAppends(_)) {
+            Self::Up
+        } else {
+            self
+        }
     }
 
     /// Returns the `Ready` condition if something blocks readiness. The object's own errors come
@@ -138,15 +165,20 @@ impl WriterAvailability {
         accepted: &DesiredCondition,
         programmed: &DesiredCondition,
     ) -> Option<DesiredCondition> {
-        let failing = [accepted, programmed].into_iter().find(|c| c.status != True);
+        let failing = [accepted, programmed]
+            .into_iter()
+            .find(|c| c.status != True);
         let is_own = accepted.status != True || programmed.status == False;
         match self {
-            Self::Down(text) | Self::RefusesAppends(text) if !is_own => {
-                Some(DesiredCondition::new(types::READY, False, reasons::WRITER_NOT_READY, text))
-            }
-            Self::Unreachable(text) if !is_own => {
-                Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
-            }
+            Self::Down(text) | Self::RefusesAppends(text) if !is_own => Some(
+                DesiredCondition::new(types::READY, False, reasons::WRITER_NOT_READY, text),
+            ),
+            Self::Unreachable(text) if !is_own => Some(DesiredCondition::new(
+                types::READY,
+                Unknown,
+                reasons::ADMIN_UNREACHABLE,
+                text,
+            )),
             Self::Up
             | Self::Restarting(_)
             | Self::Down(_)
@@ -167,7 +199,10 @@ impl WriterAvailability {
 
 /// Returns the `Ready` reason of a bootstrapped Writer that has no leader, or refuses appends.
 pub(crate) fn outage_reason(writer: &Writer) -> Option<&str> {
-    let status = writer.status.as_ref().filter(|status| !status.members.is_empty())?;
+    let status = writer
+        .status
+        .as_ref()
+        .filter(|status| !status.members.is_empty())?;
     let ready = find(&status.conditions, types::READY)?;
     let is_stopped = ready.status != True.as_str()
         && (status.leader.is_none() || ready.reason == reasons::APPENDS_REFUSED);
@@ -198,7 +233,9 @@ pub(crate) fn approves_namespace(writer: &Writer, namespace_uid: &str) -> bool {
 
 /// Returns the ids of the streams that the Writer's owner has marked for purging.
 pub(crate) fn purged_streams(writer: &Writer) -> BTreeSet<u64> {
-    split_annotation(writer, annotation::PURGE_STREAMS).filter_map(|id| id.parse().ok()).collect()
+    split_annotation(writer, annotation::PURGE_STREAMS)
+        .filter_map(|id| id.parse().ok())
+        .collect()
 }
 
 /// Splits an annotation at commas and whitespace.
@@ -206,7 +243,11 @@ pub(crate) fn split_annotation<'a>(
     writer: &'a Writer,
     annotation: &'static str,
 ) -> impl Iterator<Item = &'a str> {
-    let text = writer.annotations().get(annotation).map(String::as_str).unwrap_or_default();
+    let text = writer
+        .annotations()
+        .get(annotation)
+        .map(String::as_str)
+        .unwrap_or_default();
     let is_separator = |c: char| c == ',' || c.is_whitespace();
     text.split(is_separator).filter(|entry| !entry.is_empty())
 }
@@ -254,7 +295,9 @@ impl StreamBindings {
     /// Returns the number of Streams bound to the Writer, or `None` before the watch has synced.
     pub(crate) fn count(&self, writer: &WriterName) -> Option<usize> {
         let state = self.state.lock();
-        state.is_synced.then(|| state.counts.get(writer).copied().unwrap_or_default())
+        state
+            .is_synced
+            .then(|| state.counts.get(writer).copied().unwrap_or_default())
     }
 
     /// Waits until the Stream count of any Writer changes. Only one waiter is supported.
@@ -282,7 +325,10 @@ impl StreamBindings {
     /// Updates one binding. A Stream that cannot be decoded keeps its previous Writer.
     pub(super) fn set(&self, stream: &GuardedStream) {
         let Ok(readable) = &stream.0 else { return };
-        let (key, writer) = (ObjectRef::from_obj(stream), WriterName::from_stream(readable));
+        let (key, writer) = (
+            ObjectRef::from_obj(stream),
+            WriterName::from_stream(readable),
+        );
         if self.state.lock().set(key, writer) {
             self.changed.notify_one();
         }
@@ -305,11 +351,16 @@ mod tests {
     #[test]
     fn cluster_id_needs_32_hex_digits() {
         let text = "00112233445566778899aabbccddeeFF";
-        let bytes = [0, 17, 34, 51, 68, 85, 102, 119, 136, 153, 170, 187, 204, 221, 238, 255];
+        let bytes = [
+            0, 17, 34, 51, 68, 85, 102, 119, 136, 153, 170, 187, 204, 221, 238, 255,
+        ];
         assert_eq!(cluster_id(text), Some(bytes));
-        for invalid in
-            ["", &text[1..], "+0112233445566778899aabbccddeeff", "x0112233445566778899aabbccddeeff"]
-        {
+        for invalid in [
+            "",
+            &text[1..],
+            "+0112233445566778899aabbccddeeff",
+            "x0112233445566778899aabbccddeeff",
+        ] {
             assert_eq!(cluster_id(invalid), None, "{invalid}");
         }
     }
@@ -364,11 +415,20 @@ status:
 
     #[test]
     fn writer_with_a_leader_is_not_stopped() {
-        assert_eq!(outage_reason(&writer_with_ready("False", "NoLeader", "")), Some("NoLeader"));
-        assert_eq!(outage_reason(&writer_with_ready("True", "Ready", LEADER_YAML)), None);
+        assert_eq!(
+            outage_reason(&writer_with_ready("False", "NoLeader", "")),
+            Some("NoLeader")
+        );
+        assert_eq!(
+            outage_reason(&writer_with_ready("True", "Ready", LEADER_YAML)),
+            None
+        );
         let unreachable = writer_with_ready("Unknown", "AdminUnreachable", "");
         assert_eq!(outage_reason(&unreachable), Some("AdminUnreachable"));
-        assert_eq!(outage_reason(&writer_with_ready("False", "Starting", LEADER_YAML)), None);
+        assert_eq!(
+            outage_reason(&writer_with_ready("False", "Starting", LEADER_YAML)),
+            None
+        );
         let mut unbootstrapped = writer_with_ready("False", "Bootstrapping", "");
         unbootstrapped.status.as_mut().unwrap().members.clear();
         assert_eq!(outage_reason(&unbootstrapped), None);
@@ -383,7 +443,12 @@ status:
         let text = "Writer a/w refuses appends; see its conditions";
         assert_eq!(
             availability.ready_blocker(&good, &good),
-            Some(DesiredCondition::new(types::READY, False, reasons::WRITER_NOT_READY, text))
+            Some(DesiredCondition::new(
+                types::READY,
+                False,
+                reasons::WRITER_NOT_READY,
+                text
+            ))
         );
         assert_eq!(availability.for_reads(), WriterAvailability::Up);
     }
@@ -405,7 +470,10 @@ status:
             WriterAvailability::Restarting(Duration::from_millis(1))
         );
         let text = "Writer a/w is not ready: VolumeLost; see its conditions";
-        assert_eq!(at("2030-01-01T00:00:30Z"), WriterAvailability::Down(text.to_owned()));
+        assert_eq!(
+            at("2030-01-01T00:00:30Z"),
+            WriterAvailability::Down(text.to_owned())
+        );
         assert_eq!(
             at("2029-12-31T00:00:00Z"),
             WriterAvailability::Restarting(Duration::from_secs(30))
@@ -436,7 +504,12 @@ status:
         let (accepted, programmed) = (good(types::ACCEPTED), good(types::PROGRAMMED));
         assert_eq!(
             unreachable.ready_blocker(&accepted, &programmed),
-            Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
+            Some(DesiredCondition::new(
+                types::READY,
+                Unknown,
+                reasons::ADMIN_UNREACHABLE,
+                text
+            ))
         );
 
         // The node is later found to be down, which must not restart the grace period.
@@ -455,8 +528,14 @@ status:
     fn requeues_at_the_end_of_the_grace_period() {
         let resync = Duration::from_secs(300);
         let remaining = Duration::from_secs(29);
-        assert_eq!(WriterAvailability::Restarting(remaining).requeue_after(resync), remaining);
-        for availability in [WriterAvailability::Up, WriterAvailability::Down(String::new())] {
+        assert_eq!(
+            WriterAvailability::Restarting(remaining).requeue_after(resync),
+            remaining
+        );
+        for availability in [
+            WriterAvailability::Up,
+            WriterAvailability::Down(String::new()),
+        ] {
             assert_eq!(availability.requeue_after(resync), resync);
         }
     }
@@ -481,7 +560,10 @@ status:
     }
 
     fn count(bound: &StreamBindings, namespace: &str, name: &str) -> Option<usize> {
-        bound.count(&WriterName { namespace: namespace.into(), name: name.into() })
+        bound.count(&WriterName {
+            namespace: namespace.into(),
+            name: name.into(),
+        })
     }
 
     fn take_change(bound: &StreamBindings) -> bool {

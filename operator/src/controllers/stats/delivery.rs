@@ -65,7 +65,10 @@ impl DeliverySummary {
 
     /// Returns the summary of a Subscription that no Writer has reported.
     pub(crate) fn pending() -> Self {
-        Self::unknown(reasons::PENDING, "Waiting for the Writer to report the Subscription")
+        Self::unknown(
+            reasons::PENDING,
+            "Waiting for the Writer to report the Subscription",
+        )
     }
 
     /// Returns the summary of a Subscription whose Writer does not respond.
@@ -130,15 +133,22 @@ impl DeliverySummary {
             ("lagSeconds", json!(self.lag_seconds)),
             ("parkedRecords", json!(self.parked_records)),
             ("lastParkedTime", json!(self.last_parked_time)),
-            ("streams", json!(Some(&self.streams).filter(|streams| !streams.is_empty()))),
+            (
+                "streams",
+                json!(Some(&self.streams).filter(|streams| !streams.is_empty())),
+            ),
         ]
     }
 
     /// Returns `Delivering` and `CaughtUp`.
     pub(crate) fn conditions(&self) -> [DesiredCondition; 2] {
-        [(types::DELIVERING, &self.delivering), (types::CAUGHT_UP, &self.caught_up)].map(
-            |(r#type, (status, reason, text))| DesiredCondition::new(r#type, *status, reason, text),
-        )
+        [
+            (types::DELIVERING, &self.delivering),
+            (types::CAUGHT_UP, &self.caught_up),
+        ]
+        .map(|(r#type, (status, reason, text))| {
+            DesiredCondition::new(r#type, *status, reason, text)
+        })
     }
 }
 
@@ -194,9 +204,17 @@ fn delivering(stats: &pb::SubscriptionStats) -> Verdict {
     if !is_fresh(stats) {
         stale()
     } else if stats.lag_records == Some(0) {
-        (True, reasons::IDLE, "All records have been accepted".to_owned())
+        (
+            True,
+            reasons::IDLE,
+            "All records have been accepted".to_owned(),
+        )
     } else {
-        (True, reasons::DELIVERING, "Records are being delivered".to_owned())
+        (
+            True,
+            reasons::DELIVERING,
+            "Records are being delivered".to_owned(),
+        )
     }
 }
 
@@ -206,7 +224,11 @@ fn caught_up(stats: &pb::SubscriptionStats) -> Verdict {
         return no_pushers(Unknown);
     }
     if let Some((status, reason, _)) = failure(stats) {
-        return (status, reason, "Delivery is failing; see the condition Delivering".to_owned());
+        return (
+            status,
+            reason,
+            "Delivery is failing; see the condition Delivering".to_owned(),
+        );
     }
     if !is_fresh(stats) {
         return stale();
@@ -250,7 +272,10 @@ fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
     if stats.halted_streams == 0 && stats.retrying_streams == 0 {
         return None;
     }
-    let worst = stats.streams.first().and_then(|it| Some((&it.pod, it.report.as_ref()?)));
+    let worst = stats
+        .streams
+        .first()
+        .and_then(|it| Some((&it.pod, it.report.as_ref()?)));
     let Some((pod, report)) = worst else {
         let text = "The Writer reports a failing Stream without details";
         return Some((False, reasons::RETRYING, text.to_owned()));
@@ -302,7 +327,11 @@ pub(super) mod tests {
         let (lag_records, lag_ms) = (Some(lag_records), Some(lag_ms));
         let report = pb::StreamReport {
             stream: "shop/orders".into(),
-            accepted: Some(pb::Position { stream_id: 7, epoch: 1, offset: 90 }),
+            accepted: Some(pb::Position {
+                stream_id: 7,
+                epoch: 1,
+                offset: 90,
+            }),
             state: state.into(),
             message: "m".into(),
             ..pb::StreamReport::default()
@@ -315,7 +344,14 @@ pub(super) mod tests {
             ..pb::StreamProgress::default()
         };
         let streams = vec![stream];
-        Stats { stream_count: 1, pusher_count: 1, lag_records, lag_ms, streams, ..Stats::default() }
+        Stats {
+            stream_count: 1,
+            pusher_count: 1,
+            lag_records,
+            lag_ms,
+            streams,
+            ..Stats::default()
+        }
     }
 
     pub(crate) fn idle() -> Stats {
@@ -327,28 +363,44 @@ pub(super) mod tests {
     }
 
     pub(crate) fn halted() -> Stats {
-        Stats { halted_streams: 1, ..reported(PushState::HaltedRejected, 1, 1) }
+        Stats {
+            halted_streams: 1,
+            ..reported(PushState::HaltedRejected, 1, 1)
+        }
     }
 
     fn states(summary: &DeliverySummary) -> String {
-        summary.conditions().map(|it| format!("{}/{}", it.status.as_str(), it.reason)).join(" ")
+        summary
+            .conditions()
+            .map(|it| format!("{}/{}", it.status.as_str(), it.reason))
+            .join(" ")
     }
 
     #[test]
     fn lag_is_shown_without_a_pusher() {
-        let mut stats = Stats { pusher_count: 0, ..reported(PushState::Unspecified, 10, 61_900) };
+        let mut stats = Stats {
+            pusher_count: 0,
+            ..reported(PushState::Unspecified, 10, 61_900)
+        };
         stats.streams[0].pod.clear();
         stats.streams[0].report.as_mut().unwrap().message.clear();
         let expected = json!({"pusherCount": 0, "lagRecords": 10, "lagSeconds": 61,
             "appendError": null, "parkedRecords": 0, "lastParkedTime": null,
             "streams": [{"name": "orders", "namespace": "shop", "streamID": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
-        assert_eq!(Value::from_iter(DeliverySummary::new(&stats).fields()), expected);
+        assert_eq!(
+            Value::from_iter(DeliverySummary::new(&stats).fields()),
+            expected
+        );
     }
 
     #[test]
     fn parked_records_and_a_failing_record_are_shown() {
-        let mut stats = Stats { parked_records: 45, parked_time_ms: 61_900, ..idle() };
+        let mut stats = Stats {
+            parked_records: 45,
+            parked_time_ms: 61_900,
+            ..idle()
+        };
         stats.streams[0].furthest_offset = Some(95);
         stats.streams[0].report.as_mut().unwrap().record_fails = true;
         let status = Value::from_iter(DeliverySummary::new(&stats).fields());
@@ -357,42 +409,115 @@ pub(super) mod tests {
             json!([status["parkedRecords"], status["lastParkedTime"]]),
             json!([45, "1970-01-01T00:01:01Z"])
         );
-        assert_eq!(json!([stream["furthestOffset"], stream["recordFails"]]), json!([95, true]));
+        assert_eq!(
+            json!([stream["furthestOffset"], stream["recordFails"]]),
+            json!([95, true])
+        );
     }
 
     #[test]
     fn append_error_is_shown_within_its_limit() {
-        let stats = Stats { append_error: "x".repeat(REMOTE_TEXT_BYTES_MAX + 1), ..idle() };
+        let stats = Stats {
+            append_error: "x".repeat(REMOTE_TEXT_BYTES_MAX + 1),
+            ..idle()
+        };
         let expected = ("appendError", json!("x".repeat(REMOTE_TEXT_BYTES_MAX)));
         assert!(DeliverySummary::new(&stats).fields().contains(&expected));
     }
 
     #[test]
     fn unknown_lag_is_absent() {
-        let summary = DeliverySummary::new(&Stats { lag_records: None, lag_ms: None, ..idle() });
+        let summary = DeliverySummary::new(&Stats {
+            lag_records: None,
+            lag_ms: None,
+            ..idle()
+        });
         assert_eq!((summary.lag_records, summary.lag_seconds), (None, None));
     }
 
     #[test]
     fn conditions_claim_only_what_the_totals_prove() {
         let stale = "Unknown/ReportsStale Unknown/ReportsStale";
-        let retrying = Stats { retrying_streams: 1, ..reported(PushState::Retrying, 0, 0) };
+        let retrying = Stats {
+            retrying_streams: 1,
+            ..reported(PushState::Retrying, 0, 0)
+        };
         let failing = "False/Retrying False/Retrying";
         for (stats, expected) in [
             (idle(), "True/Idle True/CaughtUp"),
-            (lagging(900, CAUGHT_UP_LAG_MS_MAX), "True/Delivering True/CaughtUp"),
-            (lagging(1, CAUGHT_UP_LAG_MS_MAX + 1), "True/Delivering False/Lagging"),
-            (Stats { lag_ms: None, ..lagging(1, 0) }, "True/Delivering False/Lagging"),
-            (Stats { stale_streams: 1, ..idle() }, stale),
-            (Stats { lag_records: None, ..idle() }, stale),
-            (Stats { stream_count: 0, ..idle() }, stale),
-            (Stats { pusher_count: 0, ..idle() }, "False/NoPushers Unknown/NoPushers"),
-            (Stats { paused: true, ..idle() }, "False/Paused True/CaughtUp"),
-            (Stats { paused: true, ..lagging(1, 0) }, "False/Paused False/Paused"),
+            (
+                lagging(900, CAUGHT_UP_LAG_MS_MAX),
+                "True/Delivering True/CaughtUp",
+            ),
+            (
+                lagging(1, CAUGHT_UP_LAG_MS_MAX + 1),
+                "True/Delivering False/Lagging",
+            ),
+            (
+                Stats {
+                    lag_ms: None,
+                    ..lagging(1, 0)
+                },
+                "True/Delivering False/Lagging",
+            ),
+            (
+                Stats {
+                    stale_streams: 1,
+                    ..idle()
+                },
+                stale,
+            ),
+            (
+                Stats {
+                    lag_records: None,
+                    ..idle()
+                },
+                stale,
+            ),
+            (
+                Stats {
+                    stream_count: 0,
+                    ..idle()
+                },
+                stale,
+            ),
+            (
+                Stats {
+                    pusher_count: 0,
+                    ..idle()
+                },
+                "False/NoPushers Unknown/NoPushers",
+            ),
+            (
+                Stats {
+                    paused: true,
+                    ..idle()
+                },
+                "False/Paused True/CaughtUp",
+            ),
+            (
+                Stats {
+                    paused: true,
+                    ..lagging(1, 0)
+                },
+                "False/Paused False/Paused",
+            ),
             (retrying, failing),
             (halted(), "False/Rejected False/Rejected"),
-            (Stats { stale_streams: 1, ..halted() }, "False/Rejected False/Rejected"),
-            (Stats { streams: Vec::new(), ..halted() }, failing),
+            (
+                Stats {
+                    stale_streams: 1,
+                    ..halted()
+                },
+                "False/Rejected False/Rejected",
+            ),
+            (
+                Stats {
+                    streams: Vec::new(),
+                    ..halted()
+                },
+                failing,
+            ),
         ] {
             assert_eq!(states(&DeliverySummary::new(&stats)), expected, "{stats:?}");
         }
@@ -402,7 +527,11 @@ pub(super) mod tests {
     fn halt_stays_visible_while_the_spec_changes() {
         let summary = DeliverySummary::new(&halted());
         assert_eq!(summary.delivering.2, "Stream shop/orders in pod p: m");
-        let expected = DeliverySummary { lag_records: None, lag_seconds: None, ..summary.clone() };
+        let expected = DeliverySummary {
+            lag_records: None,
+            lag_seconds: None,
+            ..summary.clone()
+        };
         assert_eq!(summary.outdated(), expected);
     }
 
@@ -415,7 +544,9 @@ pub(super) mod tests {
                 stream
             };
             let streams = names.into_iter().map(stream).collect();
-            DeliverySummary::new(&Stats { streams, ..idle() }).streams.len()
+            DeliverySummary::new(&Stats { streams, ..idle() })
+                .streams
+                .len()
         };
         assert_eq!([(0..10).collect(), (0..11).collect()].map(shown), [10, 10]);
     }
@@ -439,9 +570,19 @@ pub(super) mod tests {
             row.report.as_mut().unwrap().shard = Some(pb::Shard { index, count: 32 });
             row
         };
-        let streams = vec![row(PushState::HaltedShardMismatch, 5), row(PushState::Pushing, 0)];
-        let summary = DeliverySummary::new(&Stats { streams, ..halted() });
-        let shards: Vec<_> = summary.streams.iter().map(|it| it.shard.as_deref()).collect();
+        let streams = vec![
+            row(PushState::HaltedShardMismatch, 5),
+            row(PushState::Pushing, 0),
+        ];
+        let summary = DeliverySummary::new(&Stats {
+            streams,
+            ..halted()
+        });
+        let shards: Vec<_> = summary
+            .streams
+            .iter()
+            .map(|it| it.shard.as_deref())
+            .collect();
         assert_eq!(shards, [Some("5/32"), Some("0/32")]);
         let text = "Stream shop/orders#5/32 in pod p: m".to_owned();
         assert_eq!(summary.delivering, (False, "ShardMismatch", text));

@@ -45,24 +45,37 @@ struct SubscriptionReport {
 
 impl WriterReport {
     fn new() -> Self {
-        Self { requested_at: Instant::now(), by_uid: HashMap::new() }
+        Self {
+            requested_at: Instant::now(),
+            by_uid: HashMap::new(),
+        }
     }
 
     pub(crate) async fn fetch(cache: &Cache, leader: &ReplicaClient) -> Result<Self, AdminError> {
         let mut report = Self::new();
-        leader.list_subscription_stats(|stats| report.add(cache, stats)).await?;
+        leader
+            .list_subscription_stats(|stats| report.add(cache, stats))
+            .await?;
         Ok(report)
     }
 
     /// Adds statistics only if their object exists, so that a tenant's Writer cannot fill the memory
     /// with invented subscriptions.
     fn add(&mut self, cache: &Cache, stats: &pb::SubscriptionStats) {
-        let Some((namespace, name)) = stats.name.split_once('/') else { return };
+        let Some((namespace, name)) = stats.name.split_once('/') else {
+            return;
+        };
         let Some(object) = &stats.object else { return };
-        let found = cache.stores.subscriptions.get(&ObjectRef::new(name).within(namespace));
+        let found = cache
+            .stores
+            .subscriptions
+            .get(&ObjectRef::new(name).within(namespace));
         if found.is_some_and(|found| found.uid().as_ref() == Some(&object.uid)) {
             let declared = (object.generation, stats.stream_count);
-            let report = SubscriptionReport { declared, summary: DeliverySummary::new(stats) };
+            let report = SubscriptionReport {
+                declared,
+                summary: DeliverySummary::new(stats),
+            };
             self.by_uid.insert(object.uid.clone(), report);
         }
     }
@@ -90,7 +103,9 @@ pub(super) async fn write_subscriptions(
         let needs_refill = backlog.is_empty();
         for guarded in cache.stores.subscriptions.state() {
             consume_budget().await;
-            let Ok(subscription) = &guarded.0 else { continue };
+            let Ok(subscription) = &guarded.0 else {
+                continue;
+            };
             let summary = summarize(cache, subscription, &receiver.borrow());
             match status_change(subscription, &summary) {
                 Some(StatusChange::Transition) => {
@@ -108,8 +123,12 @@ pub(super) async fn write_subscriptions(
         while (start.elapsed() < BACKLOG_TURN || !receiver.has_changed().unwrap_or(true))
             && let Some(name) = backlog.pop()
         {
-            let Some(guarded) = cache.stores.subscriptions.get(&name) else { continue };
-            let Ok(subscription) = &guarded.0 else { continue };
+            let Some(guarded) = cache.stores.subscriptions.get(&name) else {
+                continue;
+            };
+            let Ok(subscription) = &guarded.0 else {
+                continue;
+            };
             let summary = summarize(cache, subscription, &receiver.borrow());
             if status_change(subscription, &summary).is_some() {
                 write(cache, &mut throttle, subscription, &summary).await;
@@ -129,7 +148,11 @@ fn summarize(
         Some(_) => return DeliverySummary::unreachable(),
         None => return DeliverySummary::pending(),
     };
-    let Some(found) = subscription.metadata.uid.as_ref().and_then(|uid| report.by_uid.get(uid))
+    let Some(found) = subscription
+        .metadata
+        .uid
+        .as_ref()
+        .and_then(|uid| report.by_uid.get(uid))
     else {
         return DeliverySummary::pending();
     };
@@ -139,13 +162,21 @@ fn summarize(
         && resolution.missing.is_empty()
         && resolution.forbidden.is_empty()
         && !resolution.is_ambiguous();
-    if is_current { found.summary.clone() } else { found.summary.clone().outdated() }
+    if is_current {
+        found.summary.clone()
+    } else {
+        found.summary.clone().outdated()
+    }
 }
 
 fn current_status(subscription: &Subscription) -> CurrentStatus<'_, Subscription> {
     let status = subscription.status.as_ref();
     let conditions = status.map(|status| &*status.conditions).unwrap_or_default();
-    CurrentStatus { object: subscription, status: json!(status), conditions }
+    CurrentStatus {
+        object: subscription,
+        status: json!(status),
+        conditions,
+    }
 }
 
 /// Returns `None` if the status needs no update.
@@ -163,7 +194,12 @@ fn status_change(subscription: &Subscription, summary: &DeliverySummary) -> Opti
         return Some(StatusChange::Transition);
     }
     let fields = summary.with_ages_of(subscription.status.as_ref()?).fields();
-    let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &DELIVERY_TYPES, desired };
+    let update = StatusUpdate {
+        manager: STATS_MANAGER,
+        fields,
+        types: &DELIVERY_TYPES,
+        desired,
+    };
     status::would_change(&current, &update).then_some(StatusChange::Details)
 }
 
@@ -174,11 +210,24 @@ async fn write(
     summary: &DeliverySummary,
 ) {
     let (fields, desired) = (summary.fields(), &summary.conditions());
-    let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &DELIVERY_TYPES, desired };
+    let update = StatusUpdate {
+        manager: STATS_MANAGER,
+        fields,
+        types: &DELIVERY_TYPES,
+        desired,
+    };
     throttle.take(&subscription.uid().unwrap_or_default()).await;
-    let written =
-        status::write(&cache.context.client, &current_status(subscription), &update).await;
-    log_failure(written, &subscription.namespace().unwrap_or_default(), &subscription.name_any());
+    let written = status::write(
+        &cache.context.client,
+        &current_status(subscription),
+        &update,
+    )
+    .await;
+    log_failure(
+        written,
+        &subscription.namespace().unwrap_or_default(),
+        &subscription.name_any(),
+    );
 }
 
 #[cfg(test)]
@@ -198,10 +247,18 @@ mod tests {
 
     /// Returns a Subscription of generation 1 to shop/orders, whose status shows `stats`.
     fn subscription(name: &str, stats: &pb::SubscriptionStats) -> Value {
-        let mut object = object("Subscription", name, &json!({"streams": [{"name": "orders"}]}));
+        let mut object = object(
+            "Subscription",
+            name,
+            &json!({"streams": [{"name": "orders"}]}),
+        );
         let summary = DeliverySummary::new(stats);
         object["metadata"]["generation"] = json!(1);
-        object["status"] = summary.fields().into_iter().filter(|(_, it)| !it.is_null()).collect();
+        object["status"] = summary
+            .fields()
+            .into_iter()
+            .filter(|(_, it)| !it.is_null())
+            .collect();
         object["status"]["conditions"] = json!(summary.conditions().map(|it| {
             json!({"type": it.r#type, "status": it.status.as_str(), "reason": it.reason,
                 "message": it.message, "observedGeneration": 1,
@@ -214,7 +271,9 @@ mod tests {
     fn cache(subscriptions: Vec<Value>) -> (Cache, mpsc::Receiver<String>) {
         let (sender, written) = mpsc::channel(4_096);
         let service = tower::service_fn(move |request: Request<Body>| {
-            sender.try_send(request.uri().path().rsplit('/').nth(1).unwrap().to_owned()).unwrap();
+            sender
+                .try_send(request.uri().path().rsplit('/').nth(1).unwrap().to_owned())
+                .unwrap();
             async move { Ok::<_, kube::Error>(Response::new(request.into_body())) }
         });
         let stream = object("Stream", "orders", &json!({"writerRef": {"name": "w"}}));
@@ -231,8 +290,16 @@ mod tests {
     }
 
     fn named(name: &str, stats: pb::SubscriptionStats) -> pb::SubscriptionStats {
-        let object = pb::ObjectRef { uid: name.into(), generation: 1, ..Default::default() };
-        pb::SubscriptionStats { name: format!("shop/{name}"), object: Some(object), ..stats }
+        let object = pb::ObjectRef {
+            uid: name.into(),
+            generation: 1,
+            ..Default::default()
+        };
+        pb::SubscriptionStats {
+            name: format!("shop/{name}"),
+            object: Some(object),
+            ..stats
+        }
     }
 
     fn reports(cache: &Cache, all: Option<&[pb::SubscriptionStats]>) -> WriterReports {
@@ -243,7 +310,14 @@ mod tests {
             }
             Arc::new(report)
         });
-        [(WriterName { namespace: "shop".into(), name: "w".into() }, report)].into()
+        [(
+            WriterName {
+                namespace: "shop".into(),
+                name: "w".into(),
+            },
+            report,
+        )]
+        .into()
     }
 
     #[tokio::test(start_paused = true)]
@@ -256,7 +330,10 @@ mod tests {
         assert_eq!(shown(&WriterReports::new()), pending);
         assert_eq!(shown(&reports(&cache, Some(&[]))), pending);
         assert_eq!(shown(&reports(&cache, None)), unreachable);
-        let predecessor = pb::SubscriptionStats { name: "shop/s".into(), ..named("old", idle()) };
+        let predecessor = pb::SubscriptionStats {
+            name: "shop/s".into(),
+            ..named("old", idle())
+        };
         assert_eq!(shown(&reports(&cache, Some(&[predecessor]))), pending);
 
         let current = reports(&cache, Some(&[named("s", idle())]));
@@ -266,8 +343,14 @@ mod tests {
         assert_eq!(shown(&current), unreachable);
         for unknown in [pending, unreachable] {
             assert!(unknown.fields().iter().all(|(_, value)| value.is_null()));
-            assert_eq!(unknown.conditions().map(|it| it.status.as_str()), ["Unknown"; 2]);
-            assert_eq!(status_change(&object, &unknown), Some(StatusChange::Transition));
+            assert_eq!(
+                unknown.conditions().map(|it| it.status.as_str()),
+                ["Unknown"; 2]
+            );
+            assert_eq!(
+                status_change(&object, &unknown),
+                Some(StatusChange::Transition)
+            );
         }
     }
 
@@ -277,7 +360,10 @@ mod tests {
         let reasons = |change: Value, stream_count| {
             let mut object = subscription("s", &idle());
             json_patch::merge(&mut object, &change);
-            let stats = pb::SubscriptionStats { stream_count, ..named("s", idle()) };
+            let stats = pb::SubscriptionStats {
+                stream_count,
+                ..named("s", idle())
+            };
             let reports = reports(&cache, Some(&[stats]));
             let summary = summarize(&cache, &serde_json::from_value(object).unwrap(), &reports);
             let reasons = summary.conditions().map(|it| it.reason);
@@ -287,7 +373,10 @@ mod tests {
         };
         assert_eq!(reasons(json!({}), 1), ["Idle", "CaughtUp"]);
         assert_eq!(reasons(json!({}), 2), ["Pending"; 2]);
-        assert_eq!(reasons(json!({"metadata": {"generation": 2}}), 1), ["Pending"; 2]);
+        assert_eq!(
+            reasons(json!({"metadata": {"generation": 2}}), 1),
+            ["Pending"; 2]
+        );
         let missing = json!({"spec": {"streams": [{"name": "orders"}, {"name": "none"}]}});
         assert_eq!(reasons(missing, 1), ["Pending"; 2]);
     }
@@ -315,7 +404,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn halt_does_not_wait_for_the_lag_of_others() {
         let names: Vec<String> = (0..300).map(|index| format!("s{index}")).collect();
-        let shown = names.iter().map(|name| subscription(name, &lagging(5, 60_000)));
+        let shown = names
+            .iter()
+            .map(|name| subscription(name, &lagging(5, 60_000)));
         let (cache, mut written) = cache(shown.chain([subscription("x", &idle())]).collect());
         let (sender, receiver) = watch::channel(Arc::default());
         let report = |last| {

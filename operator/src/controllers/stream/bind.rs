@@ -39,7 +39,10 @@ pub(super) fn select_writer(
         candidates.sort_by_key(|writer| (age_sort_key(writer), writer.name_any()));
         if let [first, others @ ..] = &*candidates {
             let ignored = others.iter().map(|writer| writer.name_any()).collect();
-            return WriterSelection::Existing { writer: WriterName::from_writer(first), ignored };
+            return WriterSelection::Existing {
+                writer: WriterName::from_writer(first),
+                ignored,
+            };
         }
     }
     let own = |writer: &&Arc<Writer>| {
@@ -63,7 +66,10 @@ pub(super) fn select_writer(
 pub(super) fn missing_writer_message(name: &WriterName, operator_namespace: &str) -> String {
     let message = format!("Writer {name} not found; create it");
     if name.namespace == operator_namespace && name.name == DEFAULT_NAME {
-        format!("{message}, or let the chart create it: {}", create_command(operator_namespace))
+        format!(
+            "{message}, or let the chart create it: {}",
+            create_command(operator_namespace)
+        )
     } else {
         message
     }
@@ -129,7 +135,10 @@ spec: {{objectStore: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
 
     fn binding_to(namespace: &str, name: &str, ignored: &[&str]) -> WriterSelection {
         WriterSelection::Existing {
-            writer: WriterName { namespace: namespace.into(), name: name.into() },
+            writer: WriterName {
+                namespace: namespace.into(),
+                name: name.into(),
+            },
             ignored: ignored.iter().map(|name| (*name).to_owned()).collect(),
         }
     }
@@ -145,8 +154,13 @@ spec: {{objectStore: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     #[test]
     fn default_in_own_namespace_is_preferred() {
         let own = writer("shop", "own", LATER_TIME, DEFAULT_ANNOTATION, "Same");
-        let operator_namespace =
-            writer(OPERATOR_NAMESPACE, "big", EARLIER_TIME, DEFAULT_ANNOTATION, "All");
+        let operator_namespace = writer(
+            OPERATOR_NAMESPACE,
+            "big",
+            EARLIER_TIME,
+            DEFAULT_ANNOTATION,
+            "All",
+        );
         let elsewhere = writer("web", "x", EARLIER_TIME, DEFAULT_ANNOTATION, "All");
         assert_eq!(
             select_for_shop(&[operator_namespace.clone(), own.clone(), elsewhere.clone()]),
@@ -178,29 +192,61 @@ spec: {{objectStore: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
             DEFAULT_ANNOTATION,
             "Same"
         )]));
-        assert!(is_no_default(&[writer(OPERATOR_NAMESPACE, "a", EARLIER_TIME, "", "All")]));
+        assert!(is_no_default(&[writer(
+            OPERATOR_NAMESPACE,
+            "a",
+            EARLIER_TIME,
+            "",
+            "All"
+        )]));
         let marked_no = ", annotations: {pyramid.dev/is-default-writer: 'false'}";
-        assert!(is_no_default(&[writer(OPERATOR_NAMESPACE, "a", EARLIER_TIME, marked_no, "All")]));
+        assert!(is_no_default(&[writer(
+            OPERATOR_NAMESPACE,
+            "a",
+            EARLIER_TIME,
+            marked_no,
+            "All"
+        )]));
         let deleting = format!("{DEFAULT_ANNOTATION}, deletionTimestamp: '{LATER_TIME}'");
-        assert!(is_no_default(&[writer(OPERATOR_NAMESPACE, "a", EARLIER_TIME, &deleting, "All")]));
+        assert!(is_no_default(&[writer(
+            OPERATOR_NAMESPACE,
+            "a",
+            EARLIER_TIME,
+            &deleting,
+            "All"
+        )]));
     }
 
     #[test]
     fn oldest_default_wins_then_first_name() {
         let [a, b, c] = [("a", LATER_TIME), ("b", EARLIER_TIME), ("c", EARLIER_TIME)]
             .map(|(name, created)| writer("shop", name, created, DEFAULT_ANNOTATION, "Same"));
-        assert_eq!(select_for_shop(&[a, c, b]), binding_to("shop", "b", &["c", "a"]));
+        assert_eq!(
+            select_for_shop(&[a, c, b]),
+            binding_to("shop", "b", &["c", "a"])
+        );
     }
 
     #[test]
     fn unusable_default_writer_is_explained() {
         let message = |writer: Arc<Writer>| {
             let bound = select_for_shop(&[writer]);
-            let WriterSelection::NoDefault(text) = bound else { panic!("{bound:?}") };
+            let WriterSelection::NoDefault(text) = bound else {
+                panic!("{bound:?}")
+            };
             text
         };
-        let text = message(writer(OPERATOR_NAMESPACE, "default", EARLIER_TIME, "", "All"));
-        assert!(text.contains("kubectl annotate writers.pyramid.dev default"), "{text}");
+        let text = message(writer(
+            OPERATOR_NAMESPACE,
+            "default",
+            EARLIER_TIME,
+            "",
+            "All",
+        ));
+        assert!(
+            text.contains("kubectl annotate writers.pyramid.dev default"),
+            "{text}"
+        );
         let text = message(writer(
             OPERATOR_NAMESPACE,
             "default",
@@ -210,7 +256,13 @@ spec: {{objectStore: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         ));
         assert!(text.contains("spec.allowedStreams.from to All"), "{text}");
         let deleting = format!("{DEFAULT_ANNOTATION}, deletionTimestamp: '{LATER_TIME}'");
-        let text = message(writer(OPERATOR_NAMESPACE, "default", EARLIER_TIME, &deleting, "All"));
+        let text = message(writer(
+            OPERATOR_NAMESPACE,
+            "default",
+            EARLIER_TIME,
+            &deleting,
+            "All",
+        ));
         assert!(text.contains("is being deleted"), "{text}");
     }
 }

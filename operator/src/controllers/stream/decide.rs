@@ -59,7 +59,10 @@ pub(super) enum StreamAction {
     /// Retry with backoff.
     Retry,
     /// Write `spec.writerRef`.
-    Bind { writer: WriterName, ignored: Vec<String> },
+    Bind {
+        writer: WriterName,
+        ignored: Vec<String>,
+    },
     /// Add the purge finalizer.
     AddFinalizer,
     /// Remove the purge finalizer.
@@ -73,13 +76,26 @@ pub(super) enum StreamAction {
     /// Read the UID of the namespace.
     ReadNamespace,
     /// Declare the stream in the Writer.
-    Put { writer: WriterTarget, put: pb::PutStream, is_drift: bool },
+    Put {
+        writer: WriterTarget,
+        put: pb::PutStream,
+        is_drift: bool,
+    },
     /// Reopen the stream for appends.
-    Open { writer: WriterTarget, stream_id: u64 },
+    Open {
+        writer: WriterTarget,
+        stream_id: u64,
+    },
     /// Revoke access to a stream from a deleted namespace, or one that its Writer no longer allows.
-    Close { writer: WriterTarget, stream_id: u64 },
+    Close {
+        writer: WriterTarget,
+        stream_id: u64,
+    },
     /// Delete the stream's records.
-    Purge { writer: WriterTarget, stream_id: u64 },
+    Purge {
+        writer: WriterTarget,
+        stream_id: u64,
+    },
 }
 
 /// A step and the corresponding status.
@@ -96,14 +112,23 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
         return decide_deletion(state);
     }
     let pending = |text: &str| pending_conditions(state, text);
-    let decision =
-        |step, desired| StreamDecision { step, stream_id: known_stream_id(stream), desired };
+    let decision = |step, desired| StreamDecision {
+        step,
+        stream_id: known_stream_id(stream),
+        desired,
+    };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
     if requires_purge(stream) && !has_finalizer(stream) {
-        return decision(StreamAction::AddFinalizer, pending("Adding the purge finalizer"));
+        return decision(
+            StreamAction::AddFinalizer,
+            pending("Adding the purge finalizer"),
+        );
     }
     if !requires_purge(stream) && has_finalizer(stream) {
-        return decision(StreamAction::RemoveFinalizer, pending("Removing the purge finalizer"));
+        return decision(
+            StreamAction::RemoveFinalizer,
+            pending("Removing the purge finalizer"),
+        );
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
@@ -129,7 +154,12 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     let put = match put_request(stream, state.trust_domain) {
         Ok(put) => put,
         Err(error) => {
-            return rejection(state, StreamAction::Idle, reasons::INVALID_SPEC, error.to_string());
+            return rejection(
+                state,
+                StreamAction::Idle,
+                reasons::INVALID_SPEC,
+                error.to_string(),
+            );
         }
     };
     let text = format!("Accepted by Writer {name}");
@@ -139,12 +169,17 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
 
 /// Binds a Stream to the Writer that has its records, or to the default Writer if none has.
 fn decide_unbound(state: &StreamObservation<'_>, namespace: &str) -> StreamDecision {
-    let Some(results) = state.search_results else { return start_search(state) };
+    let Some(results) = state.search_results else {
+        return start_search(state);
+    };
     let holders = writers_with(results, &[StreamPresence::Stored, StreamPresence::Claimed]);
     let selection = match *holders.as_slice() {
         [] => select_writer(namespace, state.writers, state.operator_namespace),
         [holder] if results.get(holder) == Some(&StreamPresence::Stored) => {
-            WriterSelection::Existing { writer: holder.clone(), ignored: Vec::new() }
+            WriterSelection::Existing {
+                writer: holder.clone(),
+                ignored: Vec::new(),
+            }
         }
         _ => return records_on_other_writer(state, &holders, "set spec.writerRef"),
     };
@@ -160,30 +195,50 @@ fn decide_unbound(state: &StreamObservation<'_>, namespace: &str) -> StreamDecis
             "Waiting for Writer {other}, which may have the records of a previous Stream with this \
              name; see its conditions, or set spec.writerRef if this name is new"
         );
-        return rejection(state, StreamAction::Requeue, reasons::WRITER_NOT_READY, text);
+        return rejection(
+            state,
+            StreamAction::Requeue,
+            reasons::WRITER_NOT_READY,
+            text,
+        );
     }
     let desired = pending_conditions(state, &format!("Binding to Writer {writer}"));
     let step = StreamAction::Bind { writer, ignored };
-    StreamDecision { step, stream_id: known_stream_id(state.stream), desired }
+    StreamDecision {
+        step,
+        stream_id: known_stream_id(state.stream),
+        desired,
+    }
 }
 
 /// Returns a decision unless an empty stream may be created in the Writer `own`. The Stream names
 /// that Writer, so it does not wait for one that is unavailable.
 fn block_creation(state: &StreamObservation<'_>, own: &WriterName) -> Option<StreamDecision> {
-    let Some(results) = state.search_results else { return Some(start_search(state)) };
+    let Some(results) = state.search_results else {
+        return Some(start_search(state));
+    };
     let mut holders = writers_with(results, &[StreamPresence::Stored, StreamPresence::Claimed]);
     holders.retain(|holder| *holder != own);
     if !holders.is_empty() {
         let action = "delete this Stream and create it again with spec.writerRef set";
         return Some(records_on_other_writer(state, &holders, action));
     }
-    let is_listing = results.values().any(|presence| *presence == StreamPresence::Listing);
-    is_listing.then(|| StreamDecision { step: StreamAction::Requeue, ..start_search(state) })
+    let is_listing = results
+        .values()
+        .any(|presence| *presence == StreamPresence::Listing);
+    is_listing.then(|| StreamDecision {
+        step: StreamAction::Requeue,
+        ..start_search(state)
+    })
 }
 
 fn start_search(state: &StreamObservation<'_>) -> StreamDecision {
     let desired = pending_conditions(state, "Searching the Writers for records with this name");
-    StreamDecision { step: StreamAction::Search, stream_id: known_stream_id(state.stream), desired }
+    StreamDecision {
+        step: StreamAction::Search,
+        stream_id: known_stream_id(state.stream),
+        desired,
+    }
 }
 
 fn records_on_other_writer(
@@ -191,19 +246,29 @@ fn records_on_other_writer(
     holders: &[&WriterName],
     action: &str,
 ) -> StreamDecision {
-    let holders: Vec<_> = holders.iter().map(|name| format!("Writer {name}")).collect();
+    let holders: Vec<_> = holders
+        .iter()
+        .map(|name| format!("Writer {name}"))
+        .collect();
     let text = format!(
         "A previous Stream with this name has left records on {}; {action} to the Writer whose \
          records you want, or use another name; see docs/guides/use-several-writers.md",
         holders.join(" and ")
     );
-    rejection(state, StreamAction::Idle, reasons::RECORDS_ON_OTHER_WRITER, text)
+    rejection(
+        state,
+        StreamAction::Idle,
+        reasons::RECORDS_ON_OTHER_WRITER,
+        text,
+    )
 }
 
 /// Closes a stream that its Writer used to allow and that would otherwise keep accepting appends.
 /// The records are retained.
 fn close_if_open(state: &StreamObservation<'_>, writer: &Writer) -> StreamAction {
-    let Some(bootstrapped) = WriterTarget::from_writer(writer) else { return StreamAction::Idle };
+    let Some(bootstrapped) = WriterTarget::from_writer(writer) else {
+        return StreamAction::Idle;
+    };
     let known = match state.lookup {
         DeclarationLookup::Pending => return StreamAction::LookUp(bootstrapped),
         DeclarationLookup::Failed(_) => return StreamAction::Retry,
@@ -213,9 +278,10 @@ fn close_if_open(state: &StreamObservation<'_>, writer: &Writer) -> StreamAction
     let owners = [state.stream.metadata.uid.as_deref(), Some(RECOVERED_UID)];
     let is_own = |declared: &&Declaration| owners.contains(&Some(&*declared.object.uid));
     match known.declared.as_ref().filter(is_own) {
-        Some(declared) if !declared.is_closed() => {
-            StreamAction::Close { writer: bootstrapped, stream_id: declared.stream_id }
-        }
+        Some(declared) if !declared.is_closed() => StreamAction::Close {
+            writer: bootstrapped,
+            stream_id: declared.stream_id,
+        },
         Some(_) | None => StreamAction::Idle,
     }
 }
@@ -231,13 +297,27 @@ fn decide_accepted(
     let known_id = known_stream_id(state.stream);
     let outcome = |step, stream_id, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
-        StreamDecision { step, stream_id, desired: conditions(state, accepted.clone(), programmed) }
+        StreamDecision {
+            step,
+            stream_id,
+            desired: conditions(state, accepted.clone(), programmed),
+        }
     };
     let is_deleting = writer.metadata.deletion_timestamp.is_some();
     let Some(bootstrapped) = WriterTarget::from_writer(writer).filter(|_| !is_deleting) else {
-        let text = if is_deleting { "is being deleted" } else { "is not ready yet" };
+        let text = if is_deleting {
+            "is being deleted"
+        } else {
+            "is not ready yet"
+        };
         let text = format!("Writer {name} {text}");
-        return outcome(StreamAction::Idle, known_id, False, reasons::WRITER_NOT_READY, text);
+        return outcome(
+            StreamAction::Idle,
+            known_id,
+            False,
+            reasons::WRITER_NOT_READY,
+            text,
+        );
     };
     let pending = |step| {
         let text = format!("Configuring Writer {name}");
@@ -254,7 +334,13 @@ fn decide_accepted(
     let declared_id = known.declared.as_ref().map(|declared| declared.stream_id);
     if let Some(lost) = known_id.filter(|_| known_id != declared_id) {
         let text = lost_stream_message(&name, lost);
-        return outcome(StreamAction::Idle, known_id, False, reasons::STREAM_LOST, text);
+        return outcome(
+            StreamAction::Idle,
+            known_id,
+            False,
+            reasons::STREAM_LOST,
+            text,
+        );
     }
     if known.declared.is_none()
         && let Some(blocked) = block_creation(state, &name)
@@ -280,20 +366,36 @@ fn decide_accepted(
         object.namespace_uid = namespace_uid;
     }
     let wanted = DesiredState::stream(&put);
-    let Some(declared) = known.declared.as_ref().filter(|declared| declared.matches(&wanted))
+    let Some(declared) = known
+        .declared
+        .as_ref()
+        .filter(|declared| declared.matches(&wanted))
     else {
         let is_drift = known.last_sent.as_ref() == Some(&wanted);
-        return pending(StreamAction::Put { writer: bootstrapped, put, is_drift });
+        return pending(StreamAction::Put {
+            writer: bootstrapped,
+            put,
+            is_drift,
+        });
     };
     let stream_id = declared.stream_id;
     if declared.is_closed() {
-        return pending(StreamAction::Open { writer: bootstrapped, stream_id });
+        return pending(StreamAction::Open {
+            writer: bootstrapped,
+            stream_id,
+        });
     }
     let (reason, text) = if state.is_reattached || was_reattached(state.stream) {
         let text = "adopted the records of a previous Stream";
-        (reasons::REATTACHED, format!("Stored as stream {stream_id} in Writer {name}; {text}"))
+        (
+            reasons::REATTACHED,
+            format!("Stored as stream {stream_id} in Writer {name}; {text}"),
+        )
     } else {
-        (reasons::PROGRAMMED, format!("Stored as stream {stream_id} in Writer {name}"))
+        (
+            reasons::PROGRAMMED,
+            format!("Stored as stream {stream_id} in Writer {name}"),
+        )
     };
     outcome(StreamAction::Idle, Some(stream_id), True, reason, text)
 }
@@ -358,9 +460,16 @@ fn decide_unapproved(
     };
     let step = match left.is_closed() {
         true => StreamAction::Idle,
-        false => StreamAction::Close { writer: bootstrapped, stream_id },
+        false => StreamAction::Close {
+            writer: bootstrapped,
+            stream_id,
+        },
     };
-    StreamDecision { step, stream_id: None, desired }
+    StreamDecision {
+        step,
+        stream_id: None,
+        desired,
+    }
 }
 
 /// Computes the decision for a Stream that is being deleted.
@@ -368,17 +477,28 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {
         let deleting = DesiredCondition::new(types::DELETING, True, reason, text);
-        let others = [types::READY, types::ACCEPTED, types::PROGRAMMED]
-            .map(|r#type| DesiredCondition { status: False, ..deleting.with_type(r#type) });
+        let others =
+            [types::READY, types::ACCEPTED, types::PROGRAMMED].map(|r#type| DesiredCondition {
+                status: False,
+                ..deleting.with_type(r#type)
+            });
         let desired = others.into_iter().chain([deleting]).collect();
-        StreamDecision { step, stream_id, desired }
+        StreamDecision {
+            step,
+            stream_id,
+            desired,
+        }
     };
     let known_id = known_stream_id(stream);
     let purging = |step, stream_id, text: String| outcome(step, stream_id, reasons::DELETING, text);
     let unreachable = |step, text| outcome(step, known_id, reasons::WRITER_UNREACHABLE, text);
     let release = |text: &str| purging(StreamAction::RemoveFinalizer, known_id, text.to_owned());
     if !has_finalizer(stream) {
-        return purging(StreamAction::Idle, known_id, "The Stream is being deleted".to_owned());
+        return purging(
+            StreamAction::Idle,
+            known_id,
+            "The Stream is being deleted".to_owned(),
+        );
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !requires_purge(stream) {
@@ -422,9 +542,18 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
         Some(declared) => Some(declared.stream_id),
         None => known_id,
     };
-    let Some(stream_id) = stream_id else { return release("The Stream has no records to purge") };
-    let step = StreamAction::Purge { writer: bootstrapped, stream_id };
-    purging(step, Some(stream_id), format!("Writer {name} is purging the records"))
+    let Some(stream_id) = stream_id else {
+        return release("The Stream has no records to purge");
+    };
+    let step = StreamAction::Purge {
+        writer: bootstrapped,
+        stream_id,
+    };
+    purging(
+        step,
+        Some(stream_id),
+        format!("Writer {name} is purging the records"),
+    )
 }
 
 /// Builds the request that declares the stream.
@@ -433,7 +562,9 @@ fn put_request(
     trust_domain: &str,
 ) -> Result<pb::PutStream, super::declaration::InvalidServiceAccount> {
     let metadata = &stream.metadata;
-    let generation = metadata.generation.and_then(|generation| u64::try_from(generation).ok());
+    let generation = metadata
+        .generation
+        .and_then(|generation| u64::try_from(generation).ok());
     Ok(pb::PutStream {
         object: Some(pb::ObjectRef {
             uid: metadata.uid.clone().unwrap_or_default(),
@@ -463,7 +594,11 @@ fn rejection(
     text: String,
 ) -> StreamDecision {
     let desired = rejected_conditions(state, reason, text);
-    StreamDecision { step, stream_id: known_stream_id(state.stream), desired }
+    StreamDecision {
+        step,
+        stream_id: known_stream_id(state.stream),
+        desired,
+    }
 }
 
 fn rejected_conditions(
@@ -486,7 +621,12 @@ fn conditions(
     programmed: DesiredCondition,
 ) -> Vec<DesiredCondition> {
     let ready = if state.is_in_bootstrap {
-        DesiredCondition::new(types::READY, True, reasons::READY, "The Stream accepts appends")
+        DesiredCondition::new(
+            types::READY,
+            True,
+            reasons::READY,
+            "The Stream accepts appends",
+        )
     } else {
         missing_entry_condition(state.is_bootstrap_full)
     };
@@ -494,7 +634,10 @@ fn conditions(
 }
 
 fn find_writer<'a>(writers: &'a [Arc<Writer>], name: &WriterName) -> Option<&'a Writer> {
-    writers.iter().map(AsRef::as_ref).find(|writer| WriterName::from_writer(writer) == *name)
+    writers
+        .iter()
+        .map(AsRef::as_ref)
+        .find(|writer| WriterName::from_writer(writer) == *name)
 }
 
 fn requires_purge(stream: &Stream) -> bool {
@@ -505,7 +648,10 @@ fn requires_purge(stream: &Stream) -> bool {
 }
 
 fn has_finalizer(stream: &Stream) -> bool {
-    stream.finalizers().iter().any(|name| name == finalizer::DELETE_RECORDS)
+    stream
+        .finalizers()
+        .iter()
+        .any(|name| name == finalizer::DELETE_RECORDS)
 }
 
 fn known_stream_id(stream: &Stream) -> Option<u64> {
@@ -513,7 +659,11 @@ fn known_stream_id(stream: &Stream) -> Option<u64> {
 }
 
 fn was_reattached(stream: &Stream) -> bool {
-    let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
+    let conditions = stream
+        .status
+        .as_ref()
+        .map(|status| &*status.conditions)
+        .unwrap_or_default();
     let programmed = pyramid_crds::condition::find(conditions, types::PROGRAMMED);
     programmed.is_some_and(|c| c.reason == reasons::REATTACHED)
 }

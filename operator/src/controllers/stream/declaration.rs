@@ -39,8 +39,10 @@ pub(crate) fn permissions(
         identities.dedup();
         Ok(identities)
     };
-    let own_accounts =
-        vec![Account { namespace: String::new(), service_account: ANY_ACCOUNT.to_owned() }];
+    let own_accounts = vec![Account {
+        namespace: String::new(),
+        service_account: ANY_ACCOUNT.to_owned(),
+    }];
     let spec = &stream.spec;
     Ok(StreamPermissions {
         appenders: list("appenders", spec.appenders.as_ref().or(Some(&own_accounts)))?,
@@ -61,7 +63,9 @@ pub(crate) fn identity(trust_domain: &str, namespace: &str, account: &str) -> Op
 
 pub(super) fn settings(stream: &Stream) -> pb::StreamSettings {
     let retention = stream.spec.retention.clone().unwrap_or_default();
-    let seconds = retention.max_age_seconds.and_then(|seconds| u64::try_from(seconds).ok());
+    let seconds = retention
+        .max_age_seconds
+        .and_then(|seconds| u64::try_from(seconds).ok());
     pb::StreamSettings {
         retention_ms: seconds.unwrap_or_default().saturating_mul(1_000),
         // The schema only admits valid sizes, so a failure means an overflow and thus no limit.
@@ -84,7 +88,11 @@ mod tests {
     #[test]
     fn unset_lists_default_to_the_own_namespace() {
         let own = || vec!["spiffe://td/ns/shop/sa/*".to_owned()];
-        let expected = StreamPermissions { appenders: own(), readers: own(), managers: Vec::new() };
+        let expected = StreamPermissions {
+            appenders: own(),
+            readers: own(),
+            managers: Vec::new(),
+        };
         assert_eq!(permissions(&stream("{}"), "td"), Ok(expected));
     }
 
@@ -116,15 +124,25 @@ mod tests {
 
     #[test]
     fn name_that_escapes_its_namespace_is_rejected() {
-        for (namespace, account) in
-            [("", "x/../y"), ("", "a/*"), ("", "**"), ("a/sa/b", "c"), ("*", "*"), ("a/sa", "*")]
-        {
+        for (namespace, account) in [
+            ("", "x/../y"),
+            ("", "a/*"),
+            ("", "**"),
+            ("a/sa/b", "c"),
+            ("*", "*"),
+            ("a/sa", "*"),
+        ] {
             let stream = stream(&format!(
                 "{{managers: [{{namespace: '{namespace}', serviceAccount: '{account}'}}]}}"
             ));
             let expected = InvalidServiceAccount {
                 list: "managers",
-                namespace: if namespace.is_empty() { "shop" } else { namespace }.to_owned(),
+                namespace: if namespace.is_empty() {
+                    "shop"
+                } else {
+                    namespace
+                }
+                .to_owned(),
                 account: account.to_owned(),
             };
             assert_eq!(permissions(&stream, "td"), Err(expected));
@@ -139,7 +157,10 @@ mod tests {
             (settings.retention_ms, settings.retention_bytes)
         };
         assert_eq!(retention(""), (0, 0));
-        assert_eq!(retention("retention: {maxAgeSeconds: 604800}"), (604_800_000, 0));
+        assert_eq!(
+            retention("retention: {maxAgeSeconds: 604800}"),
+            (604_800_000, 0)
+        );
         assert_eq!(retention("retention: {maxBytes: 10Gi}"), (0, 10 << 30));
         assert_eq!(
             retention("retention: {maxAgeSeconds: 60, maxBytes: 1500k}"),

@@ -41,7 +41,11 @@ pub(super) async fn search(cache: &Cache, name: &ObjectKey) -> SearchResults {
         operator_namespace: &cache.context.namespace,
     };
     let writers = cache.stores.writers.state();
-    let results = join_all(writers.iter().map(|writer| search_writer(cache, &scope, writer, name)));
+    let results = join_all(
+        writers
+            .iter()
+            .map(|writer| search_writer(cache, &scope, writer, name)),
+    );
     results.await.into_iter().flatten().collect()
 }
 
@@ -56,14 +60,26 @@ async fn search_writer(
     let lookup = match target {
         Some(target) => {
             let writers = &cache.context.writers;
-            Some(cache.declarations.lookup_without_retry(writers, &target, name).await.into())
+            Some(
+                cache
+                    .declarations
+                    .lookup_without_retry(writers, &target, name)
+                    .await
+                    .into(),
+            )
         }
         None if cache.context.settings.allows_writers_in(&namespace) => None,
         // The Writer has never run, and will not start.
         None => return None,
     };
     let presence = scope.presence(writer, lookup.as_ref())?;
-    Some((WriterName { namespace, name: writer.name_any() }, presence))
+    Some((
+        WriterName {
+            namespace,
+            name: writer.name_any(),
+        },
+        presence,
+    ))
 }
 
 /// Determines which Writers a Stream trusts.
@@ -96,8 +112,10 @@ impl SearchScope<'_> {
             _ if writer.meta().deletion_timestamp.is_some() => None,
             Some(DeclarationLookup::Pending) => is_trusted.then_some(StreamPresence::Listing),
             Some(DeclarationLookup::Failed(_)) | None => {
-                let refuses =
-                    writer.0.as_ref().is_ok_and(|it| !allows_namespace(it, self.namespace));
+                let refuses = writer
+                    .0
+                    .as_ref()
+                    .is_ok_and(|it| !allows_namespace(it, self.namespace));
                 (is_trusted && !refuses).then_some(StreamPresence::Unknown)
             }
         }
@@ -109,7 +127,11 @@ pub(super) fn writers_with<'a>(
     results: &'a SearchResults,
     wanted: &[StreamPresence],
 ) -> Vec<&'a WriterName> {
-    results.iter().filter(|(_, presence)| wanted.contains(presence)).map(|(name, _)| name).collect()
+    results
+        .iter()
+        .filter(|(_, presence)| wanted.contains(presence))
+        .map(|(name, _)| name)
+        .collect()
 }
 
 #[cfg(test)]
@@ -130,10 +152,19 @@ mod tests {
     }
 
     fn listed(namespace_uid: &str) -> Option<DeclarationLookup> {
-        let object = pb::ObjectRef { namespace_uid: namespace_uid.into(), ..Default::default() };
-        let put = pb::PutStream { object: Some(object), ..Default::default() };
+        let object = pb::ObjectRef {
+            namespace_uid: namespace_uid.into(),
+            ..Default::default()
+        };
+        let put = pb::PutStream {
+            object: Some(object),
+            ..Default::default()
+        };
         let declared = Some(DesiredState::stream(&put).to_declaration(7, None));
-        Some(DeclarationLookup::Done(DeclarationState { declared, last_sent: None }))
+        Some(DeclarationLookup::Done(DeclarationState {
+            declared,
+            last_sent: None,
+        }))
     }
 
     /// Returns the results if the Writer has the stream of this namespace, has one with another
@@ -145,7 +176,10 @@ mod tests {
             namespace_uid: "u".into(),
             operator_namespace: "system",
         };
-        let error = AdminError::Unreachable { address: "w:1".into(), message: "gone".into() };
+        let error = AdminError::Unreachable {
+            address: "w:1".into(),
+            message: "gone".into(),
+        };
         let lookups = [
             listed("u"),
             listed("other"),
@@ -159,9 +193,19 @@ mod tests {
 
     #[test]
     fn only_a_listing_rules_out_a_trusted_writer() {
-        let expected =
-            [Some(Stored), Some(Stored), None, Some(Listing), Some(Unknown), Some(Unknown)];
-        for (namespace, from) in [("shop", "Same"), ("system", "All"), ("system", "Undecodable")] {
+        let expected = [
+            Some(Stored),
+            Some(Stored),
+            None,
+            Some(Listing),
+            Some(Unknown),
+            Some(Unknown),
+        ];
+        for (namespace, from) in [
+            ("shop", "Same"),
+            ("system", "All"),
+            ("system", "Undecodable"),
+        ] {
             assert_eq!(presences(writer(namespace, from)), expected, "{from}");
         }
     }
@@ -174,13 +218,19 @@ mod tests {
 
     #[test]
     fn writer_of_another_tenant_must_know_the_namespace_uid() {
-        assert_eq!(presences(writer("evil", "All")), [Some(Claimed), None, None, None, None, None]);
+        assert_eq!(
+            presences(writer("evil", "All")),
+            [Some(Claimed), None, None, None, None, None]
+        );
     }
 
     #[test]
     fn terminating_writer_is_searched_but_not_awaited() {
         let mut terminating = writer("system", "All");
         terminating["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z");
-        assert_eq!(presences(terminating), [Some(Stored), Some(Stored), None, None, None, None]);
+        assert_eq!(
+            presences(terminating),
+            [Some(Stored), Some(Stored), None, None, None, None]
+        );
     }
 }

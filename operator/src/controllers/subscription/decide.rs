@@ -50,7 +50,11 @@ pub(super) enum SubscriptionAction {
     /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
     /// Declare the subscription in the Writer.
-    Put { writer: WriterTarget, put: Box<pb::PutSubscription>, is_drift: bool },
+    Put {
+        writer: WriterTarget,
+        put: Box<pb::PutSubscription>,
+        is_drift: bool,
+    },
     /// Delete the subscription from a Writer that no longer holds any of its Streams.
     Remove(WriterTarget),
 }
@@ -66,7 +70,11 @@ pub(super) struct SubscriptionDecision {
 
 pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecision {
     let stream_count = state.resolution.streams.len();
-    let decision = |step, desired| SubscriptionDecision { step, stream_count, desired };
+    let decision = |step, desired| SubscriptionDecision {
+        step,
+        stream_count,
+        desired,
+    };
     let size_error = size_error(stream_count, state.subscription.spec.delivery.shards);
     let resolved = resolved_refs(state.resolution, size_error.clone());
     let outcome = |step, status, reason, text: String| {
@@ -75,7 +83,10 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
     };
     let pending = |step, text: &str| outcome(step, Unknown, reasons::PENDING, text.to_owned());
     if state.resolution.is_ambiguous() || size_error.is_some() {
-        return pending(SubscriptionAction::Idle, "The Streams could not be resolved");
+        return pending(
+            SubscriptionAction::Idle,
+            "The Streams could not be resolved",
+        );
     }
     if let Some(former) = state.former_writers.first() {
         let text = format!("Removing the Subscription from Writer {}", former.name);
@@ -94,12 +105,22 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
             pending(SubscriptionAction::Idle, "The Subscription has no Streams")
         } else {
             let text = "The Streams are not bound to a Writer yet";
-            outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text.to_owned())
+            outcome(
+                SubscriptionAction::Idle,
+                False,
+                reasons::STREAM_NOT_READY,
+                text.to_owned(),
+            )
         };
     };
     let Some(bootstrapped) = state.writer else {
         let text = format!("Writer {name} is not ready yet");
-        return outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text);
+        return outcome(
+            SubscriptionAction::Idle,
+            False,
+            reasons::STREAM_NOT_READY,
+            text,
+        );
     };
     let put = match put_request(state, name) {
         Ok(put) => put,
@@ -119,18 +140,35 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         DeclarationLookup::Done(known) => known,
     };
     let wanted = DesiredState::subscription(&put);
-    if !known.declared.as_ref().is_some_and(|declared| declared.matches(&wanted)) {
+    if !known
+        .declared
+        .as_ref()
+        .is_some_and(|declared| declared.matches(&wanted))
+    {
         let is_drift = known.last_sent.as_ref() == Some(&wanted);
         let text = format!("Configuring Writer {name}");
         return pending(
-            SubscriptionAction::Put { writer: bootstrapped.clone(), put: Box::new(put), is_drift },
+            SubscriptionAction::Put {
+                writer: bootstrapped.clone(),
+                put: Box::new(put),
+                is_drift,
+            },
             &text,
         );
     }
-    let waits = state.resolution.streams.iter().find(|(_, stream)| !stream.is_programmed);
+    let waits = state
+        .resolution
+        .streams
+        .iter()
+        .find(|(_, stream)| !stream.is_programmed);
     if let Some(((namespace, name), _)) = waits {
         let text = format!("Stream {namespace}/{name} is not programmed yet");
-        return outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text);
+        return outcome(
+            SubscriptionAction::Idle,
+            False,
+            reasons::STREAM_NOT_READY,
+            text,
+        );
     }
     let text = format!("Configured in Writer {name}");
     outcome(SubscriptionAction::Idle, True, reasons::PROGRAMMED, text)
@@ -158,8 +196,9 @@ fn put_request(
         .streams
         .iter()
         .filter(|(_, stream)| stream.writer.as_ref() == Some(writer));
-    let mut streams: Vec<String> =
-        bound.map(|((namespace, name), _)| format!("{namespace}/{name}")).collect();
+    let mut streams: Vec<String> = bound
+        .map(|((namespace, name), _)| format!("{namespace}/{name}"))
+        .collect();
     streams.sort_unstable();
     let start_from = match spec.start_from.position {
         StartPosition::Earliest => pb::StartFrom::Earliest,
@@ -169,8 +208,10 @@ fn put_request(
         DeliveryMode::Broadcast => pb::DeliveryMode::Broadcast,
         DeliveryMode::Exclusive => pb::DeliveryMode::Exclusive,
     };
-    let generation =
-        subscription.metadata.generation.and_then(|generation| u64::try_from(generation).ok());
+    let generation = subscription
+        .metadata
+        .generation
+        .and_then(|generation| u64::try_from(generation).ok());
     let push_timeout_seconds =
         u32::try_from(spec.delivery.push_timeout_seconds).unwrap_or_default();
     let skips = rejected::skips(subscription, &streams)?;
@@ -192,7 +233,10 @@ fn put_request(
         retry_token: rejected::retry_token(subscription),
         parking,
         expected: None,
-        shards: u32::try_from(spec.delivery.shards).ok().filter(|it| *it > 1).unwrap_or(0),
+        shards: u32::try_from(spec.delivery.shards)
+            .ok()
+            .filter(|it| *it > 1)
+            .unwrap_or(0),
     })
 }
 
@@ -206,7 +250,11 @@ fn is_paused(subscription: &Subscription) -> bool {
 /// Explains why the Streams are too many, if they are. A selector can match more at any time.
 fn size_error(count: usize, shards: i32) -> Option<String> {
     let limit = SUBSCRIPTION_STREAMS_MAX / usize::try_from(shards).unwrap_or(1).max(1);
-    let with = if shards > 1 { format!(" for {shards} shards") } else { String::new() };
+    let with = if shards > 1 {
+        format!(" for {shards} shards")
+    } else {
+        String::new()
+    };
     (count > limit).then(|| {
         format!(
             "The Subscription has {count} Streams, which exceeds the limit of {limit}{with}; split \
@@ -219,11 +267,18 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
     let no =
         |reason, text: String| DesiredCondition::new(types::RESOLVED_REFS, False, reason, text);
     let names = |names: &std::collections::BTreeSet<String>| {
-        names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+        names
+            .iter()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let count = resolution.streams.len();
     if let Some(text) = &resolution.bad_selector {
-        no(reasons::INVALID_SPEC, format!("spec.streamSelector: {text}"))
+        no(
+            reasons::INVALID_SPEC,
+            format!("spec.streamSelector: {text}"),
+        )
     } else if let Some(text) = size_error {
         no(reasons::INVALID_SPEC, text)
     } else if !resolution.forbidden.is_empty() {
@@ -241,9 +296,15 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
         );
         no(reasons::MULTIPLE_WRITERS, text)
     } else if !resolution.missing.is_empty() {
-        no(reasons::STREAM_NOT_FOUND, format!("Streams not found: {}", names(&resolution.missing)))
+        no(
+            reasons::STREAM_NOT_FOUND,
+            format!("Streams not found: {}", names(&resolution.missing)),
+        )
     } else if count == 0 {
-        no(reasons::STREAM_NOT_FOUND, "No Stream matches spec.streamSelector".to_owned())
+        no(
+            reasons::STREAM_NOT_FOUND,
+            "No Stream matches spec.streamSelector".to_owned(),
+        )
     } else {
         let text = format!("Resolved {count} Streams");
         DesiredCondition::new(types::RESOLVED_REFS, True, reasons::RESOLVED_REFS, text)
@@ -262,7 +323,10 @@ fn conditions(
         missing_entry_condition(state.is_bootstrap_full)
     };
     let mut all = summarize_conditions(state.availability, resolved, programmed, ready);
-    all.extend(rejected::parking_condition(state.subscription, state.resolution));
+    all.extend(rejected::parking_condition(
+        state.subscription,
+        state.resolution,
+    ));
     all
 }
 
@@ -271,8 +335,15 @@ fn conditions(
 fn halted_condition(subscription: &Subscription) -> Option<DesiredCondition> {
     let conditions = &subscription.status.as_ref()?.conditions;
     let delivering = find(conditions, types::DELIVERING)?;
-    let reason = reasons::HALTS.into_iter().find(|reason| *reason == delivering.reason)?;
-    Some(DesiredCondition::new(types::READY, False, reason, delivering.message.clone()))
+    let reason = reasons::HALTS
+        .into_iter()
+        .find(|reason| *reason == delivering.reason)?;
+    Some(DesiredCondition::new(
+        types::READY,
+        False,
+        reason,
+        delivering.message.clone(),
+    ))
 }
 
 #[cfg(test)]
@@ -349,7 +420,11 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     fn object() -> pb::ObjectRef {
-        pb::ObjectRef { uid: "u".into(), generation: 4, namespace_uid: "namespace".into() }
+        pb::ObjectRef {
+            uid: "u".into(),
+            generation: 4,
+            namespace_uid: "namespace".into(),
+        }
     }
 
     fn declaration() -> pb::PutSubscription {
@@ -378,12 +453,18 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     fn two_streams() -> Vec<pyramid_crds::Stream> {
-        vec![programmed_stream("orders", BOUND_SPEC), programmed_stream("bills", BOUND_SPEC)]
+        vec![
+            programmed_stream("orders", BOUND_SPEC),
+            programmed_stream("bills", BOUND_SPEC),
+        ]
     }
 
     fn declared_lookup() -> DeclarationLookup {
         let declared = DesiredState::subscription(&declaration()).to_declaration(0, None);
-        DeclarationLookup::Done(DeclarationState { declared: Some(declared), last_sent: None })
+        DeclarationLookup::Done(DeclarationState {
+            declared: Some(declared),
+            last_sent: None,
+        })
     }
 
     fn empty_lookup() -> DeclarationLookup {
@@ -391,7 +472,11 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     fn summary(decision: &SubscriptionDecision) -> Vec<(&'static str, &'static str, &'static str)> {
-        decision.desired.iter().map(|c| (c.r#type, c.status.as_str(), c.reason)).collect()
+        decision
+            .desired
+            .iter()
+            .map(|c| (c.r#type, c.status.as_str(), c.reason))
+            .collect()
     }
 
     #[test]
@@ -399,20 +484,34 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let resolved = ("ResolvedRefs", "True", "ResolvedRefs");
         let looking_up =
             Fixture::new(two_streams(), DeclarationLookup::Pending).decide(&full_subscription());
-        assert_eq!(looking_up.step, SubscriptionAction::LookUp(writer_target("w")));
+        assert_eq!(
+            looking_up.step,
+            SubscriptionAction::LookUp(writer_target("w"))
+        );
         assert_eq!(
             summary(&looking_up),
-            [("Ready", "Unknown", "Pending"), resolved, ("Programmed", "Unknown", "Pending")]
+            [
+                ("Ready", "Unknown", "Pending"),
+                resolved,
+                ("Programmed", "Unknown", "Pending")
+            ]
         );
         let absent = Fixture::new(two_streams(), empty_lookup()).decide(&full_subscription());
         let put = Box::new(declaration());
         assert_eq!(
             absent.step,
-            SubscriptionAction::Put { writer: writer_target("w"), put, is_drift: false }
+            SubscriptionAction::Put {
+                writer: writer_target("w"),
+                put,
+                is_drift: false
+            }
         );
         let mut fixture = Fixture::new(two_streams(), declared_lookup());
         let done = fixture.decide(&full_subscription());
-        assert_eq!((done.step, done.stream_count), (SubscriptionAction::Idle, 2));
+        assert_eq!(
+            (done.step, done.stream_count),
+            (SubscriptionAction::Idle, 2)
+        );
         assert_eq!(
             done.desired,
             [
@@ -446,11 +545,19 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             ready_with(WriterAvailability::Down(text.to_owned())),
             DesiredCondition::new("Ready", False, "WriterNotReady", text)
         );
-        let failing = ready_with(WriterAvailability::Restarting(std::time::Duration::from_secs(1)));
-        assert_eq!(failing, DesiredCondition::new("Ready", True, "Ready", "Pushers can attach"));
+        let failing = ready_with(WriterAvailability::Restarting(
+            std::time::Duration::from_secs(1),
+        ));
+        assert_eq!(
+            failing,
+            DesiredCondition::new("Ready", True, "Ready", "Pushers can attach")
+        );
         let resolved = subscription("{streams: [{name: orders}, {name: none}]}");
         fixture.availability = WriterAvailability::Down(text.to_owned());
-        assert_eq!(summary(&fixture.decide(&resolved))[0], ("Ready", "False", "StreamNotFound"));
+        assert_eq!(
+            summary(&fixture.decide(&resolved))[0],
+            ("Ready", "False", "StreamNotFound")
+        );
     }
 
     /// Deployment tools wait for the Subscription to be ready before any pusher exists.
@@ -477,7 +584,10 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             "Rejected",
             "ShardMismatch",
         ] {
-            assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
+            assert_eq!(
+                ready_with(halt),
+                DesiredCondition::new("Ready", False, halt, "halted")
+            );
         }
         for other in ["NoPushers", "Retrying", "Paused", "Pending"] {
             let ready = DesiredCondition::new("Ready", True, "Ready", "Pushers can attach");
@@ -488,8 +598,12 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn service_accounts_default_to_the_namespace() {
         let bare = subscription("{streams: [{name: orders}]}");
-        let step = Fixture::new(two_streams(), empty_lookup()).decide(&bare).step;
-        let SubscriptionAction::Put { put, .. } = step else { panic!("{step:?}") };
+        let step = Fixture::new(two_streams(), empty_lookup())
+            .decide(&bare)
+            .step;
+        let SubscriptionAction::Put { put, .. } = step else {
+            panic!("{step:?}")
+        };
         let expected = pb::PutSubscription {
             object: Some(object()),
             name: "shop/s".into(),
@@ -515,7 +629,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let named = "{streams: [{name: orders}, {name: clicks, namespace: web}]}";
         let streams = [two_streams(), vec![elsewhere]].concat();
         let forbidden = Fixture::new(streams, empty_lookup()).decide(&subscription(named));
-        let SubscriptionAction::Put { put, .. } = &forbidden.step else { panic!("{forbidden:?}") };
+        let SubscriptionAction::Put { put, .. } = &forbidden.step else {
+            panic!("{forbidden:?}")
+        };
         assert_eq!(put.streams, ["shop/orders"]);
         assert!(summary(&forbidden).contains(&("Stalled", "True", "RefNotPermitted")));
 
@@ -532,16 +648,28 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             "{streams: [{name: orders}], onReject: {parkTo: {name: parked}},
               skips: [{stream: orders, streamID: 7, epoch: 0, offset: 3, reason: bad}]}",
         );
-        subscription.annotations_mut().insert("pyramid.dev/retry".into(), "token".into());
-        let step = Fixture::new(two_streams(), empty_lookup()).decide(&subscription).step;
-        let SubscriptionAction::Put { put, .. } = step else { panic!("{step:?}") };
-        let parking = pb::Parking { stream: "shop/parked".into(), max_in_a_row: 10 };
+        subscription
+            .annotations_mut()
+            .insert("pyramid.dev/retry".into(), "token".into());
+        let step = Fixture::new(two_streams(), empty_lookup())
+            .decide(&subscription)
+            .step;
+        let SubscriptionAction::Put { put, .. } = step else {
+            panic!("{step:?}")
+        };
+        let parking = pb::Parking {
+            stream: "shop/parked".into(),
+            max_in_a_row: 10,
+        };
         assert_eq!((put.skips.len(), &*put.retry_token), (1, "token"));
         assert_eq!(put.parking, Some(parking));
 
         let wanted = DesiredState::subscription(&put);
         let declared = Some(wanted.to_declaration(0, None));
-        let known = DeclarationState { declared, last_sent: Some(wanted) };
+        let known = DeclarationState {
+            declared,
+            last_sent: Some(wanted),
+        };
         let fixture = Fixture::new(two_streams(), DeclarationLookup::Done(known));
         let expected = [
             ("Ready", "True", "Ready"),
@@ -552,23 +680,42 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         assert_eq!(summary(&fixture.decide(&subscription)), expected);
 
         // A retry does not change the generation, but is declared, and is not drift.
-        subscription.annotations_mut().insert("pyramid.dev/retry".into(), "other".into());
-        let put = Box::new(pb::PutSubscription { retry_token: "other".into(), ..*put });
-        let expected = SubscriptionAction::Put { writer: writer_target("w"), put, is_drift: false };
+        subscription
+            .annotations_mut()
+            .insert("pyramid.dev/retry".into(), "other".into());
+        let put = Box::new(pb::PutSubscription {
+            retry_token: "other".into(),
+            ..*put
+        });
+        let expected = SubscriptionAction::Put {
+            writer: writer_target("w"),
+            put,
+            is_drift: false,
+        };
         assert_eq!(fixture.decide(&subscription).step, expected);
     }
 
     #[test]
     fn waits_for_unprogrammed_streams() {
-        let unbound = vec![programmed_stream("orders", BOUND_SPEC), stream("shop", "bills", "{}")];
+        let unbound = vec![
+            programmed_stream("orders", BOUND_SPEC),
+            stream("shop", "bills", "{}"),
+        ];
         let waiting = Fixture::new(unbound, empty_lookup()).decide(&full_subscription());
-        let SubscriptionAction::Put { put, .. } = &waiting.step else { panic!("{waiting:?}") };
+        let SubscriptionAction::Put { put, .. } = &waiting.step else {
+            panic!("{waiting:?}")
+        };
         assert_eq!(put.streams, ["shop/orders"]);
-        let new =
-            vec![programmed_stream("orders", BOUND_SPEC), stream("shop", "bills", BOUND_SPEC)];
+        let new = vec![
+            programmed_stream("orders", BOUND_SPEC),
+            stream("shop", "bills", BOUND_SPEC),
+        ];
         let waiting = Fixture::new(new, declared_lookup()).decide(&full_subscription());
         assert_eq!(waiting.step, SubscriptionAction::Idle);
-        assert_eq!(summary(&waiting)[2], ("Programmed", "False", "StreamNotReady"));
+        assert_eq!(
+            summary(&waiting)[2],
+            ("Programmed", "False", "StreamNotReady")
+        );
         let mut fixture = Fixture::new(two_streams(), DeclarationLookup::Pending);
         fixture.writer = None;
         assert_eq!(
@@ -586,17 +733,26 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             SubscriptionAction::Remove(writer_target("v"))
         );
         let mut none = Fixture::new(Vec::new(), empty_lookup());
-        assert_eq!(none.decide(&full_subscription()).step, SubscriptionAction::Idle);
+        assert_eq!(
+            none.decide(&full_subscription()).step,
+            SubscriptionAction::Idle
+        );
         none.former_writers = vec![writer_target("w")];
         assert_eq!(
             none.decide(&full_subscription()).step,
             SubscriptionAction::Remove(writer_target("w"))
         );
-        let unreachable = AdminError::Unreachable { address: "v".into(), message: String::new() };
+        let unreachable = AdminError::Unreachable {
+            address: "v".into(),
+            message: String::new(),
+        };
         fixture.lookup = DeclarationLookup::Failed(unreachable);
         let no_response = fixture.decide(&full_subscription());
         assert_eq!(no_response.step, SubscriptionAction::Retry);
-        assert_eq!(summary(&no_response)[0], ("Ready", "Unknown", "AdminUnreachable"));
+        assert_eq!(
+            summary(&no_response)[0],
+            ("Ready", "Unknown", "AdminUnreachable")
+        );
     }
 
     #[test]
@@ -614,7 +770,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 declared: other.clone(),
                 last_sent: put,
             });
-            let step = Fixture::new(two_streams(), lookup).decide(&full_subscription()).step;
+            let step = Fixture::new(two_streams(), lookup)
+                .decide(&full_subscription())
+                .step;
             assert!(
                 matches!(step, SubscriptionAction::Put { is_drift, .. } if is_drift == expected),
                 "{step:?}"
@@ -625,11 +783,15 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn subscription_has_at_most_1024_streams() {
         let count = |count: usize| {
-            let streams =
-                (0..count).map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC)).collect();
+            let streams = (0..count)
+                .map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC))
+                .collect();
             let decision = Fixture::new(streams, empty_lookup())
                 .decide(&subscription("{streamSelector: {matchLabels: {}}}"));
-            (matches!(decision.step, SubscriptionAction::Put { .. }), summary(&decision)[1].2)
+            (
+                matches!(decision.step, SubscriptionAction::Put { .. }),
+                summary(&decision)[1].2,
+            )
         };
         assert_eq!(count(1_024), (true, "ResolvedRefs"));
         assert_eq!(count(1_025), (false, "InvalidSpec"));
@@ -642,7 +804,10 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             let streams = (0..count).map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC));
             Fixture::new(streams.collect(), empty_lookup()).decide(&sharded)
         });
-        assert!(matches!(fits.step, SubscriptionAction::Put { .. }), "{fits:?}");
+        assert!(
+            matches!(fits.step, SubscriptionAction::Put { .. }),
+            "{fits:?}"
+        );
         assert_eq!(outgrown.step, SubscriptionAction::Idle);
         let text = "The Subscription has 17 Streams, which exceeds the limit of 16 for 64 shards; \
                     split them across several Subscriptions";

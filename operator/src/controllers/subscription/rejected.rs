@@ -23,13 +23,17 @@ pub(super) fn skips(
     for skip in &subscription.spec.skips {
         let stream = format!("{}/{}", skip.namespace_or(&own), skip.stream);
         if streams.contains(&stream) {
-            let resume_at = skip.resume_at.map(|it| position(it.stream_id, it.epoch, it.offset));
+            let resume_at = skip
+                .resume_at
+                .map(|it| position(it.stream_id, it.epoch, it.offset));
             skips.push(pb::Skip {
                 stream,
                 at: Some(position(skip.stream_id, skip.epoch, skip.offset)?),
                 resume_at: resume_at.transpose()?,
                 reason: skip.reason.clone(),
-                to_offset: skip.to_offset.map_or(0, |offset| offset.try_into().unwrap_or(0)),
+                to_offset: skip
+                    .to_offset
+                    .map_or(0, |offset| offset.try_into().unwrap_or(0)),
                 key: skip.key.clone().into(),
             });
         }
@@ -39,14 +43,24 @@ pub(super) fn skips(
 
 fn position(stream_id: i64, epoch: i64, offset: i64) -> Result<pb::Position, String> {
     match (stream_id.try_into(), epoch.try_into(), offset.try_into()) {
-        (Ok(stream_id), Ok(epoch), Ok(offset)) => Ok(pb::Position { stream_id, epoch, offset }),
-        _ => Err(format!("spec.skips has an invalid position {stream_id}:{epoch}:{offset}")),
+        (Ok(stream_id), Ok(epoch), Ok(offset)) => Ok(pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        }),
+        _ => Err(format!(
+            "spec.skips has an invalid position {stream_id}:{epoch}:{offset}"
+        )),
     }
 }
 
 /// Returns the retry token of a cached Subscription, whose annotation is already a hash.
 pub(super) fn retry_token(subscription: &Subscription) -> String {
-    subscription.annotations().get(annotation::RETRY).cloned().unwrap_or_default()
+    subscription
+        .annotations()
+        .get(annotation::RETRY)
+        .cloned()
+        .unwrap_or_default()
 }
 
 /// Returns the parking settings. A target that is missing or not allowed is declared too, because
@@ -54,9 +68,18 @@ pub(super) fn retry_token(subscription: &Subscription) -> String {
 pub(super) fn parking(subscription: &Subscription, streams: &[String]) -> Option<pb::Parking> {
     let (namespace, name) = parking_target(subscription)?;
     let stream = format!("{namespace}/{name}");
-    let max_in_a_row = subscription.spec.on_reject.as_ref()?.max_in_a_row.try_into().ok()?;
+    let max_in_a_row = subscription
+        .spec
+        .on_reject
+        .as_ref()?
+        .max_in_a_row
+        .try_into()
+        .ok()?;
     let is_valid = stream.parse::<StreamName>().is_ok() && !streams.contains(&stream);
-    is_valid.then_some(pb::Parking { stream, max_in_a_row })
+    is_valid.then_some(pb::Parking {
+        stream,
+        max_in_a_row,
+    })
 }
 
 /// Returns `ParkingReady`, or `None` without `onReject`. It never affects `Ready`.
@@ -68,7 +91,12 @@ pub(super) fn parking_condition(
     let target = format!("{}/{}", key.0, key.1);
     let no = |reason, problem: String| {
         let text = format!("A rejected record halts its Stream, because {target} {problem}");
-        Some(DesiredCondition::new(types::PARKING_READY, False, reason, text))
+        Some(DesiredCondition::new(
+            types::PARKING_READY,
+            False,
+            reason,
+            text,
+        ))
     };
     if resolution.streams.contains_key(&key) {
         let problem = "is one of spec.streams; park in a separate Stream";
@@ -93,9 +121,17 @@ pub(super) fn parking_condition(
         (Some(_), Some(_)) if found.is_programmed => {
             let text =
                 format!("Rejected records are parked in {target} if its permissions allow it");
-            Some(DesiredCondition::new(types::PARKING_READY, True, reasons::RESOLVED_REFS, text))
+            Some(DesiredCondition::new(
+                types::PARKING_READY,
+                True,
+                reasons::RESOLVED_REFS,
+                text,
+            ))
         }
-        _ => no(reasons::STREAM_NOT_READY, "or a source is not ready yet".to_owned()),
+        _ => no(
+            reasons::STREAM_NOT_READY,
+            "or a source is not ready yet".to_owned(),
+        ),
     }
 }
 
@@ -115,7 +151,10 @@ mod tests {
         assert_eq!(crd::SKIP_REASON_BYTES_MAX, limits::SKIP_REASON_BYTES_MAX);
         assert_eq!(crd::KEY_BYTES_MAX, limits::KEY_BYTES_MAX);
         assert_eq!(crd::STREAMS_MAX, limits::SUBSCRIPTION_STREAMS_MAX);
-        assert_eq!(crd::PARKED_IN_A_ROW_MAX.try_into(), Ok(limits::PARKED_IN_A_ROW_MAX));
+        assert_eq!(
+            crd::PARKED_IN_A_ROW_MAX.try_into(),
+            Ok(limits::PARKED_IN_A_ROW_MAX)
+        );
         let largest = u64::try_from(crd::STREAM_ID_MAX).unwrap();
         assert!(StreamId::new(largest).is_some() && StreamId::new(largest + 1).is_none());
     }
@@ -128,7 +167,13 @@ mod tests {
               {stream: a, namespace: web, streamID: 9, epoch: 1, offset: 4, toOffset: 8, reason: lost,
                resumeAt: {streamID: 9, epoch: 2, offset: 1}}]}",
         );
-        let at = |stream_id, epoch, offset| Some(pb::Position { stream_id, epoch, offset });
+        let at = |stream_id, epoch, offset| {
+            Some(pb::Position {
+                stream_id,
+                epoch,
+                offset,
+            })
+        };
         let skip = |stream: &str, at, resume_at, reason: &str| pb::Skip {
             stream: stream.into(),
             at,
@@ -137,30 +182,48 @@ mod tests {
             ..pb::Skip::default()
         };
         let expected = vec![
-            pb::Skip { to_offset: 6, key: "k".into(), ..skip("shop/a", at(7, 0, 3), None, "bad") },
-            pb::Skip { to_offset: 8, ..skip("web/a", at(9, 1, 4), at(9, 2, 1), "lost") },
+            pb::Skip {
+                to_offset: 6,
+                key: "k".into(),
+                ..skip("shop/a", at(7, 0, 3), None, "bad")
+            },
+            pb::Skip {
+                to_offset: 8,
+                ..skip("web/a", at(9, 1, 4), at(9, 2, 1), "lost")
+            },
         ];
-        assert_eq!(skips(&subscription, &["shop/a".into(), "web/a".into()]), Ok(expected));
+        assert_eq!(
+            skips(&subscription, &["shop/a".into(), "web/a".into()]),
+            Ok(expected)
+        );
     }
 
     #[test]
     fn retry_token_is_short_and_follows_the_whole_annotation() {
         let token = |value: Option<String>| {
             let mut subscription = subscription("{}");
-            subscription.annotations_mut().extend(value.map(|it| (annotation::RETRY.into(), it)));
+            subscription
+                .annotations_mut()
+                .extend(value.map(|it| (annotation::RETRY.into(), it)));
             strip_subscription(&mut subscription);
             retry_token(&subscription)
         };
         let [a, again, b] = ["a", "a", "b"].map(|end| token(Some("x".repeat(100_000) + end)));
         assert!(a == again && a != b);
-        assert_eq!((a.len(), token(None).len()), (limits::RETRY_TOKEN_BYTES_MAX, 0));
+        assert_eq!(
+            (a.len(), token(None).len()),
+            (limits::RETRY_TOKEN_BYTES_MAX, 0)
+        );
     }
 
     #[test]
     fn source_is_never_declared_as_the_target() {
         let parks = subscription("{onReject: {parkTo: {name: a, namespace: shop}, maxInARow: 3}}");
         assert_eq!(parking(&parks, &["shop/a".into()]), None);
-        let expected = pb::Parking { stream: "shop/a".into(), max_in_a_row: 3 };
+        let expected = pb::Parking {
+            stream: "shop/a".into(),
+            max_in_a_row: 3,
+        };
         assert_eq!(parking(&parks, &["shop/b".into()]), Some(expected));
     }
 
@@ -183,12 +246,32 @@ mod tests {
         ]);
         let invalid = "ParkingTargetInvalid";
         for (target, status, reason, words) in [
-            ("name: parked", True, "ResolvedRefs", "parked in shop/parked"),
-            ("name: none", False, "ParkingTargetNotFound", "shop/none does not exist"),
+            (
+                "name: parked",
+                True,
+                "ResolvedRefs",
+                "parked in shop/parked",
+            ),
+            (
+                "name: none",
+                False,
+                "ParkingTargetNotFound",
+                "shop/none does not exist",
+            ),
             ("name: new", False, "StreamNotReady", "not ready"),
             ("name: remote", False, invalid, "park in a Stream of a/w"),
-            ("name: parked, namespace: web", False, invalid, "namespace of shop/orders"),
-            ("name: orders, namespace: shop", False, invalid, "one of spec.streams"),
+            (
+                "name: parked, namespace: web",
+                False,
+                invalid,
+                "namespace of shop/orders",
+            ),
+            (
+                "name: orders, namespace: shop",
+                False,
+                invalid,
+                "one of spec.streams",
+            ),
         ] {
             let spec =
                 format!("{{streams: [{{name: orders}}], onReject: {{parkTo: {{{target}}}}}}}");

@@ -61,9 +61,10 @@ impl ActionExecutor<'_> {
             WriterAction::AddFinalizer => self.set_finalizer(true).await,
             WriterAction::RemoveFinalizer => self.set_finalizer(false).await,
             WriterAction::AssignClusterId { recovered } => self.assign_cluster_id(*recovered).await,
-            WriterAction::AdoptCluster { cluster_id, ordinals } => {
-                self.adopt_cluster(*cluster_id, ordinals).await
-            }
+            WriterAction::AdoptCluster {
+                cluster_id,
+                ordinals,
+            } => self.adopt_cluster(*cluster_id, ordinals).await,
             WriterAction::CreateKek => self.create_kek().await,
             WriterAction::ApplyTls => {
                 self.apply_tls().await?;
@@ -76,44 +77,68 @@ impl ActionExecutor<'_> {
                 pass.applied = Some(*scale);
                 Ok(())
             }
-            WriterAction::Bootstrap { cluster_id, ignore_other_clusters } => {
-                self.bootstrap(*cluster_id, *ignore_other_clusters).await
-            }
-            WriterAction::Recover { cluster_id, ordinal, is_in_place } => {
-                self.recover(*cluster_id, *ordinal, *is_in_place).await
-            }
-            WriterAction::ContinueFrom { cluster_id, ordinal, epoch } => {
-                self.continue_from(*cluster_id, *ordinal, *epoch).await
-            }
+            WriterAction::Bootstrap {
+                cluster_id,
+                ignore_other_clusters,
+            } => self.bootstrap(*cluster_id, *ignore_other_clusters).await,
+            WriterAction::Recover {
+                cluster_id,
+                ordinal,
+                is_in_place,
+            } => self.recover(*cluster_id, *ordinal, *is_in_place).await,
+            WriterAction::ContinueFrom {
+                cluster_id,
+                ordinal,
+                epoch,
+            } => self.continue_from(*cluster_id, *ordinal, *epoch).await,
             WriterAction::RecordEpoch => self.update_status(step).await,
-            WriterAction::AnnotateClaim { ordinal, cluster_id } => {
+            WriterAction::AnnotateClaim {
+                ordinal,
+                cluster_id,
+            } => {
                 let stamp = json!({ annotation::CLUSTER_ID: cluster_id.to_string() });
-                self.patch_claim(*ordinal, json!({"metadata": {"annotations": stamp}})).await
+                self.patch_claim(*ordinal, json!({"metadata": {"annotations": stamp}}))
+                    .await
             }
             WriterAction::ExpandClaim { ordinal } => self.expand_claim(*ordinal).await,
             WriterAction::ChangeMembers(step) => Ok(self.change_members(step.clone()).await?),
             WriterAction::TransferOnRequest { node_id } => self.transfer_on_request(*node_id).await,
-            WriterAction::SetDrained { cluster_id, drained } => {
-                let Some(leader) = self.observed.leader() else { return Ok(()) };
-                Ok(self.replica(leader.slot.ordinal)?.set_drained(cluster_id.0, *drained).await?)
+            WriterAction::SetDrained {
+                cluster_id,
+                drained,
+            } => {
+                let Some(leader) = self.observed.leader() else {
+                    return Ok(());
+                };
+                Ok(self
+                    .replica(leader.slot.ordinal)?
+                    .set_drained(cluster_id.0, *drained)
+                    .await?)
             }
-            WriterAction::EndWindow { cluster_id, ended_index } => {
-                self.end_window(*cluster_id, *ended_index).await
-            }
-            WriterAction::ConfirmKek { cluster_id, fingerprint } => {
-                self.confirm_kek(*cluster_id, fingerprint).await
-            }
+            WriterAction::EndWindow {
+                cluster_id,
+                ended_index,
+            } => self.end_window(*cluster_id, *ended_index).await,
+            WriterAction::ConfirmKek {
+                cluster_id,
+                fingerprint,
+            } => self.confirm_kek(*cluster_id, fingerprint).await,
             WriterAction::SetFeatureLevel { cluster_id, level } => {
                 self.set_feature_level(*cluster_id, *level).await
             }
             WriterAction::EvictPod { ordinal, purpose } => self.evict(*ordinal, *purpose).await,
             WriterAction::DeleteStatefulSet { uid } => {
-                self.delete::<StatefulSet>(&self.parent.names().base(), &delete_params(uid)).await
+                self.delete::<StatefulSet>(&self.parent.names().base(), &delete_params(uid))
+                    .await
             }
             WriterAction::RecreateStatefulSet { uid } => {
                 let orphan = DeleteParams::orphan().propagation_policy;
-                let params = DeleteParams { propagation_policy: orphan, ..delete_params(uid) };
-                self.delete::<StatefulSet>(&self.parent.names().base(), &params).await
+                let params = DeleteParams {
+                    propagation_policy: orphan,
+                    ..delete_params(uid)
+                };
+                self.delete::<StatefulSet>(&self.parent.names().base(), &params)
+                    .await
             }
             WriterAction::DeleteClaim { ordinal } => self.delete_claim(*ordinal).await,
         }
@@ -121,14 +146,31 @@ impl ActionExecutor<'_> {
 
     /// Writes the status that follows from `step`, and publishes events for its changes.
     pub(crate) async fn update_status(&self, step: &WriterAction) -> Result<(), Error> {
-        let Self { context, parent, live, observed, .. } = *self;
-        let inputs = StatusInputs { parent, settings: &context.settings, live, observed, step };
+        let Self {
+            context,
+            parent,
+            live,
+            observed,
+            ..
+        } = *self;
+        let inputs = StatusInputs {
+            parent,
+            settings: &context.settings,
+            live,
+            observed,
+            step,
+        };
         let (before, after) = (self.status(), inputs.status(&now()));
         if after == before {
             return Ok(());
         }
         write_status(context, parent, &after).await?;
-        for StatusEvent { type_, reason, note } in status_events(&before, &after) {
+        for StatusEvent {
+            type_,
+            reason,
+            note,
+        } in status_events(&before, &after)
+        {
             self.publish_event(type_, &reason, &note).await;
         }
         Ok(())
@@ -155,7 +197,9 @@ impl ActionExecutor<'_> {
         }
         let params = PatchParams::apply(FIELD_MANAGER).force();
         let api = self.api::<K>();
-        let applied = api.patch(&object.name_any(), &params, &Patch::Apply(object)).await;
+        let applied = api
+            .patch(&object.name_any(), &params, &Patch::Apply(object))
+            .await;
         let applied = applied.map_err(Error::kube("apply child object"))?;
         self.applied.record(object, &applied);
         Ok(())
@@ -184,7 +228,9 @@ impl ActionExecutor<'_> {
         });
         let api = self.api::<Writer>();
         let params = PatchParams::default();
-        let patched = api.patch(self.parent.name, &params, &Patch::Merge(patch)).await;
+        let patched = api
+            .patch(self.parent.name, &params, &Patch::Merge(patch))
+            .await;
         patched.map_err(Error::kube("patch Writer metadata"))?;
         Ok(())
     }
@@ -193,8 +239,12 @@ impl ActionExecutor<'_> {
         let mut id = [0; 16];
         SystemEntropy.fill(&mut id);
         let cluster_id = Some(recovered.unwrap_or(ClusterId(id)).to_string());
-        let status =
-            WriterStatus { cluster_id, members: Vec::new(), outage: None, ..self.status() };
+        let status = WriterStatus {
+            cluster_id,
+            members: Vec::new(),
+            outage: None,
+            ..self.status()
+        };
         write_status(self.context, self.parent, &status).await
     }
 
@@ -213,7 +263,8 @@ impl ActionExecutor<'_> {
         };
         write_status(self.context, self.parent, &status).await?;
         let note = "Adopting the volumes of a previous Writer with the same name";
-        self.publish_event(EventType::Normal, "AdoptingVolumes", note).await;
+        self.publish_event(EventType::Normal, "AdoptingVolumes", note)
+            .await;
         Ok(())
     }
 
@@ -226,7 +277,9 @@ impl ActionExecutor<'_> {
     }
 
     fn replica(&self, ordinal: usize) -> Result<ReplicaClient, AdminError> {
-        self.context.writers.replica(self.parent.namespace, self.parent.name, ordinal)
+        self.context
+            .writers
+            .replica(self.parent.namespace, self.parent.name, ordinal)
     }
 
     async fn create_kek(&self) -> Result<(), Error> {
@@ -237,17 +290,25 @@ impl ActionExecutor<'_> {
         let api = self.api::<Secret>();
         match api.create(&PostParams::default(), &secret).await {
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            created => created.map(drop).map_err(Error::kube("create the KEK Secret")),
+            created => created
+                .map(drop)
+                .map_err(Error::kube("create the KEK Secret")),
         }
     }
 
     async fn apply_tls(&self) -> Result<(), Error> {
         let trust = self.context.trust.borrow().clone();
-        let key = pki::WriterKey { namespace: self.parent.namespace, name: self.parent.name };
+        let key = pki::WriterKey {
+            namespace: self.parent.namespace,
+            name: self.parent.name,
+        };
         let existing = self.live.tls.as_ref();
         let settings = &self.context.settings;
         match pki::writer_secret(&trust, settings, key, existing, &SystemClock)? {
-            Some(secret) => self.apply(&children::tls_secret(self.parent, secret), existing).await,
+            Some(secret) => {
+                self.apply(&children::tls_secret(self.parent, secret), existing)
+                    .await
+            }
             None => Ok(()),
         }
     }
@@ -256,14 +317,22 @@ impl ActionExecutor<'_> {
     /// only retried after a delay. If the API server would refuse its Pods, an existing one is left
     /// unchanged, and the server's message is returned.
     async fn apply_children(&self, scale: Scale) -> Result<Option<String>, Error> {
-        let Self { context, parent, live, .. } = *self;
+        let Self {
+            context,
+            parent,
+            live,
+            ..
+        } = *self;
         let account = live.service_account.as_ref();
-        self.apply(&children::service_account(parent, uid(account)), account).await?;
+        self.apply(&children::service_account(parent, uid(account)), account)
+            .await?;
         self.apply_tls().await?;
         let service = live.client_service.as_ref();
-        self.apply(&children::client_service(parent, uid(service)), service).await?;
+        self.apply(&children::client_service(parent, uid(service)), service)
+            .await?;
         let service = live.peers_service.as_ref();
-        self.apply(&children::peers_service(parent, uid(service)), service).await?;
+        self.apply(&children::peers_service(parent, uid(service)), service)
+            .await?;
         self.apply_budget(scale.voters).await?;
         self.apply_network_policy().await?;
         let Some(volume) = live.volume(parent.writer) else {
@@ -287,25 +356,43 @@ impl ActionExecutor<'_> {
     /// Returns why the API server would refuse the next Pod of `set`. It is not asked while the
     /// Writer is stable, or has no `StatefulSet` to protect.
     async fn try_pod(&self, set: &StatefulSet, scale: Scale) -> Result<Option<String>, Error> {
-        let Self { parent, live, observed, applied, .. } = *self;
-        let Some(current) = &observed.set else { return Ok(None) };
-        let next = plan(&ObservedState { applied: Some(scale), ..observed.clone() });
+        let Self {
+            parent,
+            live,
+            observed,
+            applied,
+            ..
+        } = *self;
+        let Some(current) = &observed.set else {
+            return Ok(None);
+        };
+        let next = plan(&ObservedState {
+            applied: Some(scale),
+            ..observed.clone()
+        });
         if next == WriterAction::Stable && applied.is_current(set, live.stateful_set.as_ref()) {
             return Ok(None);
         }
         // A missing Pod comes first, then an outdated one.
         let slot = observed.slots.iter().take(scale.pods).min_by_key(|slot| {
-            slot.pod.as_ref().map(|pod| pod.revision == current.update_revision)
+            slot.pod
+                .as_ref()
+                .map(|pod| pod.revision == current.update_revision)
         });
         let ordinal = slot.map_or(0, |slot| slot.ordinal);
         let old = live.slots.get(ordinal).and_then(|slot| slot.pod.as_ref());
-        let (api, pod) = (self.api::<Pod>(), dry_run::pod(set, &parent.names(), ordinal));
+        let (api, pod) = (
+            self.api::<Pod>(),
+            dry_run::pod(set, &parent.names(), ordinal),
+        );
         dry_run::refusal(&api, &pod, old).await
     }
 
     async fn apply_budget(&self, voters: usize) -> Result<(), Error> {
-        let (budget, is_closed) =
-            (self.live.disruption_budget.as_ref(), self.observed.blocks_drains());
+        let (budget, is_closed) = (
+            self.live.disruption_budget.as_ref(),
+            self.observed.blocks_drains(),
+        );
         let wanted = children::disruption_budget(self.parent, voters, is_closed, uid(budget));
         self.apply(&wanted, budget).await
     }
@@ -314,10 +401,15 @@ impl ActionExecutor<'_> {
         let policy = self.live.network_policy.as_ref();
         match (&self.context.settings.writer_network_policy, uid(policy)) {
             (Some(settings), uid) => {
-                self.apply(&children::network_policy(self.parent, settings, uid), policy).await
+                self.apply(
+                    &children::network_policy(self.parent, settings, uid),
+                    policy,
+                )
+                .await
             }
             (None, Some(uid)) => {
-                self.delete::<NetworkPolicy>(&self.parent.names().base(), &delete_params(uid)).await
+                self.delete::<NetworkPolicy>(&self.parent.names().base(), &delete_params(uid))
+                    .await
             }
             (None, None) => Ok(()),
         }
@@ -328,14 +420,18 @@ impl ActionExecutor<'_> {
         cluster_id: ClusterId,
         ignore_other_clusters: bool,
     ) -> Result<(), Error> {
-        let bootstrapped = self.replica(0)?.bootstrap(cluster_id.0, ignore_other_clusters).await;
+        let bootstrapped = self
+            .replica(0)?
+            .bootstrap(cluster_id.0, ignore_other_clusters)
+            .await;
         if !ignore_other_clusters && matches!(bootstrapped, Err(AdminError::Conflict { .. })) {
             // The next observation has the clusters that the replica has found.
             return Ok(());
         }
         bootstrapped?;
         let note = "Bootstrapped the cluster on the first replica";
-        self.publish_event(EventType::Normal, "Bootstrapped", note).await;
+        self.publish_event(EventType::Normal, "Bootstrapped", note)
+            .await;
         let mut status = self.status();
         if status.outage.take().is_some() {
             // An approval that was given for another cluster must not apply to this one.
@@ -350,7 +446,11 @@ impl ActionExecutor<'_> {
         let mut status = self.status();
         let start_time = status.outage.map_or_else(now, |outage| outage.start_time);
         let token = new_outage_token(self.parent.writer);
-        status.outage = Some(Outage { start_time, token, recovery_error: None });
+        status.outage = Some(Outage {
+            start_time,
+            token,
+            recovery_error: None,
+        });
         write_status(self.context, self.parent, &status).await
     }
 
@@ -368,7 +468,8 @@ impl ActionExecutor<'_> {
         };
         self.use_approval().await?;
         let started = replica.recover(request).await;
-        self.report_recovery(started, ordinal, "from the bucket").await
+        self.report_recovery(started, ordinal, "from the bucket")
+            .await
     }
 
     async fn continue_from(
@@ -377,12 +478,19 @@ impl ActionExecutor<'_> {
         ordinal: usize,
         epoch: u32,
     ) -> Result<(), Error> {
-        let approval = self.parent.writer.annotations().get(annotation::CONTINUE_FROM);
+        let approval = self
+            .parent
+            .writer
+            .annotations()
+            .get(annotation::CONTINUE_FROM);
         let allow_loss = approved_options(approval).allow_loss;
         self.use_approval().await?;
-        let started =
-            self.replica(ordinal)?.continue_from_survivor(cluster_id.0, epoch, allow_loss).await;
-        self.report_recovery(started, ordinal, "from its own log").await
+        let started = self
+            .replica(ordinal)?
+            .continue_from_survivor(cluster_id.0, epoch, allow_loss)
+            .await;
+        self.report_recovery(started, ordinal, "from its own log")
+            .await
     }
 
     async fn report_recovery(
@@ -395,69 +503,119 @@ impl ActionExecutor<'_> {
         match &started {
             Ok(()) => {
                 let note = format!("{name} is recovering the Writer {source}");
-                self.publish_event(EventType::Normal, "Recovering", &note).await;
+                self.publish_event(EventType::Normal, "Recovering", &note)
+                    .await;
             }
             Err(error) => {
                 let note = format!("{name} did not start to recover the Writer {source}: {error}");
-                self.publish_event(EventType::Warning, "RecoveryRefused", &note).await;
+                self.publish_event(EventType::Warning, "RecoveryRefused", &note)
+                    .await;
             }
         }
         Ok(started?)
     }
 
     async fn change_members(&self, step: Step) -> Result<(), AdminError> {
-        let Some(leader) = self.observed.leader() else { return Ok(()) };
-        let ordinal =
-            if let Step::Adopt { index, .. } = step { index } else { leader.slot.ordinal };
-        let effect = self.replica(ordinal)?.change_members(leader.info, step).await?;
-        tracing::info!(namespace = self.parent.namespace, name = self.parent.name, "{effect}");
+        let Some(leader) = self.observed.leader() else {
+            return Ok(());
+        };
+        let ordinal = if let Step::Adopt { index, .. } = step {
+            index
+        } else {
+            leader.slot.ordinal
+        };
+        let effect = self
+            .replica(ordinal)?
+            .change_members(leader.info, step)
+            .await?;
+        tracing::info!(
+            namespace = self.parent.namespace,
+            name = self.parent.name,
+            "{effect}"
+        );
         Ok(())
     }
 
     async fn transfer_on_request(&self, node_id: Option<u64>) -> Result<(), Error> {
-        let pod = self.observed.requested_leader.as_deref().unwrap_or_default();
+        let pod = self
+            .observed
+            .requested_leader
+            .as_deref()
+            .unwrap_or_default();
         let failure = match node_id {
-            Some(node_id) => {
-                self.change_members(Step::Transfer(node_id)).await.err().map(|it| it.to_string())
-            }
+            Some(node_id) => self
+                .change_members(Step::Transfer(node_id))
+                .await
+                .err()
+                .map(|it| it.to_string()),
             None => Some("it is not the Pod of a voter".to_owned()),
         };
         if let Some(failure) = failure {
             let note = format!("Leadership was not transferred to {pod}: {failure}");
-            self.publish_event(EventType::Warning, "TransferRefused", &note).await;
+            self.publish_event(EventType::Warning, "TransferRefused", &note)
+                .await;
         }
-        self.patch_writer("annotations", &json!({ annotation::TRANSFER_LEADERSHIP: null })).await
+        self.patch_writer(
+            "annotations",
+            &json!({ annotation::TRANSFER_LEADERSHIP: null }),
+        )
+        .await
     }
 
     async fn end_window(&self, cluster_id: ClusterId, ended_index: u64) -> Result<(), Error> {
-        let Some(leader) = self.observed.leader() else { return Ok(()) };
-        self.replica(leader.slot.ordinal)?.end_recovery_window(cluster_id.0, ended_index).await?;
+        let Some(leader) = self.observed.leader() else {
+            return Ok(());
+        };
+        self.replica(leader.slot.ordinal)?
+            .end_recovery_window(cluster_id.0, ended_index)
+            .await?;
         let note = "Ended the recovery window; no recovery can end at an earlier time";
-        self.publish_event(EventType::Normal, "RecoveryWindowEnded", note).await;
+        self.publish_event(EventType::Normal, "RecoveryWindowEnded", note)
+            .await;
         Ok(())
     }
 
     async fn confirm_kek(&self, cluster_id: ClusterId, fingerprint: &[u8]) -> Result<(), Error> {
-        let Some(leader) = self.observed.leader() else { return Ok(()) };
-        Ok(self.replica(leader.slot.ordinal)?.confirm_kek(cluster_id.0, fingerprint).await?)
+        let Some(leader) = self.observed.leader() else {
+            return Ok(());
+        };
+        Ok(self
+            .replica(leader.slot.ordinal)?
+            .confirm_kek(cluster_id.0, fingerprint)
+            .await?)
     }
 
     async fn set_feature_level(&self, cluster_id: ClusterId, level: u32) -> Result<(), Error> {
-        let Some(leader) = self.observed.leader() else { return Ok(()) };
-        self.replica(leader.slot.ordinal)?.set_feature_level(cluster_id.0, level).await?;
+        let Some(leader) = self.observed.leader() else {
+            return Ok(());
+        };
+        self.replica(leader.slot.ordinal)?
+            .set_feature_level(cluster_id.0, level)
+            .await?;
         let note = format!("Raised the feature level to {level}; older images no longer start");
-        self.publish_event(EventType::Normal, "FeatureLevelRaised", &note).await;
+        self.publish_event(EventType::Normal, "FeatureLevelRaised", &note)
+            .await;
         Ok(())
     }
 
     async fn patch_claim(&self, ordinal: usize, mut patch: Value) -> Result<(), Error> {
-        let Some(claim) = self.claim(ordinal) else { return Ok(()) };
-        if let Some(metadata) = patch.get_mut("metadata").and_then(|value| value.as_object_mut()) {
+        let Some(claim) = self.claim(ordinal) else {
+            return Ok(());
+        };
+        if let Some(metadata) = patch
+            .get_mut("metadata")
+            .and_then(|value| value.as_object_mut())
+        {
             metadata.insert("uid".to_owned(), json!(claim.uid()));
-            metadata.insert("resourceVersion".to_owned(), json!(claim.resource_version()));
+            metadata.insert(
+                "resourceVersion".to_owned(),
+                json!(claim.resource_version()),
+            );
         }
         let (api, name) = (self.api::<PersistentVolumeClaim>(), claim.name_any());
-        let patched = api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
+        let patched = api
+            .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
+            .await;
         patched.map_err(Error::kube("patch the PersistentVolumeClaim"))?;
         Ok(())
     }
@@ -466,26 +624,43 @@ impl ActionExecutor<'_> {
         let size = &self.parent.writer.spec.storage.size;
         let patch = json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": size}}}});
         self.patch_claim(ordinal, patch).await?;
-        let note = format!("Expanding the volume of {}", self.parent.names().pod(ordinal));
-        self.publish_event(EventType::Normal, "VolumeExpanding", &note).await;
+        let note = format!(
+            "Expanding the volume of {}",
+            self.parent.names().pod(ordinal)
+        );
+        self.publish_event(EventType::Normal, "VolumeExpanding", &note)
+            .await;
         Ok(())
     }
 
     async fn delete_claim(&self, ordinal: usize) -> Result<(), Error> {
-        let Some(claim) = self.claim(ordinal) else { return Ok(()) };
-        let (name, params) = (claim.name_any(), delete_params(&claim.uid().unwrap_or_default()));
+        let Some(claim) = self.claim(ordinal) else {
+            return Ok(());
+        };
+        let (name, params) = (
+            claim.name_any(),
+            delete_params(&claim.uid().unwrap_or_default()),
+        );
         self.delete::<PersistentVolumeClaim>(&name, &params).await?;
         let note = format!("Deleted PersistentVolumeClaim {name}");
-        self.publish_event(EventType::Normal, "VolumeDeleted", &note).await;
+        self.publish_event(EventType::Normal, "VolumeDeleted", &note)
+            .await;
         Ok(())
     }
 
     async fn evict(&self, ordinal: usize, purpose: Eviction) -> Result<(), Error> {
         let api = self.api::<Pod>();
         let name = self.parent.names().pod(ordinal);
-        let observed = uid(self.live.slots.get(ordinal).and_then(|slot| slot.pod.as_ref()));
+        let observed = uid(self
+            .live
+            .slots
+            .get(ordinal)
+            .and_then(|slot| slot.pod.as_ref()));
         // Evicting a newer Pod with the same name would fail, but would use up a disruption budget.
-        let pod = api.get_opt(&name).await.map_err(Error::kube("read the Pod"))?;
+        let pod = api
+            .get_opt(&name)
+            .await
+            .map_err(Error::kube("read the Pod"))?;
         if pod.is_none() || uid(pod.as_ref()) != observed {
             return Ok(());
         }
@@ -494,9 +669,10 @@ impl ActionExecutor<'_> {
             Eviction::Update => (params, "replace it with the latest template"),
             Eviction::ReleaseClaim => (params, "release its deleted volume"),
             // The old process may still run. It cannot harm the new one, which gets another id.
-            Eviction::ReleaseStrandedClaim => {
-                (params.grace_period(0), "release its deleted volume, without waiting for its node")
-            }
+            Eviction::ReleaseStrandedClaim => (
+                params.grace_period(0),
+                "release its deleted volume, without waiting for its node",
+            ),
         };
         // `Api::evict` misspells the field of the options, so the API server would ignore them.
         let eviction = json!({
@@ -506,12 +682,16 @@ impl ActionExecutor<'_> {
             "deleteOptions": params,
         });
         let post = PostParams::default();
-        match api.create_subresource::<_, Value>("eviction", &name, &post, &eviction).await {
+        match api
+            .create_subresource::<_, Value>("eviction", &name, &post, &eviction)
+            .await
+        {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
             evicted => {
                 evicted.map_err(Error::kube("evict the Pod"))?;
                 let note = format!("Evicted Pod {name} to {goal}");
-                self.publish_event(EventType::Normal, "PodEvicted", &note).await;
+                self.publish_event(EventType::Normal, "PodEvicted", &note)
+                    .await;
                 Ok(())
             }
         }
@@ -526,13 +706,17 @@ impl ActionExecutor<'_> {
     {
         match self.api::<K>().delete(name, params).await {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            deleted => deleted.map(drop).map_err(Error::kube("delete child object")),
+            deleted => deleted
+                .map(drop)
+                .map_err(Error::kube("delete child object")),
         }
     }
 
     async fn publish_event(&self, type_: EventType, reason: &str, note: &str) {
         let object = self.parent.writer.object_ref(&());
-        self.context.publish_distinct_event(&object, type_, reason, note).await;
+        self.context
+            .publish_distinct_event(&object, type_, reason, note)
+            .await;
     }
 }
 
@@ -543,7 +727,10 @@ fn uid(object: Option<&impl Resource>) -> Option<&str> {
 /// Returns parameters that delete only the object with this UID.
 fn delete_params(uid: &str) -> DeleteParams {
     let uid = Some(uid.to_owned());
-    DeleteParams::background().preconditions(Preconditions { uid, ..Preconditions::default() })
+    DeleteParams::background().preconditions(Preconditions {
+        uid,
+        ..Preconditions::default()
+    })
 }
 
 /// Replaces the status except for the statistics, provided that the Writer has not changed since it
@@ -553,9 +740,18 @@ async fn write_status(
     parent: ParentWriter<'_>,
     status: &WriterStatus,
 ) -> Result<(), Error> {
-    let status = WriterStatus { recovery_point_time: None, ..status.clone() };
-    apply_status(context, parent.namespace, parent.name, &parent.writer.metadata, json!(status))
-        .await
+    let status = WriterStatus {
+        recovery_point_time: None,
+        ..status.clone()
+    };
+    apply_status(
+        context,
+        parent.namespace,
+        parent.name,
+        &parent.writer.metadata,
+        json!(status),
+    )
+    .await
 }
 
 /// Updates the conditions of a Writer that cannot be decoded. The rest of the status is applied
@@ -577,7 +773,11 @@ pub(crate) async fn report_invalid(
     {
         return Ok(());
     }
-    let mut status = if let Value::Object(status) = current { status } else { Map::new() };
+    let mut status = if let Value::Object(status) = current {
+        status
+    } else {
+        Map::new()
+    };
     status.insert("observedGeneration".to_owned(), json!(metadata.generation));
     status.remove("observedSettings");
     status.extend(checksum.map(|it| ("observedSettings".to_owned(), json!(it))));
@@ -741,7 +941,10 @@ mod tests {
             ("/metadata/uid", json!("other")),
         ] {
             assert!(
-                !is_current(&desired_service(), Some(&with_field(current_service(), pointer, new))),
+                !is_current(
+                    &desired_service(),
+                    Some(&with_field(current_service(), pointer, new))
+                ),
                 "{pointer}"
             );
         }
@@ -772,16 +975,21 @@ mod tests {
             (Some("7,take-over,allow-loss"), [true, false, true]),
         ] {
             let it = approved_options(value.map(str::to_owned).as_ref());
-            assert_eq!([it.allow_loss, it.from_chunks, it.take_over], expected, "{value:?}");
+            assert_eq!(
+                [it.allow_loss, it.from_chunks, it.take_over],
+                expected,
+                "{value:?}"
+            );
         }
     }
 
     #[test]
     fn unapplied_child_is_not_current() {
         let applied = AppliedChildren::default();
-        assert!(
-            !applied.is_current(&service(&desired_service()), Some(&service(&current_service())))
-        );
+        assert!(!applied.is_current(
+            &service(&desired_service()),
+            Some(&service(&current_service()))
+        ));
         assert!(!applied.is_current(&service(&desired_service()), None));
     }
 }

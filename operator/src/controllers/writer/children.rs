@@ -63,7 +63,9 @@ pub(crate) struct ChildNames {
 
 impl ChildNames {
     pub(crate) fn new(writer: &str) -> Self {
-        Self { writer: writer.to_owned() }
+        Self {
+            writer: writer.to_owned(),
+        }
     }
 
     /// Returns the name of the `StatefulSet`, and of all children that have no suffix.
@@ -96,17 +98,25 @@ impl ChildNames {
 /// of a `StatefulSet` is immutable.
 pub(crate) fn selector(writer: &str) -> BTreeMap<String, String> {
     let labels = [(label::NAME, label::WRITER), (label::INSTANCE, writer)];
-    labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+    labels
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into()
 }
 
 fn label_selector(writer: &str) -> LabelSelector {
-    LabelSelector { match_labels: Some(selector(writer)), ..LabelSelector::default() }
+    LabelSelector {
+        match_labels: Some(selector(writer)),
+        ..LabelSelector::default()
+    }
 }
 
 /// Formats the selector for the scale subresource.
 pub(crate) fn selector_text(writer: &str) -> String {
     let labels = selector(writer);
-    let terms: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let terms: Vec<_> = labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     terms.join(",")
 }
 
@@ -242,7 +252,10 @@ pub(crate) fn disruption_budget(
     let (min_available, policy) = if is_closed {
         (every_pod(), "IfHealthyBudget")
     } else {
-        (IntOrString::Int(count(voters.saturating_sub(1))), "AlwaysAllow")
+        (
+            IntOrString::Int(count(voters.saturating_sub(1))),
+            "AlwaysAllow",
+        )
     };
     PodDisruptionBudget {
         metadata: parent.metadata(parent.names().base(), existing_uid),
@@ -258,7 +271,10 @@ pub(crate) fn disruption_budget(
 
 /// Returns whether the budget allows no eviction.
 pub(crate) fn is_closed(budget: &PodDisruptionBudget) -> bool {
-    budget.spec.as_ref().is_some_and(|spec| spec.min_available == Some(every_pod()))
+    budget
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.min_available == Some(every_pod()))
 }
 
 fn every_pod() -> IntOrString {
@@ -336,7 +352,10 @@ pub(crate) fn kek_secret(parent: ParentWriter<'_>, kek: [u8; KEK_BYTES]) -> Secr
 /// Adds the Writer's labels and owner reference to a certificate Secret.
 pub(crate) fn tls_secret(parent: ParentWriter<'_>, secret: Secret) -> Secret {
     let uid = secret.metadata.uid.clone();
-    Secret { metadata: parent.metadata(parent.names().tls(), uid.as_deref()), ..secret }
+    Secret {
+        metadata: parent.metadata(parent.names().tls(), uid.as_deref()),
+        ..secret
+    }
 }
 
 /// Secret files are readable by their owner and by the Pod's group.
@@ -407,7 +426,10 @@ pub(crate) fn stateful_set(
                 },
             ),
             selector: label_selector(parent.name),
-            template: PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) },
+            template: PodTemplateSpec {
+                metadata: Some(metadata),
+                spec: Some(spec),
+            },
             volume_claim_templates: Some(vec![claim(volume)]),
             ..StatefulSetSpec::default()
         }),
@@ -417,7 +439,10 @@ pub(crate) fn stateful_set(
 
 /// Returns the Pod labels. They omit the version, or every release would restart every Pod.
 fn pod_labels(writer: &str) -> BTreeMap<String, String> {
-    let more = [(label::PART_OF, label::PYRAMID), (label::WRITER_NAME, writer)];
+    let more = [
+        (label::PART_OF, label::PYRAMID),
+        (label::WRITER_NAME, writer),
+    ];
     let mut labels = selector(writer);
     labels.extend(more.map(|(key, value)| (key.to_owned(), value.to_owned())));
     labels
@@ -426,7 +451,10 @@ fn pod_labels(writer: &str) -> BTreeMap<String, String> {
 fn claim(volume: VolumeSize<'_>) -> PersistentVolumeClaim {
     let requests = [("storage".to_owned(), Quantity(volume.claim_size.to_owned()))].into();
     PersistentVolumeClaim {
-        metadata: ObjectMeta { name: Some(DATA_CLAIM.to_owned()), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            name: Some(DATA_CLAIM.to_owned()),
+            ..ObjectMeta::default()
+        },
         spec: Some(PersistentVolumeClaimSpec {
             access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
             storage_class_name: volume.claim_class.map(str::to_owned),
@@ -463,7 +491,9 @@ fn pod(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> PodS
             ..settings.writer_security_context.clone()
         }),
         topology_spread_constraints: Some(
-            [ZONE_LABEL, HOSTNAME_LABEL].map(|key| spread_constraint(parent.name, key)).into(),
+            [ZONE_LABEL, HOSTNAME_LABEL]
+                .map(|key| spread_constraint(parent.name, key))
+                .into(),
         ),
         containers: vec![container(parent, settings, volume_bytes)],
         volumes: Some(volumes(parent)),
@@ -479,7 +509,10 @@ fn anti_affinity(writer: &str) -> WeightedPodAffinityTerm {
         topology_key: HOSTNAME_LABEL.to_owned(),
         ..PodAffinityTerm::default()
     };
-    WeightedPodAffinityTerm { weight: 100, pod_affinity_term }
+    WeightedPodAffinityTerm {
+        weight: 100,
+        pod_affinity_term,
+    }
 }
 
 /// Builds a soft topology spread constraint. A strict one could keep a Pod from the only node that
@@ -496,7 +529,10 @@ fn spread_constraint(writer: &str, topology_key: &str) -> TopologySpreadConstrai
 
 fn container(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> Container {
     let spec = &parent.writer.spec;
-    let resources = spec.resources.clone().map_or_else(default_resources, Into::into);
+    let resources = spec
+        .resources
+        .clone()
+        .map_or_else(default_resources, Into::into);
     Container {
         name: "writer".to_owned(),
         image: Some(image(parent, settings).to_owned()),
@@ -540,12 +576,19 @@ fn container(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -
 
 /// Returns the image from the spec, or the operator's default.
 pub(crate) fn image<'a>(parent: ParentWriter<'a>, settings: &'a Settings) -> &'a str {
-    parent.writer.spec.image.as_deref().unwrap_or(&settings.writer_image)
+    parent
+        .writer
+        .spec
+        .image
+        .as_deref()
+        .unwrap_or(&settings.writer_image)
 }
 
 fn default_resources() -> ResourceRequirements {
     let quantities = |of: &[(&str, &str)]| {
-        let of = of.iter().map(|(name, text)| ((*name).to_owned(), Quantity((*text).to_owned())));
+        let of = of
+            .iter()
+            .map(|(name, text)| ((*name).to_owned(), Quantity((*text).to_owned())));
         Some(of.collect())
     };
     ResourceRequirements {
@@ -587,9 +630,13 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         credentials_secret_ref,
         ca_config_map_ref,
     } = store;
-    let prefix = prefix.clone().unwrap_or_else(|| format!("{}/{}", parent.namespace, parent.name));
-    let ChunkLimits { max_bytes, max_age_seconds } =
-        parent.writer.spec.chunks.clone().unwrap_or_default();
+    let prefix = prefix
+        .clone()
+        .unwrap_or_else(|| format!("{}/{}", parent.namespace, parent.name));
+    let ChunkLimits {
+        max_bytes,
+        max_age_seconds,
+    } = parent.writer.spec.chunks.clone().unwrap_or_default();
     let chunk_bytes = max_bytes.as_deref().and_then(quantity::bytes);
     let wal_bytes = (volume_bytes / 100 * WAL_PERCENT).min(WAL_BYTES_MAX);
     let url_lifetime_seconds = settings.waits.chunk_url_seconds;
@@ -609,28 +656,59 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("STORE_REGION", region.clone()),
         (
             "STORE_CREDENTIALS",
-            credentials_secret_ref.as_ref().map(|_| STORE_CREDENTIALS_PATH.to_owned()),
+            credentials_secret_ref
+                .as_ref()
+                .map(|_| STORE_CREDENTIALS_PATH.to_owned()),
         ),
-        ("STORE_CA", ca_config_map_ref.as_ref().map(|_| format!("{STORE_CA_PATH}/{CA_KEY}"))),
-        ("ARCHIVE_INTERVAL", archive_interval_seconds.map(|seconds| format!("{seconds}s"))),
-        ("RECOVERY_WINDOW", recovery_window_seconds.map(|seconds| format!("{seconds}s"))),
+        (
+            "STORE_CA",
+            ca_config_map_ref
+                .as_ref()
+                .map(|_| format!("{STORE_CA_PATH}/{CA_KEY}")),
+        ),
+        (
+            "ARCHIVE_INTERVAL",
+            archive_interval_seconds.map(|seconds| format!("{seconds}s")),
+        ),
+        (
+            "RECOVERY_WINDOW",
+            recovery_window_seconds.map(|seconds| format!("{seconds}s")),
+        ),
         ("CHUNK_BYTES", chunk_bytes.map(|bytes| bytes.to_string())),
-        ("CHUNK_AGE", max_age_seconds.map(|seconds| format!("{seconds}s"))),
-        ("QUOTA", parent.writer.spec.quotas.as_ref().and_then(quota_setting)),
+        (
+            "CHUNK_AGE",
+            max_age_seconds.map(|seconds| format!("{seconds}s")),
+        ),
+        (
+            "QUOTA",
+            parent.writer.spec.quotas.as_ref().and_then(quota_setting),
+        ),
         ("MAX_WAL_BYTES", Some(wal_bytes.to_string())),
-        ("CHUNK_URL_LIFETIME", Some(format!("{url_lifetime_seconds}s"))),
+        (
+            "CHUNK_URL_LIFETIME",
+            Some(format!("{url_lifetime_seconds}s")),
+        ),
         ("LOG_FORMAT", Some("json".to_owned())),
     ];
     let variables = variables.into_iter().filter(|(_, value)| value.is_some());
-    let field_ref =
-        ObjectFieldSelector { field_path: "metadata.uid".to_owned(), api_version: None };
+    let field_ref = ObjectFieldSelector {
+        field_path: "metadata.uid".to_owned(),
+        api_version: None,
+    };
     let pod_uid = EnvVar {
         name: "PYRAMID_INSTANCE_ID".to_owned(),
         value: None,
-        value_from: Some(EnvVarSource { field_ref: Some(field_ref), ..EnvVarSource::default() }),
+        value_from: Some(EnvVarSource {
+            field_ref: Some(field_ref),
+            ..EnvVarSource::default()
+        }),
     };
     variables
-        .map(|(name, value)| EnvVar { name: format!("PYRAMID_{name}"), value, ..EnvVar::default() })
+        .map(|(name, value)| EnvVar {
+            name: format!("PYRAMID_{name}"),
+            value,
+            ..EnvVar::default()
+        })
         .chain([pod_uid])
         .collect()
 }
@@ -640,14 +718,25 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
 fn quota_setting(quotas: &Quotas) -> Option<String> {
     let entry = |namespace: Option<&str>, quota: &Quota| {
         let rate = quota.bytes_per_second.as_deref().and_then(quantity::bytes);
-        let share = quota.share_percent.map(|percent| format!("share={percent}"));
-        let limits: Vec<_> =
-            rate.map(|rate| format!("rate={rate}")).into_iter().chain(share).collect();
-        let tenant = namespace.map(|name| format!("tenant={name},")).unwrap_or_default();
+        let share = quota
+            .share_percent
+            .map(|percent| format!("share={percent}"));
+        let limits: Vec<_> = rate
+            .map(|rate| format!("rate={rate}"))
+            .into_iter()
+            .chain(share)
+            .collect();
+        let tenant = namespace
+            .map(|name| format!("tenant={name},"))
+            .unwrap_or_default();
         (!limits.is_empty()).then(|| format!("{tenant}{}", limits.join(",")))
     };
     let default = quotas.default.iter().map(|quota| entry(None, quota));
-    let exceptions = quotas.namespaces.iter().flatten().map(|it| entry(Some(&it.name), &it.quota));
+    let exceptions = quotas
+        .namespaces
+        .iter()
+        .flatten()
+        .map(|it| entry(Some(&it.name), &it.quota));
     let mut entries: Vec<_> = default.chain(exceptions).flatten().collect();
     entries.sort();
     (!entries.is_empty()).then(|| entries.join(";"))
@@ -667,15 +756,30 @@ fn mounts(objects: &ObjectStore) -> Vec<VolumeMount> {
         mount(KEK_VOLUME, KEK_PATH, true),
     ];
     mounts.extend(
-        objects.credentials_secret_ref.iter().map(|_| mount("store", STORE_CREDENTIALS_PATH, true)),
+        objects
+            .credentials_secret_ref
+            .iter()
+            .map(|_| mount("store", STORE_CREDENTIALS_PATH, true)),
     );
-    mounts.extend(objects.ca_config_map_ref.iter().map(|_| mount("store-ca", STORE_CA_PATH, true)));
+    mounts.extend(
+        objects
+            .ca_config_map_ref
+            .iter()
+            .map(|_| mount("store-ca", STORE_CA_PATH, true)),
+    );
     mounts
 }
 
 /// Returns the name of the Secret from which new Pods of this `StatefulSet` get their keys.
 pub(crate) fn mounted_kek_secret(set: &StatefulSet) -> Option<&str> {
-    let volumes = set.spec.as_ref()?.template.spec.as_ref()?.volumes.as_ref()?;
+    let volumes = set
+        .spec
+        .as_ref()?
+        .template
+        .spec
+        .as_ref()?
+        .volumes
+        .as_ref()?;
     let volume = volumes.iter().find(|volume| volume.name == KEK_VOLUME)?;
     volume.secret.as_ref()?.secret_name.as_deref()
 }
@@ -692,8 +796,10 @@ fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
         ..PodVolume::default()
     };
     let names = parent.names();
-    let mut volumes =
-        vec![secret("tls", &names.tls()), secret(KEK_VOLUME, &parent.kek_secret_name())];
+    let mut volumes = vec![
+        secret("tls", &names.tls()),
+        secret(KEK_VOLUME, &parent.kek_secret_name()),
+    ];
     if let Some(reference) = &spec.object_store.credentials_secret_ref {
         volumes.push(secret("store", &reference.name));
     }
@@ -731,7 +837,11 @@ mod tests {
     }
 
     fn build(writer: &Writer, settings: &Settings) -> Value {
-        let volume = VolumeSize { claim_size: "10Gi", claim_class: None, bytes: 10 * GIB };
+        let volume = VolumeSize {
+            claim_size: "10Gi",
+            claim_class: None,
+            bytes: 10 * GIB,
+        };
         to_json(&stateful_set(parent(writer), settings, volume, 1, None))
     }
 
@@ -744,7 +854,9 @@ mod tests {
     #[test]
     fn full_stateful_set_matches_golden_file() {
         let mut writer = writer();
-        let reference = |name: &str| LocalRef { name: name.to_owned() };
+        let reference = |name: &str| LocalRef {
+            name: name.to_owned(),
+        };
         let spec = &mut writer.spec;
         spec.image = Some("example.com/writer:2".to_owned());
         spec.object_store.prefix = Some("events".to_owned());
@@ -752,8 +864,12 @@ mod tests {
         spec.object_store.endpoint = Some("https://s3.example.com".to_owned());
         spec.object_store.credentials_secret_ref = Some(reference("acme-s3"));
         spec.object_store.ca_config_map_ref = Some(reference("acme-ca"));
-        spec.chunks = Some(from::<ChunkLimits>(json!({"maxBytes": "1.5Mi", "maxAgeSeconds": 600})));
-        spec.encryption = Some(Encryption { key_secret_ref: reference("acme-key") });
+        spec.chunks = Some(from::<ChunkLimits>(
+            json!({"maxBytes": "1.5Mi", "maxAgeSeconds": 600}),
+        ));
+        spec.encryption = Some(Encryption {
+            key_secret_ref: reference("acme-key"),
+        });
         spec.pod = Some(from::<PodSettings>(json!({
             "nodeSelector": {"disk": "fast"},
             "tolerations": [{"key": "only", "operator": "Exists"}],
@@ -764,7 +880,11 @@ mod tests {
             image_pull_secrets: vec!["registry".to_owned()],
             ..settings()
         };
-        let volume = VolumeSize { claim_size: "5Gi", claim_class: Some("fast"), bytes: 100 * GIB };
+        let volume = VolumeSize {
+            claim_size: "5Gi",
+            claim_class: Some("fast"),
+            bytes: 100 * GIB,
+        };
         let set = stateful_set(parent(&writer), &settings, volume, 1, Some("s1"));
         let expected = parse_yaml(include_str!("../../../tests/golden/writer_full.yaml"));
         assert_eq!(to_json(&set), expected);
@@ -776,7 +896,10 @@ mod tests {
             let mut writer = writer();
             writer.spec.quotas = Some(from::<Quotas>(quotas));
             let variables = environment(parent(&writer), &settings(), GIB);
-            variables.into_iter().find(|it| it.name == "PYRAMID_QUOTA").and_then(|it| it.value)
+            variables
+                .into_iter()
+                .find(|it| it.name == "PYRAMID_QUOTA")
+                .and_then(|it| it.value)
         };
         let quotas = json!({
             "default": {"bytesPerSecond": "1Ki", "sharePercent": 10},
@@ -784,7 +907,10 @@ mod tests {
         });
         let expected = "rate=1024,share=10;tenant=a,rate=1048576;tenant=b,share=90";
         assert_eq!(variable(quotas).as_deref(), Some(expected));
-        assert_eq!(variable(json!({"default": {}, "namespaces": [{"name": "a"}]})), None);
+        assert_eq!(
+            variable(json!({"default": {}, "namespaces": [{"name": "a"}]})),
+            None
+        );
     }
 
     #[test]
@@ -814,7 +940,11 @@ mod tests {
             to_json(&client_service(parent, Some("u1"))),
             to_json(&peers_service(parent, None)),
             to_json(&disruption_budget(parent, 3, false, None)),
-            to_json(&network_policy(parent, &NetworkPolicySettings::default(), None)),
+            to_json(&network_policy(
+                parent,
+                &NetworkPolicySettings::default(),
+                None
+            )),
         ]);
         let expected = parse_yaml(include_str!("../../../tests/golden/writer_others.yaml"));
         assert_eq!(children, expected);
@@ -836,12 +966,20 @@ mod tests {
     fn network_policy_covers_every_port() {
         let writer = writer();
         let set = build(&writer, &settings());
-        let ports = set["spec"]["template"]["spec"]["containers"][0]["ports"].as_array().unwrap();
+        let ports = set["spec"]["template"]["spec"]["containers"][0]["ports"]
+            .as_array()
+            .unwrap();
         let policy = network_policy(parent(&writer), &NetworkPolicySettings::default(), None);
         let policy = to_json(&policy);
         let rules = policy["spec"]["ingress"].as_array().unwrap();
         let allowed: Vec<_> = rules.iter().map(|rule| &rule["ports"][0]["port"]).collect();
-        assert_eq!(allowed, ports.iter().map(|port| &port["containerPort"]).collect::<Vec<_>>());
+        assert_eq!(
+            allowed,
+            ports
+                .iter()
+                .map(|port| &port["containerPort"])
+                .collect::<Vec<_>>()
+        );
     }
 
     /// Only the spec may affect the result, regardless of the object's age and status.
@@ -864,19 +1002,27 @@ mod tests {
     #[test]
     fn container_has_no_arguments() {
         let set = build(&writer(), &settings());
-        assert_eq!(set["spec"]["template"]["spec"]["containers"][0]["args"], Value::Null);
+        assert_eq!(
+            set["spec"]["template"]["spec"]["containers"][0]["args"],
+            Value::Null
+        );
     }
 
     #[test]
     fn wal_uses_60_percent_up_to_32_gib() {
         let wal = |bytes: u64| {
             let writer = writer();
-            let volume = VolumeSize { claim_size: "10Gi", claim_class: None, bytes };
+            let volume = VolumeSize {
+                claim_size: "10Gi",
+                claim_class: None,
+                bytes,
+            };
             let set = to_json(&stateful_set(parent(&writer), &settings(), volume, 1, None));
             let container = &set["spec"]["template"]["spec"]["containers"][0];
             let mut variables = container["env"].as_array().unwrap().iter();
-            let bytes =
-                variables.find(|variable| variable["name"] == "PYRAMID_MAX_WAL_BYTES").unwrap();
+            let bytes = variables
+                .find(|variable| variable["name"] == "PYRAMID_MAX_WAL_BYTES")
+                .unwrap();
             bytes["value"].as_str().unwrap().parse::<u64>().unwrap()
         };
         assert_eq!(wal(1000), 600);
@@ -904,7 +1050,10 @@ mod tests {
         let tls = tls_secret(parent(&writer), issued);
         assert_eq!(tls.metadata.uid.as_deref(), Some("t1"));
         let owners = tls.metadata.owner_references.unwrap();
-        assert_eq!((owners.len(), &*owners[0].uid, owners[0].controller), (1, "w1", Some(true)));
+        assert_eq!(
+            (owners.len(), &*owners[0].uid, owners[0].controller),
+            (1, "w1", Some(true))
+        );
     }
 
     #[test]
@@ -912,10 +1061,14 @@ mod tests {
         let longest = "w".repeat(pyramid_crds::writer::NAME_LEN_MAX);
         let names = ChildNames::new(&longest);
         // A Pod's revision label is the name of the StatefulSet plus a ten-character hash.
-        let longest_label = [names.peers(), format!("{}-0123456789", names.base()), names.pod(5)]
-            .iter()
-            .map(String::len)
-            .max();
+        let longest_label = [
+            names.peers(),
+            format!("{}-0123456789", names.base()),
+            names.pod(5),
+        ]
+        .iter()
+        .map(String::len)
+        .max();
         assert!(longest_label < Some(64), "{longest_label:?}");
     }
 }

@@ -19,21 +19,30 @@ use super::error::Error;
 pub(super) fn pod(set: &StatefulSet, names: &ChildNames, ordinal: usize) -> Pod {
     let template = set.spec.clone().unwrap_or_default().template;
     let mut spec = template.spec.unwrap_or_default();
-    let claim =
-        PersistentVolumeClaimVolumeSource { claim_name: names.claim(ordinal), read_only: None };
+    let claim = PersistentVolumeClaimVolumeSource {
+        claim_name: names.claim(ordinal),
+        read_only: None,
+    };
     spec.volumes.get_or_insert_default().push(Volume {
         name: DATA_CLAIM.to_owned(),
         persistent_volume_claim: Some(claim),
         ..Volume::default()
     });
     // A policy may refuse Pods without a controller.
-    let owner = set.owner_ref(&()).map(|owner| OwnerReference { controller: Some(true), ..owner });
+    let owner = set.owner_ref(&()).map(|owner| OwnerReference {
+        controller: Some(true),
+        ..owner
+    });
     let metadata = ObjectMeta {
         name: Some(names.pod(ordinal)),
         owner_references: owner.map(|owner| vec![owner]),
         ..template.metadata.unwrap_or_default()
     };
-    Pod { metadata, spec: Some(spec), status: None }
+    Pod {
+        metadata,
+        spec: Some(spec),
+        status: None,
+    }
 }
 
 /// Returns the API server's message if it might refuse `pod` once the `current` one is gone.
@@ -42,7 +51,10 @@ pub(super) async fn refusal(
     pod: &Pod,
     current: Option<&Pod>,
 ) -> Result<Option<String>, Error> {
-    let params = PostParams { dry_run: true, field_manager: None };
+    let params = PostParams {
+        dry_run: true,
+        field_manager: None,
+    };
     match api.create(&params, pod).await {
         Ok(_) => Ok(None),
         // The name is checked after admission.
@@ -67,7 +79,10 @@ fn remaining_refusal(message: &str, new: &Pod, old: Option<&Pod>) -> Option<Stri
 
 /// Returns whether the quota in `message` allows what is already in use. It may have been lowered.
 fn is_quota_kept(message: &str) -> Option<bool> {
-    let (used, limited) = message.split_once(", used: ")?.1.split_once(", limited: ")?;
+    let (used, limited) = message
+        .split_once(", used: ")?
+        .1
+        .split_once(", limited: ")?;
     // Both lists have the same resources in the same order.
     let amount = |entry: &str| Quantity::parse(entry.split_once('=')?.1);
     let mut pairs = used.split(',').zip(limited.split(','));
@@ -77,9 +92,14 @@ fn is_quota_kept(message: &str) -> Option<bool> {
 /// Returns whether `new` counts against the same quotas as `old`, and uses no more of any. The API
 /// server names only the first exceeded quota, so the room in the others is unknown.
 fn fits_in_place_of(new: &Pod, old: &Pod) -> bool {
-    let phase = old.status.as_ref().and_then(|status| status.phase.as_deref());
+    let phase = old
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
     let has_share = !matches!(phase, Some("Failed" | "Succeeded"));
-    let (Some(new), Some(old)) = (&new.spec, &old.spec) else { return false };
+    let (Some(new), Some(old)) = (&new.spec, &old.spec) else {
+        return false;
+    };
     let fits = |container: &Container| {
         let Some(before) = old.containers.iter().find(|it| it.name == container.name) else {
             return false;
@@ -87,7 +107,10 @@ fn fits_in_place_of(new: &Pod, old: &Pod) -> bool {
         let (wanted, held) = (amounts(container), amounts(before));
         // An omitted amount may get any default from a `LimitRange`.
         wanted.keys().eq(held.keys())
-            && wanted.values().zip(held.values()).all(|(wanted, held)| at_most(*wanted, *held))
+            && wanted
+                .values()
+                .zip(held.values())
+                .all(|(wanted, held)| at_most(*wanted, *held))
     };
     // The scope of a quota may depend on the priority class and the affinity.
     has_share
@@ -102,7 +125,11 @@ fn amounts(container: &Container) -> BTreeMap<String, Option<Quantity>> {
     let limits = resources.limits.unwrap_or_default();
     let requests = resources.requests.unwrap_or_default();
     let mut amounts = BTreeMap::new();
-    for (kind, list) in [("limits", &limits), ("requests", &limits), ("requests", &requests)] {
+    for (kind, list) in [
+        ("limits", &limits),
+        ("requests", &limits),
+        ("requests", &requests),
+    ] {
         for (name, amount) in list {
             amounts.insert(format!("{kind}.{name}"), Quantity::parse(&amount.0));
         }
@@ -112,7 +139,9 @@ fn amounts(container: &Container) -> BTreeMap<String, Option<Quantity>> {
 
 /// Returns `false` if either amount is unreadable.
 fn at_most(amount: Option<Quantity>, limit: Option<Quantity>) -> bool {
-    amount.zip(limit).is_some_and(|(amount, limit)| amount <= limit)
+    amount
+        .zip(limit)
+        .is_some_and(|(amount, limit)| amount <= limit)
 }
 
 #[cfg(test)]
@@ -153,14 +182,24 @@ mod tests {
     #[test]
     fn refusal_remains_if_the_old_pod_frees_too_little() {
         let pod: Pod = from(with_memory(None, "1Gi"));
-        let failed = Pod { status: Some(from(json!({"phase": "Failed"}))), ..pod.clone() };
+        let failed = Pod {
+            status: Some(from(json!({"phase": "Failed"}))),
+            ..pod.clone()
+        };
         for (message, old) in [
             (FULL, None),
             (FULL, Some(&failed)),
-            ("exceeded quota: q, requested: pods=1, used: pods=3, limited: pods=2", Some(&pod)),
+            (
+                "exceeded quota: q, requested: pods=1, used: pods=3, limited: pods=2",
+                Some(&pod),
+            ),
             ("failed quota: q: must specify limits.cpu", Some(&pod)),
         ] {
-            assert!(remaining_refusal(message, &pod, old).unwrap().starts_with(message));
+            assert!(
+                remaining_refusal(message, &pod, old)
+                    .unwrap()
+                    .starts_with(message)
+            );
         }
     }
 }

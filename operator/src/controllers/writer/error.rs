@@ -9,33 +9,48 @@ use crate::writer_client::AdminError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{action}")]
-    Kube { action: &'static str, source: Box<kube::Error> },
+    Kube {
+        action: &'static str,
+        source: Box<kube::Error>,
+    },
     #[error(transparent)]
     Admin(#[from] AdminError),
     #[error("issue the certificate")]
     Certificate(#[from] pki::Error),
     /// The cluster id was edited by hand.
     #[error("invalid cluster id {text:?}; restore the previous value")]
-    ClusterId { text: String, source: ParseClusterIdError },
+    ClusterId {
+        text: String,
+        source: ParseClusterIdError,
+    },
 }
 
 impl Error {
     pub(super) fn kube(action: &'static str) -> impl Fn(kube::Error) -> Self {
-        move |source| Self::Kube { action, source: Box::new(source) }
+        move |source| Self::Kube {
+            action,
+            source: Box::new(source),
+        }
     }
 
     fn api_status(&self) -> Option<&kube::core::Status> {
         let Self::Kube { source, .. } = self else {
             return None;
         };
-        if let kube::Error::Api(status) = &**source { Some(status) } else { None }
+        if let kube::Error::Api(status) = &**source {
+            Some(status)
+        } else {
+            None
+        }
     }
 
     /// Returns the API server's message if it rejected the request permanently.
     pub(super) fn rejection(&self) -> Option<&str> {
         let is_permanent =
             self.failure_class() == FailureClass::Permanent && !self.is_namespace_terminating();
-        self.api_status().filter(|_| is_permanent).map(|status| &*status.message)
+        self.api_status()
+            .filter(|_| is_permanent)
+            .map(|status| &*status.message)
     }
 
     /// Returns the message of a refusal that is expected while replicas change: from a disruption
@@ -52,7 +67,8 @@ impl Error {
 
     /// Returns whether the object has changed since it was read.
     pub(super) fn is_conflict(&self) -> bool {
-        self.api_status().is_some_and(kube::core::Status::is_conflict)
+        self.api_status()
+            .is_some_and(kube::core::Status::is_conflict)
     }
 
     pub(super) fn failure_class(&self) -> FailureClass {

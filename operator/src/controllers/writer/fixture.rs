@@ -36,7 +36,11 @@ pub(crate) fn writer() -> Writer {
 }
 
 pub(crate) fn parent(writer: &Writer) -> ParentWriter<'_> {
-    ParentWriter { writer, name: "billing", namespace: "shop" }
+    ParentWriter {
+        writer,
+        name: "billing",
+        namespace: "shop",
+    }
 }
 
 pub(crate) fn settings() -> Settings {
@@ -135,7 +139,12 @@ pub(crate) fn info(ordinal: usize, replicas: usize) -> pb::GetInfoResponse {
         feature_level_max: 1,
         ..pb::PeerInfo::default()
     };
-    let pb::PeerInfo { node_id, raft_address, writer_address, .. } = peer(ordinal);
+    let pb::PeerInfo {
+        node_id,
+        raft_address,
+        writer_address,
+        ..
+    } = peer(ordinal);
     pb::GetInfoResponse {
         cluster_id: cluster_id().0.to_vec().into(),
         node_id,
@@ -146,7 +155,10 @@ pub(crate) fn info(ordinal: usize, replicas: usize) -> pb::GetInfoResponse {
         leader_id: 1,
         voters: (1..=replicas as u64).collect(),
         next_node_id: replicas as u64 + 1,
-        peers: (0..replicas).filter(|other| *other != ordinal).map(peer).collect(),
+        peers: (0..replicas)
+            .filter(|other| *other != ordinal)
+            .map(peer)
+            .collect(),
         feature_level: 1,
         feature_level_max: 1,
         ..pb::GetInfoResponse::default()
@@ -193,11 +205,18 @@ impl Deployment {
     }
 
     pub(crate) fn observe(&self) -> ObservedState {
-        self.live.observe(parent(&self.writer), &PassProgress::default()).unwrap()
+        self.live
+            .observe(parent(&self.writer), &PassProgress::default())
+            .unwrap()
     }
 
     pub(crate) fn info(&mut self, ordinal: usize) -> &mut pb::GetInfoResponse {
-        self.live.slots[ordinal].response.as_mut().unwrap().as_mut().unwrap()
+        self.live.slots[ordinal]
+            .response
+            .as_mut()
+            .unwrap()
+            .as_mut()
+            .unwrap()
     }
 
     pub(crate) fn annotate(&mut self, key: &str, value: &str) {
@@ -212,9 +231,14 @@ impl Deployment {
     pub(crate) fn stop(&mut self, ordinal: usize, status: Value) {
         self.live.slots[ordinal].pod.as_mut().unwrap().status = Some(from(status));
         self.live.slots[ordinal].response = None;
-        let infos = self.live.slots.iter_mut().filter_map(|it| it.response.as_mut()?.as_mut().ok());
-        for peer in
-            infos.flat_map(|info| &mut info.peers).filter(|it| it.node_id == ordinal as u64 + 1)
+        let infos = self
+            .live
+            .slots
+            .iter_mut()
+            .filter_map(|it| it.response.as_mut()?.as_mut().ok());
+        for peer in infos
+            .flat_map(|info| &mut info.peers)
+            .filter(|it| it.node_id == ordinal as u64 + 1)
         {
             (peer.can_acknowledge, peer.caught_up) = (false, false);
         }
@@ -239,8 +263,10 @@ impl Deployment {
     /// Restarts a replica on an empty volume.
     pub(crate) fn wipe(&mut self, ordinal: usize) {
         self.stop(ordinal, json!({}));
-        let info =
-            pb::GetInfoResponse { data_state: DataState::Empty.into(), ..Default::default() };
+        let info = pb::GetInfoResponse {
+            data_state: DataState::Empty.into(),
+            ..Default::default()
+        };
         self.live.slots[ordinal].response = Some(Ok(info));
     }
 }

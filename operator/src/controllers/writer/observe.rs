@@ -70,7 +70,10 @@ impl PassProgress {
     pub(crate) fn reset_if_changed(&mut self, writer: &Writer) {
         let spec_version = (writer.uid(), writer.metadata.generation);
         if self.spec_version != spec_version {
-            *self = Self { spec_version, ..Self::default() };
+            *self = Self {
+                spec_version,
+                ..Self::default()
+            };
         }
     }
 }
@@ -126,12 +129,18 @@ pub(crate) async fn read(
     parent: ParentWriter<'_>,
     pass: &mut PassProgress,
 ) -> Result<LiveObjects, Error> {
-    let reader = InputReader { context, namespace: parent.namespace };
+    let reader = InputReader {
+        context,
+        namespace: parent.namespace,
+    };
     let is_deleting = parent.writer.metadata.deletion_timestamp.is_some();
     let is_namespace_terminating = is_deleting && reader.is_namespace_terminating().await?;
     if !context.settings.allows_writers_in(parent.namespace) {
         // The operator has no permission to read objects in this namespace.
-        return Ok(LiveObjects { is_namespace_terminating, ..LiveObjects::default() });
+        return Ok(LiveObjects {
+            is_namespace_terminating,
+            ..LiveObjects::default()
+        });
     }
     let names = parent.names();
     let (main, peers, tls) = (names.base(), names.peers(), names.tls());
@@ -189,10 +198,19 @@ pub(crate) async fn read(
 
 /// Returns the Writer's Stream count. Until the watch has synced, the previous count is kept.
 fn displayed_stream_count(bound: &StreamBindings, parent: ParentWriter<'_>) -> usize {
-    let writer = WriterName { namespace: parent.namespace.into(), name: parent.name.into() };
+    let writer = WriterName {
+        namespace: parent.namespace.into(),
+        name: parent.name.into(),
+    };
     bound.count(&writer).unwrap_or_else(|| {
-        let shown = parent.writer.status.as_ref().and_then(|status| status.stream_count);
-        shown.and_then(|shown| usize::try_from(shown).ok()).unwrap_or_default()
+        let shown = parent
+            .writer
+            .status
+            .as_ref()
+            .and_then(|status| status.stream_count);
+        shown
+            .and_then(|shown| usize::try_from(shown).ok())
+            .unwrap_or_default()
     })
 }
 
@@ -203,9 +221,13 @@ async fn query(
     slot: &mut LiveSlot,
     unreachable: &mut Option<AdminError>,
 ) {
-    let Some(uid) = slot.running_pod().and_then(ResourceExt::uid) else { return };
+    let Some(uid) = slot.running_pod().and_then(ResourceExt::uid) else {
+        return;
+    };
     let call = async {
-        let replica = context.writers.replica(parent.namespace, parent.name, slot.ordinal)?;
+        let replica = context
+            .writers
+            .replica(parent.namespace, parent.name, slot.ordinal)?;
         replica.get_info(&uid).await
     };
     let response = match unreachable.clone() {
@@ -230,15 +252,26 @@ impl InputReader<'_> {
             + DeserializeOwned,
     {
         let api = Api::<K>::namespaced(self.context.client.clone(), self.namespace);
-        api.get_opt(name).await.map_err(Error::kube("read child object"))
+        api.get_opt(name)
+            .await
+            .map_err(Error::kube("read child object"))
     }
 
     async fn read_slot(&self, parent: ParentWriter<'_>, ordinal: usize) -> Result<LiveSlot, Error> {
         let names = parent.names();
         let (pod, claim) = (names.pod(ordinal), names.claim(ordinal));
         let (pod, claim) = tokio::try_join!(self.get(&pod), self.get(&claim))?;
-        let host = self.context.writers.replica_host(parent.namespace, parent.name, ordinal);
-        let mut slot = LiveSlot { ordinal, host, pod, claim, ..LiveSlot::default() };
+        let host = self
+            .context
+            .writers
+            .replica_host(parent.namespace, parent.name, ordinal);
+        let mut slot = LiveSlot {
+            ordinal,
+            host,
+            pod,
+            claim,
+            ..LiveSlot::default()
+        };
         if slot.is_too_small(parent.writer) {
             slot.is_expandable = self.is_expandable(slot.claim.as_ref()).await?;
         }
@@ -246,10 +279,19 @@ impl InputReader<'_> {
     }
 
     async fn check_service_account(&self, writer: &Writer) -> Result<Option<String>, Error> {
-        let named = writer.spec.pod.as_ref().and_then(|pod| pod.service_account_name.as_deref());
+        let named = writer
+            .spec
+            .pod
+            .as_ref()
+            .and_then(|pod| pod.service_account_name.as_deref());
         let Some(name) = named else { return Ok(None) };
         let account = self.get::<ServiceAccount>(name).await?;
-        Ok(account_refusal(self.namespace, name, account.as_ref(), &self.context.namespace))
+        Ok(account_refusal(
+            self.namespace,
+            name,
+            account.as_ref(),
+            &self.context.namespace,
+        ))
     }
 
     async fn is_namespace_terminating(&self) -> Result<bool, Error> {
@@ -267,8 +309,11 @@ impl InputReader<'_> {
         let mut count = 0;
         loop {
             let list = api.list(&page).await.map_err(Error::kube("list Streams"))?;
-            count +=
-                list.items.iter().filter(|stream| blocks_volume_deletion(stream, writer)).count();
+            count += list
+                .items
+                .iter()
+                .filter(|stream| blocks_volume_deletion(stream, writer))
+                .count();
             match list.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => page = page.continue_token(&token),
                 None => return Ok(count),
@@ -296,12 +341,22 @@ impl InputReader<'_> {
             let secret: Option<Secret> = self.get(name).await?;
             let keys = writer.spec.object_store.provider.credential_keys();
             if !secret.is_some_and(|secret| has_keys(&secret, keys)) {
-                miss(InputKind::Credentials, describe_secret(namespace, name, keys));
+                miss(
+                    InputKind::Credentials,
+                    describe_secret(namespace, name, keys),
+                );
             }
         }
-        let variables = writer.spec.pod.as_ref().map(|pod| &*pod.env).unwrap_or_default();
+        let variables = writer
+            .spec
+            .pod
+            .as_ref()
+            .map(|pod| &*pod.env)
+            .unwrap_or_default();
         for variable in variables {
-            let Some(source) = &variable.value_from else { continue };
+            let Some(source) = &variable.value_from else {
+                continue;
+            };
             let (name, keys) = (&source.secret_key_ref.name, [&*source.secret_key_ref.key]);
             let secret: Option<Secret> = self.get(name).await?;
             if !secret.is_some_and(|secret| has_keys(&secret, &keys)) {
@@ -323,16 +378,27 @@ impl InputReader<'_> {
     }
 
     async fn is_class_missing(&self, writer: &Writer) -> Result<bool, Error> {
-        let Some(class) = &writer.spec.storage.storage_class_name else { return Ok(false) };
+        let Some(class) = &writer.spec.storage.storage_class_name else {
+            return Ok(false);
+        };
         let api = Api::<StorageClass>::all(self.context.client.clone());
-        Ok(api.get_opt(class).await.map_err(Error::kube("read the StorageClass"))?.is_none())
+        Ok(api
+            .get_opt(class)
+            .await
+            .map_err(Error::kube("read the StorageClass"))?
+            .is_none())
     }
 
     async fn is_expandable(&self, claim: Option<&PersistentVolumeClaim>) -> Result<bool, Error> {
         let class = claim.and_then(|claim| claim.spec.as_ref()?.storage_class_name.clone());
-        let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(false) };
+        let Some(class) = class.filter(|class| !class.is_empty()) else {
+            return Ok(false);
+        };
         let api = Api::<StorageClass>::all(self.context.client.clone());
-        let class = api.get_opt(&class).await.map_err(Error::kube("read the StorageClass"))?;
+        let class = api
+            .get_opt(&class)
+            .await
+            .map_err(Error::kube("read the StorageClass"))?;
         Ok(class.is_some_and(|class| class.allow_volume_expansion == Some(true)))
     }
 }
@@ -346,8 +412,15 @@ fn blocks_volume_deletion(stream: &DeserializeGuard<Stream>, writer: &Writer) ->
         return true;
     };
     let own = stream.namespace().unwrap_or_default();
-    let named = stream.spec.writer_ref.as_ref().and_then(|writer| writer.namespace.as_deref());
-    let has_records = stream.status.as_ref().is_some_and(|status| status.stream_id.is_some());
+    let named = stream
+        .spec
+        .writer_ref
+        .as_ref()
+        .and_then(|writer| writer.namespace.as_deref());
+    let has_records = stream
+        .status
+        .as_ref()
+        .is_some_and(|status| status.stream_id.is_some());
     writer.namespace().as_deref() == Some(named.unwrap_or(&own))
         && (allows_namespace(writer, &own) || has_records)
 }
@@ -378,12 +451,16 @@ fn account_refusal(
 
 fn describe_secret(namespace: &str, name: &str, keys: &[&str]) -> String {
     let noun = if keys.len() == 1 { "key" } else { "keys" };
-    format!("Secret {namespace}/{name} with the {noun} \"{}\"", keys.join("\" and \""))
+    format!(
+        "Secret {namespace}/{name} with the {noun} \"{}\"",
+        keys.join("\" and \"")
+    )
 }
 
 fn has_keys(secret: &Secret, keys: &[&str]) -> bool {
     let data = secret.data.as_ref();
-    keys.iter().all(|key| data.is_some_and(|data| data.contains_key(*key)))
+    keys.iter()
+        .all(|key| data.is_some_and(|data| data.contains_key(*key)))
 }
 
 impl LiveObjects {
@@ -391,15 +468,28 @@ impl LiveObjects {
     /// parsed. A WAL limit of zero would crash the Writer.
     pub(crate) fn volume<'a>(&'a self, writer: &'a Writer) -> Option<VolumeSize<'a>> {
         let size = &writer.spec.storage.size;
-        let claim_size = self.stateful_set.as_ref().and_then(claim_template_size).unwrap_or(size);
+        let claim_size = self
+            .stateful_set
+            .as_ref()
+            .and_then(claim_template_size)
+            .unwrap_or(size);
         let wanted = quantity::bytes(size).filter(|bytes| *bytes > 0)?;
         let slots = self.slots.iter().take(wanted_replicas(writer));
         let smallest = slots.filter_map(LiveSlot::capacity).min();
-        let current = smallest.or_else(|| quantity::bytes(claim_size)).unwrap_or(wanted);
+        let current = smallest
+            .or_else(|| quantity::bytes(claim_size))
+            .unwrap_or(wanted);
         let class = writer.spec.storage.storage_class_name.as_deref();
-        let claim_class = self.stateful_set.as_ref().map_or(class, claim_template_class);
+        let claim_class = self
+            .stateful_set
+            .as_ref()
+            .map_or(class, claim_template_class);
         // A local volume reports the size of the whole disk, which is shared.
-        Some(VolumeSize { claim_size, claim_class, bytes: current.min(wanted) })
+        Some(VolumeSize {
+            claim_size,
+            claim_class,
+            bytes: current.min(wanted),
+        })
     }
 
     /// Reduces the objects to the inputs of the planner.
@@ -412,11 +502,15 @@ impl LiveObjects {
         let status = writer.status.as_ref();
         let annotated = |key: &str| writer.annotations().get(key).map(String::as_str);
         let cluster_id = status.and_then(|status| status.cluster_id.as_deref());
-        let deletion = writer.metadata.deletion_timestamp.is_some().then(|| DeletionState {
-            is_namespace_terminating: self.is_namespace_terminating,
-            is_forced: annotated(annotation::FORCE_DELETE) == Some(annotation::TRUE),
-            streams: self.streams,
-        });
+        let deletion = writer
+            .metadata
+            .deletion_timestamp
+            .is_some()
+            .then(|| DeletionState {
+                is_namespace_terminating: self.is_namespace_terminating,
+                is_forced: annotated(annotation::FORCE_DELETE) == Some(annotation::TRUE),
+                streams: self.streams,
+            });
         let outage = status.and_then(|status| status.outage.as_ref());
         let raise_time = status.and_then(|status| status.feature_level_raise_time.as_ref());
         let set = self.stateful_set.as_ref();
@@ -457,7 +551,10 @@ impl LiveObjects {
                 .iter()
                 .map(|missing| missing.text.clone())
                 .collect(),
-            is_budget_closed: self.disruption_budget.as_ref().is_some_and(children::is_closed),
+            is_budget_closed: self
+                .disruption_budget
+                .as_ref()
+                .is_some_and(children::is_closed),
             applied: pass.applied,
             pod_refusal: pass.pod_refusal.clone(),
             is_tls_applied: pass.is_tls_applied || pass.applied.is_some(),
@@ -468,7 +565,10 @@ impl LiveObjects {
     }
 
     fn kek_state(&self, writer: &Writer) -> KekState {
-        let is_missing = self.missing_inputs.iter().any(|missing| missing.input == InputKind::Key);
+        let is_missing = self
+            .missing_inputs
+            .iter()
+            .any(|missing| missing.input == InputKind::Key);
         match (&writer.spec.encryption, &self.kek) {
             (Some(_), _) if is_missing => KekState::UserProvidedMissing,
             (Some(_), _) => KekState::UserProvided,
@@ -495,20 +595,45 @@ impl LiveObjects {
         // After a mismatch, the Pods keep their Secret.
         let mounted = if mismatched_keys.is_empty() { new } else { old };
         let (stored_keys, key_defect) = (keys::in_secret(mounted), keys::defect(mounted));
-        ObservedState { mismatched_keys, stored_keys, key_defect, ..state }
+        ObservedState {
+            mismatched_keys,
+            stored_keys,
+            key_defect,
+            ..state
+        }
     }
 
     fn find_foreign_child(&self, parent: ParentWriter<'_>) -> Option<ForeignChild> {
         let children = [
-            ("StatefulSet", self.stateful_set.as_ref().map(|child| &child.metadata)),
-            ("Service", self.client_service.as_ref().map(|child| &child.metadata)),
-            ("Service", self.peers_service.as_ref().map(|child| &child.metadata)),
-            ("ServiceAccount", self.service_account.as_ref().map(|child| &child.metadata)),
-            ("PodDisruptionBudget", self.disruption_budget.as_ref().map(|child| &child.metadata)),
-            ("NetworkPolicy", self.network_policy.as_ref().map(|child| &child.metadata)),
+            (
+                "StatefulSet",
+                self.stateful_set.as_ref().map(|child| &child.metadata),
+            ),
+            (
+                "Service",
+                self.client_service.as_ref().map(|child| &child.metadata),
+            ),
+            (
+                "Service",
+                self.peers_service.as_ref().map(|child| &child.metadata),
+            ),
+            (
+                "ServiceAccount",
+                self.service_account.as_ref().map(|child| &child.metadata),
+            ),
+            (
+                "PodDisruptionBudget",
+                self.disruption_budget.as_ref().map(|child| &child.metadata),
+            ),
+            (
+                "NetworkPolicy",
+                self.network_policy.as_ref().map(|child| &child.metadata),
+            ),
             ("Secret", self.tls.as_ref().map(|child| &child.metadata)),
         ];
-        children.into_iter().find_map(|(kind, metadata)| foreign_child(kind, metadata?, parent))
+        children
+            .into_iter()
+            .find_map(|(kind, metadata)| foreign_child(kind, metadata?, parent))
     }
 }
 
@@ -522,14 +647,23 @@ fn elapsed(earlier: &Time, now: Timestamp) -> Duration {
 }
 
 fn parse_cluster_id(text: &str) -> Result<ClusterId, Error> {
-    text.parse().map_err(|source| Error::ClusterId { text: text.to_owned(), source })
+    text.parse().map_err(|source| Error::ClusterId {
+        text: text.to_owned(),
+        source,
+    })
 }
 
 fn recorded_voters(writer: &Writer) -> Vec<usize> {
     let members = writer.status.iter().flat_map(|status| &status.members);
     let voters = members.filter(|member| member.role != Role::Learner);
-    let ordinals: Vec<_> = voters.filter_map(|voter| pod_ordinal(&voter.name)).collect();
-    if ordinals.is_empty() { vec![0] } else { ordinals }
+    let ordinals: Vec<_> = voters
+        .filter_map(|voter| pod_ordinal(&voter.name))
+        .collect();
+    if ordinals.is_empty() {
+        vec![0]
+    } else {
+        ordinals
+    }
 }
 
 /// Returns the way out that an annotation approves with this token. A survivor is preferred, because
@@ -538,7 +672,9 @@ fn approval(writer: &Writer, token: &str) -> Option<Approval> {
     let annotated = |key: &str| writer.annotations().get(key);
     let survivor = annotated(annotation::CONTINUE_FROM).and_then(|value| value.split_once('@'));
     match survivor.filter(|(_, used)| used.split(',').next() == Some(token)) {
-        Some((pod, _)) => Some(Approval::ContinueFrom { ordinal: pod_ordinal(pod)? }),
+        Some((pod, _)) => Some(Approval::ContinueFrom {
+            ordinal: pod_ordinal(pod)?,
+        }),
         None => {
             let used = annotated(annotation::RECOVER)?.split(',').next();
             (used == Some(token)).then_some(Approval::Recover)
@@ -572,7 +708,9 @@ fn foreign_child(
     let Some(owner) = controller else {
         let labels = metadata.labels.as_ref();
         let is = |key: &str, value: &str| {
-            labels.and_then(|labels| labels.get(key)).is_some_and(|found| found == value)
+            labels
+                .and_then(|labels| labels.get(key))
+                .is_some_and(|found| found == value)
         };
         let is_owned = is(label::MANAGED_BY, label::OPERATOR) && is(label::INSTANCE, parent.name);
         let owner = "an unknown owner".to_owned();
@@ -598,7 +736,11 @@ fn foreign_child(
 fn controller_owner(
     metadata: &ObjectMeta,
 ) -> Option<&k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference> {
-    metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
+    metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .find(|owner| owner.controller == Some(true))
 }
 
 fn observe_stateful_set(
@@ -619,7 +761,9 @@ fn observe_stateful_set(
         uid: set.uid().unwrap_or_default(),
         is_owned: foreign_child("StatefulSet", &set.metadata, parent).is_none(),
         is_terminating: set.metadata.deletion_timestamp.is_some(),
-        replicas: replicas.and_then(|count| usize::try_from(count).ok()).unwrap_or_default(),
+        replicas: replicas
+            .and_then(|count| usize::try_from(count).ok())
+            .unwrap_or_default(),
         is_claim_template_too_small: bytes.is_some() && bytes < wanted_bytes,
         is_claim_template_wrong: (has_other_class || bytes > wanted_bytes) && !is_class_missing,
         // Immediately after an apply, the status still has the revision of the old template.
@@ -631,13 +775,29 @@ fn observe_stateful_set(
 }
 
 fn claim_template_class(set: &StatefulSet) -> Option<&str> {
-    let template = set.spec.as_ref()?.volume_claim_templates.as_ref()?.first()?;
+    let template = set
+        .spec
+        .as_ref()?
+        .volume_claim_templates
+        .as_ref()?
+        .first()?;
     template.spec.as_ref()?.storage_class_name.as_deref()
 }
 
 fn claim_template_size(set: &StatefulSet) -> Option<&str> {
-    let template = set.spec.as_ref()?.volume_claim_templates.as_ref()?.first()?;
-    let requests = template.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
+    let template = set
+        .spec
+        .as_ref()?
+        .volume_claim_templates
+        .as_ref()?
+        .first()?;
+    let requests = template
+        .spec
+        .as_ref()?
+        .resources
+        .as_ref()?
+        .requests
+        .as_ref()?;
     Some(&requests.get("storage")?.0)
 }
 

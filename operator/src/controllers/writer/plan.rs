@@ -42,7 +42,10 @@ pub(crate) enum WriterAction {
     /// Write a cluster id to the status: that of a recovered cluster, or a random one.
     AssignClusterId { recovered: Option<ClusterId> },
     /// Write the cluster id of retained volumes to the status, and record them as its members.
-    AdoptCluster { cluster_id: ClusterId, ordinals: Vec<usize> },
+    AdoptCluster {
+        cluster_id: ClusterId,
+        ordinals: Vec<usize>,
+    },
     /// Create the Secret with the key-encryption key.
     CreateKek,
     /// Apply only the certificate Secret.
@@ -52,7 +55,10 @@ pub(crate) enum WriterAction {
     /// Apply all child objects, the `StatefulSet` last.
     ApplyChildren(Scale),
     /// Bootstrap the Raft cluster on the empty replica with ordinal 0.
-    Bootstrap { cluster_id: ClusterId, ignore_other_clusters: bool },
+    Bootstrap {
+        cluster_id: ClusterId,
+        ignore_other_clusters: bool,
+    },
     /// Use up the approval, and start recovering the cluster's data from the bucket.
     Recover {
         cluster_id: ClusterId,
@@ -61,11 +67,18 @@ pub(crate) enum WriterAction {
         is_in_place: bool,
     },
     /// Use up the approval, and make this replica the only voter of the epoch after `epoch`.
-    ContinueFrom { cluster_id: ClusterId, ordinal: usize, epoch: u32 },
+    ContinueFrom {
+        cluster_id: ClusterId,
+        ordinal: usize,
+        epoch: u32,
+    },
     /// Write the status with the leader's epoch, which marks the Writer as bootstrapped.
     RecordEpoch,
     /// Annotate a volume claim with the cluster id.
-    AnnotateClaim { ordinal: usize, cluster_id: ClusterId },
+    AnnotateClaim {
+        ordinal: usize,
+        cluster_id: ClusterId,
+    },
     /// Request the size from the spec for a volume claim.
     ExpandClaim { ordinal: usize },
     /// Make the call of a step that changes the members or the leader.
@@ -74,11 +87,20 @@ pub(crate) enum WriterAction {
     /// annotation named one.
     TransferOnRequest { node_id: Option<u64> },
     /// Stop or resume all appends.
-    SetDrained { cluster_id: ClusterId, drained: bool },
+    SetDrained {
+        cluster_id: ClusterId,
+        drained: bool,
+    },
     /// End the recovery window that started at `ended_index`.
-    EndWindow { cluster_id: ClusterId, ended_index: u64 },
+    EndWindow {
+        cluster_id: ClusterId,
+        ended_index: u64,
+    },
     /// Tell the leader that its new key is backed up, which starts the rotation.
-    ConfirmKek { cluster_id: ClusterId, fingerprint: Vec<u8> },
+    ConfirmKek {
+        cluster_id: ClusterId,
+        fingerprint: Vec<u8>,
+    },
     /// Raise the feature level.
     SetFeatureLevel { cluster_id: ClusterId, level: u32 },
     /// Evict a Pod, so that the `StatefulSet` replaces it.
@@ -94,7 +116,10 @@ pub(crate) enum WriterAction {
 impl WriterAction {
     /// Returns whether the reconciliation ends with this action.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Self::Stall(_) | Self::Wait(_) | Self::Stable | Self::Deleted)
+        matches!(
+            self,
+            Self::Stall(_) | Self::Wait(_) | Self::Stable | Self::Deleted
+        )
     }
 }
 
@@ -225,22 +250,38 @@ fn unless_pods_are_refused(state: &ObservedState, step: WriterAction) -> WriterA
     );
     let is_idle = matches!(step, WriterAction::Stable | WriterAction::Wait(_))
         && state.recovering_slot().is_none();
-    let refusal = state.pod_refusal.clone().filter(|_| stops_replica || is_idle);
-    refusal.map_or(step, |message| WriterAction::Stall(StallReason::Refused(message)))
+    let refusal = state
+        .pod_refusal
+        .clone()
+        .filter(|_| stops_replica || is_idle);
+    refusal.map_or(step, |message| {
+        WriterAction::Stall(StallReason::Refused(message))
+    })
 }
 
 /// Chooses the cluster id: that of retained volumes, or a new one.
 fn plan_identity(state: &ObservedState) -> WriterAction {
-    if state.slots.iter().filter_map(|slot| slot.claim.as_ref()).any(|it| it.is_terminating) {
+    if state
+        .slots
+        .iter()
+        .filter_map(|slot| slot.claim.as_ref())
+        .any(|it| it.is_terminating)
+    {
         return WriterAction::Wait(WaitReason::PreviousClaim);
     }
-    let retained = state.slots.iter().find_map(|slot| Some((slot.ordinal, slot.stamp()?)));
+    let retained = state
+        .slots
+        .iter()
+        .find_map(|slot| Some((slot.ordinal, slot.stamp()?)));
     let Some((ordinal, stamp)) = retained else {
         return WriterAction::AssignClusterId { recovered: None };
     };
     match stamp.parse() {
         Ok(cluster_id) => {
-            let slots = state.slots.iter().filter(|slot| slot.stamp() == Some(stamp));
+            let slots = state
+                .slots
+                .iter()
+                .filter(|slot| slot.stamp() == Some(stamp));
             WriterAction::AdoptCluster {
                 cluster_id,
                 ordinals: slots.map(|it| it.ordinal).collect(),
@@ -256,7 +297,13 @@ fn plan_identity(state: &ObservedState) -> WriterAction {
 fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
     let scale = replicas::scale(state);
     let is_leaving = |slot: &&Slot| state.is_bootstrapped() && slot.is_marked_for_replacement();
-    let in_use = || state.slots.iter().take(scale.pods).filter(|slot| !is_leaving(slot));
+    let in_use = || {
+        state
+            .slots
+            .iter()
+            .take(scale.pods)
+            .filter(|slot| !is_leaving(slot))
+    };
     if let Some(slot) = in_use().find(|slot| slot.stamp().is_some() && !state.is_stamped(slot)) {
         let stamp = slot.stamp().unwrap_or_default();
         let stall = foreign_volume(slot, format!("it is annotated with cluster id {stamp}"));
@@ -288,20 +335,36 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
     if state.applied != Some(scale) {
         return WriterAction::ApplyChildren(scale);
     }
-    let set = state.set.as_ref().filter(|set| set.is_owned && !set.is_terminating);
-    let Some(set) = set else { return WriterAction::Wait(WaitReason::StatefulSet) };
+    let set = state
+        .set
+        .as_ref()
+        .filter(|set| set.is_owned && !set.is_terminating);
+    let Some(set) = set else {
+        return WriterAction::Wait(WaitReason::StatefulSet);
+    };
     if state.is_claim_template_outdated() {
-        return WriterAction::RecreateStatefulSet { uid: set.uid.clone() };
+        return WriterAction::RecreateStatefulSet {
+            uid: set.uid.clone(),
+        };
     }
     if let Some(step) = in_use().find_map(|slot| plan_other_cluster(state, cluster_id, slot)) {
         return step;
     }
     // Annotate first, so that a volume without the annotation is known to hold no encrypted data.
     let lacks_stamp = |slot: &Slot| slot.claim.is_some() && slot.stamp().is_none();
-    if let Some((slot, _)) = state.replicas_with_data().find(|(slot, _)| lacks_stamp(slot)) {
-        return WriterAction::AnnotateClaim { ordinal: slot.ordinal, cluster_id };
+    if let Some((slot, _)) = state
+        .replicas_with_data()
+        .find(|(slot, _)| lacks_stamp(slot))
+    {
+        return WriterAction::AnnotateClaim {
+            ordinal: slot.ordinal,
+            cluster_id,
+        };
     }
-    if state.leader().is_some_and(|leader| state.epoch != Some(leader.info.epoch)) {
+    if state
+        .leader()
+        .is_some_and(|leader| state.epoch != Some(leader.info.epoch))
+    {
         return WriterAction::RecordEpoch;
     }
     match &set.update_revision {
@@ -313,26 +376,44 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
 /// Handles a volume with the data of another cluster. A Writer that was never bootstrapped adopts
 /// it: the replica has just recovered that cluster, or the previous Writer did not get to annotate it.
 fn plan_other_cluster(state: &ObservedState, own: ClusterId, slot: &Slot) -> Option<WriterAction> {
-    let DataStatus::Used(cluster_id) = slot.data() else { return None };
+    let DataStatus::Used(cluster_id) = slot.data() else {
+        return None;
+    };
     if cluster_id == own {
         return None;
     }
     Some(if state.is_bootstrapped() || slot.live_pod().is_none() {
         foreign_volume(slot, format!("it holds the data of cluster {cluster_id}"))
-    } else if slot.info.as_ref().is_some_and(|info| info.recovery.is_some()) {
-        WriterAction::AssignClusterId { recovered: Some(cluster_id) }
+    } else if slot
+        .info
+        .as_ref()
+        .is_some_and(|info| info.recovery.is_some())
+    {
+        WriterAction::AssignClusterId {
+            recovered: Some(cluster_id),
+        }
     } else {
-        WriterAction::AdoptCluster { cluster_id, ordinals: vec![slot.ordinal] }
+        WriterAction::AdoptCluster {
+            cluster_id,
+            ordinals: vec![slot.ordinal],
+        }
     })
 }
 
 /// Stalls if the service account is not allowed. This must precede every `ApplyChildren`.
 fn refuse_account(state: &ObservedState) -> Option<WriterAction> {
-    state.account_refusal.clone().map(StallReason::AccountNotAllowed).map(WriterAction::Stall)
+    state
+        .account_refusal
+        .clone()
+        .map(StallReason::AccountNotAllowed)
+        .map(WriterAction::Stall)
 }
 
 fn foreign_volume(slot: &Slot, detail: String) -> WriterAction {
-    WriterAction::Stall(StallReason::ForeignVolume { ordinal: slot.ordinal, detail })
+    WriterAction::Stall(StallReason::ForeignVolume {
+        ordinal: slot.ordinal,
+        detail,
+    })
 }
 
 /// Renews the certificate of a running Writer before returning `last`. A blocked Writer must still
@@ -346,7 +427,9 @@ fn renew_certificate_first(state: &ObservedState, last: WriterAction) -> WriterA
     } else if state.blocks_drains() == state.is_budget_closed {
         last
     } else {
-        WriterAction::ApplyBudget { voters: replicas::scale(state).voters }
+        WriterAction::ApplyBudget {
+            voters: replicas::scale(state).voters,
+        }
     }
 }
 
@@ -355,7 +438,11 @@ fn plan_deletion(state: &ObservedState, deletion: DeletionState) -> WriterAction
         // The garbage collector deletes the owned objects.
         return WriterAction::Deleted;
     }
-    let DeletionState { is_namespace_terminating, is_forced, streams } = deletion;
+    let DeletionState {
+        is_namespace_terminating,
+        is_forced,
+        streams,
+    } = deletion;
     if is_namespace_terminating || is_forced {
         return WriterAction::RemoveFinalizer;
     }
@@ -382,13 +469,20 @@ fn plan_deletion(state: &ObservedState, deletion: DeletionState) -> WriterAction
     match &state.set {
         Some(set) if !set.is_owned => return WriterAction::RemoveFinalizer,
         Some(set) if set.is_terminating => return WriterAction::Wait(WaitReason::Deletion),
-        Some(set) => return WriterAction::DeleteStatefulSet { uid: set.uid.clone() },
+        Some(set) => {
+            return WriterAction::DeleteStatefulSet {
+                uid: set.uid.clone(),
+            };
+        }
         None => {}
     }
     if state.slots.iter().any(|slot| slot.pod.is_some()) {
         return WriterAction::Wait(WaitReason::Deletion);
     }
-    let own = state.slots.iter().filter(|slot| slot.stamp().is_none() || state.is_stamped(slot));
+    let own = state
+        .slots
+        .iter()
+        .filter(|slot| slot.stamp().is_none() || state.is_stamped(slot));
     let claims = own.filter_map(|slot| Some((slot.claim.as_ref()?.is_terminating, slot.ordinal)));
     match claims.min() {
         None => WriterAction::RemoveFinalizer,

@@ -245,7 +245,9 @@ pub(crate) enum DataStatus {
 
 impl Slot {
     pub(crate) fn data(&self) -> DataStatus {
-        let Some(info) = &self.info else { return DataStatus::Unknown };
+        let Some(info) = &self.info else {
+            return DataStatus::Unknown;
+        };
         let recovery = info.recovery.as_ref();
         match info.data_state() {
             _ if recovery.is_some_and(|it| !it.step.is_empty()) => DataStatus::Recovering,
@@ -264,7 +266,11 @@ impl Slot {
 
     /// Returns the clusters for which the replica has refused a bootstrap.
     pub(crate) fn found_clusters(&self) -> Vec<(ClusterId, &pb::FoundCluster)> {
-        let found = self.info.iter().flat_map(|info| &info.found_clusters).take(FOUND_CLUSTERS_MAX);
+        let found = self
+            .info
+            .iter()
+            .flat_map(|info| &info.found_clusters)
+            .take(FOUND_CLUSTERS_MAX);
         found
             .filter_map(|it| Some((ClusterId(<[u8; 16]>::try_from(&*it.cluster_id).ok()?), it)))
             .collect()
@@ -272,12 +278,16 @@ impl Slot {
 
     /// Returns the Pod, unless it is about to disappear.
     pub(crate) fn live_pod(&self) -> Option<&ObservedPod> {
-        self.pod.as_ref().filter(|pod| pod.is_owned_by_set && !pod.is_terminating)
+        self.pod
+            .as_ref()
+            .filter(|pod| pod.is_owned_by_set && !pod.is_terminating)
     }
 
     /// Returns the claim, unless it is unbound or about to disappear.
     pub(crate) fn live_claim(&self) -> Option<&ObservedClaim> {
-        self.claim.as_ref().filter(|claim| claim.is_bound && !claim.is_terminating)
+        self.claim
+            .as_ref()
+            .filter(|claim| claim.is_bound && !claim.is_terminating)
     }
 
     /// Returns the cluster id annotation of the claim.
@@ -287,7 +297,9 @@ impl Slot {
 
     /// Returns whether the user has deleted the claim, or approved its deletion.
     pub(crate) fn is_marked_for_replacement(&self) -> bool {
-        self.claim.as_ref().is_some_and(|it| it.is_terminating || it.is_replacement_approved)
+        self.claim
+            .as_ref()
+            .is_some_and(|it| it.is_terminating || it.is_replacement_approved)
     }
 
     pub(crate) fn is_pod_ready(&self) -> bool {
@@ -332,26 +344,36 @@ impl ObservedState {
     /// adopted them yet. The garbage collector would miss them.
     pub(crate) fn is_recreating_set(&self) -> bool {
         let mut pods = self.slots.iter().filter_map(|slot| slot.pod.as_ref());
-        self.set.as_ref().is_some_and(|set| set.is_owned && set.is_terminating)
+        self.set
+            .as_ref()
+            .is_some_and(|set| set.is_owned && set.is_terminating)
             || pods.any(|pod| pod.is_orphaned && !pod.is_terminating)
     }
 
     /// Returns the slots whose replica has data of this cluster, with its response.
     pub(crate) fn replicas_with_data(&self) -> impl Iterator<Item = (&Slot, &pb::GetInfoResponse)> {
         let expected = self.cluster_id.map(DataStatus::Used);
-        let slots = self.slots.iter().filter(move |slot| Some(slot.data()) == expected);
+        let slots = self
+            .slots
+            .iter()
+            .filter(move |slot| Some(slot.data()) == expected);
         slots.filter_map(|slot| Some((slot, slot.info.as_ref()?)))
     }
 
     /// Returns the slot in which a recovery is running.
     pub(crate) fn recovering_slot(&self) -> Option<&Slot> {
-        self.slots.iter().find(|slot| slot.data() == DataStatus::Recovering)
+        self.slots
+            .iter()
+            .find(|slot| slot.data() == DataStatus::Recovering)
     }
 
     /// Returns the leader. A replica that believes it leads is ignored if another one, or the
     /// status, shows a later history: it has been deposed, or its volume was rolled back.
     pub(crate) fn leader(&self) -> Option<Leader<'_>> {
-        let latest = self.replicas_with_data().map(|(_, info)| history(info)).max()?;
+        let latest = self
+            .replicas_with_data()
+            .map(|(_, info)| history(info))
+            .max()?;
         let mut leaders = self.replicas_with_data().filter(|(_, info)| info.leader);
         let (slot, info) = leaders.find(|(_, info)| history(info) == latest)?;
         (self.epoch <= Some(info.epoch)).then(|| Leader::new(slot, info, &self.slots))
@@ -369,12 +391,16 @@ impl ObservedState {
     /// Returns the token that ends the current recovery window. The end itself changes it, and so
     /// does a recovery or a new Writer object, so an old annotation never matches.
     pub(crate) fn recovery_window_token(&self, leader: &Leader<'_>) -> String {
-        format!("{}.{}.{}", self.uid, leader.info.epoch, leader.info.window_ended_index)
+        format!(
+            "{}.{}.{}",
+            self.uid, leader.info.epoch, leader.info.window_ended_index
+        )
     }
 
     /// Returns whether the Writer accepts appends.
     pub(crate) fn is_serving(&self) -> bool {
-        self.leader().is_some_and(|leader| leader.info.append_refusal.is_empty())
+        self.leader()
+            .is_some_and(|leader| leader.info.append_refusal.is_empty())
             && self.slots.iter().any(Slot::is_pod_ready)
     }
 
@@ -389,7 +415,9 @@ impl ObservedState {
         }
         // The kubelet takes a minute or two to show a changed Secret to the replicas.
         if let Some(defect) = self.key_defect.as_ref().filter(|_| self.is_bootstrapped()) {
-            return Some(format!("a new Pod would refuse the Secret, because {defect}"));
+            return Some(format!(
+                "a new Pod would refuse the Secret, because {defect}"
+            ));
         }
         let Leader { slot, info, .. } = self.leader()?;
         let is_needed = |kek: &&pb::KekInfo| {
@@ -397,7 +425,10 @@ impl ObservedState {
         };
         let mut needed = info.keks.iter().filter(is_needed).map(KeyIdentity::from);
         let key = needed.find(|key| !self.stored_keys.contains(key))?;
-        Some(format!("{}: it needs key {:?}, which is not in the Secret", slot.pod_name, key.id))
+        Some(format!(
+            "{}: it needs key {:?}, which is not in the Secret",
+            slot.pod_name, key.id
+        ))
     }
 
     /// Returns whether the disruption budget must allow no eviction. Replicas that do not respond
@@ -418,15 +449,24 @@ impl ObservedState {
     /// Returns the slot of each voter while there is no leader, as far as a replica or else the status
     /// knows them.
     pub(crate) fn known_voters(&self) -> Vec<Option<&Slot>> {
-        let replicas = self.replicas_with_data().filter(|(_, info)| !info.voters.is_empty());
+        let replicas = self
+            .replicas_with_data()
+            .filter(|(_, info)| !info.voters.is_empty());
         let latest = replicas.max_by_key(|(_, info)| history(info));
         let Some((slot, info)) = latest.filter(|(_, info)| self.epoch <= Some(info.epoch)) else {
-            return self.recorded_voters.iter().map(|ordinal| self.slots.get(*ordinal)).collect();
+            return self
+                .recorded_voters
+                .iter()
+                .map(|ordinal| self.slots.get(*ordinal))
+                .collect();
         };
         // An unfinished change still needs a majority of the former voters.
         let ids = std::cmp::max_by_key(&info.outgoing_voters, &info.voters, |ids| ids.len());
         let members = Leader::new(slot, info, &self.slots).members.into_iter();
-        members.filter(|member| ids.contains(&member.node_id)).map(|voter| voter.slot).collect()
+        members
+            .filter(|member| ids.contains(&member.node_id))
+            .map(|voter| voter.slot)
+            .collect()
     }
 
     /// Returns whether a majority of the voters have their volumes, with no sign of a fault. Their
@@ -442,7 +482,11 @@ impl ObservedState {
                 && slot.info.as_ref().is_none_or(votes)
         };
         let known = self.known_voters();
-        2 * known.iter().filter(|slot| slot.is_some_and(is_intact)).count() > known.len()
+        2 * known
+            .iter()
+            .filter(|slot| slot.is_some_and(is_intact))
+            .count()
+            > known.len()
     }
 
     /// Returns whether the Writer has no leader, and will get none unless replicas return or the
@@ -459,7 +503,9 @@ impl ObservedState {
             return true;
         }
         // A ready replica that does not respond is only hidden from the operator.
-        let hidden = voters.clone().filter(|slot| slot.is_pod_ready() && slot.info.is_none());
+        let hidden = voters
+            .clone()
+            .filter(|slot| slot.is_pod_ready() && slot.info.is_none());
         let votes = |slot: &Slot| voters.clone().any(|voter| voter.ordinal == slot.ordinal);
         let running = self.replicas_with_data().filter(|(slot, info)| {
             // A new volume in the slot of a voter knows no members.
@@ -517,9 +563,13 @@ impl<'a> Leader<'a> {
                 it.node_id == replica.node_id && it.disk_id == replica.disk_id
             };
             let has_volume = |slot: &&Slot| slot.info.as_ref().is_some_and(is_replica);
-            let addressed = slots.iter().find(|slot| slot.raft_address == replica.raft_address);
+            let addressed = slots
+                .iter()
+                .find(|slot| slot.raft_address == replica.raft_address);
             // Of a volume and its copy, the one at the member's address is the member.
-            let present = addressed.filter(has_volume).or_else(|| slots.iter().find(has_volume));
+            let present = addressed
+                .filter(has_volume)
+                .or_else(|| slots.iter().find(has_volume));
             let node_id = replica.node_id;
             Member {
                 node_id,
@@ -530,7 +580,11 @@ impl<'a> Leader<'a> {
                 peer: info.peers.iter().find(|peer| peer.node_id == node_id),
             }
         };
-        Self { slot, info, members: members::members(info).into_iter().map(locate).collect() }
+        Self {
+            slot,
+            info,
+            members: members::members(info).into_iter().map(locate).collect(),
+        }
     }
 
     /// Returns the leader as an update sees it. While it refuses appends anyway, full logs do not
@@ -564,7 +618,11 @@ impl<'a> Leader<'a> {
         let identity = |info: &pb::GetInfoResponse| (info.node_id, info.disk_id.clone());
         let own = identity(slot.info.as_ref()?);
         let is_original = |member: &&Member<'_>| member.info().map(identity).as_ref() == Some(&own);
-        self.members.iter().find(is_original)?.slot.filter(|it| it.ordinal != slot.ordinal)
+        self.members
+            .iter()
+            .find(is_original)?
+            .slot
+            .filter(|it| it.ordinal != slot.ordinal)
     }
 
     /// Returns the feature level that all members support, if it is above the current one.
@@ -591,7 +649,8 @@ impl<'a> Member<'a> {
     }
 
     pub(crate) fn can_acknowledge(&self) -> bool {
-        self.peer.is_none_or(|peer| peer.can_acknowledge || (self.may_be_full && peer.full))
+        self.peer
+            .is_none_or(|peer| peer.can_acknowledge || (self.may_be_full && peer.full))
     }
 
     /// Returns whether the member has the whole log, and its Pod stays.

@@ -67,8 +67,11 @@ impl StatusInputs<'_> {
         let writer = self.parent.writer;
         let previous = writer.status.clone().unwrap_or_default();
         let generation = writer.metadata.generation.unwrap_or_default();
-        let context =
-            ConditionContext { previous: &previous.conditions, generation, now: now.clone() };
+        let context = ConditionContext {
+            previous: &previous.conditions,
+            generation,
+            now: now.clone(),
+        };
         let leader = self.observed.leader();
         let members = self.members(&previous.members);
         let is_due = self.observed.is_bootstrapped()
@@ -76,7 +79,11 @@ impl StatusInputs<'_> {
             || self.step == &WriterAction::Stall(StallReason::PrefixInUse);
         let outage = (leader.is_none() && is_due).then(|| {
             let token = new_outage_token(writer);
-            let new = Outage { start_time: now.clone(), token, recovery_error: None };
+            let new = Outage {
+                start_time: now.clone(),
+                token,
+                recovery_error: None,
+            };
             Outage {
                 recovery_error: self.recovery_error(),
                 ..previous.outage.clone().unwrap_or(new)
@@ -85,12 +92,21 @@ impl StatusInputs<'_> {
         let token = outage.as_ref().map_or("", |outage| &outage.token);
         WriterStatus {
             observed_generation: Some(generation),
-            replicas: Some(count(self.observed.slots.iter().filter(|it| it.pod.is_some()).count())),
+            replicas: Some(count(
+                self.observed
+                    .slots
+                    .iter()
+                    .filter(|it| it.pod.is_some())
+                    .count(),
+            )),
             ready_replicas: Some(count(self.healthy_count())),
             selector: Some(children::selector_text(self.parent.name)),
             leader: leader.as_ref().map(|leader| leader.slot.pod_name.clone()),
             stream_count: Some(count(self.live.streams)),
-            keys: leader.as_ref().map(|it| keys(&it.info.keks, &previous.keys)).unwrap_or_default(),
+            keys: leader
+                .as_ref()
+                .map(|it| keys(&it.info.keks, &previous.keys))
+                .unwrap_or_default(),
             tenants: leader
                 .as_ref()
                 .map(|it| tenants(&it.info.tenant_shares, &previous.tenants))
@@ -104,7 +120,9 @@ impl StatusInputs<'_> {
                 .as_ref()
                 .map(|it| it.info.feature_level.into())
                 .or(previous.feature_level),
-            epoch: leader.map(|leader| leader.info.epoch.into()).or(previous.epoch),
+            epoch: leader
+                .map(|leader| leader.info.epoch.into())
+                .or(previous.epoch),
             cluster_id: previous.cluster_id,
             members,
             outage,
@@ -116,24 +134,46 @@ impl StatusInputs<'_> {
 
     /// Returns why the last recovery failed. The status keeps it when the replica restarts.
     fn recovery_error(&self) -> Option<String> {
-        let mut failed =
-            self.observed.slots.iter().filter(|it| it.data() == DataStatus::RecoveryFailed);
+        let mut failed = self
+            .observed
+            .slots
+            .iter()
+            .filter(|it| it.data() == DataStatus::RecoveryFailed);
         let reported = failed.find_map(|slot| slot.info.as_ref()?.recovery.as_ref());
-        let recorded =
-            || self.parent.writer.status.as_ref()?.outage.as_ref()?.recovery_error.clone();
-        reported.map(|it| truncate_detail(&it.error).to_string()).or_else(recorded)
+        let recorded = || {
+            self.parent
+                .writer
+                .status
+                .as_ref()?
+                .outage
+                .as_ref()?
+                .recovery_error
+                .clone()
+        };
+        reported
+            .map(|it| truncate_detail(&it.error).to_string())
+            .or_else(recorded)
     }
 
     fn healthy_count(&self) -> usize {
-        self.observed.leader().map_or(0, |it| it.voters().filter(|it| it.is_healthy()).count())
+        self.observed
+            .leader()
+            .map_or(0, |it| it.voters().filter(|it| it.is_healthy()).count())
     }
 
     /// Returns when the feature level rises. The delay starts once an update has finished, and again
     /// after the next one. New chart values restart it too, because they may set another delay.
     fn feature_level_raise_time(&self, previous: &WriterStatus, now: &Time) -> Option<Time> {
         let has_same_settings = previous.observed_settings == self.settings.checksum;
-        let planned = previous.feature_level_raise_time.clone().filter(|_| has_same_settings);
-        match self.observed.leader().map(|leader| leader.next_feature_level()) {
+        let planned = previous
+            .feature_level_raise_time
+            .clone()
+            .filter(|_| has_same_settings);
+        match self
+            .observed
+            .leader()
+            .map(|leader| leader.next_feature_level())
+        {
             Some(None) => None,
             _ if self.is_rolling() => None,
             Some(Some(_)) if planned.is_none() && self.step == &WriterAction::Stable => {
@@ -149,7 +189,13 @@ impl StatusInputs<'_> {
     fn recovery_result(&self) -> Option<RecoverySummary> {
         let finished =
             |recovery: &&pb::Recovery| recovery.step.is_empty() && recovery.error.is_empty();
-        let recovery = self.observed.leader()?.info.recovery.as_ref().filter(finished)?;
+        let recovery = self
+            .observed
+            .leader()?
+            .info
+            .recovery
+            .as_ref()
+            .filter(finished)?;
         let offset = |offset: u64| i64::try_from(offset).unwrap_or(i64::MAX);
         let streams = recovery.streams.iter().map(|stream| RecoveredStream {
             name: stream.name.clone(),
@@ -159,15 +205,31 @@ impl StatusInputs<'_> {
             loss: Some(stream.loss.clone()).filter(|loss| !loss.is_empty()),
         });
         let stream_count = i32::try_from(recovery.stream_count).unwrap_or(i32::MAX);
-        Some(RecoverySummary { stream_count, streams: streams.collect() })
+        Some(RecoverySummary {
+            stream_count,
+            streams: streams.collect(),
+        })
     }
 
     /// Returns whether Pods are being updated. That lasts until the Writer is stable again.
     fn is_rolling(&self) -> bool {
-        let latest = self.observed.set.as_ref().and_then(|set| set.update_revision.as_ref());
-        let mut pods = self.observed.slots.iter().filter_map(|slot| slot.pod.as_ref());
+        let latest = self
+            .observed
+            .set
+            .as_ref()
+            .and_then(|set| set.update_revision.as_ref());
+        let mut pods = self
+            .observed
+            .slots
+            .iter()
+            .filter_map(|slot| slot.pod.as_ref());
         let has_old_pod = latest.is_some() && pods.any(|pod| pod.revision.as_ref() != latest);
-        let conditions = self.parent.writer.status.as_ref().map(|status| &*status.conditions);
+        let conditions = self
+            .parent
+            .writer
+            .status
+            .as_ref()
+            .map(|status| &*status.conditions);
         let progressing = find(conditions.unwrap_or_default(), types::PROGRESSING);
         let was_rolling = progressing.is_some_and(|it| it.reason == reasons::ROLLING_UPDATE);
         has_old_pod || (was_rolling && self.step != &WriterAction::Stable)
@@ -179,20 +241,48 @@ impl StatusInputs<'_> {
         members: &[Member],
         token: &str,
     ) -> Vec<Condition> {
-        let stall = if let WriterAction::Stall(stall) = self.step { Some(stall) } else { None };
+        let stall = if let WriterAction::Stall(stall) = self.step {
+            Some(stall)
+        } else {
+            None
+        };
         let stall = stall.map(|stall| self.describe_stall(stall, token));
-        let paused = || (True, reasons::RECONCILIATION_PAUSED, pause::MESSAGE.to_owned());
+        let paused = || {
+            (
+                True,
+                reasons::RECONCILIATION_PAUSED,
+                pause::MESSAGE.to_owned(),
+            )
+        };
         let summary = [
-            (types::READY, Some(self.ready_condition(members, stall.clone()))),
+            (
+                types::READY,
+                Some(self.ready_condition(members, stall.clone())),
+            ),
             (types::DEGRADED, Some(self.degraded_condition())),
-            (types::PROGRESSING, Some(self.progressing_condition(members))),
-            (types::STORAGE_READY, Some(self.storage_condition(stall.clone()))),
-            (types::OBJECT_STORE_READY, Some(self.object_store_condition())),
-            (types::REPLICAS_SPREAD, spread_condition(members, &self.live.zones)),
+            (
+                types::PROGRESSING,
+                Some(self.progressing_condition(members)),
+            ),
+            (
+                types::STORAGE_READY,
+                Some(self.storage_condition(stall.clone())),
+            ),
+            (
+                types::OBJECT_STORE_READY,
+                Some(self.object_store_condition()),
+            ),
+            (
+                types::REPLICAS_SPREAD,
+                spread_condition(members, &self.live.zones),
+            ),
             (types::KEY_BACKED_UP, self.backup_condition()),
             (types::DRAINED, self.drained_condition()),
             (types::PAUSED, self.observed.is_paused.then(paused)),
-            (types::STALLED, stall.map(|(reason, message)| (True, reason, message))),
+            (
+                types::STALLED,
+                stall.map(|(reason, message)| (True, reason, message)),
+            ),
             (types::DELETING, self.deleting_condition()),
         ];
         summary
@@ -211,9 +301,16 @@ impl StatusInputs<'_> {
     ) -> ConditionValue {
         let no = |reason, summary: &str| (False, reason, self.with_problems(summary));
         if self.observed.is_serving() && !members.is_empty() {
-            return (True, reasons::READY, "The Writer accepts appends".to_owned());
+            return (
+                True,
+                reasons::READY,
+                "The Writer accepts appends".to_owned(),
+            );
         }
-        let refusal = self.observed.leader().map_or("", |leader| &*leader.info.append_refusal);
+        let refusal = self
+            .observed
+            .leader()
+            .map_or("", |leader| &*leader.info.append_refusal);
         if !refusal.is_empty() && !members.is_empty() {
             let summary = format!("The leader refuses appends: {}", truncate_detail(refusal));
             return no(reasons::APPENDS_REFUSED, &summary);
@@ -247,7 +344,10 @@ impl StatusInputs<'_> {
             return no(reasons::BOOTSTRAPPING, "Waiting for the replicas");
         }
         if is_adopting(members) {
-            return no(reasons::ADOPTING_VOLUMES, "Adopted the volumes of a previous Writer");
+            return no(
+                reasons::ADOPTING_VOLUMES,
+                "Adopted the volumes of a previous Writer",
+            );
         }
         if let Some(message) = self.hidden_replica() {
             return (Unknown, reasons::ADMIN_UNREACHABLE, message);
@@ -268,7 +368,10 @@ impl StatusInputs<'_> {
                 .as_ref()
                 .err()
                 .filter(|_| slot.is_pod_ready() && slot.live_pod().is_some())?;
-            Some(format!("{} is ready, but the operator cannot reach it: {error}", slot.pod_name))
+            Some(format!(
+                "{} is ready, but the operator cannot reach it: {error}",
+                slot.pod_name
+            ))
         });
         hidden.filter(|_| self.observed.leader().is_none())
     }
@@ -320,10 +423,18 @@ impl StatusInputs<'_> {
             }
             Some(pb::DrainState::RecordsLost) => {
                 let error = info.map_or("", |info| &info.drain_error);
-                Some((False, reasons::RECORDS_LOST, truncate_detail(error).to_owned()))
+                Some((
+                    False,
+                    reasons::RECORDS_LOST,
+                    truncate_detail(error).to_owned(),
+                ))
             }
             Some(pb::DrainState::Unspecified) | None if !self.observed.wants_drain => None,
-            None => Some((Unknown, reasons::NO_LEADER, "No replica is the leader".to_owned())),
+            None => Some((
+                Unknown,
+                reasons::NO_LEADER,
+                "No replica is the leader".to_owned(),
+            )),
             Some(_) => {
                 let error = info.map_or("", |info| &info.shipping_error);
                 Some((False, reasons::DRAINING, truncate_detail(error).to_string()))
@@ -333,7 +444,11 @@ impl StatusInputs<'_> {
 
     fn progressing_condition(&self, members: &[Member]) -> ConditionValue {
         let yes = |reason, message: &str| (True, reason, message.to_owned());
-        let wait = if let WriterAction::Wait(wait) = self.step { Some(wait) } else { None };
+        let wait = if let WriterAction::Wait(wait) = self.step {
+            Some(wait)
+        } else {
+            None
+        };
         match (self.step, wait) {
             (WriterAction::Stall(_), _) => {
                 let message = "User action is required; see the Stalled condition";
@@ -345,9 +460,11 @@ impl StatusInputs<'_> {
             _ if self.observed.deletion.is_some() => {
                 yes(reasons::DELETING, "The Writer is being deleted")
             }
-            (_, Some(WaitReason::Resume)) => {
-                (Unknown, reasons::RECONCILIATION_PAUSED, pause::MESSAGE.to_owned())
-            }
+            (_, Some(WaitReason::Resume)) => (
+                Unknown,
+                reasons::RECONCILIATION_PAUSED,
+                pause::MESSAGE.to_owned(),
+            ),
             (_, Some(WaitReason::Expansion)) => {
                 yes(reasons::EXPANDING_VOLUMES, "Expanding the volumes")
             }
@@ -384,9 +501,11 @@ impl StatusInputs<'_> {
                     _ => (reasons::STARTING, "Waiting for replicas to become healthy"),
                 };
                 match wait {
-                    Some(WaitReason::Members(detail) | WaitReason::Retry(detail)) => {
-                        (True, reason, format!("{summary}: {}", truncate_detail(detail)))
-                    }
+                    Some(WaitReason::Members(detail) | WaitReason::Retry(detail)) => (
+                        True,
+                        reason,
+                        format!("{summary}: {}", truncate_detail(detail)),
+                    ),
                     _ => yes(reason, summary),
                 }
             }
@@ -394,13 +513,24 @@ impl StatusInputs<'_> {
     }
 
     fn storage_condition(&self, stall: Option<(&'static str, String)>) -> ConditionValue {
-        let of_volumes = [reasons::VOLUME_LOST, reasons::VOLUME_DAMAGED, reasons::FOREIGN_VOLUME];
+        let of_volumes = [
+            reasons::VOLUME_LOST,
+            reasons::VOLUME_DAMAGED,
+            reasons::FOREIGN_VOLUME,
+        ];
         if let Some((reason, message)) = stall.filter(|(reason, _)| of_volumes.contains(reason)) {
             return (False, reason, message);
         }
         // A new claim that stays pending explains why the others are not replaced.
-        let last = [reasons::VOLUME_REPLACEMENT_PENDING, reasons::EXPANSION_UNSUPPORTED];
-        let problems = self.observed.wanted_slots().iter().filter_map(|it| self.volume_problem(it));
+        let last = [
+            reasons::VOLUME_REPLACEMENT_PENDING,
+            reasons::EXPANSION_UNSUPPORTED,
+        ];
+        let problems = self
+            .observed
+            .wanted_slots()
+            .iter()
+            .filter_map(|it| self.volume_problem(it));
         match problems.min_by_key(|(reason, _)| last.iter().position(|it| it == reason)) {
             Some((reason, message)) => (False, reason, message),
             None if self.observed.slots.is_empty() => (Unknown, reasons::PENDING, String::new()),
@@ -413,15 +543,26 @@ impl StatusInputs<'_> {
         let describe =
             |reason, text: &str| Some((reason, format!("PersistentVolumeClaim {name} {text}")));
         let writer = self.parent.writer;
-        let moves = self.live.slots.get(slot.ordinal).is_some_and(|it| it.has_other_class(writer));
-        let class = writer.spec.storage.storage_class_name.as_deref().unwrap_or_default();
+        let moves = self
+            .live
+            .slots
+            .get(slot.ordinal)
+            .is_some_and(|it| it.has_other_class(writer));
+        let class = writer
+            .spec
+            .storage
+            .storage_class_name
+            .as_deref()
+            .unwrap_or_default();
         if moves && self.live.is_class_missing {
             let text = format!("is not replaced, because StorageClass {class} does not exist");
             return describe(reasons::INPUT_MISSING, &text);
         }
         let Some(claim) = slot.claim.as_ref().filter(|claim| claim.is_bound) else {
-            let problem =
-                self.replica_problem(slot).map(|it| format!(": {it}")).unwrap_or_default();
+            let problem = self
+                .replica_problem(slot)
+                .map(|it| format!(": {it}"))
+                .unwrap_or_default();
             return describe(reasons::VOLUMES_PENDING, &format!("is not bound{problem}"));
         };
         match slot.failure() {
@@ -462,8 +603,11 @@ impl StatusInputs<'_> {
 
     fn object_store_condition(&self) -> ConditionValue {
         let inputs = [InputKind::Credentials, InputKind::CaBundle];
-        let missing =
-            self.live.missing_inputs.iter().find(|missing| inputs.contains(&missing.input));
+        let missing = self
+            .live
+            .missing_inputs
+            .iter()
+            .find(|missing| inputs.contains(&missing.input));
         if let Some(missing) = missing {
             let reason = match missing.input {
                 InputKind::Credentials => reasons::CREDENTIALS_MISSING,
@@ -473,8 +617,16 @@ impl StatusInputs<'_> {
             };
             return (False, reason, format!("Missing {}", missing.text));
         }
-        match self.observed.leader().map(|leader| &*leader.info.shipping_error) {
-            None => (Unknown, reasons::PENDING, "No replica is the leader".to_owned()),
+        match self
+            .observed
+            .leader()
+            .map(|leader| &*leader.info.shipping_error)
+        {
+            None => (
+                Unknown,
+                reasons::PENDING,
+                "No replica is the leader".to_owned(),
+            ),
             Some("") => (True, reasons::UPLOADING, String::new()),
             Some(error) => {
                 let error = truncate_detail(error);
@@ -494,7 +646,11 @@ impl StatusInputs<'_> {
             );
             return Some((False, reasons::STREAMS_BOUND, message));
         }
-        Some((True, reasons::DELETING, "Deleting replicas and volumes".to_owned()))
+        Some((
+            True,
+            reasons::DELETING,
+            "Deleting replicas and volumes".to_owned(),
+        ))
     }
 
     fn describe_missing_inputs(&self) -> String {
@@ -506,21 +662,34 @@ impl StatusInputs<'_> {
 /// versions, and may apply the annotations of the lost one.
 pub(crate) fn new_outage_token(writer: &Writer) -> String {
     let (uid, version) = (writer.uid(), writer.resource_version());
-    format!("{}.{}", uid.unwrap_or_default(), version.unwrap_or_default())
+    format!(
+        "{}.{}",
+        uid.unwrap_or_default(),
+        version.unwrap_or_default()
+    )
 }
 
 /// Returns the shares that are at least half full. Small changes keep the previous status, because each
 /// new one triggers a reconciliation.
 fn tenants(shares: &[pb::TenantShare], previous: &[TenantStatus]) -> Vec<TenantStatus> {
-    let steady = shares.iter().filter(|it| STEADY_POOLS.contains(&it.pool.as_str()));
+    let steady = shares
+        .iter()
+        .filter(|it| STEADY_POOLS.contains(&it.pool.as_str()));
     let listed = steady.filter_map(|share| {
         let name = truncate(&share.tenant, TENANT_NAME_BYTES_MAX).to_owned();
         let used_percent = i64::from(share.used_percent);
-        let before = previous.iter().find(|it| it.name == name && it.pool == share.pool);
+        let before = previous
+            .iter()
+            .find(|it| it.name == name && it.pool == share.pool);
         let kept =
             before.filter(|it| (it.used_percent - used_percent).abs() < TENANT_PERCENT_DRIFT);
-        let new = TenantStatus { name, pool: share.pool.clone(), used_percent };
-        kept.cloned().or((used_percent >= TENANT_PERCENT_MIN).then_some(new))
+        let new = TenantStatus {
+            name,
+            pool: share.pool.clone(),
+            used_percent,
+        };
+        kept.cloned()
+            .or((used_percent >= TENANT_PERCENT_MIN).then_some(new))
     });
     let mut tenants: Vec<_> = listed.take(TENANTS_MAX).collect();
     tenants.sort();
@@ -531,8 +700,10 @@ fn tenants(shares: &[pb::TenantShare], previous: &[TenantStatus]) -> Vec<TenantS
 fn keys(keks: &[pb::KekInfo], previous: &[KeyStatus]) -> Vec<KeyStatus> {
     let status = |key: &pb::KekInfo| {
         let id = truncate_detail(&key.id).to_owned();
-        let shown =
-            previous.iter().find(|it| it.id == id).and_then(|it| it.needed_until_time.clone());
+        let shown = previous
+            .iter()
+            .find(|it| it.id == id)
+            .and_then(|it| it.needed_until_time.clone());
         let needed_until_time = key.needed_until_ms.and_then(log_time).map(|estimate| {
             let is_close = |it: &Time| it.0.duration_since(estimate.0).abs() <= ESTIMATE_DRIFT_MAX;
             shown.filter(is_close).unwrap_or(estimate)
@@ -546,7 +717,10 @@ fn keys(keks: &[pb::KekInfo], previous: &[KeyStatus]) -> Vec<KeyStatus> {
             needed_until_time,
         }
     };
-    keks.iter().skip(keks.len().saturating_sub(KEYS_MAX)).map(status).collect()
+    keks.iter()
+        .skip(keks.len().saturating_sub(KEYS_MAX))
+        .map(status)
+        .collect()
 }
 
 fn is_adopting(members: &[Member]) -> bool {
@@ -557,9 +731,17 @@ fn is_adopting(members: &[Member]) -> bool {
 fn recovery_progress(slot: &Slot) -> String {
     let recovery = slot.info.as_ref().and_then(|info| info.recovery.clone());
     let pb::Recovery { step, error, .. } = recovery.unwrap_or_default();
-    let failed = if error.is_empty() { error } else { format!("; last error: {error}") };
+    let failed = if error.is_empty() {
+        error
+    } else {
+        format!("; last error: {error}")
+    };
     let progress = format!("{step}{failed}");
-    format!("{} is recovering the Writer: {}", slot.pod_name, truncate_detail(&progress))
+    format!(
+        "{} is recovering the Writer: {}",
+        slot.pod_name,
+        truncate_detail(&progress)
+    )
 }
 
 /// Warns if the failure of one node or zone would stop a Writer that has several replicas.
@@ -570,7 +752,10 @@ fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue>
         return None;
     }
     let count_on = |node: &str| nodes.iter().filter(|other| **other == Some(node)).count();
-    let crowded = nodes.iter().flatten().find(|node| 2 * count_on(node) > nodes.len());
+    let crowded = nodes
+        .iter()
+        .flatten()
+        .find(|node| 2 * count_on(node) > nodes.len());
     Some(match crowded {
         Some(node) => {
             let message = format!(
@@ -581,12 +766,16 @@ fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue>
             );
             (False, reasons::SHARED_NODE, message)
         }
-        None if nodes.contains(&None) => {
-            (Unknown, reasons::PENDING, "A replica has no node".to_owned())
-        }
-        None if zones.is_unknown => {
-            (Unknown, reasons::PENDING, "The operator cannot read the nodes".to_owned())
-        }
+        None if nodes.contains(&None) => (
+            Unknown,
+            reasons::PENDING,
+            "A replica has no node".to_owned(),
+        ),
+        None if zones.is_unknown => (
+            Unknown,
+            reasons::PENDING,
+            "The operator cannot read the nodes".to_owned(),
+        ),
         None => match crowded_zone(&nodes, zones) {
             Some((zone, count)) => {
                 let message = format!(
@@ -604,9 +793,15 @@ fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue>
 /// Returns the zone with a majority of the voters' `nodes`, and their number, if moving one of them
 /// would spread them better. With only two zones, one always has a majority.
 fn crowded_zone<'a>(nodes: &[Option<&str>], zones: &'a Zones) -> Option<(&'a str, usize)> {
-    let used: Vec<&String> = nodes.iter().filter_map(|node| zones.by_node.get((*node)?)).collect();
+    let used: Vec<&String> = nodes
+        .iter()
+        .filter_map(|node| zones.by_node.get((*node)?))
+        .collect();
     let count_in = |zone: &str| used.iter().filter(|other| other.as_str() == zone).count();
-    let zone = used.iter().copied().find(|zone| 2 * count_in(zone) > nodes.len())?;
+    let zone = used
+        .iter()
+        .copied()
+        .find(|zone| 2 * count_in(zone) > nodes.len())?;
     let count = count_in(zone);
     let can_improve = zones.has_unused || used.iter().any(|other| count_in(other) + 1 < count);
     can_improve.then_some((zone.as_str(), count))

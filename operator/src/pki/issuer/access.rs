@@ -59,7 +59,10 @@ impl AccessList {
         // An omitted `managers` list grants no access, unlike the other two.
         let has_own_namespace = spec.appenders.is_none() || spec.readers.is_none();
         let lists = [spec.appenders, spec.readers, spec.managers];
-        Self { has_own_namespace, accounts: lists.into_iter().flatten().flatten().collect() }
+        Self {
+            has_own_namespace,
+            accounts: lists.into_iter().flatten().flatten().collect(),
+        }
     }
 
     fn allows(&self, own: &str, namespace: &str, account: &str) -> bool {
@@ -77,9 +80,17 @@ impl AccessCache {
     #[must_use]
     pub fn new(subscriptions: Store<GuardedObject<Subscription>>) -> (Self, AccessWatch) {
         let streams = Arc::<Mutex<StreamAccessState>>::default();
-        let watch =
-            AccessWatch { streams: Arc::clone(&streams), listed_streams: StreamAccessLists::new() };
-        (Self { streams, subscriptions }, watch)
+        let watch = AccessWatch {
+            streams: Arc::clone(&streams),
+            listed_streams: StreamAccessLists::new(),
+        };
+        (
+            Self {
+                streams,
+                subscriptions,
+            },
+            watch,
+        )
     }
 
     /// Returns a cache that has not synced.
@@ -117,7 +128,11 @@ impl AccessCache {
     /// namespace.
     pub(crate) fn allows(&self, namespace: &str, account: &str) -> bool {
         let streams = self.streams.lock();
-        if streams.lists.iter().any(|((own, _), named)| named.allows(own, namespace, account)) {
+        if streams
+            .lists
+            .iter()
+            .any(|((own, _), named)| named.allows(own, namespace, account))
+        {
             return true;
         }
         drop(streams);
@@ -150,12 +165,19 @@ impl AccessWatch {
             Event::Init => self.listed_streams = StreamAccessLists::new(),
             Event::InitApply(guarded) => {
                 let key = key(&guarded);
-                self.listed_streams
-                    .extend(guarded.0.ok().map(|stream| (key, AccessList::from_stream(stream))));
+                self.listed_streams.extend(
+                    guarded
+                        .0
+                        .ok()
+                        .map(|stream| (key, AccessList::from_stream(stream))),
+                );
             }
             Event::InitDone => {
                 let lists = std::mem::take(&mut self.listed_streams);
-                *self.streams.lock() = StreamAccessState { lists, is_synced: true };
+                *self.streams.lock() = StreamAccessState {
+                    lists,
+                    is_synced: true,
+                };
             }
             Event::Apply(guarded) => {
                 let key = key(&guarded);
@@ -211,8 +233,14 @@ mod tests {
         for (spec, named) in [
             (json!({}), "shop/web shop/other"),
             (empty.clone(), ""),
-            (json!({"appenders": [{"serviceAccount": "web"}], "readers": []}), "shop/web"),
-            (json!({"appenders": [], "readers": [{"serviceAccount": "web"}]}), "shop/web"),
+            (
+                json!({"appenders": [{"serviceAccount": "web"}], "readers": []}),
+                "shop/web",
+            ),
+            (
+                json!({"appenders": [], "readers": [{"serviceAccount": "web"}]}),
+                "shop/web",
+            ),
             (
                 json!({"appenders": [], "readers": [{"namespace": "bank", "serviceAccount": "web"}]}),
                 "bank/web",

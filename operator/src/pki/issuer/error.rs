@@ -83,14 +83,20 @@ pub(super) enum Error {
 impl Error {
     /// Returns the error for a request that was shed to free capacity for others.
     pub(super) fn overloaded() -> Self {
-        Self::Limited { after: Duration::from_millis(RETRY_AFTER_MS.into()) }
+        Self::Limited {
+            after: Duration::from_millis(RETRY_AFTER_MS.into()),
+        }
     }
 
     pub(super) fn result(&self) -> IssueOutcome {
         match self {
             Self::Token { outcome, .. } => *outcome,
-            Self::PodGone { is_replaced: false, .. } => IssueOutcome::PodGone,
-            Self::PodGone { is_replaced: true, .. } => IssueOutcome::PodReplaced,
+            Self::PodGone {
+                is_replaced: false, ..
+            } => IssueOutcome::PodGone,
+            Self::PodGone {
+                is_replaced: true, ..
+            } => IssueOutcome::PodReplaced,
             Self::PodFinished { .. } => IssueOutcome::PodFinished,
             Self::NotAuthorized { .. } => IssueOutcome::NotAuthorized,
             Self::Request(_) | Self::Incomplete => IssueOutcome::BadRequest,

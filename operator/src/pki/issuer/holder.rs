@@ -48,7 +48,12 @@ pub(super) enum CertificateGrant {
 impl TokenHolder {
     /// Extracts the holder from the result of a token review.
     pub(super) fn read(status: TokenReviewStatus) -> Result<Self, Error> {
-        let TokenReviewStatus { audiences, authenticated, error, user } = status;
+        let TokenReviewStatus {
+            audiences,
+            authenticated,
+            error,
+            user,
+        } = status;
         let refused = |reason: &str| Error::Token {
             reason: reason.to_owned(),
             outcome: classify_token_error(reason),
@@ -56,28 +61,39 @@ impl TokenHolder {
         // `authenticated` is omitted when the review fails.
         if authenticated != Some(true) {
             return Err(refused(
-                error.as_deref().unwrap_or("the API server does not recognize the token"),
+                error
+                    .as_deref()
+                    .unwrap_or("the API server does not recognize the token"),
             ));
         }
         // An API server without audience support omits the field and has not checked the audience.
         if !audiences.is_some_and(|audiences| audiences.iter().any(|it| it == ISSUER_AUDIENCE)) {
             return Err(refused("it is for another audience"));
         }
-        let UserInfo { username, extra, .. } = user.unwrap_or_default();
+        let UserInfo {
+            username, extra, ..
+        } = user.unwrap_or_default();
         let username = username.unwrap_or_default();
         let (namespace, account) = username
             .strip_prefix(ACCOUNT_PREFIX)
             .and_then(|rest| rest.split_once(':'))
             .ok_or_else(|| refused("the token does not belong to a service account"))?;
         let extra = extra.unwrap_or_default();
-        let pod = match (single_value(&extra, POD_NAME), single_value(&extra, POD_UID)) {
+        let pod = match (
+            single_value(&extra, POD_NAME),
+            single_value(&extra, POD_UID),
+        ) {
             (Some(name), Some(uid)) => Some(BoundPod { name, uid }),
             (None, None) => None,
             (Some(_), None) | (None, Some(_)) => {
                 return Err(refused("the token's pod binding is incomplete"));
             }
         };
-        Ok(Self { namespace: namespace.to_owned(), account: account.to_owned(), pod })
+        Ok(Self {
+            namespace: namespace.to_owned(),
+            account: account.to_owned(),
+            pod,
+        })
     }
 
     /// Returns the key for rate limiting.
@@ -115,17 +131,26 @@ pub(super) fn grant(
     holder: &TokenHolder,
     found: Option<&Pod>,
 ) -> Result<Option<CertificateGrant>, Error> {
-    let Some(bound) = &holder.pod else { return Ok(None) };
+    let Some(bound) = &holder.pod else {
+        return Ok(None);
+    };
     let names = || (holder.namespace.clone(), bound.name.clone());
     // A Pod with the same name may be a different one, for example in a StatefulSet.
     let is_replaced = found.is_some_and(|pod| pod.metadata.uid.as_ref() != Some(&bound.uid));
     let found = found.filter(|pod| pod.metadata.uid.as_ref() == Some(&bound.uid));
     let Some(pod) = found else {
         let (namespace, pod) = names();
-        return Err(Error::PodGone { namespace, pod, is_replaced });
+        return Err(Error::PodGone {
+            namespace,
+            pod,
+            is_replaced,
+        });
     };
     // A terminating Pod is still running and may need to renew, unlike a finished Pod.
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    let phase = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
     if matches!(phase, Some("Succeeded" | "Failed")) {
         let (namespace, pod) = names();
         return Err(Error::PodFinished { namespace, pod });
@@ -159,7 +184,12 @@ struct TokenClaims {
 /// identify the namespace whose UID is read before the review. The token's issuer is not checked,
 /// because a cluster that changes its issuer accepts two for a while.
 pub(super) fn precheck_token(token: &str, now_ms: u64) -> Result<String, Error> {
-    let refused = |reason: &str, outcome| Err(Error::Token { reason: reason.to_owned(), outcome });
+    let refused = |reason: &str, outcome| {
+        Err(Error::Token {
+            reason: reason.to_owned(),
+            outcome,
+        })
+    };
     let other = "it is not a service account token";
     let Some(TokenClaims { aud, exp, sub }) = decode_claims(token) else {
         return refused(other, IssueOutcome::BadToken);
@@ -171,7 +201,9 @@ pub(super) fn precheck_token(token: &str, now_ms: u64) -> Result<String, Error> 
     if exp.is_some_and(|exp| exp.saturating_add(CLOCK_SKEW_SECONDS) < now_ms / 1000) {
         return refused("it has expired", IssueOutcome::ExpiredToken);
     }
-    let account = sub.strip_prefix(ACCOUNT_PREFIX).and_then(|rest| rest.split_once(':'));
+    let account = sub
+        .strip_prefix(ACCOUNT_PREFIX)
+        .and_then(|rest| rest.split_once(':'));
     match account {
         // The namespace becomes part of a request path.
         Some((namespace, _name)) if is_namespace_name(namespace) => Ok(namespace.to_owned()),
@@ -203,7 +235,9 @@ mod tests {
             user: Some(UserInfo {
                 username: Some("system:serviceaccount:shop:web".to_owned()),
                 extra: Some(
-                    extra.map(|(key, value)| (key.to_owned(), vec![value.to_owned()])).into(),
+                    extra
+                        .map(|(key, value)| (key.to_owned(), vec![value.to_owned()]))
+                        .into(),
                 ),
                 ..UserInfo::default()
             }),
@@ -214,7 +248,10 @@ mod tests {
         TokenHolder {
             namespace: "shop".to_owned(),
             account: "web".to_owned(),
-            pod: Some(BoundPod { name: "web-0".to_owned(), uid: "uid-1".to_owned() }),
+            pod: Some(BoundPod {
+                name: "web-0".to_owned(),
+                uid: "uid-1".to_owned(),
+            }),
         }
     }
 
@@ -236,7 +273,10 @@ mod tests {
 
     #[test]
     fn unbound_token_identifies_the_account() {
-        let unbound = TokenHolder { pod: None, ..holder() };
+        let unbound = TokenHolder {
+            pod: None,
+            ..holder()
+        };
         assert_eq!(unbound.key(), "shop/web");
         assert_eq!(read_with(|status| user_extra(status).clear()), Ok(unbound));
     }
@@ -245,8 +285,14 @@ mod tests {
     fn failed_review_is_refused_with_its_reason() {
         type StatusMutation = fn(&mut TokenReviewStatus);
         let changes: [(StatusMutation, &str); 7] = [
-            (|it| it.authenticated = None, "the API server does not recognize the token"),
-            (|it| it.authenticated = Some(false), "the API server does not recognize the token"),
+            (
+                |it| it.authenticated = None,
+                "the API server does not recognize the token",
+            ),
+            (
+                |it| it.authenticated = Some(false),
+                "the API server does not recognize the token",
+            ),
             (
                 |it| {
                     it.authenticated = None;
@@ -255,7 +301,10 @@ mod tests {
                 "token audiences [a] is invalid",
             ),
             (|it| it.audiences = None, "it is for another audience"),
-            (|it| it.audiences = Some(vec!["api".to_owned()]), "it is for another audience"),
+            (
+                |it| it.audiences = Some(vec!["api".to_owned()]),
+                "it is for another audience",
+            ),
             (
                 |it| it.user.as_mut().unwrap().username = Some("kubernetes-admin".to_owned()),
                 "the token does not belong to a service account",
@@ -269,7 +318,10 @@ mod tests {
         ];
         for (change, reason) in changes {
             let text = read_with(change).unwrap_err();
-            assert!(text.starts_with(&format!("invalid token: {reason}; use")), "{text}");
+            assert!(
+                text.starts_with(&format!("invalid token: {reason}; use")),
+                "{text}"
+            );
         }
     }
 
@@ -280,9 +332,18 @@ mod tests {
                 "token audiences [\"a\"] is invalid for the target audiences [\"b\"]",
                 IssueOutcome::OtherAudience,
             ),
-            ("service account token has expired", IssueOutcome::ExpiredToken),
-            ("service account token has been invalidated", IssueOutcome::InvalidatedToken),
-            ("serviceaccounts \"web\" not found", IssueOutcome::InvalidatedToken),
+            (
+                "service account token has expired",
+                IssueOutcome::ExpiredToken,
+            ),
+            (
+                "service account token has been invalidated",
+                IssueOutcome::InvalidatedToken,
+            ),
+            (
+                "serviceaccounts \"web\" not found",
+                IssueOutcome::InvalidatedToken,
+            ),
             (
                 "service account UID (u-2) does not match claim (u-1)",
                 IssueOutcome::InvalidatedToken,
@@ -291,14 +352,24 @@ mod tests {
                 "pod UID (u-2) does not match service account pod ref claim (u-1)",
                 IssueOutcome::InvalidatedToken,
             ),
-            ("service account token is not valid yet", IssueOutcome::BadToken),
-            ("go-jose/go-jose: error in cryptographic primitive", IssueOutcome::BadToken),
+            (
+                "service account token is not valid yet",
+                IssueOutcome::BadToken,
+            ),
+            (
+                "go-jose/go-jose: error in cryptographic primitive",
+                IssueOutcome::BadToken,
+            ),
             ("invalid bearer token", IssueOutcome::BadToken),
         ] {
             let mut status = status();
             status.authenticated = None;
             status.error = Some(format!("[invalid bearer token, {message}]"));
-            assert_eq!(TokenHolder::read(status).unwrap_err().result(), issue, "{message}");
+            assert_eq!(
+                TokenHolder::read(status).unwrap_err().result(),
+                issue,
+                "{message}"
+            );
         }
         let gone = |found: Option<&Pod>| grant(&holder(), found).unwrap_err().result();
         let mut replaced = pod(&[annotation::APPEND]);
@@ -310,14 +381,23 @@ mod tests {
     }
 
     fn pod(annotations: &[&str]) -> Pod {
-        let annotations = annotations.iter().map(|name| ((*name).to_owned(), "a".to_owned()));
+        let annotations = annotations
+            .iter()
+            .map(|name| ((*name).to_owned(), "a".to_owned()));
         let metadata = ObjectMeta {
             uid: Some("uid-1".to_owned()),
             annotations: Some(annotations.collect()),
             ..ObjectMeta::default()
         };
-        let status = Some(PodStatus { phase: Some("Running".to_owned()), ..PodStatus::default() });
-        Pod { metadata, status, ..Pod::default() }
+        let status = Some(PodStatus {
+            phase: Some("Running".to_owned()),
+            ..PodStatus::default()
+        });
+        Pod {
+            metadata,
+            status,
+            ..Pod::default()
+        }
     }
 
     fn grant_for(pod: Option<&Pod>) -> Result<Option<CertificateGrant>, String> {
@@ -327,12 +407,19 @@ mod tests {
     #[test]
     fn annotated_pod_is_granted_a_certificate() {
         for name in ["pyramid.dev/subscriptions", "pyramid.dev/append"] {
-            assert_eq!(grant_for(Some(&pod(&[name]))), Ok(Some(CertificateGrant::Pod)), "{name}");
+            assert_eq!(
+                grant_for(Some(&pod(&[name]))),
+                Ok(Some(CertificateGrant::Pod)),
+                "{name}"
+            );
         }
         for names in [&[][..], &["pyramid.dev/readiness"]] {
             assert_eq!(grant_for(Some(&pod(names))), Ok(None), "{names:?}");
         }
-        let unbound = TokenHolder { pod: None, ..holder() };
+        let unbound = TokenHolder {
+            pod: None,
+            ..holder()
+        };
         assert!(matches!(grant(&unbound, None), Ok(None)));
     }
 
@@ -361,7 +448,10 @@ mod tests {
         assert_eq!(in_phase("Pending"), Ok(Some(CertificateGrant::Pod)));
         let mut terminating = pod(&[annotation::APPEND]);
         terminating.metadata.deletion_timestamp = Some(Time(jiff::Timestamp::UNIX_EPOCH));
-        assert_eq!(grant_for(Some(&terminating)), Ok(Some(CertificateGrant::Pod)));
+        assert_eq!(
+            grant_for(Some(&terminating)),
+            Ok(Some(CertificateGrant::Pod))
+        );
     }
 
     /// Checks a token for the service account `shop/web` with these additional claims.
@@ -370,7 +460,9 @@ mod tests {
         claims["sub"] = json!("system:serviceaccount:shop:web");
         let claims = URL_SAFE_NO_PAD.encode(claims.to_string());
         let checked = precheck_token(&format!("e30.{claims}.c2ln"), now_seconds * 1000);
-        checked.map(|namespace| assert_eq!(namespace, "shop")).map_err(|error| error.result())
+        checked
+            .map(|namespace| assert_eq!(namespace, "shop"))
+            .map_err(|error| error.result())
     }
 
     #[test]
@@ -390,9 +482,16 @@ mod tests {
             (json!([]), Err(IssueOutcome::OtherAudience)),
             (json!(null), Err(IssueOutcome::OtherAudience)),
         ] {
-            assert_eq!(check_claims(&json!({"aud": audience}), 0), expected, "{audience}");
+            assert_eq!(
+                check_claims(&json!({"aud": audience}), 0),
+                expected,
+                "{audience}"
+            );
         }
-        assert_eq!(check_claims(&json!({}), 0), Err(IssueOutcome::OtherAudience));
+        assert_eq!(
+            check_claims(&json!({}), 0),
+            Err(IssueOutcome::OtherAudience)
+        );
     }
 
     #[test]
@@ -404,7 +503,15 @@ mod tests {
 
     #[test]
     fn malformed_token_is_refused() {
-        for token in ["", "junk", "a.b", "a.!.c", "a.e30", "e30.W10.c2ln", "e30.e.c2ln"] {
+        for token in [
+            "",
+            "junk",
+            "a.b",
+            "a.!.c",
+            "a.e30",
+            "e30.W10.c2ln",
+            "e30.e.c2ln",
+        ] {
             assert_eq!(
                 precheck_token(token, 0).unwrap_err().result(),
                 IssueOutcome::BadToken,
@@ -415,7 +522,12 @@ mod tests {
 
     #[test]
     fn namespace_that_is_a_path_is_refused() {
-        for namespace in ["pyramid-system/secrets/pyramid-ca", "shop/pods?watch=true", "..", ""] {
+        for namespace in [
+            "pyramid-system/secrets/pyramid-ca",
+            "shop/pods?watch=true",
+            "..",
+            "",
+        ] {
             let claims =
                 json!({"aud": ISSUER_AUDIENCE, "sub": format!("{ACCOUNT_PREFIX}{namespace}:a")});
             let token = format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()));

@@ -25,7 +25,9 @@ struct Fixture {
 }
 
 fn time(seconds: u64) -> Timestamp {
-    Timestamp { ms: NOW_MS + seconds * 1000 }
+    Timestamp {
+        ms: NOW_MS + seconds * 1000,
+    }
 }
 
 fn replica() -> Blocker {
@@ -38,7 +40,12 @@ impl Fixture {
         settings.pki.root_lifetime_seconds = (END_SECONDS + HOUR_SECONDS).try_into().unwrap();
         let root = Authority::generate("test.local", 300 * DAY + ROOT_EXPIRY_MARGIN, &clock);
         let secret = build_secret(&root.unwrap());
-        Self { secret, settings, clock, status: RootStatus::normal("") }
+        Self {
+            secret,
+            settings,
+            clock,
+            status: RootStatus::normal(""),
+        }
     }
 
     fn merge(&mut self, patch: &Value) {
@@ -76,8 +83,18 @@ impl Fixture {
     fn run(&mut self, seconds: u64, blockers: &[Blocker]) -> Phase {
         self.clock.set_seconds(seconds);
         for _ in 0..5 {
-            let blockers = if is_rotating(&self.secret) { blockers } else { &[] };
-            let planned = plan(&self.secret, &self.trust(), blockers, &self.settings, &self.clock);
+            let blockers = if is_rotating(&self.secret) {
+                blockers
+            } else {
+                &[]
+            };
+            let planned = plan(
+                &self.secret,
+                &self.trust(),
+                blockers,
+                &self.settings,
+                &self.clock,
+            );
             let Some(Update { patch, status }) = planned.unwrap() else {
                 return Phase::of(&self.secret);
             };
@@ -97,12 +114,18 @@ fn root_rotates_after_two_thirds_of_its_lifetime() {
     for _ in 0..2 {
         let old = it.get(CERTIFICATE_FILE).unwrap();
         assert_eq!(it.run(due - 1, &[]), Phase::Single);
-        assert_eq!(it.status.message, format!("Idle. The next rotation starts at {}.", time(due)));
+        assert_eq!(
+            it.status.message,
+            format!("Idle. The next rotation starts at {}.", time(due))
+        );
 
         assert_eq!(it.run(due, &[]), Phase::Next);
         let (new, switch) = (it.get(NEXT_ROOT_FILE).unwrap(), due + DAY_SECONDS);
         assert_eq!(it.trust().bundle_pem, bundle::join(&[&old, &new]).unwrap());
-        let waiting = format!("{STEP_1} Waiting for clients until {}. {AFTER_1}", time(switch));
+        let waiting = format!(
+            "{STEP_1} Waiting for clients until {}. {AFTER_1}",
+            time(switch)
+        );
         assert_eq!(it.status, RootStatus::normal(waiting));
         assert_eq!(it.run(switch - 1, &[]), Phase::Next);
 
@@ -150,7 +173,10 @@ fn request_during_a_rotation_replaces_its_new_root_too() {
             it.run(leak + hours * HOUR_SECONDS, &[]);
         }
         let trusted = bundle::fingerprints(&it.trust().bundle_pem).unwrap();
-        assert!(trusted.len() == 1 && !leaked.contains(&trusted[0]), "{phase:?}");
+        assert!(
+            trusted.len() == 1 && !leaked.contains(&trusted[0]),
+            "{phase:?}"
+        );
     }
 }
 
@@ -160,8 +186,14 @@ fn clients_get_their_time_after_the_last_blocker() {
     let day = |days: u64| DUE_SECONDS + days * DAY_SECONDS;
     assert_eq!(it.run(day(0), &[replica()]), Phase::Next);
     assert_eq!(it.run(day(5), &[replica()]), Phase::Next);
-    let waiting = format!("Waiting for Pod shop/main-writer-1, until {} at the", time(day(30)));
-    assert_eq!(it.status, RootStatus::normal(format!("{STEP_1} {waiting} latest.")));
+    let waiting = format!(
+        "Waiting for Pod shop/main-writer-1, until {} at the",
+        time(day(30))
+    );
+    assert_eq!(
+        it.status,
+        RootStatus::normal(format!("{STEP_1} {waiting} latest."))
+    );
     assert_eq!(it.run(day(6), &[]), Phase::Next);
     assert_eq!(it.run(day(7) - 1, &[]), Phase::Next);
     // A blocker that returns delays the step, but the clients' time does not start again.
@@ -174,19 +206,25 @@ fn clients_get_their_time_after_the_last_blocker() {
 #[test]
 fn tenant_cannot_keep_a_root_in_use() {
     let blockers = [replica()];
-    for (request, limit, wait) in
-        [(None, 30 * DAY_SECONDS, DAY_SECONDS), (Some("leak"), HOUR_SECONDS, HOUR_SECONDS)]
-    {
+    for (request, limit, wait) in [
+        (None, 30 * DAY_SECONDS, DAY_SECONDS),
+        (Some("leak"), HOUR_SECONDS, HOUR_SECONDS),
+    ] {
         let (mut it, mut start) = (Fixture::new(), DUE_SECONDS);
         if let Some(value) = request {
             it.request(value);
         }
-        for (phase, title, next) in
-            [(Phase::Next, STEP_1, AFTER_1), (Phase::Previous, STEP_2, AFTER_2)]
-        {
+        for (phase, title, next) in [
+            (Phase::Next, STEP_1, AFTER_1),
+            (Phase::Previous, STEP_2, AFTER_2),
+        ] {
             assert_eq!(it.run(start, &blockers), phase);
             it.run(start + limit - 1, &blockers);
-            assert!(it.status.message.ends_with("at the latest."), "{:?}", it.status);
+            assert!(
+                it.status.message.ends_with("at the latest."),
+                "{:?}",
+                it.status
+            );
             assert_eq!(it.run(start + limit, &blockers), phase);
             start += limit + wait;
             let message = format!(
@@ -214,7 +252,10 @@ fn pinned_webhook_blocks_until_the_root_is_about_to_end() {
     it.run(DUE_SECONDS, &blockers);
     assert_eq!(it.run(latest - 1, &blockers), Phase::Next);
     let waiting = "Waiting for the webhook's caBundle; update the chart value injector.caBundle.";
-    assert_eq!(it.status, RootStatus::warning(format!("{STEP_1} {waiting}")));
+    assert_eq!(
+        it.status,
+        RootStatus::warning(format!("{STEP_1} {waiting}"))
+    );
     assert_eq!(it.run(latest, &blockers), Phase::Next);
     assert_eq!(it.run(latest + DAY_SECONDS, &blockers), Phase::Previous);
     assert_eq!(it.run(latest + 2 * DAY_SECONDS, &blockers), Phase::Single);
@@ -233,7 +274,9 @@ fn next_root_from_a_wrong_clock_is_replaced() {
     let mut it = Fixture::new();
     // The clock is corrected after the first update.
     it.clock.set_seconds(1_000 * DAY_SECONDS);
-    let update = plan(&it.secret, &it.trust(), &[], &it.settings, &it.clock).unwrap().unwrap();
+    let update = plan(&it.secret, &it.trust(), &[], &it.settings, &it.clock)
+        .unwrap()
+        .unwrap();
     it.merge(&update.patch);
     let wrong = it.get(NEXT_ROOT_FILE).unwrap();
     assert_eq!(it.run(0, &[]), Phase::Next);
@@ -262,7 +305,10 @@ fn own_root_is_never_replaced_and_warns_of_its_expiry() {
     it.run(240 * DAY_SECONDS, &[]);
     assert_eq!(it.status, RootStatus::normal(&*idle));
     it.run(240 * DAY_SECONDS + 1, &[]);
-    assert_eq!(it.status, RootStatus::warning(format!("{idle} The root expires in 59 days.")));
+    assert_eq!(
+        it.status,
+        RootStatus::warning(format!("{idle} The root expires in 59 days."))
+    );
     it.request("leak");
     it.run(END_SECONDS, &[]);
     assert_eq!(it.secret.data, data);
@@ -282,11 +328,16 @@ fn manual_rotation_is_told_when_each_step_is_safe() {
     it.set(PREVIOUS_ROOT_FILE, &old);
     it.merge(&json!({"data": {NEXT_ROOT_FILE: null}}));
     it.run(DAY_SECONDS, &[]);
-    let waiting =
-        format!("{STEP_2} Waiting for clients until {}. {AFTER_2}", time(2 * DAY_SECONDS));
+    let waiting = format!(
+        "{STEP_2} Waiting for clients until {}. {AFTER_2}",
+        time(2 * DAY_SECONDS)
+    );
     assert_eq!(it.status.message, waiting);
     assert_eq!(it.run(2 * DAY_SECONDS, &[]), Phase::Previous);
-    assert_eq!(it.status.message, format!("{STEP_2} It is now safe to remove previous.crt."));
+    assert_eq!(
+        it.status.message,
+        format!("{STEP_2} It is now safe to remove previous.crt.")
+    );
 }
 
 #[test]
@@ -296,7 +347,13 @@ fn replaced_secret_with_another_domain_stays_refused() {
     it.sign_with(&Authority::generate("other.local", DAY, &it.clock).unwrap());
     let error = CaSecretData::reload(&it.secret, &it.settings, "test.local").unwrap_err();
     let update = plan_refusal(&it.secret, "test.local", &error).unwrap();
-    assert!(update.status.unwrap().message.starts_with(&format!("Refused: {error}.")));
+    assert!(
+        update
+            .status
+            .unwrap()
+            .message
+            .starts_with(&format!("Refused: {error}."))
+    );
     it.merge(&update.patch);
     assert!(plan_refusal(&it.secret, "test.local", &error).is_none());
     let at_restart = CaSecretData::read(&it.secret, &it.settings).unwrap_err();
@@ -308,5 +365,8 @@ fn status_names_at_most_three_blockers() {
     let blockers = ["a", "b", "c", "d"].map(|name| Blocker::Secret(name.to_owned()));
     let blockers: Vec<_> = blockers.iter().collect();
     assert_eq!(describe(&blockers[..3]), "Secret a, Secret b, Secret c");
-    assert_eq!(describe(&blockers), "Secret a, Secret b, Secret c and 1 more");
+    assert_eq!(
+        describe(&blockers),
+        "Secret a, Secret b, Secret c and 1 more"
+    );
 }

@@ -119,8 +119,12 @@ impl InjectionRequest {
             append: read_append(append.unwrap_or_default())?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
             cpu: ResourceOverride {
-                request: value(CPU_REQUEST).map(|text| read_cpu(CPU_REQUEST, text)).transpose()?,
-                limit: value(CPU_LIMIT).map(|text| read_cpu(CPU_LIMIT, text)).transpose()?,
+                request: value(CPU_REQUEST)
+                    .map(|text| read_cpu(CPU_REQUEST, text))
+                    .transpose()?,
+                limit: value(CPU_LIMIT)
+                    .map(|text| read_cpu(CPU_LIMIT, text))
+                    .transpose()?,
             },
             memory: ResourceOverride {
                 request: value(MEMORY_REQUEST)
@@ -143,7 +147,11 @@ impl InjectionRequest {
 }
 
 fn refusal(annotation: &'static str, value: &str, hint: &'static str) -> InjectionRefusal {
-    InjectionRefusal::Annotation { annotation, value: abbreviate(value), hint }
+    InjectionRefusal::Annotation {
+        annotation,
+        value: abbreviate(value),
+        hint,
+    }
 }
 
 /// Truncates a value for an error message.
@@ -163,7 +171,11 @@ fn is_unknown(annotation: &str) -> bool {
 
 /// Splits a comma-separated list. An empty string has no elements.
 fn split_list(text: &str) -> Vec<&str> {
-    if text.is_empty() { Vec::new() } else { text.split(',').map(str::trim).collect() }
+    if text.is_empty() {
+        Vec::new()
+    } else {
+        text.split(',').map(str::trim).collect()
+    }
 }
 
 fn read_subscriptions(text: &str) -> Result<Vec<String>, InjectionRefusal> {
@@ -253,14 +265,22 @@ fn read_readiness(text: &str) -> Result<Readiness, InjectionRefusal> {
 fn read_cpu(annotation: &'static str, text: &str) -> Result<String, InjectionRefusal> {
     let is_valid = Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero());
     let hint = "use a CPU quantity such as 100m or 0.5";
-    if is_valid { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
+    if is_valid {
+        Ok(text.to_owned())
+    } else {
+        Err(refusal(annotation, text, hint))
+    }
 }
 
 fn read_memory(annotation: &'static str, text: &str) -> Result<String, InjectionRefusal> {
     let is_valid =
         Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero() && quantity.is_whole());
     let hint = "use a memory quantity in whole bytes such as 128Mi";
-    if is_valid { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
+    if is_valid {
+        Ok(text.to_owned())
+    } else {
+        Err(refusal(annotation, text, hint))
+    }
 }
 
 fn read_memory_limit(text: &str) -> Result<String, InjectionRefusal> {
@@ -278,13 +298,19 @@ const EDIT_DISTANCE_MAX: usize = 3;
 /// Returns the warning for an unknown annotation, with a suggestion if one is close.
 pub(super) fn unknown_annotation_warning(annotation: &str) -> String {
     let suffix = annotation.strip_prefix(PREFIX).unwrap_or(annotation);
-    let known =
-        || KNOWN_ANNOTATIONS.into_iter().map(|name| name.strip_prefix(PREFIX).unwrap_or(name));
+    let known = || {
+        KNOWN_ANNOTATIONS
+            .into_iter()
+            .map(|name| name.strip_prefix(PREFIX).unwrap_or(name))
+    };
     let nearest = known().map(|name| (levenshtein(suffix, name), name)).min();
     let text = format!("annotation {annotation} is unknown and ignored");
     match nearest.filter(|(distance, _)| *distance <= EDIT_DISTANCE_MAX) {
         Some((_, name)) => format!("{text}; did you mean {PREFIX}{name}?"),
-        None => format!("{text}; valid names: {}", known().collect::<Vec<_>>().join(", ")),
+        None => format!(
+            "{text}; valid names: {}",
+            known().collect::<Vec<_>>().join(", ")
+        ),
     }
 }
 
@@ -297,12 +323,17 @@ mod tests {
     }
 
     fn expect_request(mode: InjectionMode) -> InjectionRequest {
-        let InjectionMode::Inject(requested) = mode else { panic!("{mode:?}") };
+        let InjectionMode::Inject(requested) = mode else {
+            panic!("{mode:?}")
+        };
         requested
     }
 
     fn parse_with(name: &'static str, value: &str) -> Result<InjectionRequest, InjectionRefusal> {
-        Ok(expect_request(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
+        Ok(expect_request(read(&[
+            (SUBSCRIPTIONS, "orders"),
+            (name, value),
+        ])?))
     }
 
     fn subscriptions(text: &str) -> Result<Vec<String>, InjectionRefusal> {
@@ -318,7 +349,11 @@ mod tests {
         value: &str,
         hint: &'static str,
     ) -> Result<T, InjectionRefusal> {
-        Err(InjectionRefusal::Annotation { annotation, value: value.to_owned(), hint })
+        Err(InjectionRefusal::Annotation {
+            annotation,
+            value: value.to_owned(),
+            hint,
+        })
     }
 
     const SUBSCRIPTION_NAMES: &str =
@@ -334,7 +369,12 @@ mod tests {
         problem: &'static str,
         hint: &'static str,
     ) -> Result<T, InjectionRefusal> {
-        Err(InjectionRefusal::Name { annotation, name: name.to_owned(), problem, hint })
+        Err(InjectionRefusal::Name {
+            annotation,
+            name: name.to_owned(),
+            problem,
+            hint,
+        })
     }
 
     #[test]
@@ -344,19 +384,28 @@ mod tests {
             read(&[(READINESS, "nonsense"), (INJECT, "nonsense")]),
             Ok(InjectionMode::Disabled)
         );
-        let subscriptions =
-            InjectionRequest { subscriptions: vec!["a".to_owned()], ..InjectionRequest::default() };
-        assert_eq!(read(&[(SUBSCRIPTIONS, "a")]), Ok(InjectionMode::Inject(subscriptions)));
-        let append =
-            InjectionRequest { append: vec!["a".to_owned()], ..InjectionRequest::default() };
+        let subscriptions = InjectionRequest {
+            subscriptions: vec!["a".to_owned()],
+            ..InjectionRequest::default()
+        };
+        assert_eq!(
+            read(&[(SUBSCRIPTIONS, "a")]),
+            Ok(InjectionMode::Inject(subscriptions))
+        );
+        let append = InjectionRequest {
+            append: vec!["a".to_owned()],
+            ..InjectionRequest::default()
+        };
         assert_eq!(read(&[(APPEND, "a")]), Ok(InjectionMode::Inject(append)));
     }
 
     #[test]
     fn empty_annotations_are_refused() {
-        for annotations in
-            [&[(SUBSCRIPTIONS, "")][..], &[(APPEND, " ")], &[(SUBSCRIPTIONS, " \t"), (APPEND, "")]]
-        {
+        for annotations in [
+            &[(SUBSCRIPTIONS, "")][..],
+            &[(APPEND, " ")],
+            &[(SUBSCRIPTIONS, " \t"), (APPEND, "")],
+        ] {
             assert_eq!(
                 read(annotations),
                 Err(InjectionRefusal::EmptyAnnotations),
@@ -406,12 +455,20 @@ mod tests {
                 subscriptions(name),
                 invalid_name(SUBSCRIPTIONS, name, problem, SUBSCRIPTION_NAMES)
             );
-            assert_eq!(append(name), invalid_name(APPEND, name, problem, STREAM_NAMES));
+            assert_eq!(
+                append(name),
+                invalid_name(APPEND, name, problem, STREAM_NAMES)
+            );
         }
         let too_long = format!("{longest}a");
         let cut = format!("{}…", "a".repeat(QUOTED_CHARS_MAX));
         let long = |name| {
-            invalid_name(SUBSCRIPTIONS, name, "is longer than 63 characters", SUBSCRIPTION_NAMES)
+            invalid_name(
+                SUBSCRIPTIONS,
+                name,
+                "is longer than 63 characters",
+                SUBSCRIPTION_NAMES,
+            )
         };
         assert_eq!(subscriptions(&too_long), long(&too_long));
         assert_eq!(subscriptions(&format!("{too_long}a")), long(&cut));
@@ -427,7 +484,10 @@ mod tests {
             ("*/a", BAD_CHARACTERS),
             ("a/*", BAD_CHARACTERS),
         ] {
-            assert_eq!(append(name), invalid_name(APPEND, name, problem, STREAM_NAMES));
+            assert_eq!(
+                append(name),
+                invalid_name(APPEND, name, problem, STREAM_NAMES)
+            );
         }
     }
 
@@ -442,45 +502,74 @@ mod tests {
     fn empty_and_duplicate_elements_are_refused() {
         for text in ["a,", ",a", "a,,b"] {
             let hint = SUBSCRIPTION_NAMES;
-            let empty = InjectionRefusal::EmptyName { annotation: SUBSCRIPTIONS, hint };
+            let empty = InjectionRefusal::EmptyName {
+                annotation: SUBSCRIPTIONS,
+                hint,
+            };
             assert_eq!(subscriptions(text), Err(empty));
-            let empty = InjectionRefusal::EmptyName { annotation: APPEND, hint: STREAM_NAMES };
+            let empty = InjectionRefusal::EmptyName {
+                annotation: APPEND,
+                hint: STREAM_NAMES,
+            };
             assert_eq!(append(text), Err(empty));
         }
         assert_eq!(
             subscriptions("a,b,a"),
             invalid_value(SUBSCRIPTIONS, "a", "remove the duplicate")
         );
-        assert_eq!(append("a,b,b"), invalid_value(APPEND, "b", "remove the duplicate"));
+        assert_eq!(
+            append("a,b,b"),
+            invalid_value(APPEND, "b", "remove the duplicate")
+        );
     }
 
     #[test]
     fn wildcard_cannot_be_combined_with_names() {
         assert_eq!(append("*"), Ok(vec!["*".to_owned()]));
-        assert_eq!(append("a,*"), invalid_name(APPEND, "*", BAD_CHARACTERS, STREAM_NAMES));
+        assert_eq!(
+            append("a,*"),
+            invalid_name(APPEND, "*", BAD_CHARACTERS, STREAM_NAMES)
+        );
     }
 
     #[test]
     fn at_most_16_subscriptions_and_64_streams() {
-        let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
+        let names = |count: usize| {
+            (0..count)
+                .map(|n| n.to_string())
+                .collect::<Vec<_>>()
+                .join(",")
+        };
         assert_eq!(subscriptions(&names(16)).unwrap().len(), 16);
         assert_eq!(
             subscriptions(&names(17)),
             Err(InjectionRefusal::TooManySubscriptions { count: 17 })
         );
         assert_eq!(append(&names(64)).unwrap().len(), 64);
-        assert_eq!(append(&names(65)), Err(InjectionRefusal::TooManyAppends { count: 65 }));
+        assert_eq!(
+            append(&names(65)),
+            Err(InjectionRefusal::TooManyAppends { count: 65 })
+        );
     }
 
     #[test]
     fn readiness_is_parsed_by_name() {
-        assert_eq!(parse_with(INJECT, "true").unwrap().readiness, Readiness::Local);
+        assert_eq!(
+            parse_with(INJECT, "true").unwrap().readiness,
+            Readiness::Local
+        );
         for readiness in [Readiness::Local, Readiness::Connected, Readiness::CaughtUp] {
-            assert_eq!(parse_with(READINESS, readiness.name()).unwrap().readiness, readiness);
+            assert_eq!(
+                parse_with(READINESS, readiness.name()).unwrap().readiness,
+                readiness
+            );
         }
         for text in ["", "local", "Ready"] {
             let hint = "use Local, Connected or CaughtUp";
-            assert_eq!(parse_with(READINESS, text), invalid_value(READINESS, text, hint));
+            assert_eq!(
+                parse_with(READINESS, text),
+                invalid_value(READINESS, text, hint)
+            );
         }
     }
 
@@ -490,36 +579,73 @@ mod tests {
         let none = ResourceOverride::default();
         let requested =
             |name, text| parse_with(name, text).map(|requested| (requested.cpu, requested.memory));
-        let request = |text| ResourceOverride { request: amount(text), limit: None };
-        let limit = |text| ResourceOverride { request: None, limit: amount(text) };
-        assert_eq!(requested(CPU_REQUEST, "50m"), Ok((request("50m"), none.clone())));
-        assert_eq!(requested(CPU_LIMIT, "0.5"), Ok((limit("0.5"), none.clone())));
-        assert_eq!(requested(MEMORY_REQUEST, "64Mi"), Ok((none.clone(), request("64Mi"))));
+        let request = |text| ResourceOverride {
+            request: amount(text),
+            limit: None,
+        };
+        let limit = |text| ResourceOverride {
+            request: None,
+            limit: amount(text),
+        };
+        assert_eq!(
+            requested(CPU_REQUEST, "50m"),
+            Ok((request("50m"), none.clone()))
+        );
+        assert_eq!(
+            requested(CPU_LIMIT, "0.5"),
+            Ok((limit("0.5"), none.clone()))
+        );
+        assert_eq!(
+            requested(MEMORY_REQUEST, "64Mi"),
+            Ok((none.clone(), request("64Mi")))
+        );
         assert_eq!(requested(MEMORY_LIMIT, "64M"), Ok((none, limit("64M"))));
         for text in ["", "0", "-1", "much"] {
             let cpu = "use a CPU quantity such as 100m or 0.5";
             let memory = "use a memory quantity in whole bytes such as 128Mi";
-            assert_eq!(requested(CPU_REQUEST, text), invalid_value(CPU_REQUEST, text, cpu));
-            assert_eq!(requested(CPU_LIMIT, text), invalid_value(CPU_LIMIT, text, cpu));
+            assert_eq!(
+                requested(CPU_REQUEST, text),
+                invalid_value(CPU_REQUEST, text, cpu)
+            );
+            assert_eq!(
+                requested(CPU_LIMIT, text),
+                invalid_value(CPU_LIMIT, text, cpu)
+            );
             assert_eq!(
                 requested(MEMORY_REQUEST, text),
                 invalid_value(MEMORY_REQUEST, text, memory)
             );
-            assert_eq!(requested(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, memory));
+            assert_eq!(
+                requested(MEMORY_LIMIT, text),
+                invalid_value(MEMORY_LIMIT, text, memory)
+            );
         }
         // This catches a common mistake: `128m` means 0.128 bytes.
         let memory = "use a memory quantity in whole bytes such as 128Mi";
-        assert_eq!(requested(MEMORY_LIMIT, "128m"), invalid_value(MEMORY_LIMIT, "128m", memory));
+        assert_eq!(
+            requested(MEMORY_LIMIT, "128m"),
+            invalid_value(MEMORY_LIMIT, "128m", memory)
+        );
     }
 
     #[test]
     fn memory_limit_must_be_at_least_16_mib() {
         for text in ["16Mi", "16777216", "17M"] {
-            assert_eq!(parse_with(MEMORY_LIMIT, text).unwrap().memory.limit.as_deref(), Some(text));
+            assert_eq!(
+                parse_with(MEMORY_LIMIT, text)
+                    .unwrap()
+                    .memory
+                    .limit
+                    .as_deref(),
+                Some(text)
+            );
         }
         for text in ["16777215", "16M", "1Mi"] {
             let hint = "the pusher needs at least 16Mi to start";
-            assert_eq!(parse_with(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, hint));
+            assert_eq!(
+                parse_with(MEMORY_LIMIT, text),
+                invalid_value(MEMORY_LIMIT, text, hint)
+            );
         }
         // The minimum does not apply to the request.
         assert!(parse_with(MEMORY_REQUEST, "1Mi").is_ok());
@@ -530,12 +656,17 @@ mod tests {
         let requested = parse_with("pyramid.dev/subscription", "a").unwrap();
         assert_eq!(requested.unknown_annotations, ["pyramid.dev/subscription"]);
         assert_eq!(
-            parse_with("example.org/subscription", "a").unwrap().unknown_annotations,
+            parse_with("example.org/subscription", "a")
+                .unwrap()
+                .unknown_annotations,
             [""; 0]
         );
         for known in KNOWN_ANNOTATIONS.into_iter().chain([INJECTED_BY]) {
             assert!(known.starts_with(PREFIX));
-            assert_eq!(parse_with(INJECTED_BY, known).unwrap().unknown_annotations, [""; 0]);
+            assert_eq!(
+                parse_with(INJECTED_BY, known).unwrap().unknown_annotations,
+                [""; 0]
+            );
         }
     }
 
@@ -563,7 +694,10 @@ mod tests {
                 "annotation pyramid.dev/{typo} is unknown and ignored; did you mean \
                  pyramid.dev/{suggested}?"
             );
-            assert_eq!(unknown_annotation_warning(&format!("pyramid.dev/{typo}")), expected);
+            assert_eq!(
+                unknown_annotation_warning(&format!("pyramid.dev/{typo}")),
+                expected
+            );
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
              subscriptions, append, inject, readiness, pusher-cpu-request, \

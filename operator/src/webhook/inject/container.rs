@@ -24,8 +24,12 @@ const IDENTITY_VOLUME: &str = "pyramid-identity";
 /// An empty volume that masks the path at which the Pod's API token would be mounted.
 const NO_TOKEN_VOLUME: &str = "pyramid-no-token";
 /// The names of the injected volumes.
-pub(super) const VOLUMES: [&str; 4] =
-    [BOOTSTRAP_VOLUME, TOKEN_VOLUME, IDENTITY_VOLUME, NO_TOKEN_VOLUME];
+pub(super) const VOLUMES: [&str; 4] = [
+    BOOTSTRAP_VOLUME,
+    TOKEN_VOLUME,
+    IDENTITY_VOLUME,
+    NO_TOKEN_VOLUME,
+];
 /// The injected volumes that are local to the node. Their content is not needed after the Pod
 /// exits.
 pub(super) const LOCAL_VOLUMES: [&str; 2] = [IDENTITY_VOLUME, NO_TOKEN_VOLUME];
@@ -46,7 +50,10 @@ pub(crate) struct PusherTemplate {
 impl PusherTemplate {
     /// Creates the template. `version` is the operator's version.
     pub(crate) fn new(version: &str, pusher: settings::PusherSettings) -> Self {
-        let mut template = Self { pusher, injected_by: String::new() };
+        let mut template = Self {
+            pusher,
+            injected_by: String::new(),
+        };
         let resources = template.pusher.resources.clone();
         let blank = template.build_container(
             &InjectionRequest::default(),
@@ -86,7 +93,9 @@ impl PusherTemplate {
         apply_override(&mut resources, "cpu", &requested.cpu)?;
         apply_override(&mut resources, "memory", &requested.memory)?;
         let mut container = self.build_container(requested, grace_seconds, &resources);
-        let security = container.get_mut("securityContext").and_then(Value::as_object_mut);
+        let security = container
+            .get_mut("securityContext")
+            .and_then(Value::as_object_mut);
         if let Some(security) = security.filter(|_| pod_runs_as_root) {
             security.insert("runAsUser".to_owned(), json!(PUSHER_UID));
         }
@@ -180,10 +189,16 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
     let values = [
         ("PYRAMID_SUBSCRIPTIONS", list(&requested.subscriptions)),
         ("PYRAMID_APPEND_STREAMS", list(&requested.append)),
-        ("PYRAMID_LOCAL_LISTEN", Some(format!("127.0.0.1:{APPEND_PORT}"))),
+        (
+            "PYRAMID_LOCAL_LISTEN",
+            Some(format!("127.0.0.1:{APPEND_PORT}")),
+        ),
         ("PYRAMID_OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),
-        ("PYRAMID_READINESS", Some(requested.readiness.name().to_owned())),
+        (
+            "PYRAMID_READINESS",
+            Some(requested.readiness.name().to_owned()),
+        ),
         ("PYRAMID_LOG", Some(log_level.to_owned())),
     ];
     let values = values
@@ -208,7 +223,10 @@ fn apply_override(
     put(&mut resources.limits, &amounts.limit);
     put(
         &mut resources.requests,
-        amounts.request.as_ref().map_or(&amounts.limit, |_| &amounts.request),
+        amounts
+            .request
+            .as_ref()
+            .map_or(&amounts.limit, |_| &amounts.request),
     );
     let text = |amounts: &Option<BTreeMap<String, Text>>| {
         amounts.as_ref()?.get(resource).map(|text| text.0.clone())
@@ -219,7 +237,11 @@ fn apply_override(
     // The chart's values may not parse. In that case the API server reports the error.
     match (Quantity::parse(&request), Quantity::parse(&limit)) {
         (Some(parsed_request), Some(parsed_limit)) if parsed_request > parsed_limit => {
-            Err(InjectionRefusal::RequestAboveLimit { resource, request, limit })
+            Err(InjectionRefusal::RequestAboveLimit {
+                resource,
+                request,
+                limit,
+            })
         }
         (_, _) => Ok(()),
     }

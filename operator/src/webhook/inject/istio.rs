@@ -25,20 +25,36 @@ const EXCLUDED_PORTS_ANNOTATION: &str = "traffic.sidecar.istio.io/excludeInbound
 
 /// Adds the pusher's probe port to the inbound ports that bypass the proxy, if the Pod has one.
 pub(super) fn exclude_probe_port(patch: &mut PatchBuilder, pod: &PodView<'_>) {
-    if pod.all_containers().all(|container| container.name != Some(PROXY_CONTAINER)) {
+    if pod
+        .all_containers()
+        .all(|container| container.name != Some(PROXY_CONTAINER))
+    {
         return;
     }
-    let annotated = pod.annotations.get(EXCLUDED_PORTS_ANNOTATION).copied().unwrap_or_default();
+    let annotated = pod
+        .annotations
+        .get(EXCLUDED_PORTS_ANNOTATION)
+        .copied()
+        .unwrap_or_default();
     if let Some(ports) = with_probe_port(annotated) {
-        patch.add(&["metadata", "annotations", EXCLUDED_PORTS_ANNOTATION], json!(ports));
+        patch.add(
+            &["metadata", "annotations", EXCLUDED_PORTS_ANNOTATION],
+            json!(ports),
+        );
     }
     let mut containers = pod.init_containers.iter().enumerate();
     if let Some((index, init)) = containers.find(|(_, it)| it.name == Some(INIT_CONTAINER))
         && let Some(args) = args_with_probe_port(init.args)
     {
         let index = index.to_string();
-        patch.test(&["spec", "initContainers", &index, "name"], json!(INIT_CONTAINER));
-        patch.add(&["spec", "initContainers", &index, "args"], Value::Array(args));
+        patch.test(
+            &["spec", "initContainers", &index, "name"],
+            json!(INIT_CONTAINER),
+        );
+        patch.add(
+            &["spec", "initContainers", &index, "args"],
+            Value::Array(args),
+        );
     }
 }
 
@@ -54,7 +70,11 @@ fn args_with_probe_port(args: &[Value]) -> Option<Vec<Value>> {
 /// Extends a comma-separated list of ports, or returns `None` if it covers the probe port.
 fn with_probe_port(list: &str) -> Option<String> {
     let port = OPS_PORT.to_string();
-    let mut ports: Vec<&str> = list.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
+    let mut ports: Vec<&str> = list
+        .split(',')
+        .map(str::trim)
+        .filter(|it| !it.is_empty())
+        .collect();
     if ports.contains(&"*") || ports.contains(&port.as_str()) {
         return None;
     }

@@ -57,7 +57,9 @@ impl<'a> PodView<'a> {
     ///
     /// Returns [`InjectionRefusal::Malformed`] if a field has the wrong type.
     pub(super) fn read(pod: &'a Value) -> Result<Self, InjectionRefusal> {
-        let pod = pod.as_object().ok_or_else(|| malformed_field("", "an object"))?;
+        let pod = pod
+            .as_object()
+            .ok_or_else(|| malformed_field("", "an object"))?;
         let metadata = get_object(pod, "metadata", "metadata")?;
         let spec =
             get_object(pod, "spec", "spec")?.ok_or_else(|| malformed_field("spec", "an object"))?;
@@ -70,13 +72,17 @@ impl<'a> PodView<'a> {
             has_labels: member("labels")?.is_some(),
             host_network: spec.get("hostNetwork").and_then(Value::as_bool) == Some(true),
             windows: is_windows(spec)?,
-            runs_as_root: spec.get("securityContext").and_then(|of| of.get("runAsUser"))
+            runs_as_root: spec
+                .get("securityContext")
+                .and_then(|of| of.get("runAsUser"))
                 == Some(&Value::from(0)),
             // The deprecated `serviceAccount` field still works in manifests.
             service_account: get_string(spec, "serviceAccountName")
                 .or_else(|| get_string(spec, "serviceAccount"))
                 .unwrap_or("default"),
-            grace_seconds: spec.get("terminationGracePeriodSeconds").and_then(Value::as_u64),
+            grace_seconds: spec
+                .get("terminationGracePeriodSeconds")
+                .and_then(Value::as_u64),
             has_init_containers: init_containers.is_some(),
             init_containers: init_containers.unwrap_or_default(),
             containers: containers(spec, "containers")?.unwrap_or_default(),
@@ -97,7 +103,10 @@ impl<'a> PodView<'a> {
 }
 
 fn malformed_field(path: &str, expected: &'static str) -> InjectionRefusal {
-    InjectionRefusal::Malformed { path: path.to_owned(), expected }
+    InjectionRefusal::Malformed {
+        path: path.to_owned(),
+        expected,
+    }
 }
 
 fn get_field<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a Value> {
@@ -110,7 +119,11 @@ fn get_object<'a>(
     path: &str,
 ) -> Result<Option<&'a JsonObject>, InjectionRefusal> {
     get_field(parent, name)
-        .map(|value| value.as_object().ok_or_else(|| malformed_field(path, "an object")))
+        .map(|value| {
+            value
+                .as_object()
+                .ok_or_else(|| malformed_field(path, "an object"))
+        })
         .transpose()
 }
 
@@ -121,29 +134,42 @@ fn get_list<'a>(
 ) -> Result<Option<&'a [Value]>, InjectionRefusal> {
     get_field(parent, name)
         .map(|value| {
-            value.as_array().map(Vec::as_slice).ok_or_else(|| malformed_field(path, "a list"))
+            value
+                .as_array()
+                .map(Vec::as_slice)
+                .ok_or_else(|| malformed_field(path, "a list"))
         })
         .transpose()
 }
 
 fn get_string<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
-    parent.get(name).and_then(Value::as_str).filter(|text| !text.is_empty())
+    parent
+        .get(name)
+        .and_then(Value::as_str)
+        .filter(|text| !text.is_empty())
 }
 
 fn get_string_map(object: Option<&JsonObject>) -> Result<BTreeMap<&str, &str>, InjectionRefusal> {
     let read = |(name, value): (&'_ String, &'_ Value)| match value.as_str() {
         Some(_) => Ok(()),
-        None => Err(malformed_field(&format!("metadata.annotations[{name:?}]"), "a string")),
+        None => Err(malformed_field(
+            &format!("metadata.annotations[{name:?}]"),
+            "a string",
+        )),
     };
     object.into_iter().flatten().try_for_each(read)?;
     let texts = object.into_iter().flatten();
-    Ok(texts.filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))).collect())
+    Ok(texts
+        .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
+        .collect())
 }
 
 /// Returns the names of the elements. Unnamed elements are skipped because they cannot conflict.
 fn names(elements: Option<&[Value]>) -> Vec<&str> {
     let elements = elements.into_iter().flatten();
-    elements.filter_map(|element| element.get("name")?.as_str()).collect()
+    elements
+        .filter_map(|element| element.get("name")?.as_str())
+        .collect()
 }
 
 fn is_windows(spec: &JsonObject) -> Result<bool, InjectionRefusal> {
@@ -158,10 +184,14 @@ fn containers<'a>(
     name: &str,
 ) -> Result<Option<Vec<ContainerView<'a>>>, InjectionRefusal> {
     let path = format!("spec.{name}");
-    let Some(elements) = get_list(spec, name, &path)? else { return Ok(None) };
+    let Some(elements) = get_list(spec, name, &path)? else {
+        return Ok(None);
+    };
     let read = |(index, element): (usize, &'a Value)| {
         let path = format!("{path}[{index}]");
-        let container = element.as_object().ok_or_else(|| malformed_field(&path, "an object"))?;
+        let container = element
+            .as_object()
+            .ok_or_else(|| malformed_field(&path, "an object"))?;
         let env = get_list(container, "env", &format!("{path}.env"))?;
         let ports = get_list(container, "ports", &format!("{path}.ports"))?;
         let mounts = get_list(container, "volumeMounts", &format!("{path}.volumeMounts"))?;
@@ -175,10 +205,22 @@ fn containers<'a>(
             variables: names(env),
         })
     };
-    elements.iter().enumerate().map(read).collect::<Result<_, _>>().map(Some)
+    elements
+        .iter()
+        .enumerate()
+        .map(read)
+        .collect::<Result<_, _>>()
+        .map(Some)
 }
 
 fn tcp_port(port: &Value) -> Option<u64> {
-    let protocol = port.get("protocol").and_then(Value::as_str).unwrap_or("TCP");
-    if protocol == "TCP" { port.get("containerPort")?.as_u64() } else { None }
+    let protocol = port
+        .get("protocol")
+        .and_then(Value::as_str)
+        .unwrap_or("TCP");
+    if protocol == "TCP" {
+        port.get("containerPort")?.as_u64()
+    } else {
+        None
+    }
 }

@@ -50,7 +50,10 @@ pub(crate) enum InjectionRefusal {
         "container {container:?} mounts volume {name:?}, which is reserved for the pusher; remove \
          the mount"
     )]
-    Mount { container: String, name: &'static str },
+    Mount {
+        container: String,
+        name: &'static str,
+    },
     /// An annotation has an invalid value.
     #[error("annotation {annotation} is {value:?}; {hint}")]
     Annotation {
@@ -70,7 +73,10 @@ pub(crate) enum InjectionRefusal {
     },
     /// A list contains an empty element.
     #[error("annotation {annotation} has an empty list element; remove the extra comma, or {hint}")]
-    EmptyName { annotation: &'static str, hint: &'static str },
+    EmptyName {
+        annotation: &'static str,
+        hint: &'static str,
+    },
     /// The Pod lists too many Subscriptions.
     #[error(
         "annotation {SUBSCRIPTIONS} lists {count} Subscriptions, but the limit is \

@@ -86,7 +86,12 @@ fn subscriber_annotations() -> Value {
 }
 
 fn names(containers: &Value) -> Vec<&str> {
-    containers.as_array().unwrap().iter().map(|c| c["name"].as_str().unwrap()).collect()
+    containers
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|c| c["name"].as_str().unwrap())
+        .collect()
 }
 
 #[test]
@@ -96,7 +101,10 @@ fn pusher_follows_the_last_native_sidecar() {
     let cases = [
         (vec![], vec!["pyramid-pusher"]),
         (vec![plain("migrate")], vec!["pyramid-pusher", "migrate"]),
-        (vec![native("istio-proxy")], vec!["istio-proxy", "pyramid-pusher"]),
+        (
+            vec![native("istio-proxy")],
+            vec!["istio-proxy", "pyramid-pusher"],
+        ),
         (
             vec![native("istio-proxy"), plain("migrate")],
             vec!["istio-proxy", "pyramid-pusher", "migrate"],
@@ -106,22 +114,40 @@ fn pusher_follows_the_last_native_sidecar() {
             vec!["istio-init", "istio-proxy", "pyramid-pusher", "migrate"],
         ),
         (
-            vec![native("linkerd-proxy"), plain("migrate"), native("database-proxy")],
-            vec!["linkerd-proxy", "migrate", "database-proxy", "pyramid-pusher"],
+            vec![
+                native("linkerd-proxy"),
+                plain("migrate"),
+                native("database-proxy"),
+            ],
+            vec![
+                "linkerd-proxy",
+                "migrate",
+                "database-proxy",
+                "pyramid-pusher",
+            ],
         ),
     ];
     for (before, after) in cases {
-        let pod = pod(&subscriber_annotations(), &json!({ "initContainers": before }));
+        let pod = pod(
+            &subscriber_annotations(),
+            &json!({ "initContainers": before }),
+        );
         assert_eq!(names(&injected_pod(&pod)["spec"]["initContainers"]), after);
     }
 }
 
 #[test]
 fn mesh_proxy_injected_later_keeps_the_order() {
-    let pod = pod(&subscriber_annotations(), &json!({ "initContainers": [{ "name": "migrate" }] }));
+    let pod = pod(
+        &subscriber_annotations(),
+        &json!({ "initContainers": [{ "name": "migrate" }] }),
+    );
     let mut meshed = injected_pod(&pod);
     let mesh = json!({ "name": "linkerd-proxy", "restartPolicy": "Always" });
-    meshed["spec"]["initContainers"].as_array_mut().unwrap().insert(0, mesh);
+    meshed["spec"]["initContainers"]
+        .as_array_mut()
+        .unwrap()
+        .insert(0, mesh);
     let again = inject_shop(&meshed);
     assert_eq!(again, Ok(InjectionOutcome::Present.without_warnings()));
     let order = ["linkerd-proxy", "pyramid-pusher", "migrate"];
@@ -131,13 +157,19 @@ fn mesh_proxy_injected_later_keeps_the_order() {
 #[test]
 fn patch_tests_the_neighboring_container() {
     let init = json!([{ "name": "mesh", "restartPolicy": "Always" }, { "name": "migrate" }]);
-    let before = pod(&subscriber_annotations(), &json!({ "initContainers": init }));
+    let before = pod(
+        &subscriber_annotations(),
+        &json!({ "initContainers": init }),
+    );
     let patch = expect_patch(inject_shop(&before).unwrap());
     let mut other = before.clone();
     other["spec"]["initContainers"][0]["name"] = json!("proxy");
     assert!(json_patch::patch(&mut before.clone(), &patch).is_ok());
     let error = json_patch::patch(&mut other.clone(), &patch).unwrap_err();
-    assert!(matches!(error.kind, json_patch::PatchErrorKind::TestFailed), "{error}");
+    assert!(
+        matches!(error.kind, json_patch::PatchErrorKind::TestFailed),
+        "{error}"
+    );
 }
 
 #[test]
@@ -152,7 +184,10 @@ fn pusher_of_another_version_is_kept_with_a_warning() {
         "the pod already has a pusher injected by {by} and keeps it; to use the current version, \
          remove annotation pyramid.dev/injected-by and container pyramid-pusher"
     );
-    let expected = InjectionResult { outcome: InjectionOutcome::Present, warnings: vec![warning] };
+    let expected = InjectionResult {
+        outcome: InjectionOutcome::Present,
+        warnings: vec![warning],
+    };
     assert_eq!(inject_shop(&after), Ok(expected));
 }
 
@@ -160,11 +195,23 @@ fn pusher_of_another_version_is_kept_with_a_warning() {
 fn pusher_gets_the_variables_of_the_chart() {
     let proxy = json!({"name": "HTTPS_PROXY", "value": "http://proxy:3128"});
     let extra_env = vec![serde_json::from_value(proxy.clone()).unwrap()];
-    let template = PusherTemplate::new("0.1.0", settings::PusherSettings { extra_env, ..pusher() });
+    let template = PusherTemplate::new(
+        "0.1.0",
+        settings::PusherSettings {
+            extra_env,
+            ..pusher()
+        },
+    );
     let mut pod = pod(&subscriber_annotations(), &json!({}));
     let patch = expect_patch(inject(&pod, "shop", &FakeSubscriptions, &template).unwrap());
     json_patch::patch(&mut pod, &patch).unwrap();
-    assert_eq!(pod["spec"]["initContainers"][0]["env"].as_array().unwrap().last(), Some(&proxy));
+    assert_eq!(
+        pod["spec"]["initContainers"][0]["env"]
+            .as_array()
+            .unwrap()
+            .last(),
+        Some(&proxy)
+    );
 }
 
 #[test]
@@ -172,7 +219,9 @@ fn hash_changes_with_each_setting() {
     let changed = |change: fn(&mut settings::PusherSettings)| {
         let mut pusher = pusher();
         change(&mut pusher);
-        PusherTemplate::new("0.1.0", pusher).injected_by().to_owned()
+        PusherTemplate::new("0.1.0", pusher)
+            .injected_by()
+            .to_owned()
     };
     let all = [
         template().injected_by().to_owned(),
@@ -193,15 +242,25 @@ fn chart_pull_secrets_are_merged_into_the_pod() {
     pusher.image_pull_secrets = vec!["registry".to_owned(), "mirror".to_owned()];
     let template = PusherTemplate::new("0.1.0", pusher);
     let cases = [
-        (json!({}), json!([{ "name": "registry" }, { "name": "mirror" }])),
-        (json!([]), json!([{ "name": "registry" }, { "name": "mirror" }])),
+        (
+            json!({}),
+            json!([{ "name": "registry" }, { "name": "mirror" }]),
+        ),
+        (
+            json!([]),
+            json!([{ "name": "registry" }, { "name": "mirror" }]),
+        ),
         (
             json!([{ "name": "own" }, { "name": "mirror" }]),
             json!([{ "name": "own" }, { "name": "mirror" }, { "name": "registry" }]),
         ),
     ];
     for (before, after) in cases {
-        let spec = if before.is_array() { json!({ "imagePullSecrets": before }) } else { before };
+        let spec = if before.is_array() {
+            json!({ "imagePullSecrets": before })
+        } else {
+            before
+        };
         let mut pod = pod(&subscriber_annotations(), &spec);
         let patch = expect_patch(inject(&pod, "shop", &FakeSubscriptions, &template).unwrap());
         json_patch::patch(&mut pod, &patch).unwrap();
@@ -274,21 +333,34 @@ fn optional_list(
 }
 
 fn object(members: Vec<(&'static str, Option<Value>)>) -> Value {
-    let present = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let present = members
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
     Value::from(present.collect::<Map<_, _>>())
 }
 
 fn container() -> impl Strategy<Value = Value> {
     let variables = select(&["PYRAMID_PUSHER", "HOME"][..]);
-    let env = vec(variables.prop_map(|name| json!({ "name": name, "value": "x" })), 0..3);
-    let native = prop_oneof![Just(None), Just(Some(json!("Always"))), Just(Some(json!("Never")))];
+    let env = vec(
+        variables.prop_map(|name| json!({ "name": name, "value": "x" })),
+        0..3,
+    );
+    let native = prop_oneof![
+        Just(None),
+        Just(Some(json!("Always"))),
+        Just(Some(json!("Never")))
+    ];
     let name = prop_oneof!["[a-z]{1,5}".prop_map(|name| Some(json!(name))), Just(None)];
-    (name, native, optional_list(env.prop_map(Value::from)), arbitrary_json()).prop_map(
-        |(name, native, env, other)| {
+    (
+        name,
+        native,
+        optional_list(env.prop_map(Value::from)),
+        arbitrary_json(),
+    )
+        .prop_map(|(name, native, env, other)| {
             let fixed = [("name", name), ("restartPolicy", native), ("env", env)];
             object(fixed.into_iter().chain([("other", Some(other))]).collect())
-        },
-    )
+        })
 }
 
 fn containers() -> impl Strategy<Value = Value> {
@@ -298,7 +370,11 @@ fn containers() -> impl Strategy<Value = Value> {
 /// Generates a mostly valid Pod that requests a pusher.
 fn annotated_pod() -> impl Strategy<Value = Value> {
     let named = |name: &'static str| {
-        vec("[a-z]{1,5}".prop_map(move |text| json!({ name: text })), 0..3).prop_map(Value::from)
+        vec(
+            "[a-z]{1,5}".prop_map(move |text| json!({ name: text })),
+            0..3,
+        )
+        .prop_map(Value::from)
     };
     let labels = prop_oneof![
         Just(None),
@@ -340,11 +416,15 @@ fn contains_all(after: &Value, before: &Value) -> bool {
         (_, Value::Null) => true,
         (Value::Object(after), Value::Object(before)) => before.iter().all(|(name, value)| {
             let is_injected_key = [label::INJECTED, INJECTED_BY].contains(&name.as_str());
-            after.get(name).is_some_and(|now| is_injected_key || contains_all(now, value))
+            after
+                .get(name)
+                .is_some_and(|now| is_injected_key || contains_all(now, value))
         }),
         (Value::Array(after), Value::Array(before)) => {
             let mut after = after.iter();
-            before.iter().all(|value| after.any(|now| contains_all(now, value)))
+            before
+                .iter()
+                .all(|value| after.any(|now| contains_all(now, value)))
         }
         (after, before) => after == before,
     }
@@ -352,8 +432,12 @@ fn contains_all(after: &Value, before: &Value) -> bool {
 
 /// Checks the invariants for one Pod, and returns whether it was injected.
 fn check(pod: &Value) -> Result<bool, TestCaseError> {
-    let Ok(injection) = inject_shop(pod) else { return Ok(false) };
-    let InjectionOutcome::Injected(patch) = injection.outcome else { return Ok(false) };
+    let Ok(injection) = inject_shop(pod) else {
+        return Ok(false);
+    };
+    let InjectionOutcome::Injected(patch) = injection.outcome else {
+        return Ok(false);
+    };
     for operation in &patch.0 {
         let only_adds = matches!(operation, PatchOperation::Add(_) | PatchOperation::Test(_));
         prop_assert!(only_adds, "{operation}");
@@ -411,10 +495,14 @@ fn golden_dir() -> PathBuf {
 fn files() -> (BTreeSet<String>, BTreeSet<String>) {
     let entries = fs::read_dir(golden_dir()).unwrap();
     let files = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let (after, before): (Vec<String>, Vec<String>) =
-        files.filter(|file| file != FULL_RESULT).partition(|file| file.ends_with(".diff.yaml"));
+    let (after, before): (Vec<String>, Vec<String>) = files
+        .filter(|file| file != FULL_RESULT)
+        .partition(|file| file.ends_with(".diff.yaml"));
     let names = |files: Vec<String>, ending| {
-        files.iter().map(|file| file.strip_suffix(ending).unwrap().to_owned()).collect()
+        files
+            .iter()
+            .map(|file| file.strip_suffix(ending).unwrap().to_owned())
+            .collect()
     };
     (names(before, ".yaml"), names(after, ".diff.yaml"))
 }
@@ -441,28 +529,45 @@ fn outcome(pod: &Value) -> (Value, Value) {
         InjectionOutcome::NotRequested => "not requested",
     };
     let warnings = injection.warnings;
-    (json!({ "outcome": outcome, "warnings": warnings, "pod": after }), after)
+    (
+        json!({ "outcome": outcome, "warnings": warnings, "pod": after }),
+        after,
+    )
 }
 
 /// Turns each list of uniquely named objects into a map by name, so that an insertion does not
 /// change the paths of the other items. The member `(order)` preserves their order.
 fn index_by_name(value: &Value) -> Value {
     if let Some(members) = value.as_object() {
-        return members.iter().map(|(key, member)| (key, index_by_name(member))).collect();
+        return members
+            .iter()
+            .map(|(key, member)| (key, index_by_name(member)))
+            .collect();
     }
-    let Some(items) = value.as_array() else { return value.clone() };
-    let order: Vec<&str> = items.iter().filter_map(|item| item["name"].as_str()).collect();
+    let Some(items) = value.as_array() else {
+        return value.clone();
+    };
+    let order: Vec<&str> = items
+        .iter()
+        .filter_map(|item| item["name"].as_str())
+        .collect();
     if items.is_empty() || order.iter().collect::<BTreeSet<_>>().len() < items.len() {
         return value.clone();
     }
     let members = order.iter().copied().zip(items.iter().map(index_by_name));
-    members.chain([("(order)", json!(order.join(", ")))]).collect()
+    members
+        .chain([("(order)", json!(order.join(", ")))])
+        .collect()
 }
 
 /// Parses a golden file, after writing `actual` to it if `UPDATE_GENERATED` is set.
 fn read_expected(file: &str, actual: &Value) -> Value {
     if std::env::var_os("UPDATE_GENERATED").is_some() {
-        fs::write(golden_dir().join(file), serde_saphyr::to_string(actual).unwrap()).unwrap();
+        fs::write(
+            golden_dir().join(file),
+            serde_saphyr::to_string(actual).unwrap(),
+        )
+        .unwrap();
     }
     serde_saphyr::from_str(&read(file)).unwrap()
 }
@@ -482,7 +587,11 @@ fn golden_files_match() {
         let diff: Patch = serde_json::from_value(diff).unwrap();
         let mut expected = full.clone();
         json_patch::patch(&mut expected, &diff).unwrap_or_else(|error| panic!("{file}: {error}"));
-        assert!(actual == expected, "{file} lacks {:#}", json_patch::diff(&expected, &actual));
+        assert!(
+            actual == expected,
+            "{file} lacks {:#}",
+            json_patch::diff(&expected, &actual)
+        );
     }
 }
 
@@ -498,8 +607,11 @@ fn injection_is_idempotent() {
         let (first, after) = outcome(&golden_pod(&name));
         let (second, unchanged) = outcome(&after);
         assert_eq!(unchanged, after, "{name}");
-        let present =
-            if first["outcome"] == "injected" { &json!("present") } else { &first["outcome"] };
+        let present = if first["outcome"] == "injected" {
+            &json!("present")
+        } else {
+            &first["outcome"]
+        };
         assert_eq!(second["outcome"], *present, "{name}");
         assert_eq!(second["warnings"], first["warnings"], "{name}");
     }
@@ -512,7 +624,10 @@ fn refusal_message(pod: &Value) -> String {
 }
 
 fn is_injected(pod: &Value) -> bool {
-    matches!(inject_shop(pod).unwrap().outcome, InjectionOutcome::Injected(_))
+    matches!(
+        inject_shop(pod).unwrap().outcome,
+        InjectionOutcome::Injected(_)
+    )
 }
 
 #[test]
@@ -521,19 +636,33 @@ fn host_network_is_refused() {
         the pusher; set hostNetwork to false, or remove the annotations pyramid.dev/subscriptions \
         and pyramid.dev/append";
     assert_eq!(
-        refusal_message(&pod(&subscriber_annotations(), &json!({ "hostNetwork": true }))),
+        refusal_message(&pod(
+            &subscriber_annotations(),
+            &json!({ "hostNetwork": true })
+        )),
         text
     );
-    assert!(is_injected(&pod(&subscriber_annotations(), &json!({ "hostNetwork": false }))));
+    assert!(is_injected(&pod(
+        &subscriber_annotations(),
+        &json!({ "hostNetwork": false })
+    )));
 }
 
 #[test]
 fn windows_is_refused() {
     let text = "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or \
         remove the annotations pyramid.dev/subscriptions and pyramid.dev/append";
-    let os = |name| pod(&subscriber_annotations(), &json!({ "os": { "name": name } }));
+    let os = |name| {
+        pod(
+            &subscriber_annotations(),
+            &json!({ "os": { "name": name } }),
+        )
+    };
     let node = |name| {
-        pod(&subscriber_annotations(), &json!({ "nodeSelector": { "kubernetes.io/os": name } }))
+        pod(
+            &subscriber_annotations(),
+            &json!({ "nodeSelector": { "kubernetes.io/os": name } }),
+        )
     };
     assert_eq!(refusal_message(&os("windows")), text);
     assert_eq!(refusal_message(&node("windows")), text);
@@ -546,7 +675,10 @@ fn reserved_port_is_refused() {
     let with = |list: &str, port: u32, protocol: &str| {
         let ports =
             json!([{ "containerPort": 80 }, { "containerPort": port, "protocol": protocol }]);
-        pod(&subscriber_annotations(), &json!({ list: [{ "name": "app", "ports": ports }] }))
+        pod(
+            &subscriber_annotations(),
+            &json!({ list: [{ "name": "app", "ports": ports }] }),
+        )
     };
     for list in ["containers", "initContainers"] {
         for port in [7410, 7411] {
@@ -563,8 +695,11 @@ fn reserved_port_is_refused() {
     }
     let without_protocol = json!([{ "name": "app", "ports": [{ "containerPort": 7410 }] }]);
     assert!(
-        inject_shop(&pod(&subscriber_annotations(), &json!({ "containers": without_protocol })))
-            .is_err()
+        inject_shop(&pod(
+            &subscriber_annotations(),
+            &json!({ "containers": without_protocol })
+        ))
+        .is_err()
     );
 }
 
@@ -572,22 +707,37 @@ fn reserved_port_is_refused() {
 fn reserved_container_name_is_refused() {
     let text = "container \"pyramid-pusher\" was not injected by the operator; rename it";
     for list in ["containers", "initContainers"] {
-        let named = |name| pod(&subscriber_annotations(), &json!({ list: [{ "name": name }] }));
+        let named = |name| {
+            pod(
+                &subscriber_annotations(),
+                &json!({ list: [{ "name": name }] }),
+            )
+        };
         assert_eq!(refusal_message(&named("pyramid-pusher")), text);
         assert!(is_injected(&named("pyramid-pushers")));
     }
     // The annotation alone does not turn an application container into a pusher.
-    let mut claimed =
-        pod(&subscriber_annotations(), &json!({ "containers": [{ "name": "pyramid-pusher" }] }));
+    let mut claimed = pod(
+        &subscriber_annotations(),
+        &json!({ "containers": [{ "name": "pyramid-pusher" }] }),
+    );
     claimed["metadata"]["annotations"]["pyramid.dev/injected-by"] = json!("me");
     assert_eq!(refusal_message(&claimed), text);
 }
 
 #[test]
 fn reserved_volume_name_is_refused() {
-    let names = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
+    let names = [
+        "pyramid-bootstrap",
+        "pyramid-token",
+        "pyramid-identity",
+        "pyramid-no-token",
+    ];
     let named = |name: &str| {
-        pod(&subscriber_annotations(), &json!({ "volumes": [{ "name": name, "emptyDir": {} }] }))
+        pod(
+            &subscriber_annotations(),
+            &json!({ "volumes": [{ "name": name, "emptyDir": {} }] }),
+        )
     };
     for name in names {
         let text = format!("volume \"{name}\" conflicts with an injected volume; rename it");
@@ -596,12 +746,20 @@ fn reserved_volume_name_is_refused() {
     assert!(is_injected(&named("pyramid-data")));
     // No other volumes are injected.
     let before = pod(&subscriber_annotations(), &json!({}));
-    assert_eq!(self::names(&injected_pod(&before)["spec"]["volumes"]), names);
+    assert_eq!(
+        self::names(&injected_pod(&before)["spec"]["volumes"]),
+        names
+    );
 }
 
 #[test]
 fn mount_of_a_pusher_volume_is_refused() {
-    let names = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
+    let names = [
+        "pyramid-bootstrap",
+        "pyramid-token",
+        "pyramid-identity",
+        "pyramid-no-token",
+    ];
     let with = |list: &str, name: &str| {
         let mounts = json!([{ "name": name, "mountPath": "/x" }]);
         pod(
@@ -621,7 +779,10 @@ fn mount_of_a_pusher_volume_is_refused() {
     }
     // The check also applies to a Pod that already has a pusher.
     let mut present = injected_pod(&with("containers", "pyramid-data"));
-    assert_eq!(inject_shop(&present).unwrap().outcome, InjectionOutcome::Present);
+    assert_eq!(
+        inject_shop(&present).unwrap().outcome,
+        InjectionOutcome::Present
+    );
     present["spec"]["containers"][0]["volumeMounts"][0]["name"] = json!("pyramid-identity");
     assert!(refusal_message(&present).contains("\"pyramid-identity\""));
 }
@@ -679,8 +840,14 @@ fn invalid_annotations_are_refused() {
 fn malformed_pod_is_refused() {
     let metadata = json!({ "annotations": subscriber_annotations() });
     let cases = [
-        (json!(null), "\"\" of the pod is not an object; expected a v1 Pod"),
-        (json!({}), "\"spec\" of the pod is not an object; expected a v1 Pod"),
+        (
+            json!(null),
+            "\"\" of the pod is not an object; expected a v1 Pod",
+        ),
+        (
+            json!({}),
+            "\"spec\" of the pod is not an object; expected a v1 Pod",
+        ),
         (
             json!({ "metadata": metadata, "spec": { "containers": {} } }),
             "\"spec.containers\" of the pod is not a list; expected a v1 Pod",
@@ -697,7 +864,9 @@ fn malformed_pod_is_refused() {
     for (pod, text) in cases {
         assert_eq!(refusal_message(&pod), text);
     }
-    assert!(is_injected(&json!({ "metadata": metadata, "spec": { "containers": [] } })));
+    assert!(is_injected(
+        &json!({ "metadata": metadata, "spec": { "containers": [] } })
+    ));
 }
 
 fn pod_with_resources(amounts: &[(&str, &str)]) -> Value {
@@ -719,9 +888,18 @@ fn annotations_override_chart_resources() {
         (&[][..], ["20m", "", "32Mi", "128Mi"]),
         (&[("cpu-request", "1")], ["1", "", "32Mi", "128Mi"]),
         (&[("cpu-limit", "500m")], ["500m", "500m", "32Mi", "128Mi"]),
-        (&[("cpu-request", "50m"), ("cpu-limit", "500m")], ["50m", "500m", "32Mi", "128Mi"]),
-        (&[("memory-request", "128Mi")], ["20m", "", "128Mi", "128Mi"]),
-        (&[("cpu-limit", "1"), ("memory-limit", "1Gi")], ["1", "1", "1Gi", "1Gi"]),
+        (
+            &[("cpu-request", "50m"), ("cpu-limit", "500m")],
+            ["50m", "500m", "32Mi", "128Mi"],
+        ),
+        (
+            &[("memory-request", "128Mi")],
+            ["20m", "", "128Mi", "128Mi"],
+        ),
+        (
+            &[("cpu-limit", "1"), ("memory-limit", "1Gi")],
+            ["1", "1", "1Gi", "1Gi"],
+        ),
     ] {
         let mut limits = json!({ "memory": memory_limit });
         if !cpu_limit.is_empty() {
@@ -742,8 +920,12 @@ fn request_above_the_limit_is_refused() {
     };
     assert_eq!(refused, expected);
     assert!(inject_shop(&pod_with_resources(&[("memory-request", "128Mi")])).is_ok());
-    let cpu =
-        |limit| inject_shop(&pod_with_resources(&[("cpu-request", "1"), ("cpu-limit", limit)]));
+    let cpu = |limit| {
+        inject_shop(&pod_with_resources(&[
+            ("cpu-request", "1"),
+            ("cpu-limit", limit),
+        ]))
+    };
     assert!(cpu("999m").is_err());
     assert!(cpu("1000m").is_ok());
 }
@@ -755,7 +937,10 @@ fn annotations_apply_without_chart_resources() {
     let template = PusherTemplate::new("0.1.0", pusher);
     for (amounts, expected) in [
         (&[][..], json!({})),
-        (&[("cpu-limit", "1")], json!({ "requests": { "cpu": "1" }, "limits": { "cpu": "1" } })),
+        (
+            &[("cpu-limit", "1")],
+            json!({ "requests": { "cpu": "1" }, "limits": { "cpu": "1" } }),
+        ),
     ] {
         let mut pod = pod_with_resources(amounts);
         let patch = expect_patch(inject(&pod, "shop", &FakeSubscriptions, &template).unwrap());

@@ -38,7 +38,8 @@ impl Installation {
                 "metadata": {"name": format!("large-{number}"), "annotations": annotations},
                 "spec": {"objectStore": {"bucket": "events"}},
             });
-            self.post(&collection("tenant", "writers"), &typed("Writer", writer)).await;
+            self.post(&collection("tenant", "writers"), &typed("Writer", writer))
+                .await;
         }
     }
 
@@ -46,19 +47,31 @@ impl Installation {
     /// `pyramid-bootstrap` in the other namespaces.
     async fn share_large_ca_bundle(&self) -> usize {
         let data = json!({"ca.crt": "x".repeat(CA_BUNDLE_BYTES)});
-        self.env.create::<ConfigMap>(json!({"metadata": {"name": "ca"}, "data": data})).await;
+        self.env
+            .create::<ConfigMap>(json!({"metadata": {"name": "ca"}, "data": data}))
+            .await;
         let storage = json!({"bucket": "events", "caConfigMapRef": {"name": "ca"}});
         let writer = json!({"metadata": {"name": "bundle"}, "spec": {"objectStore": storage}});
-        self.post(&collection(SYSTEM_NAMESPACE, "writers"), &typed("Writer", writer)).await;
-        let victims: Vec<_> = (0..VICTIMS).map(|number| format!("victim-{number}")).collect();
+        self.post(
+            &collection(SYSTEM_NAMESPACE, "writers"),
+            &typed("Writer", writer),
+        )
+        .await;
+        let victims: Vec<_> = (0..VICTIMS)
+            .map(|number| format!("victim-{number}"))
+            .collect();
         let mut readers = Vec::new();
         for namespace in &victims {
             self.create_namespace(namespace).await;
             readers.push(json!({"namespace": namespace, "serviceAccount": "*"}));
         }
         let spec = json!({"writerRef": {"name": "bundle"}, "readers": readers});
-        let stream = typed("Stream", json!({"metadata": {"name": "shared"}, "spec": spec}));
-        self.post(&collection(SYSTEM_NAMESPACE, "streams"), &stream).await;
+        let stream = typed(
+            "Stream",
+            json!({"metadata": {"name": "shared"}, "spec": spec}),
+        );
+        self.post(&collection(SYSTEM_NAMESPACE, "streams"), &stream)
+            .await;
         let mut largest = 0;
         for namespace in &victims {
             let api = Api::<ConfigMap>::namespaced(self.env.client.clone(), namespace);
@@ -68,25 +81,36 @@ impl Installation {
                 largest = largest.max(text.len());
                 Ok(text.contains("bundle-writer-0"))
             };
-            wait_until("the namespace lists the Writer", DEADLINE, lists_writer).await.unwrap();
+            wait_until("the namespace lists the Writer", DEADLINE, lists_writer)
+                .await
+                .unwrap();
         }
         largest
     }
 
     async fn wait_for_ca_bundle_report(&self) {
         let is_reported = async || {
-            let status = self.env.get::<Writer>("bundle").await.and_then(|writer| writer.status);
+            let status = self
+                .env
+                .get::<Writer>("bundle")
+                .await
+                .and_then(|writer| writer.status);
             let conditions = status.map(|status| status.conditions).unwrap_or_default();
-            Ok(find(&conditions, types::OBJECT_STORE_READY).is_some_and(|it| {
-                it.reason == reasons::INPUT_MISSING && it.message.ends_with("of at most 16 KiB")
-            }))
+            Ok(
+                find(&conditions, types::OBJECT_STORE_READY).is_some_and(|it| {
+                    it.reason == reasons::INPUT_MISSING && it.message.ends_with("of at most 16 KiB")
+                }),
+            )
         };
-        wait_until("the Writer reports its CA bundle", DEADLINE, is_reported).await.unwrap();
+        wait_until("the Writer reports its CA bundle", DEADLINE, is_reported)
+            .await
+            .unwrap();
     }
 
     /// Waits until the Writer controller has reconciled this many times.
     async fn wait_for_writer_reconciles(&self, goal: usize) -> Duration {
-        self.wait_for_metric(super::RECONCILES, &[("controller", "writer")], goal).await
+        self.wait_for_metric(super::RECONCILES, &[("controller", "writer")], goal)
+            .await
     }
 }
 
@@ -116,8 +140,15 @@ async fn large_objects_do_not_exhaust_the_operator() {
 
     let start = Instant::now();
     cluster.create_large_writers().await;
-    let slowest = cluster.wait_for_metric(OBJECTS, STALLED_WRITERS, WRITERS).await;
-    let first_peak = report(&format!("{WRITERS} large Writers"), start, slowest, &operator);
+    let slowest = cluster
+        .wait_for_metric(OBJECTS, STALLED_WRITERS, WRITERS)
+        .await;
+    let first_peak = report(
+        &format!("{WRITERS} large Writers"),
+        start,
+        slowest,
+        &operator,
+    );
 
     assert!(operator.terminate(DEADLINE).await.unwrap().success());
     let start = Instant::now();
@@ -126,5 +157,8 @@ async fn large_objects_do_not_exhaust_the_operator() {
     let second_peak = report("restart", start, slowest, &operator);
 
     assert!(largest < 8 << 10, "{largest} bytes");
-    assert!(first_peak.max(second_peak) <= peak_max, "{first_peak} and {second_peak} bytes");
+    assert!(
+        first_peak.max(second_peak) <= peak_max,
+        "{first_peak} and {second_peak} bytes"
+    );
 }

@@ -42,15 +42,26 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
     }
     let unsupported =
         |text| Err(Problem::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
-    if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+    if headers
+        .get(CONTENT_ENCODING)
+        .is_some_and(|encoding| encoding != "identity")
+    {
         return unsupported("Content-Encoding is not supported; send the body uncompressed");
     }
-    let content_type = headers.get(CONTENT_TYPE).map(|it| it.as_bytes()).unwrap_or_default();
-    let shared =
-        RecordDefaults { key: key::from_headers(headers)?, headers: shared_headers(headers) };
+    let content_type = headers
+        .get(CONTENT_TYPE)
+        .map(|it| it.as_bytes())
+        .unwrap_or_default();
+    let shared = RecordDefaults {
+        key: key::from_headers(headers)?,
+        headers: shared_headers(headers),
+    };
     let media_type = media_type(content_type);
     if (media_type.starts_with(EVENT_TYPE_PREFIX) || cloudevents::is_binary(headers))
-        && let Some(header) = shared.headers.iter().find(|it| cloudevents::is_attribute(&it.name))
+        && let Some(header) = shared
+            .headers
+            .iter()
+            .find(|it| cloudevents::is_attribute(&it.name))
     {
         let name = &header.name;
         let text = format!("the header {HEADER_PREFIX}{name} cannot set an attribute of an event");
@@ -63,33 +74,53 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
             if events.is_empty() {
                 return Ok(None);
             }
-            let events = events.into_iter().map(|event| structured_event(event.get().as_bytes()));
+            let events = events
+                .into_iter()
+                .map(|event| structured_event(event.get().as_bytes()));
             collect("event", (1..).zip(events), &shared)
         }
         other if other.starts_with(EVENT_TYPE_PREFIX) => {
             return unsupported("CloudEvents are supported only in binary mode and as JSON");
         }
-        _ if cloudevents::is_binary(headers) => {
-            collect("event", [(1, cloudevents::parse_binary(headers, body))], &shared)
-        }
+        _ if cloudevents::is_binary(headers) => collect(
+            "event",
+            [(1, cloudevents::parse_binary(headers, body))],
+            &shared,
+        ),
         "application/x-ndjson" | "application/jsonl" => {
             let value = |line: &[u8]| {
                 serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
-                Ok(pb::Record { value: body.slice_ref(line), ..pb::Record::default() })
+                Ok(pb::Record {
+                    value: body.slice_ref(line),
+                    ..pb::Record::default()
+                })
             };
-            collect("line", lines(&body).map(|(number, line)| (number, value(line))), &shared)
+            collect(
+                "line",
+                lines(&body).map(|(number, line)| (number, value(line))),
+                &shared,
+            )
         }
         "application/vnd.pyramid.records+jsonl" => {
             let record = |line| {
                 check_field_count(line)?;
                 JsonRecord::parse(line).map_err(|error| error.to_string())
             };
-            collect("line", lines(&body).map(|(number, line)| (number, record(line))), &shared)
+            collect(
+                "line",
+                lines(&body).map(|(number, line)| (number, record(line))),
+                &shared,
+            )
         }
         media_type => {
-            let mut record = pb::Record { value: body, ..pb::Record::default() };
+            let mut record = pb::Record {
+                value: body,
+                ..pb::Record::default()
+            };
             if !["", CURL_DEFAULT_TYPE].contains(&media_type) {
-                record.headers.push(header(CONTENT_TYPE.as_str(), content_type));
+                record
+                    .headers
+                    .push(header(CONTENT_TYPE.as_str(), content_type));
             }
             collect("record", [(1, Ok(record))], &shared)
         }
@@ -106,7 +137,10 @@ fn describes_record(headers: &HeaderMap) -> bool {
 }
 
 fn header(name: &str, value: &[u8]) -> pb::Header {
-    pb::Header { name: name.to_owned(), value: Bytes::copy_from_slice(value) }
+    pb::Header {
+        name: name.to_owned(),
+        value: Bytes::copy_from_slice(value),
+    }
 }
 
 /// Returns the headers for each record. They are sorted, so that a resent request yields the same
@@ -114,7 +148,10 @@ fn header(name: &str, value: &[u8]) -> pb::Header {
 fn shared_headers(headers: &HeaderMap) -> Vec<pb::Header> {
     let shared = headers.iter().filter_map(|(name, value)| {
         let traced = TRACE_HEADERS.into_iter().find(|traced| name == traced);
-        Some(header(name.as_str().strip_prefix(HEADER_PREFIX).or(traced)?, value.as_bytes()))
+        Some(header(
+            name.as_str().strip_prefix(HEADER_PREFIX).or(traced)?,
+            value.as_bytes(),
+        ))
     });
     let mut shared: Vec<_> = shared.collect();
     shared.sort_by(|a, b| a.name.cmp(&b.name));
@@ -124,8 +161,12 @@ fn shared_headers(headers: &HeaderMap) -> Vec<pb::Header> {
 /// Returns the lines that are not blank, with their numbers.
 fn lines(body: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    let lines = body.split(|byte| *byte == b'\n').map(|it| it.strip_suffix(b"\r").unwrap_or(it));
-    (1..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty())
+    let lines = body
+        .split(|byte| *byte == b'\n')
+        .map(|it| it.strip_suffix(b"\r").unwrap_or(it));
+    (1..)
+        .zip(lines)
+        .filter(|(_, line)| !line.trim_ascii().is_empty())
 }
 
 /// Adds the key and the headers that a record lacks, and encodes the records. It stops at the first
@@ -159,9 +200,9 @@ fn collect(
 pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
     bytes.shrink_to_fit();
     Records::check(bytes.into()).map_err(|error| match error {
-        records::Error::TooLong { .. } => {
-            Problem::too_large(format!("the records exceed {APPEND_BYTES_MAX} bytes; split them"))
-        }
+        records::Error::TooLong { .. } => Problem::too_large(format!(
+            "the records exceed {APPEND_BYTES_MAX} bytes; split them"
+        )),
         records::Error::TooMany | records::Error::RecordTooLong { .. } => {
             Problem::too_large(error.to_string())
         }
@@ -178,7 +219,9 @@ pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
 fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     let invalid = |error| Problem::invalid(format!("expected a JSON array of events: {error}"));
     // Counting them takes no memory.
-    let count = serde_json::from_slice::<Vec<IgnoredAny>>(body).map_err(invalid)?.len();
+    let count = serde_json::from_slice::<Vec<IgnoredAny>>(body)
+        .map_err(invalid)?
+        .len();
     if count > APPEND_RECORDS_MAX as usize {
         return Err(Problem::too_large(records::Error::TooMany.to_string()));
     }
@@ -201,7 +244,9 @@ pub(super) fn check_field_count(json: &[u8]) -> Result<(), String> {
             let mut count = 0;
             while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
                 let items = (name == "headers").then(|| serde_json::from_str(value.get()).ok());
-                count += items.flatten().map_or(1, |items: Vec<IgnoredAny>| items.len());
+                count += items
+                    .flatten()
+                    .map_or(1, |items: Vec<IgnoredAny>| items.len());
             }
             Ok(count)
         }
@@ -210,7 +255,9 @@ pub(super) fn check_field_count(json: &[u8]) -> Result<(), String> {
     let count = serde_json::Deserializer::from_slice(json).deserialize_map(FieldCounter);
     match count.map_err(|error| error.to_string())? {
         0..=FIELDS_MAX => Ok(()),
-        _ => Err(format!("it has more than {FIELDS_MAX} attributes or headers")),
+        _ => Err(format!(
+            "it has more than {FIELDS_MAX} attributes or headers"
+        )),
     }
 }
 
@@ -226,25 +273,35 @@ mod tests {
     use super::*;
 
     const LINES: (&str, &str) = ("content-type", "application/x-ndjson");
-    const EVENT: (&str, &str) = ("content-type", "application/cloudevents+json; charset=utf-8");
+    const EVENT: (&str, &str) = (
+        "content-type",
+        "application/cloudevents+json; charset=utf-8",
+    );
     const BATCH: (&str, &str) = ("content-type", "application/cloudevents-batch+json");
     const REQUIRED: &str = r#""specversion":"1.0","id":"1","source":"/a%2Fb","type":"t""#;
 
     /// Returns each record as `[key] value name=value …`, or the status.
     fn parsed(headers: &[(&str, &str)], body: &str) -> Result<Vec<String>, u16> {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
-        let records = parse(&headers.iter().map(header).collect(), body.to_owned().into());
+        let records = parse(
+            &headers.iter().map(header).collect(),
+            body.to_owned().into(),
+        );
         let Some(records) = records.map_err(|problem| problem.status.as_u16())? else {
             return Ok(Vec::new());
         };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let describe = |record: pb::Record| {
-            let headers =
-                record.headers.iter().map(|it| format!(" {}={}", it.name, text(&it.value)));
+            let headers = record
+                .headers
+                .iter()
+                .map(|it| format!(" {}={}", it.name, text(&it.value)));
             let key = (!record.key.is_empty()).then(|| format!("[{}] ", text(&record.key)));
             key.unwrap_or_default() + &text(&record.value) + &headers.collect::<String>()
         };
-        Ok(records::Iter::new(records.bytes().clone()).map(|it| describe(it.unwrap())).collect())
+        Ok(records::Iter::new(records.bytes().clone())
+            .map(|it| describe(it.unwrap()))
+            .collect())
     }
 
     #[test]
@@ -257,20 +314,34 @@ mod tests {
         ];
         let expected = "a\nb content-type=text/plain source=shop traceparent=00-a";
         assert_eq!(parsed(&headers, "a\nb").unwrap(), [expected]);
-        assert_eq!(parsed(&[("content-type", CURL_DEFAULT_TYPE)], "a").unwrap(), ["a"]);
+        assert_eq!(
+            parsed(&[("content-type", CURL_DEFAULT_TYPE)], "a").unwrap(),
+            ["a"]
+        );
         assert_eq!(parsed(&[("content-encoding", "gzip")], "a"), Err(415));
         assert_eq!(parsed(&[("pyramid-header-pyramid.x", "1")], "a"), Err(400));
     }
 
     #[test]
     fn each_json_line_is_a_value_or_a_record() {
-        assert_eq!(parsed(&[LINES], "\u{feff}{}\r\n\n 2\n").unwrap(), ["{}", " 2"]);
-        assert_eq!([parsed(&[LINES], "1\ntea"), parsed(&[LINES], "\n")], [Err(400), Err(400)]);
-        let headers =
-            [("content-type", "application/vnd.pyramid.records+jsonl"), ("traceparent", "new")];
+        assert_eq!(
+            parsed(&[LINES], "\u{feff}{}\r\n\n 2\n").unwrap(),
+            ["{}", " 2"]
+        );
+        assert_eq!(
+            [parsed(&[LINES], "1\ntea"), parsed(&[LINES], "\n")],
+            [Err(400), Err(400)]
+        );
+        let headers = [
+            ("content-type", "application/vnd.pyramid.records+jsonl"),
+            ("traceparent", "new"),
+        ];
         let body = r#"{"value_base64":"YQ=="}
             {"value":"b","headers":[{"name":"traceparent","value":"old"}]}"#;
-        assert_eq!(parsed(&headers, body).unwrap(), ["a traceparent=new", "b traceparent=old"]);
+        assert_eq!(
+            parsed(&headers, body).unwrap(),
+            ["a traceparent=new", "b traceparent=old"]
+        );
     }
 
     #[test]
@@ -279,7 +350,10 @@ mod tests {
                         content-type=application/json";
         let event = format!(r#"{{{REQUIRED},"subject":null,"data":{{"n": 1.0}}}}"#);
         assert_eq!(parsed(&[EVENT], &event).unwrap(), [expected]);
-        assert_eq!(parsed(&[BATCH], &format!("[{event},{event}]")).unwrap(), [expected; 2]);
+        assert_eq!(
+            parsed(&[BATCH], &format!("[{event},{event}]")).unwrap(),
+            [expected; 2]
+        );
         let binary = [
             ("ce-specversion", "1.0"),
             ("ce-type", "t"),
@@ -296,11 +370,17 @@ mod tests {
         let key = ("pyramid-key", "%C3%A9");
         assert_eq!(parsed(&[key], "a").unwrap(), ["[é] a"]);
         assert_eq!(parsed(&[LINES, key], "1\n2").unwrap(), ["[é] 1", "[é] 2"]);
-        let records = [("content-type", "application/vnd.pyramid.records+jsonl"), key];
+        let records = [
+            ("content-type", "application/vnd.pyramid.records+jsonl"),
+            key,
+        ];
         let body = r#"{"value":"a"}
             {"value":"b","key":"own"}"#;
         assert_eq!(parsed(&records, body).unwrap(), ["[é] a", "[own] b"]);
-        let body = format!(r#"{{"value":"","key":"{}"}}"#, "k".repeat(KEY_BYTES_MAX + 1));
+        let body = format!(
+            r#"{{"value":"","key":"{}"}}"#,
+            "k".repeat(KEY_BYTES_MAX + 1)
+        );
         assert_eq!(parsed(&records, &body), Err(400));
         let events = format!(r#"[{{{REQUIRED}}},{{{REQUIRED},"partitionkey":"own"}}]"#);
         let expected = [
@@ -312,12 +392,18 @@ mod tests {
 
     #[test]
     fn shared_header_cannot_set_an_attribute() {
-        let binary =
-            [("ce-specversion", "1.0"), ("ce-id", "1"), ("ce-source", "/s"), ("ce-type", "t")];
+        let binary = [
+            ("ce-specversion", "1.0"),
+            ("ce-id", "1"),
+            ("ce-source", "/s"),
+            ("ce-type", "t"),
+        ];
         let (event, batch) = (format!("{{{REQUIRED}}}"), format!("[{{{REQUIRED}}}]"));
-        for (mode, body) in
-            [(binary.to_vec(), &event), (vec![EVENT], &event), (vec![BATCH], &batch)]
-        {
+        for (mode, body) in [
+            (binary.to_vec(), &event),
+            (vec![EVENT], &event),
+            (vec![BATCH], &batch),
+        ] {
             for (name, expected) in [
                 ("pyramid-header-ce-time", Err(400)),
                 ("pyramid-header-content-type", Err(400)),
@@ -325,7 +411,11 @@ mod tests {
             ] {
                 let mut headers = mode.clone();
                 headers.push((name, "junk"));
-                assert_eq!(parsed(&headers, body).map(|it| it.len()), expected, "{headers:?}");
+                assert_eq!(
+                    parsed(&headers, body).map(|it| it.len()),
+                    expected,
+                    "{headers:?}"
+                );
             }
         }
     }
@@ -372,7 +462,10 @@ mod tests {
         let most = "1\n".repeat(APPEND_RECORDS_MAX as usize);
         assert_eq!(count(&[LINES], &most), Ok(4096));
         assert_eq!(count(&[LINES], &format!("{most}1")), Err(413));
-        assert_eq!(count(&[BATCH], &format!("[{}1]", most.replace('\n', ","))), Err(413));
+        assert_eq!(
+            count(&[BATCH], &format!("[{}1]", most.replace('\n', ","))),
+            Err(413)
+        );
         let large = "x".repeat(30_000);
         let multiplied = [LINES, ("pyramid-header-large", &large)];
         assert_eq!(count(&multiplied, &most), Err(413));

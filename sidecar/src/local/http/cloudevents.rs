@@ -42,7 +42,9 @@ type Attributes = BTreeMap<String, String>;
 
 /// Returns whether a request has the attributes of an event as headers.
 pub(super) fn is_binary(headers: &HeaderMap) -> bool {
-    headers.keys().any(|name| name.as_str().starts_with(ATTRIBUTE_PREFIX))
+    headers
+        .keys()
+        .any(|name| name.as_str().starts_with(ATTRIBUTE_PREFIX))
 }
 
 /// Returns whether a record header of this name is an attribute of an event.
@@ -53,20 +55,33 @@ pub(super) fn is_attribute(name: &str) -> bool {
 /// Returns the type without its parameters, in lower case.
 pub(super) fn media_type(content_type: &[u8]) -> String {
     let text = String::from_utf8_lossy(content_type);
-    text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    text.split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 /// Parses an event in binary mode.
 pub(super) fn parse_binary(headers: &HeaderMap, body: Bytes) -> Result<pb::Record, String> {
     let mut attributes = Attributes::new();
     for (name, value) in headers {
-        let Some(name) = name.as_str().strip_prefix(ATTRIBUTE_PREFIX) else { continue };
+        let Some(name) = name.as_str().strip_prefix(ATTRIBUTE_PREFIX) else {
+            continue;
+        };
         let text = str::from_utf8(value.as_bytes()).map_err(|_| not_encoded(name))?;
-        if attributes.insert(name.to_owned(), text.to_owned()).is_some() {
+        if attributes
+            .insert(name.to_owned(), text.to_owned())
+            .is_some()
+        {
             return Err(format!("the attribute `{name}` occurs twice"));
         }
     }
-    into_record(attributes, headers.get(CONTENT_TYPE).map(|it| it.as_bytes()), body)
+    into_record(
+        attributes,
+        headers.get(CONTENT_TYPE).map(|it| it.as_bytes()),
+        body,
+    )
 }
 
 /// Parses the JSON event format. JSON data keeps its exact bytes.
@@ -77,7 +92,9 @@ pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
     fields.retain(|_, value| value.get() != "null");
     let mut take = |name: &str| fields.remove(name).map(|it| string(name, it)).transpose();
     let (base64, content_type) = (take("data_base64")?, take("datacontenttype")?);
-    let is_json = content_type.as_ref().is_none_or(|it| is_json_type(it.as_bytes()));
+    let is_json = content_type
+        .as_ref()
+        .is_none_or(|it| is_json_type(it.as_bytes()));
     // Only JSON has a null value. Otherwise null means that there is no data.
     let data = data.filter(|data| data.get() != "null" || (is_json && base64.is_none()));
     let value = match (data, base64) {
@@ -118,7 +135,9 @@ fn attribute_text(name: &str, value: &RawValue) -> Result<String, String> {
     } else if text.parse::<bool>().is_ok() || text.parse::<i32>().is_ok() {
         Ok(text.to_owned())
     } else {
-        Err(format!("the attribute `{name}` must be a string, a boolean or a 32-bit integer"))
+        Err(format!(
+            "the attribute `{name}` must be a string, a boolean or a 32-bit integer"
+        ))
     }
 }
 
@@ -128,7 +147,10 @@ fn into_record(
     content_type: Option<&[u8]>,
     value: Bytes,
 ) -> Result<pb::Record, String> {
-    if let Some(name) = REQUIRED_ATTRIBUTES.iter().find(|it| !attributes.contains_key(**it)) {
+    if let Some(name) = REQUIRED_ATTRIBUTES
+        .iter()
+        .find(|it| !attributes.contains_key(**it))
+    {
         return Err(format!("the attribute `{name}` is required"));
     }
     let (mut key, mut headers) = (Bytes::new(), Vec::new());
@@ -140,22 +162,40 @@ fn into_record(
             key = text.into();
         }
         let name = format!("{ATTRIBUTE_PREFIX}{name}");
-        headers.push(pb::Header { name, value: encoded.into() });
+        headers.push(pb::Header {
+            name,
+            value: encoded.into(),
+        });
     }
     if let Some(content_type) = content_type {
         check_content_type(content_type)?;
         let value = Bytes::copy_from_slice(content_type);
-        headers.push(pb::Header { name: CONTENT_TYPE.as_str().to_owned(), value });
+        headers.push(pb::Header {
+            name: CONTENT_TYPE.as_str().to_owned(),
+            value,
+        });
     }
-    Ok(pb::Record { key, value, headers })
+    Ok(pb::Record {
+        key,
+        value,
+        headers,
+    })
 }
 
 fn check_attribute(name: &str, text: &str) -> Result<(), String> {
-    if name.is_empty() || !name.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit()) {
-        return Err(format!("the attribute name {name:?} must consist of a-z and 0-9"));
+    if name.is_empty()
+        || !name
+            .bytes()
+            .all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
+    {
+        return Err(format!(
+            "the attribute name {name:?} must consist of a-z and 0-9"
+        ));
     }
     if name == KEY_ATTRIBUTE && text.len() > KEY_BYTES_MAX {
-        return Err(format!("the attribute `{name}` exceeds {KEY_BYTES_MAX} bytes"));
+        return Err(format!(
+            "the attribute `{name}` exceeds {KEY_BYTES_MAX} bytes"
+        ));
     }
     if RESERVED_NAMES.contains(&name) {
         return Err(format!(
@@ -165,14 +205,22 @@ fn check_attribute(name: &str, text: &str) -> Result<(), String> {
     let (is_valid, expected) = match name {
         "specversion" => (text == "1.0", "1.0"),
         "id" | "type" | "subject" | KEY_ATTRIBUTE => (!text.is_empty(), "text that is not empty"),
-        "source" => {
-            (!text.is_empty() && UriReferenceStr::new(text).is_ok(), "a URI, such as /shop")
-        }
+        "source" => (
+            !text.is_empty() && UriReferenceStr::new(text).is_ok(),
+            "a URI, such as /shop",
+        ),
         "dataschema" => (UriStr::new(text).is_ok(), "an absolute URI"),
-        "time" => (is_timestamp(text), "an RFC 3339 time, such as 2030-01-31T12:00:00Z"),
+        "time" => (
+            is_timestamp(text),
+            "an RFC 3339 time, such as 2030-01-31T12:00:00Z",
+        ),
         _ => return Ok(()),
     };
-    if is_valid { Ok(()) } else { Err(format!("the attribute `{name}` must be {expected}")) }
+    if is_valid {
+        Ok(())
+    } else {
+        Err(format!("the attribute `{name}` must be {expected}"))
+    }
 }
 
 fn not_encoded(name: &str) -> String {
@@ -238,10 +286,19 @@ fn split_parameter(text: &str) -> Option<(&str, &str)> {
         };
         quoted.split_once(is_end)?.1
     } else {
-        value.strip_prefix(is_of_token)?.trim_start_matches(is_of_token)
+        value
+            .strip_prefix(is_of_token)?
+            .trim_start_matches(is_of_token)
     };
     let rest = rest.trim_start();
-    Some((name, if rest.is_empty() { rest } else { rest.strip_prefix(';')? }))
+    Some((
+        name,
+        if rest.is_empty() {
+            rest
+        } else {
+            rest.strip_prefix(';')?
+        },
+    ))
 }
 
 #[cfg(test)]
@@ -258,12 +315,21 @@ mod tests {
 
     fn binary(name: &'static str, value: &[u8]) -> Result<pb::Record, String> {
         let mut headers = HeaderMap::new();
-        for (name, value) in
-            [("ce-specversion", "1.0"), ("ce-id", "1"), ("ce-source", "/s"), ("ce-type", "t")]
-        {
-            headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
+        for (name, value) in [
+            ("ce-specversion", "1.0"),
+            ("ce-id", "1"),
+            ("ce-source", "/s"),
+            ("ce-type", "t"),
+        ] {
+            headers.append(
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            );
         }
-        headers.append(HeaderName::from_static(name), HeaderValue::from_bytes(value).unwrap());
+        headers.append(
+            HeaderName::from_static(name),
+            HeaderValue::from_bytes(value).unwrap(),
+        );
         parse_binary(&headers, Bytes::new())
     }
 
@@ -285,7 +351,11 @@ mod tests {
         ] {
             let record = structured(fields).unwrap();
             assert_eq!(record.value, value, "{fields}");
-            assert_eq!(header(&record, "content-type").as_deref(), content_type, "{fields}");
+            assert_eq!(
+                header(&record, "content-type").as_deref(),
+                content_type,
+                "{fields}"
+            );
         }
     }
 
@@ -300,7 +370,10 @@ mod tests {
     fn partitionkey_is_the_key_and_stays_an_attribute() {
         let record = structured(r#""partitionkey":"é 50%""#).unwrap();
         assert_eq!(record.key, "é 50%");
-        assert_eq!(header(&record, "ce-partitionkey").unwrap(), "%C3%A9%2050%25");
+        assert_eq!(
+            header(&record, "ce-partitionkey").unwrap(),
+            "%C3%A9%2050%25"
+        );
         assert_eq!(binary("ce-partitionkey", b"%C3%A9%2050%25"), Ok(record));
         assert_eq!(structured(r#""partitionkey":17"#).unwrap().key, "17");
         assert_eq!(structured(r#""partitionkey":null"#).unwrap().key, "");
@@ -322,26 +395,52 @@ mod tests {
             structured(&format!(r#""datacontenttype":"a/b","subject":"{subject}""#))
         };
         let headers = event(HEADER_BYTES_MAX).unwrap().headers;
-        let bytes: usize = headers.iter().map(|it| it.name.len() + it.value.len()).sum();
+        let bytes: usize = headers
+            .iter()
+            .map(|it| it.name.len() + it.value.len())
+            .sum();
         assert_eq!(bytes, HEADER_BYTES_MAX);
         let error = event(HEADER_BYTES_MAX + 1).unwrap_err();
-        assert_eq!(error, "its attributes exceed 32768 bytes as encoded headers");
+        assert_eq!(
+            error,
+            "its attributes exceed 32768 bytes as encoded headers"
+        );
     }
 
     #[test]
     fn parameters_of_a_content_type_are_checked() {
         for parameters in ["", ";", " ; a=b ;c=*", r#";a="";b="\";=\\"; c=d"#] {
-            assert!(is_content_type(&format!("text/plain{parameters}")), "{parameters}");
+            assert!(
+                is_content_type(&format!("text/plain{parameters}")),
+                "{parameters}"
+            );
         }
-        for parameters in [";;x", ";x", ";x=", ";=x", ";a=b c", ";a=b/c", ";a=1;A=2", r#";a="\""#] {
-            assert!(!is_content_type(&format!("text/plain{parameters}")), "{parameters}");
+        for parameters in [
+            ";;x",
+            ";x",
+            ";x=",
+            ";=x",
+            ";a=b c",
+            ";a=b/c",
+            ";a=1;A=2",
+            r#";a="\""#,
+        ] {
+            assert!(
+                !is_content_type(&format!("text/plain{parameters}")),
+                "{parameters}"
+            );
         }
     }
 
     #[test]
     fn reserved_names_are_refused_as_headers() {
         for name in ["ce-data", "ce-datacontenttype", "ce-schemaurl"] {
-            assert!(binary(name, b"a/b").unwrap_err().contains("is a reserved name"), "{name}");
+            assert!(
+                binary(name, b"a/b")
+                    .unwrap_err()
+                    .contains("is a reserved name"),
+                "{name}"
+            );
         }
     }
 
@@ -353,7 +452,10 @@ mod tests {
             ("ce-time", "2016-12-31t23:59:60z"),
             ("ce-time", "0000-01-01T00:00:00Z"),
             ("content-type", "application/json"),
-            ("content-type", "application/x-www-form-urlencoded; charset=utf-8"),
+            (
+                "content-type",
+                "application/x-www-form-urlencoded; charset=utf-8",
+            ),
         ] {
             let record = binary(name, value.as_bytes()).unwrap();
             assert_eq!(header(&record, name).as_deref(), Some(value));
@@ -361,7 +463,10 @@ mod tests {
         for value in [&b"50%de"[..], b"50% off", b"%2", b"%C0%A0", b"\xe9"] {
             assert_eq!(binary("ce-subject", value), Err(not_encoded("subject")));
         }
-        assert_eq!(binary("ce-id", b"2").unwrap_err(), "the attribute `id` occurs twice");
+        assert_eq!(
+            binary("ce-id", b"2").unwrap_err(),
+            "the attribute `id` occurs twice"
+        );
     }
 
     #[test]
@@ -384,7 +489,10 @@ mod tests {
             ("datacontenttype", r#""text/""#),
             ("datacontenttype", r#""text/plain;\n""#),
             ("datacontenttype", r#""text/plain;;x""#),
-            ("datacontenttype", r#""Application/CloudEvents+json","data":{}"#),
+            (
+                "datacontenttype",
+                r#""Application/CloudEvents+json","data":{}"#,
+            ),
             ("schemaurl", r#""x""#),
             ("tenantId", r#""7""#),
             ("count", "2147483648"),

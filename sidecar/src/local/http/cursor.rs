@@ -12,37 +12,57 @@ pub(super) const HEADER: &str = "pyramid-cursor";
 
 /// Returns the update in the headers. Its limits are not checked.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<pb::CursorUpdate>, Problem> {
-    let (base, next) =
-        (text(headers, "pyramid-cursor-base")?, text(headers, "pyramid-cursor-next")?);
+    let (base, next) = (
+        text(headers, "pyramid-cursor-base")?,
+        text(headers, "pyramid-cursor-next")?,
+    );
     match text(headers, HEADER)? {
         Some(name) => {
             let (base, next) = (base.unwrap_or_default(), next.unwrap_or_default());
-            Ok(Some(pb::CursorUpdate { name, base, next, ..pb::CursorUpdate::default() }))
+            Ok(Some(pb::CursorUpdate {
+                name,
+                base,
+                next,
+                ..pb::CursorUpdate::default()
+            }))
         }
         None if base.is_none() && next.is_none() => Ok(None),
-        None => {
-            Err(Problem::invalid("Pyramid-Cursor-Base and Pyramid-Cursor-Next need Pyramid-Cursor"))
-        }
+        None => Err(Problem::invalid(
+            "Pyramid-Cursor-Base and Pyramid-Cursor-Next need Pyramid-Cursor",
+        )),
     }
 }
 
 /// Returns the value of a cursor, or null if it does not exist.
 pub(super) fn to_json(value: &str) -> Value {
-    if value.is_empty() { Value::Null } else { value.into() }
+    if value.is_empty() {
+        Value::Null
+    } else {
+        value.into()
+    }
 }
 
 /// Decodes a percent-encoded header that may occur once.
 fn text(headers: &HeaderMap, name: &str) -> Result<Option<String>, Problem> {
     let mut values = headers.get_all(name).iter();
-    let Some(value) = values.next() else { return Ok(None) };
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
     if values.next().is_some() {
         return Err(Problem::invalid(format!("the header {name} occurs twice")));
     }
-    let decoded = str::from_utf8(value.as_bytes()).ok().and_then(percent_decode);
-    decoded.and_then(|bytes| String::from_utf8(bytes).ok()).map(Some).ok_or_else(|| {
-        let advice = "write % as %25, and é as %C3%A9";
-        Problem::invalid(format!("the header {name} is not percent-encoded UTF-8; {advice}"))
-    })
+    let decoded = str::from_utf8(value.as_bytes())
+        .ok()
+        .and_then(percent_decode);
+    decoded
+        .and_then(|bytes| String::from_utf8(bytes).ok())
+        .map(Some)
+        .ok_or_else(|| {
+            let advice = "write % as %25, and é as %C3%A9";
+            Problem::invalid(format!(
+                "the header {name} is not percent-encoded UTF-8; {advice}"
+            ))
+        })
 }
 
 #[cfg(test)]
@@ -54,7 +74,9 @@ mod tests {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
         let update = from_headers(&headers.iter().map(header).collect());
         let update = update.map_err(|problem| problem.status.as_u16())?;
-        Ok(update.map(|it| [it.name, it.base, it.next].join("|")).unwrap_or_default())
+        Ok(update
+            .map(|it| [it.name, it.base, it.next].join("|"))
+            .unwrap_or_default())
     }
 
     #[test]
@@ -62,8 +84,14 @@ mod tests {
         let (name, next) = ((HEADER, "a%23%C3%A9"), ("pyramid-cursor-next", "1%25+"));
         assert_eq!(parsed(&[]).unwrap(), "");
         assert_eq!(parsed(&[name]).unwrap(), "a#é||");
-        assert_eq!(parsed(&[name, ("pyramid-cursor-base", ""), next]).unwrap(), "a#é||1%+");
-        assert_eq!(parsed(&[name, ("pyramid-cursor-base", "0"), next]).unwrap(), "a#é|0|1%+");
+        assert_eq!(
+            parsed(&[name, ("pyramid-cursor-base", ""), next]).unwrap(),
+            "a#é||1%+"
+        );
+        assert_eq!(
+            parsed(&[name, ("pyramid-cursor-base", "0"), next]).unwrap(),
+            "a#é|0|1%+"
+        );
     }
 
     #[test]

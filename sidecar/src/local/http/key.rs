@@ -15,19 +15,27 @@ pub(super) const KEY_HEADER: &str = "pyramid-key";
 pub(super) fn percent_decode(text: &str) -> Option<Vec<u8>> {
     let starts_with_hex =
         |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    text.split('%').skip(1).all(starts_with_hex).then(|| percent_decode_str(text).collect())
+    text.split('%')
+        .skip(1)
+        .all(starts_with_hex)
+        .then(|| percent_decode_str(text).collect())
 }
 
 /// Returns the key in `Pyramid-Key`, which is empty without that header.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Bytes, Problem> {
-    let values = headers.get_all(KEY_HEADER).iter().map(|value| value.as_bytes());
+    let values = headers
+        .get_all(KEY_HEADER)
+        .iter()
+        .map(|value| value.as_bytes());
     Ok(parse("the header Pyramid-Key", values)?.unwrap_or_default())
 }
 
 /// Returns the parameter `key`. Serde would replace the bytes that are not UTF-8.
 pub(super) fn from_query(uri: &Uri) -> Result<Option<Bytes>, Problem> {
     let query = uri.query().unwrap_or_default().replace('+', " ");
-    let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let pairs = query
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let keys = pairs.filter(|(name, _)| percent_decode_str(name).eq("key".bytes()));
     parse("the parameter key", keys.map(|(_, value)| value.as_bytes()))
 }
@@ -36,7 +44,9 @@ fn parse<'a>(
     name: &str,
     mut values: impl Iterator<Item = &'a [u8]>,
 ) -> Result<Option<Bytes>, Problem> {
-    let Some(value) = values.next() else { return Ok(None) };
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
     // Some clients send other characters than ASCII as Latin-1, which would be another key.
     let problem = match str::from_utf8(value).ok().and_then(percent_decode) {
         _ if values.next().is_some() => format!("{name} occurs twice"),
@@ -64,7 +74,10 @@ mod tests {
     #[test]
     fn header_is_percent_encoded() {
         assert_eq!(header(&[]).unwrap(), "");
-        assert_eq!(header(&[b"a+b %25%00%ff"]).unwrap(), b"a+b %\0\xff".as_slice());
+        assert_eq!(
+            header(&[b"a+b %25%00%ff"]).unwrap(),
+            b"a+b %\0\xff".as_slice()
+        );
         for zurich in ["Zürich", "Z%C3%BCrich"] {
             assert_eq!(header(&[zurich.as_bytes()]).unwrap(), "Zürich");
         }
@@ -76,17 +89,28 @@ mod tests {
     #[test]
     fn limit_applies_to_the_decoded_key() {
         let len = |len: usize| header(&["%41".repeat(len).as_bytes()]).map(|key| key.len());
-        assert_eq!([len(KEY_BYTES_MAX), len(KEY_BYTES_MAX + 1)], [Some(KEY_BYTES_MAX), None]);
+        assert_eq!(
+            [len(KEY_BYTES_MAX), len(KEY_BYTES_MAX + 1)],
+            [Some(KEY_BYTES_MAX), None]
+        );
     }
 
     #[test]
     fn query_has_any_bytes_in_any_spelling() {
         let key = |query: &str| from_query(&format!("/?{query}").parse().unwrap()).ok();
         assert_eq!(key("last=0"), Some(None));
-        let cases: [(&str, &[u8]); 4] =
-            [("last=0&key=a+%2B=%ff", b"a +=\xff"), ("k%65y=a", b"a"), ("key=", b""), ("key", b"")];
+        let cases: [(&str, &[u8]); 4] = [
+            ("last=0&key=a+%2B=%ff", b"a +=\xff"),
+            ("k%65y=a", b"a"),
+            ("key=", b""),
+            ("key", b""),
+        ];
         for (query, expected) in cases {
-            assert_eq!(key(query), Some(Some(Bytes::from_static(expected))), "{query}");
+            assert_eq!(
+                key(query),
+                Some(Some(Bytes::from_static(expected))),
+                "{query}"
+            );
         }
         assert_eq!([key("key=a&key=b"), key("key=%")], [None, None]);
     }

@@ -73,7 +73,10 @@ impl From<Refusal> for Problem {
         if refusal.reason() == Reason::UnknownProducer {
             UNKNOWN_PRODUCER_DETAIL.clone_into(&mut refusal.message);
         }
-        Self { status: status(&refusal), refusal }
+        Self {
+            status: status(&refusal),
+            refusal,
+        }
     }
 }
 
@@ -106,7 +109,9 @@ impl IntoResponse for Problem {
         let mut response = (self.status, content_type, self.to_json().to_string()).into_response();
         if self.refusal.retry {
             let seconds = self.refusal.retry_after_ms.div_ceil(1_000).max(1);
-            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
+            response
+                .headers_mut()
+                .insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
         response
     }
@@ -169,7 +174,11 @@ mod tests {
     #[test]
     fn unknown_reason_keeps_its_retry() {
         for (retry, expected) in [(true, 503), (false, 500)] {
-            let refusal = Refusal { reason: 999, retry, ..Refusal::new(Reason::Invalid, "new") };
+            let refusal = Refusal {
+                reason: 999,
+                retry,
+                ..Refusal::new(Reason::Invalid, "new")
+            };
             assert_eq!(Problem::from(refusal).status.as_u16(), expected);
         }
     }

@@ -60,12 +60,18 @@ pub(super) async fn append(
     request: Request,
 ) -> Result<Response, Problem> {
     let (stream, (head, body)) = (stream?.0, request.into_parts());
-    let (PushAppend { request, accepted }, _share) =
-        receive(Upload::http(body, head.version, Arc::clone(&api.limits)), &head)
-            .await
-            .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
+    let (PushAppend { request, accepted }, _share) = receive(
+        Upload::http(body, head.version, Arc::clone(&api.limits)),
+        &head,
+    )
+    .await
+    .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
     let (stream, upstream) = api.route(&stream).map_err(output_problem)?;
-    match api.sessions.append(upstream, pb::AppendRequest { stream, ..request }).await {
+    match api
+        .sessions
+        .append(upstream, pb::AppendRequest { stream, ..request })
+        .await
+    {
         Ok(_) => Ok(Json(json!({ "position": accepted })).into_response()),
         Err(refusal) => respond_to_refusal(strip_redirect(refusal)),
     }
@@ -123,7 +129,9 @@ fn output_problem(refusal: Refusal) -> Problem {
 }
 
 fn invalid_push(error: impl fmt::Display) -> Problem {
-    Problem::invalid(format!("expected the body of a push, with only `records` replaced: {error}"))
+    Problem::invalid(format!(
+        "expected the body of a push, with only `records` replaced: {error}"
+    ))
 }
 
 /// Returns the append for the body of a push.
@@ -144,10 +152,18 @@ pub(crate) fn parse(body: &[u8]) -> Result<PushAppend, Problem> {
         accepted = outputs.cut()?;
         update.next = accepted.to_string();
     }
-    let records = (outputs.count > 0).then(|| check_records(outputs.bytes)).transpose()?;
+    let records = (outputs.count > 0)
+        .then(|| check_records(outputs.bytes))
+        .transpose()?;
     update.validate(records.is_some())?;
-    let request = pb::AppendRequest { cursor: Some(update), ..pb::AppendRequest::default() };
-    Ok(PushAppend { request: with_records(request, records), accepted })
+    let request = pb::AppendRequest {
+        cursor: Some(update),
+        ..pb::AppendRequest::default()
+    };
+    Ok(PushAppend {
+        request: with_records(request, records),
+        accepted,
+    })
 }
 
 /// Returns the update that compares `base` and stores `positions`.
@@ -160,10 +176,15 @@ fn cursor_update(push: &RelayedPush<'_>) -> Result<pb::CursorUpdate, Problem> {
     let own = positions.remove(&push.cursor);
     // A relay that changes only `next`, in order to accept a part, would lose the rest.
     let is_split = !positions.is_empty();
-    let is_consistent =
-        if is_split { push.base == Some(push.next) } else { own == Some(push.next) };
+    let is_consistent = if is_split {
+        push.base == Some(push.next)
+    } else {
+        own == Some(push.next)
+    };
     let Some(own) = own.filter(|_| is_consistent) else {
-        return Err(invalid_push("`positions` does not match `cursor` and `next`"));
+        return Err(invalid_push(
+            "`positions` does not match `cursor` and `next`",
+        ));
     };
     // Each name repeats the subscription, so this is checked before they are built.
     if push.subscription.len() > NAME_BYTES_MAX || positions.len() > CURSOR_OTHERS_MAX {
@@ -174,7 +195,10 @@ fn cursor_update(push: &RelayedPush<'_>) -> Result<pb::CursorUpdate, Problem> {
         name: name(&push.cursor),
         base: push.base.map(|base| base.to_string()).unwrap_or_default(),
         next: own.to_string(),
-        others: positions.iter().map(|(cursor, at)| (name(cursor), at.to_string())).collect(),
+        others: positions
+            .iter()
+            .map(|(cursor, at)| (name(cursor), at.to_string()))
+            .collect(),
     })
 }
 
@@ -198,7 +222,15 @@ struct Outputs {
 impl Outputs {
     fn new(base: Option<PositionToken>, next: PositionToken) -> Self {
         let (bytes, end) = (Vec::new(), next.0);
-        Self { bytes, count: 0, base, end, is_ordered: true, previous: None, boundary: None }
+        Self {
+            bytes,
+            count: 0,
+            base,
+            end,
+            is_ordered: true,
+            previous: None,
+            boundary: None,
+        }
     }
 
     fn exceeds_append(&self) -> bool {
@@ -226,7 +258,9 @@ impl Outputs {
         (next.stream_id, next.epoch) == (self.end.stream_id, self.end.epoch)
             && next.offset <= self.end.offset
             && self.base.is_some_and(|base| base.0.offset < next.offset)
-            && self.previous.is_none_or(|previous| previous.offset <= next.offset)
+            && self
+                .previous
+                .is_none_or(|previous| previous.offset <= next.offset)
     }
 
     /// Keeps the outputs before the last boundary, and returns its position. After 413, the pusher
@@ -277,7 +311,9 @@ mod tests {
             "subscription": "s", "stream": "a", "cursor": "a", "base": "7:0:10", "next": "7:1:20",
             "positions": {"a": "7:1:20"}, "stream_next_offset": 30, "records": outputs,
         });
-        push.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        push.as_object_mut()
+            .unwrap()
+            .extend(changes.as_object().unwrap().clone());
         parse(push.to_string().as_bytes()).map_err(|problem| problem.status.as_u16())
     }
 
@@ -290,7 +326,10 @@ mod tests {
         let outputs: Vec<_> = runs.iter().flat_map(run).collect();
         let PushAppend { request, accepted } = push(&outputs, &json!({}))?;
         assert_eq!(request.cursor.unwrap().next, accepted.to_string());
-        Ok((records::Iter::new(request.records).count(), accepted.0.offset.get()))
+        Ok((
+            records::Iter::new(request.records).count(),
+            accepted.0.offset.get(),
+        ))
     }
 
     #[test]
@@ -298,9 +337,15 @@ mod tests {
         let output = json!({"offset": 10, "time_ms": 1, "next": "7:1:11", "value": "x"});
         let omitted = json!({"omitted": {"cause": "skipped", "position": "7:1:10"}});
         let request = push(&[output], &omitted).unwrap().request;
-        assert_eq!(request.records, Records::from_values(["x"]).unwrap().bytes());
+        assert_eq!(
+            request.records,
+            Records::from_values(["x"]).unwrap().bytes()
+        );
         let update = request.cursor.unwrap();
-        assert_eq!([update.name, update.base, update.next], ["s/a", "7:0:10", "7:1:20"]);
+        assert_eq!(
+            [update.name, update.base, update.next],
+            ["s/a", "7:0:10", "7:1:20"]
+        );
     }
 
     #[test]
@@ -315,7 +360,10 @@ mod tests {
         let PushAppend { request, accepted } = split(CURSOR_OTHERS_MAX).unwrap();
         let update = request.cursor.unwrap();
         assert_eq!([accepted.to_string(), update.next], ["7:1:20", "7:1:999"]);
-        assert_eq!((update.others.len(), update.others["s/a#63/64"].as_str()), (64, "7:1:20"));
+        assert_eq!(
+            (update.others.len(), update.others["s/a#63/64"].as_str()),
+            (64, "7:1:20")
+        );
         assert_eq!(split(CURSOR_OTHERS_MAX + 1).err(), Some(400));
     }
 
@@ -323,12 +371,21 @@ mod tests {
     fn longest_prefix_of_whole_inputs_is_stored() {
         let (first, second, third) = (Some("7:1:11"), Some("7:1:15"), Some("7:1:20"));
         assert_eq!(stored(&[(None, 4096, 0)]), Ok((4096, 20)));
-        assert_eq!(stored(&[(first, 1, 0), (second, 4095, 0), (third, 1, 0)]), Ok((4096, 15)));
-        assert_eq!(stored(&[(first, 1, 0), (second, 4096, 0), (third, 1, 0)]), Ok((1, 11)));
+        assert_eq!(
+            stored(&[(first, 1, 0), (second, 4095, 0), (third, 1, 0)]),
+            Ok((4096, 15))
+        );
+        assert_eq!(
+            stored(&[(first, 1, 0), (second, 4096, 0), (third, 1, 0)]),
+            Ok((1, 11))
+        );
         // The tags and lengths of a record and of its value take 8 bytes.
         let half = APPEND_BYTES_MAX / 2 - 8;
         assert_eq!(stored(&[(first, 1, half), (second, 1, half)]), Ok((2, 20)));
-        assert_eq!(stored(&[(first, 1, half), (second, 1, half + 1)]), Ok((1, 11)));
+        assert_eq!(
+            stored(&[(first, 1, half), (second, 1, half + 1)]),
+            Ok((1, 11))
+        );
     }
 
     #[test]
@@ -337,9 +394,15 @@ mod tests {
         assert_eq!(stored(&[(first, 4097, 0), (second, 1, 0)]), Err(413));
         assert_eq!(stored(&[(first, 1, RECORD_BYTES_MAX)]), Err(413));
         for late in [None, first, Some("7:1:21"), Some("7:0:16"), Some("8:1:16")] {
-            assert_eq!(stored(&[(first, 1, 0), (second, 4100, 0), (late, 1, 0)]), Err(413));
+            assert_eq!(
+                stored(&[(first, 1, 0), (second, 4100, 0), (late, 1, 0)]),
+                Err(413)
+            );
         }
-        assert_eq!(stored(&[(Some("7:1:10"), 1, 0), (second, 4096, 0)]), Err(413));
+        assert_eq!(
+            stored(&[(Some("7:1:10"), 1, 0), (second, 4096, 0)]),
+            Err(413)
+        );
     }
 
     #[test]
@@ -372,9 +435,15 @@ mod tests {
         let wrong = |value: &str| {
             Refusal::new(Reason::WrongCursor, "").with_detail(Detail::CursorValue(value.to_owned()))
         };
-        assert_eq!(["", "7:1:3", "row 3"].map(|value| status(wrong(value))), [409, 409, 424]);
+        assert_eq!(
+            ["", "7:1:3", "row 3"].map(|value| status(wrong(value))),
+            [409, 409, 424]
+        );
         for reason in (0..100).filter_map(|number: i32| Reason::try_from(number).ok()) {
-            assert!(![404, 409, 422].contains(&status(Refusal::new(reason, ""))), "{reason:?}");
+            assert!(
+                ![404, 409, 422].contains(&status(Refusal::new(reason, ""))),
+                "{reason:?}"
+            );
         }
     }
 }

@@ -82,9 +82,15 @@ pub(super) async fn read(
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     let is_events = accept.is_some_and(|accept| accept.contains(EVENT_STREAM));
     // An empty id means that the client has received no event yet.
-    let has_id = headers.get_all(LAST_EVENT_ID).iter().any(|id| !id.is_empty());
-    let resume_at =
-        if has_id { parse_header(&headers, LAST_EVENT_ID, "a position")? } else { None };
+    let has_id = headers
+        .get_all(LAST_EVENT_ID)
+        .iter()
+        .any(|id| !id.is_empty());
+    let resume_at = if has_id {
+        parse_header(&headers, LAST_EVENT_ID, "a position")?
+    } else {
+        None
+    };
     let request = pb::ReadRequest {
         stream: stream?.0,
         follow: query.follow.unwrap_or(is_events),
@@ -95,7 +101,15 @@ pub(super) async fn read(
     let starting = Box::pin(async move {
         let mut read = LocalRead::open(&service, request)?;
         let (start, _) = read.start().await?;
-        let parts = read.into_parts(start, limit, JsonFormat { start, is_events, key });
+        let parts = read.into_parts(
+            start,
+            limit,
+            JsonFormat {
+                start,
+                is_events,
+                key,
+            },
+        );
         Ok::<_, Refusal>((PositionToken(start), parts))
     });
     if is_events {
@@ -103,8 +117,11 @@ pub(super) async fn read(
     }
     let (start, parts) = starting.await?;
     let start = start.to_string();
-    let headers =
-        [(CONTENT_TYPE, LINES_TYPE), (CACHE_CONTROL, "no-store"), (START_HEADER, start.as_str())];
+    let headers = [
+        (CONTENT_TYPE, LINES_TYPE),
+        (CACHE_CONTROL, "no-store"),
+        (START_HEADER, start.as_str()),
+    ];
     Ok((headers, Body::from_stream(parts)).into_response())
 }
 
@@ -128,7 +145,11 @@ where
         stream::iter([Ok::<_, io::Error>(Bytes::from(first))]).chain(stream::iter(rest).flatten())
     });
     let body = Body::from_stream(with_keep_alive(Box::pin(events.flatten_stream())));
-    Ok(([(CONTENT_TYPE, EVENTS_TYPE), (CACHE_CONTROL, "no-store")], body).into_response())
+    Ok((
+        [(CONTENT_TYPE, EVENTS_TYPE), (CACHE_CONTROL, "no-store")],
+        body,
+    )
+        .into_response())
 }
 
 /// Fills each silence with comments, unless a line is unfinished.
@@ -151,12 +172,18 @@ where
 /// With this id, a client that reconnects before the next record misses none. Some clients ignore
 /// the id of an event without data.
 fn position_event(name: &str, at: PositionToken) -> String {
-    format!("event: {name}\nid: {at}\ndata: {}\n\n", json!({ "position": at }))
+    format!(
+        "event: {name}\nid: {at}\ndata: {}\n\n",
+        json!({ "position": at })
+    )
 }
 
 fn error_event(refusal: Refusal) -> String {
     let retry_ms = refusal.retry_after_ms.max(RETRY_MS_MIN);
-    format!("event: error\nretry: {retry_ms}\ndata: {}\n\n", Problem::from(refusal).to_json())
+    format!(
+        "event: error\nretry: {retry_ms}\ndata: {}\n\n",
+        Problem::from(refusal).to_json()
+    )
 }
 
 /// Returns a request with only the start. A client that reconnects repeats its query, so
@@ -165,20 +192,31 @@ fn start_of(
     query: &ReadQuery,
     resume_at: Option<PositionToken>,
 ) -> Result<pb::ReadRequest, Problem> {
-    let offset = query.offset.as_deref().map(str::parse::<u64>).transpose().map_err(|_| {
-        Problem::invalid("offset must be a non-negative integer; to start at a position, use from")
-    })?;
+    let offset = query
+        .offset
+        .as_deref()
+        .map(str::parse::<u64>)
+        .transpose()
+        .map_err(|_| {
+            Problem::invalid(
+                "offset must be a non-negative integer; to start at a position, use from",
+            )
+        })?;
     let starts = [
         offset.map(Start::Offset),
         query.time_ms.map(Start::TimeMs),
         query.last.map(Start::LastRecords),
     ];
     if starts.iter().flatten().count() + usize::from(query.from.is_some()) > 1 {
-        return Err(Problem::invalid("set only one of from, offset, time_ms and last"));
+        return Err(Problem::invalid(
+            "set only one of from, offset, time_ms and last",
+        ));
     }
     // A caller would take the response for the last records of the key.
     if query.key.is_some() && query.last.is_some_and(|last| last > 0) {
-        return Err(Problem::invalid("with key, last must be 0; use from, offset or time_ms"));
+        return Err(Problem::invalid(
+            "with key, last must be 0; use from, offset or time_ms",
+        ));
     }
     let from = resume_at.or(query.from).map(|token| token.0);
     let at_position = from.map(|from| Start::Offset(from.offset.get()));
@@ -218,10 +256,18 @@ impl Format for JsonFormat {
             let (offset, record) = record.map_err(|_| corrupt())?;
             let next = Offset::new(offset.get() + 1);
             if self.key.as_ref().is_some_and(|key| *key != record.key) {
-                return Ok(Message { bytes: Vec::new(), next, limit });
+                return Ok(Message {
+                    bytes: Vec::new(),
+                    next,
+                    limit,
+                });
             }
             if !limit.admit(1, record.encoded_len()) {
-                return Ok(Message { bytes: Vec::new(), next: offset, limit });
+                return Ok(Message {
+                    bytes: Vec::new(),
+                    next: offset,
+                    limit,
+                });
             }
             let bytes = self.encode(offset, time_ms, &record).ok_or_else(corrupt)?;
             Ok(Message { bytes, next, limit })
@@ -264,7 +310,10 @@ mod tests {
             sleep(KEEP_ALIVE * 3 / 2).await;
             Ok::<_, io::Error>(Bytes::from_static(text.as_bytes()))
         });
-        let sent: Vec<Bytes> = with_keep_alive(Box::pin(parts)).map(Result::unwrap).collect().await;
+        let sent: Vec<Bytes> = with_keep_alive(Box::pin(parts))
+            .map(Result::unwrap)
+            .collect()
+            .await;
         assert_eq!(sent.concat(), b":\ndata: ab\n\n:\ndata: c\n\n");
     }
 }

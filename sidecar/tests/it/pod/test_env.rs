@@ -50,7 +50,8 @@ pub(crate) struct TestClock(AtomicU64);
 
 impl TestClock {
     pub(crate) fn advance(&self, by: Duration) {
-        self.0.fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
+        self.0
+            .fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
     }
 }
 
@@ -78,7 +79,13 @@ fn certificate_request(
         LeafUsage::ServerAndClient => vec!["localhost".to_owned()],
         LeafUsage::Client => vec![],
     };
-    CertificateRequest { identity, usage, dns_names, ip_addresses: vec![], lifetime }
+    CertificateRequest {
+        identity,
+        usage,
+        dns_names,
+        ip_addresses: vec![],
+        lifetime,
+    }
 }
 
 /// The namespace `shop`.
@@ -101,7 +108,10 @@ impl TestEnv {
             directory,
             clock: Arc::default(),
             authority: authority(),
-            bootstrap: Bootstrap { trust_domain: TRUST_DOMAIN.to_owned(), ..Bootstrap::default() },
+            bootstrap: Bootstrap {
+                trust_domain: TRUST_DOMAIN.to_owned(),
+                ..Bootstrap::default()
+            },
             versions: AtomicU64::new(0),
         }
     }
@@ -120,8 +130,12 @@ impl TestEnv {
         write_directory(&directory, &issued, self.authority.bundle_pem()).unwrap();
         let tls = Tls::open_writer(&directory, self.clock.clone()).unwrap();
         let (address, pipes) = listen(ANY_PORT);
-        let writer =
-            FakeWriter::start_on(tls.accept(pipes), address, streams, ConnectionAge::default());
+        let writer = FakeWriter::start_on(
+            tls.accept(pipes),
+            address,
+            streams,
+            ConnectionAge::default(),
+        );
         let reached = WriterAddress {
             replicas: vec![format!("localhost:{}", address.port())],
             object_store_ca: None,
@@ -130,7 +144,9 @@ impl TestEnv {
         let name = format!("system/{name}");
         self.bootstrap.writers.insert(name.clone(), reached);
         for stream in streams {
-            self.bootstrap.streams.insert((*stream).to_owned(), name.clone());
+            self.bootstrap
+                .streams
+                .insert((*stream).to_owned(), name.clone());
         }
         writer
     }
@@ -138,7 +154,11 @@ impl TestEnv {
     /// Adds a Subscription to the bootstrap configuration.
     pub(crate) fn subscription(&mut self, name: &str, writer: &str, application: SocketAddr) {
         let writer = format!("system/{writer}");
-        let key = SubscriptionRoute { writer, port: application.port(), ..Default::default() };
+        let key = SubscriptionRoute {
+            writer,
+            port: application.port(),
+            ..Default::default()
+        };
         self.bootstrap.subscriptions.insert(name.to_owned(), key);
     }
 
@@ -169,7 +189,10 @@ impl TestEnv {
             pod_name: "projector-0".to_owned(),
             namespace: "shop".to_owned(),
             pod_uid: "1".to_owned(),
-            subscriptions: subscriptions.iter().map(|name| (*name).to_owned()).collect(),
+            subscriptions: subscriptions
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect(),
             append: vec!["orders".to_owned()],
             local: ANY_PORT,
             ops: ANY_PORT,
@@ -197,9 +220,20 @@ impl TestEnv {
         let stop = CancellationToken::new();
         let (sender, ready) = oneshot::channel();
         let mut task = JoinSet::new();
-        task.spawn(pod::run_with(config, environment, ports(), sender, stop.clone()));
+        task.spawn(pod::run_with(
+            config,
+            environment,
+            ports(),
+            sender,
+            stop.clone(),
+        ));
         let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
-        TestPusher { local: local.unwrap(), ops: ops.unwrap(), stop, task }
+        TestPusher {
+            local: local.unwrap(),
+            ops: ops.unwrap(),
+            stop,
+            task,
+        }
     }
 
     /// Returns the certificate and the bundle in the pod's directory.
@@ -224,7 +258,9 @@ impl TestEnv {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+        timeout(DEADLINE, found)
+            .await
+            .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
     }
 }
 
@@ -292,13 +328,23 @@ impl FakeIssuer {
             clock: env.clock.clone(),
         }));
         let service = IssuerServer::new(FakeIssuerService(Arc::clone(&state)));
-        let accept = AnonymousTlsAccept { pipes, tls: TlsAcceptor::from(Arc::new(tls)) };
+        let accept = AnonymousTlsAccept {
+            pipes,
+            tls: TlsAcceptor::from(Arc::new(tls)),
+        };
         let mut server = JoinSet::new();
         server.spawn(async move {
             let serving = net::server().add_service(service);
-            serving.serve_with_incoming(net::incoming(accept)).await.unwrap();
+            serving
+                .serve_with_incoming(net::incoming(accept))
+                .await
+                .unwrap();
         });
-        Self { address, state, server }
+        Self {
+            address,
+            state,
+            server,
+        }
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut IssuerState)) {
@@ -306,7 +352,13 @@ impl FakeIssuer {
     }
 
     pub(crate) fn request_count(&self, token: &str) -> usize {
-        self.state.lock().unwrap().requests_by_token.get(token).copied().unwrap_or(0)
+        self.state
+            .lock()
+            .unwrap()
+            .requests_by_token
+            .get(token)
+            .copied()
+            .unwrap_or(0)
     }
 
     pub(crate) async fn wait_for_requests(&self, token: &str, times: usize) {

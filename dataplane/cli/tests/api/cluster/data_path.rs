@@ -56,22 +56,44 @@ impl DataPathFixture {
         reissue_for_host(&authority, &tls.join("writer"), WRITER_HOST);
 
         let operator = tls.join("issuer");
-        issue(&authority, &operator, SpiffeId::operator(&trust_domain).unwrap(), ISSUER_HOST);
+        issue(
+            &authority,
+            &operator,
+            SpiffeId::operator(&trust_domain).unwrap(),
+            ISSUER_HOST,
+        );
         let operator = Tls::open(&operator, Arc::new(SystemClock)).unwrap();
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+            .await
+            .unwrap();
         let address = tcp.local_address().unwrap();
         let incoming = net::incoming(operator.accept_anonymous(tcp, Protocols::Grpc));
-        let service = IssuerServer::new(FakeIssuer { client: cluster.client.clone(), authority });
+        let service = IssuerServer::new(FakeIssuer {
+            client: cluster.client.clone(),
+            authority,
+        });
         let mut issuer = JoinSet::new();
         issuer.spawn(async move {
-            net::server().add_service(service).serve_with_incoming(incoming).await.unwrap();
+            net::server()
+                .add_service(service)
+                .serve_with_incoming(incoming)
+                .await
+                .unwrap();
         });
-        let writer: SocketAddr = dev.startup_info["writer"].as_str().unwrap().parse().unwrap();
+        let writer: SocketAddr = dev.startup_info["writer"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap();
         let kubelet =
             FakeKubelet::start(&operator, HashMap::from([(7400, writer), (8443, address)]));
         let kubelet = kubelet.await;
         create_node(cluster, kubelet.port).await;
-        let fixture = Self { dev, _kubelet: kubelet, _issuer: issuer };
+        let fixture = Self {
+            dev,
+            _kubelet: kubelet,
+            _issuer: issuer,
+        };
         fixture.serve(cluster, "orders").await;
         fixture
     }
@@ -80,9 +102,16 @@ impl DataPathFixture {
     pub(super) async fn serve(&self, cluster: &TestCluster, name: &str) {
         let authority = Authority::load(&self.dev.data_dir().join("tls/ca")).unwrap();
         let trust_domain = authority.trust_domain();
-        let account = format!("spiffe://{trust_domain}/ns/{}/sa/default", cluster.namespace);
+        let account = format!(
+            "spiffe://{trust_domain}/ns/{}/sa/default",
+            cluster.namespace
+        );
         let stream = format!("{}/{name}", cluster.namespace);
-        self.dev.run(["stream", "create", &stream, "--append", &account, "--read", &account]).ok();
+        self.dev
+            .run([
+                "stream", "create", &stream, "--append", &account, "--read", &account,
+            ])
+            .ok();
         let all = format!("{}/*", cluster.namespace);
         let bootstrap = json!({
             "trustDomain": trust_domain,
@@ -119,20 +148,34 @@ fn issue(authority: &Authority, directory: &Path, identity: SpiffeId, host: &str
 async fn create_node(cluster: &TestCluster, kubelet_port: u16) {
     let nodes: Api<Node> = Api::all(cluster.client.clone());
     let node_object = serde_json::from_value(json!({"metadata": {"name": NODE_NAME}})).unwrap();
-    nodes.create(&PostParams::default(), &node_object).await.unwrap();
+    nodes
+        .create(&PostParams::default(), &node_object)
+        .await
+        .unwrap();
     let status = Patch::Merge(json!({"status": {
         "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}},
     }}));
-    nodes.patch_status(NODE_NAME, &PatchParams::default(), &status).await.unwrap();
+    nodes
+        .patch_status(NODE_NAME, &PatchParams::default(), &status)
+        .await
+        .unwrap();
     let namespaces: Api<Namespace> = Api::all(cluster.client.clone());
     let system = serde_json::from_value(json!({"metadata": {"name": SYSTEM_NAMESPACE}})).unwrap();
-    namespaces.create(&PostParams::default(), &system).await.unwrap();
-    create::<ServiceAccount>(cluster, SYSTEM_NAMESPACE, json!({"metadata": {"name": "default"}}))
-        .await;
-    for (name, program) in
-        [("default-writer-0", "pyramid-writer"), ("pyramid-operator-1", "pyramid-operator")]
-    {
+    namespaces
+        .create(&PostParams::default(), &system)
+        .await
+        .unwrap();
+    create::<ServiceAccount>(
+        cluster,
+        SYSTEM_NAMESPACE,
+        json!({"metadata": {"name": "default"}}),
+    )
+    .await;
+    for (name, program) in [
+        ("default-writer-0", "pyramid-writer"),
+        ("pyramid-operator-1", "pyramid-operator"),
+    ] {
         let pod = json!({
             "metadata": {"name": name, "labels": {"app.kubernetes.io/name": program}},
             "spec": {"nodeName": NODE_NAME, "containers": [{"name": program, "image": "none"}]},
@@ -142,7 +185,9 @@ async fn create_node(cluster: &TestCluster, kubelet_port: u16) {
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         let status = Patch::Merge(json!({"status": ready}));
         let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), SYSTEM_NAMESPACE);
-        pods.patch_status(name, &PatchParams::default(), &status).await.unwrap();
+        pods.patch_status(name, &PatchParams::default(), &status)
+            .await
+            .unwrap();
     }
 }
 
@@ -171,10 +216,19 @@ impl Issuer for FakeIssuer {
     ) -> Result<Response<IssueResponse>, Status> {
         let IssueRequest { token, csr_pem } = request.into_inner();
         let audiences = Some(vec!["pyramid-issuer".to_owned()]);
-        let spec = TokenReviewSpec { audiences, token: Some(token) };
-        let review = TokenReview { spec, ..TokenReview::default() };
+        let spec = TokenReviewSpec {
+            audiences,
+            token: Some(token),
+        };
+        let review = TokenReview {
+            spec,
+            ..TokenReview::default()
+        };
         let reviews: Api<TokenReview> = Api::all(self.client.clone());
-        let reviewed = reviews.create(&PostParams::default(), &review).await.unwrap();
+        let reviewed = reviews
+            .create(&PostParams::default(), &review)
+            .await
+            .unwrap();
         let user = reviewed.status.unwrap().user.unwrap().username.unwrap();
         let [_, _, namespace, account] = user.split(':').collect::<Vec<_>>()[..] else {
             panic!("{user} is not a service account");
@@ -187,7 +241,10 @@ impl Issuer for FakeIssuer {
             ip_addresses: Vec::new(),
             lifetime: DAY / 24,
         };
-        let issued = self.authority.issue_csr(&csr_pem, &certificate, &SystemClock).unwrap();
+        let issued = self
+            .authority
+            .issue_csr(&csr_pem, &certificate, &SystemClock)
+            .unwrap();
         Ok(Response::new(IssueResponse {
             certificate_pem: issued.chain_pem,
             trust_bundle_pem: self.authority.bundle_pem().to_owned(),
@@ -199,7 +256,12 @@ impl Issuer for FakeIssuer {
 /// Returns the path of the key that the CLI has cached.
 pub(super) fn cached_key_path(cache: &Path) -> PathBuf {
     let certificates = cache.join("pyramid/certificates");
-    let cluster = std::fs::read_dir(certificates).unwrap().next().unwrap().unwrap().path();
+    let cluster = std::fs::read_dir(certificates)
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
     cluster.join("ns/shop/sa/default/tls.key")
 }
 
@@ -215,7 +277,9 @@ struct FakeKubelet {
 impl FakeKubelet {
     /// `ports` maps Pod ports to local addresses.
     async fn start(tls: &Tls, ports: HashMap<u16, SocketAddr>) -> Self {
-        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
+            .await
+            .unwrap();
         let port = tcp.local_address().unwrap().port();
         let accept = tls.accept_anonymous(tcp, Protocols::Http);
         let mut tasks = JoinSet::new();
@@ -225,7 +289,10 @@ impl FakeKubelet {
                 forwarded.spawn(forward(io, ports.clone()));
             }
         });
-        Self { port, _tasks: tasks }
+        Self {
+            port,
+            _tasks: tasks,
+        }
     }
 }
 
@@ -233,21 +300,33 @@ impl FakeKubelet {
 /// the first message on each channel contains the port.
 async fn forward(io: AcceptedConnection, ports: HashMap<u16, SocketAddr>) {
     let mut port = 0_u16;
-    #[expect(clippy::result_large_err, reason = "tungstenite defines this signature")]
+    #[expect(
+        clippy::result_large_err,
+        reason = "tungstenite defines this signature"
+    )]
     let handshake = |request: &handshake::Request,
                      mut response: handshake::Response|
      -> Result<handshake::Response, handshake::ErrorResponse> {
-        let requested =
-            request.uri().query().and_then(|query| query.split_once("port=")).unwrap().1;
+        let requested = request
+            .uri()
+            .query()
+            .and_then(|query| query.split_once("port="))
+            .unwrap()
+            .1;
         port = requested.parse().unwrap();
         let protocol = "v4.channel.k8s.io".parse().unwrap();
-        response.headers_mut().insert("sec-websocket-protocol", protocol);
+        response
+            .headers_mut()
+            .insert("sec-websocket-protocol", protocol);
         Ok(response)
     };
     let (mut to_caller, mut from_caller) = accept_hdr_async(io, handshake).await.unwrap().split();
     let [low, high] = port.to_le_bytes();
     for channel in CHANNELS {
-        to_caller.send(Message::binary(vec![channel, low, high])).await.unwrap();
+        to_caller
+            .send(Message::binary(vec![channel, low, high]))
+            .await
+            .unwrap();
     }
     let (mut from_port, mut to_port) = TcpStream::connect(ports[&port]).await.unwrap().into_split();
     let upstream = async {
@@ -260,7 +339,11 @@ async fn forward(io: AcceptedConnection, ports: HashMap<u16, SocketAddr>) {
     let downstream = async {
         let mut message = vec![CHANNELS[0]; 1 << 14];
         while let Ok(len @ 1..) = from_port.read(&mut message[1..]).await {
-            if to_caller.send(Message::binary(message[..=len].to_vec())).await.is_err() {
+            if to_caller
+                .send(Message::binary(message[..=len].to_vec()))
+                .await
+                .is_err()
+            {
                 return;
             }
         }

@@ -25,7 +25,11 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     create::<Writer>(&cluster, cluster.namespace, object).await;
     let start = || {
         let mut command = cluster.command(&["install-check", "--wait=10m", "--round-trip"]);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+        command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap()
     };
     let finish = |child: Child| CommandOutput::from(child.wait_with_output().unwrap());
 
@@ -35,22 +39,35 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     assert_eq!(timed_out.code, Some(3), "{timed_out:?}");
     let mut waiting = start();
     let notices = OutputLines::new(waiting.stderr.take().unwrap());
-    assert_eq!(notices.next(), "waiting: checked/own: the operator has not seen the latest change");
+    assert_eq!(
+        notices.next(),
+        "waiting: checked/own: the operator has not seen the latest change"
+    );
     report(&cluster, "new", "Stalled").await;
     let stalled = finish(waiting);
     assert_eq!(stalled.code, Some(3), "{stalled:?}");
     assert!(
-        stalled.stdout.contains("FAILED  update         checked/own: Stalled\n"),
+        stalled
+            .stdout
+            .contains("FAILED  update         checked/own: Stalled\n"),
         "{stalled:?}"
     );
-    assert!(stalled.stdout.ends_with(" skipped: another check failed\n"), "{stalled:?}");
+    assert!(
+        stalled.stdout.ends_with(" skipped: another check failed\n"),
+        "{stalled:?}"
+    );
 
     report(&cluster, "new", "Stable").await;
     let running = start();
     cluster.set_ready(STREAM, "True", "Ready", "").await;
     let passed = finish(running);
     assert_eq!(passed.code, Some(0), "{passed:?}");
-    assert!(passed.stdout.ends_with(" appended and read in namespace checked\n"), "{passed:?}");
+    assert!(
+        passed
+            .stdout
+            .ends_with(" appended and read in namespace checked\n"),
+        "{passed:?}"
+    );
     let streams: Api<Stream> = Api::namespaced(cluster.client.clone(), cluster.namespace);
     assert!(streams.get_opt(STREAM).await.unwrap().is_none());
 
@@ -64,7 +81,12 @@ pub(super) async fn check(fixture: &DataPathFixture) {
     create::<Secret>(&cluster, "pyramid-system", root).await;
     let refused = cluster.run(&["install-check"]);
     assert_eq!(refused.code, Some(3), "{refused:?}");
-    assert!(refused.stdout.contains("FAILED  root           Refused: why.\n"), "{refused:?}");
+    assert!(
+        refused
+            .stdout
+            .contains("FAILED  root           Refused: why.\n"),
+        "{refused:?}"
+    );
 
     check_evicted_pod(cluster).await;
 }
@@ -107,11 +129,17 @@ async fn install_operator(cluster: &TestCluster) {
     let ready = json!({"status": {"replicas": 1, "readyReplicas": 1, "availableReplicas": 1}});
     let deployments: Api<Deployment> = Api::namespaced(cluster.client.clone(), "pyramid-system");
     let ready = Patch::Merge(ready);
-    deployments.patch_status("pyramid-operator", &PatchParams::default(), &ready).await.unwrap();
+    deployments
+        .patch_status("pyramid-operator", &PatchParams::default(), &ready)
+        .await
+        .unwrap();
     let webhook = json!({"metadata": {"name": "pyramid-sidecar-injector"}});
     let webhooks: Api<MutatingWebhookConfiguration> = Api::all(cluster.client.clone());
     let webhook = serde_json::from_value(webhook).unwrap();
-    webhooks.create(&PostParams::default(), &webhook).await.unwrap();
+    webhooks
+        .create(&PostParams::default(), &webhook)
+        .await
+        .unwrap();
 }
 
 /// Sets the status of a Writer that is not progressing, for this reason.
@@ -124,5 +152,8 @@ async fn report(cluster: &TestCluster, settings: &str, reason: &str) {
         json!({"observedGeneration": 1, "observedSettings": settings, "conditions": [condition]});
     let change = Patch::Merge(json!({ "status": status }));
     let writers: Api<Writer> = Api::namespaced(cluster.client.clone(), cluster.namespace);
-    writers.patch_status("own", &PatchParams::default(), &change).await.unwrap();
+    writers
+        .patch_status("own", &PatchParams::default(), &change)
+        .await
+        .unwrap();
 }

@@ -19,7 +19,12 @@ pub(super) async fn check(cluster: &TestCluster) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let mut file: Value = serde_json::from_slice(&fs::read(&cluster.kubeconfig).unwrap()).unwrap();
     let entry = &mut file["clusters"][0]["cluster"];
-    entry["server"] = json!(entry["server"].as_str().unwrap().replace("127.0.0.1", PRIVATE_HOST));
+    entry["server"] = json!(
+        entry["server"]
+            .as_str()
+            .unwrap()
+            .replace("127.0.0.1", PRIVATE_HOST)
+    );
     entry["tls-server-name"] = json!("127.0.0.1");
     entry["proxy-url"] = json!(format!("socks5://{}", listener.local_addr().unwrap()));
     let home = tempfile::tempdir().unwrap();

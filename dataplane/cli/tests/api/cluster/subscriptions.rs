@@ -30,9 +30,18 @@ async fn spec(cluster: &TestCluster) -> Value {
 /// Expects the stream `orders` with the records `tea`, `coffee` and `milk`.
 pub(super) async fn check(cluster: &TestCluster) {
     let none = sub(cluster, "status");
-    assert_eq!((none.code, &*none.stderr), (Some(0), "no subscriptions found in namespace shop\n"));
-    let info = cluster.run(&["stream", "info", "orders", "--output", "json"]).json().remove(0);
-    let (id, epoch) = (info["stream_id"].as_u64().unwrap(), info["epoch"].as_u64().unwrap());
+    assert_eq!(
+        (none.code, &*none.stderr),
+        (Some(0), "no subscriptions found in namespace shop\n")
+    );
+    let info = cluster
+        .run(&["stream", "info", "orders", "--output", "json"])
+        .json()
+        .remove(0);
+    let (id, epoch) = (
+        info["stream_id"].as_u64().unwrap(),
+        info["epoch"].as_u64().unwrap(),
+    );
     check_status(cluster, id, epoch).await;
     check_console(cluster).await;
     check_changes(cluster).await;
@@ -40,7 +49,10 @@ pub(super) async fn check(cluster: &TestCluster) {
     check_skips(cluster, id, epoch).await;
 
     let printed = sub(cluster, "rm projector --yes").ok();
-    assert_eq!(printed, "removed subscription shop/projector and its 100 skips\n");
+    assert_eq!(
+        printed,
+        "removed subscription shop/projector and its 100 skips\n"
+    );
     assert_eq!(
         sub(cluster, "pause projector").expect_failure(1),
         "error: subscription shop/projector not found; list subscriptions with `pyramid sub ls -n \
@@ -66,7 +78,10 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
             "lastTransitionTime": "2030-01-01T00:00:00Z",
         }],
     }}));
-    api(cluster).patch_status("projector", &PatchParams::default(), &status).await.unwrap();
+    api(cluster)
+        .patch_status("projector", &PatchParams::default(), &status)
+        .await
+        .unwrap();
     let expected = json!({
         "name": "shop/projector", "state": "HALTED", "paused": false,
         "stream_count": 3, "pusher_count": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
@@ -89,31 +104,54 @@ shop/projector      HALTED           3        1        2     1m30s
 ";
     assert_eq!(sub(cluster, "ls -A").ok(), expected);
     let text = sub(cluster, "status -A").ok();
-    assert!(text.contains("no such item") && !text.contains('\x1b'), "{text:?}");
+    assert!(
+        text.contains("no such item") && !text.contains('\x1b'),
+        "{text:?}"
+    );
     let text = sub(cluster, "status pyramid-system/new").ok();
-    assert!(text.ends_with("the operator has not reconciled the Subscription yet\n"), "{text}");
+    assert!(
+        text.ends_with("the operator has not reconciled the Subscription yet\n"),
+        "{text}"
+    );
 }
 
 /// The console shows what the user may see, and names the missing role for the rest.
 async fn check_console(cluster: &TestCluster) {
     let responses = |flags: &[&str]| {
         let mut console = cluster.command(&["console", "--no-open", "--output", "json"]);
-        let mut console =
-            console.args(flags).stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
+        let mut console = console
+            .args(flags)
+            .stdout(Stdio::piped())
+            .spawn()
+            .map(ChildGuard)
+            .unwrap();
         let ready = OutputLines::new(console.0.stdout.take().unwrap()).next();
         let ready: Value = serde_json::from_str(&ready).unwrap();
         ["status", "streams", "records?stream=shop/orders&last=1"].map(|path| {
             let url = format!("{}api/{path}", ready["url"].as_str().unwrap());
-            run(Command::new("curl").args(["-sS", "--noproxy", "*", &url])).json().remove(0)
+            run(Command::new("curl").args(["-sS", "--noproxy", "*", &url]))
+                .json()
+                .remove(0)
         })
     };
     let [status, streams, records] = responses(&[]);
     assert_eq!(status["subscriptions"][0]["state"], "HALTED", "{status}");
-    assert_eq!(streams["streams"][0]["info"]["name"], "shop/orders", "{streams}");
+    assert_eq!(
+        streams["streams"][0]["info"]["name"], "shop/orders",
+        "{streams}"
+    );
     assert_eq!(records["records"][0]["value"], "milk", "{records}");
     let [status, streams, records] = responses(&[&cluster.user_flag("carol").await]);
-    for part in [&status["writer"], &status["subscriptions"], &streams, &records] {
-        assert!(part["error"].as_str().unwrap().contains("kubectl create "), "{part}");
+    for part in [
+        &status["writer"],
+        &status["subscriptions"],
+        &streams,
+        &records,
+    ] {
+        assert!(
+            part["error"].as_str().unwrap().contains("kubectl create "),
+            "{part}"
+        );
     }
 }
 
@@ -123,23 +161,43 @@ async fn check_changes(cluster: &TestCluster) {
         assert_eq!(spec(cluster).await["state"], state);
     }
     for _ in 0..2 {
-        let printed = sub(cluster, "retry shop/projector --output json").json().remove(0);
+        let printed = sub(cluster, "retry shop/projector --output json")
+            .json()
+            .remove(0);
         let object = api(cluster).get("projector").await.unwrap();
-        assert_eq!(printed["retry_token"], object.annotations()[annotation::RETRY]);
+        assert_eq!(
+            printed["retry_token"],
+            object.annotations()[annotation::RETRY]
+        );
     }
     // The selector matches the stream only once it has the label.
-    let error = sub(cluster, "skip projector --stream orders --offset 1 --reason x --yes");
-    assert!(error.expect_failure(1).contains("does not deliver stream shop/orders"));
+    let error = sub(
+        cluster,
+        "skip projector --stream orders --offset 1 --reason x --yes",
+    );
+    assert!(
+        error
+            .expect_failure(1)
+            .contains("does not deliver stream shop/orders")
+    );
     let label = Patch::Merge(json!({"metadata": {"labels": {"team": "a"}}}));
     let streams: Api<Stream> = Api::namespaced(cluster.client.clone(), cluster.namespace);
-    streams.patch("orders", &PatchParams::default(), &label).await.unwrap();
+    streams
+        .patch("orders", &PatchParams::default(), &label)
+        .await
+        .unwrap();
 }
 
 /// Grants a verb on Streams and Subscriptions to the user `bob`.
 async fn grant(cluster: &TestCluster, verb: &str) {
     let (metadata, resources) = (json!({"name": verb}), ["streams", "subscriptions"]);
     let rule = json!({"apiGroups": ["pyramid.dev"], "resources": resources, "verbs": [verb]});
-    create::<Role>(cluster, "shop", json!({"metadata": metadata, "rules": [rule]})).await;
+    create::<Role>(
+        cluster,
+        "shop",
+        json!({"metadata": metadata, "rules": [rule]}),
+    )
+    .await;
     let binding = json!({
         "metadata": metadata,
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": verb},
@@ -162,17 +220,33 @@ async fn check_permissions(cluster: &TestCluster, id: u64, epoch: u64) {
     grant(cluster, "get").await;
     grant(cluster, "list").await;
     let skip = |offset: u64| {
-        as_bob(&format!("skip projector --stream orders --offset {offset} --reason x --yes"))
+        as_bob(&format!(
+            "skip projector --stream orders --offset {offset} --reason x --yes"
+        ))
     };
     let lacks_edit = async || Ok(skip(1).stderr.contains("--clusterrole=pyramid-edit"));
-    wait_until("only the patch is denied", TIMEOUT, lacks_edit).await.unwrap();
+    wait_until("only the patch is denied", TIMEOUT, lacks_edit)
+        .await
+        .unwrap();
     grant(cluster, "patch").await;
-    wait_until("the skip succeeds", TIMEOUT, async || Ok(skip(1).code == Some(0))).await.unwrap();
+    wait_until("the skip succeeds", TIMEOUT, async || {
+        Ok(skip(1).code == Some(0))
+    })
+    .await
+    .unwrap();
     let again = skip(1);
-    assert!(again.stderr.starts_with("warning: the record cannot be shown: "), "{again:?}");
+    assert!(
+        again
+            .stderr
+            .starts_with("warning: the record cannot be shown: "),
+        "{again:?}"
+    );
     assert!(again.stdout.contains("is already skipped"), "{again:?}");
     let error = skip(2).expect_failure(1);
-    assert!(error.starts_with("error: without reading the record, only the offset "), "{error}");
+    assert!(
+        error.starts_with("error: without reading the record, only the offset "),
+        "{error}"
+    );
     assert!(error.contains("--clusterrole=pyramid-use"), "{error}");
     assert_eq!(spec(cluster).await["skips"], json!([entry(id, epoch, 1)]));
 }
@@ -187,34 +261,62 @@ fn entry(id: u64, epoch: u64, offset: u64) -> Value {
 async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
     let skip = |offset: u64| {
         let record = format!("--stream shop/orders --offset {offset}");
-        sub(cluster, &format!("skip shop/projector {record} --reason x --yes"))
+        sub(
+            cluster,
+            &format!("skip shop/projector {record} --reason x --yes"),
+        )
     };
     // Both commands replace the whole list, and neither may lose the entry of the other.
     let [tea, milk] = std::thread::scope(|scope| {
-        [0, 2].map(|offset| scope.spawn(move || skip(offset))).map(|it| it.join().unwrap())
+        [0, 2]
+            .map(|offset| scope.spawn(move || skip(offset)))
+            .map(|it| it.join().unwrap())
     });
-    assert!(tea.stderr.contains("\n  value     tea\n") && tea.code == Some(0), "{tea:?}");
-    assert!(milk.stderr.contains("not halted or retrying at offset 2"), "{milk:?}");
+    assert!(
+        tea.stderr.contains("\n  value     tea\n") && tea.code == Some(0),
+        "{tea:?}"
+    );
+    assert!(
+        milk.stderr.contains("not halted or retrying at offset 2"),
+        "{milk:?}"
+    );
     let warns = [&tea, &milk].map(|it| it.stderr.contains("another Pod is already at offset 3"));
     assert_eq!(warns, [false, true], "{tea:?} {milk:?}");
     assert_eq!(spec(cluster).await["skips"].as_array().unwrap().len(), 3);
     for offset in 0..3 {
-        sub(cluster, &format!("unskip projector --stream orders --offset {offset}")).ok();
+        sub(
+            cluster,
+            &format!("unskip projector --stream orders --offset {offset}"),
+        )
+        .ok();
     }
     let positions = format!("--from {id}:{epoch}:9 --to {id}:{epoch}:3");
-    let moved =
-        sub(cluster, &format!("move projector --stream orders {positions} --reason x --yes"));
-    assert!(moved.stderr.contains("warning: no application is reported as halted"), "{moved:?}");
+    let moved = sub(
+        cluster,
+        &format!("move projector --stream orders {positions} --reason x --yes"),
+    );
+    assert!(
+        moved
+            .stderr
+            .contains("warning: no application is reported as halted"),
+        "{moved:?}"
+    );
     let mut expected = entry(id, epoch, 9);
     expected["resumeAt"] = json!({"streamID": id, "epoch": epoch, "offset": 3});
     assert_eq!(spec(cluster).await["skips"], json!([expected]));
 
     let others: Vec<_> = (101..200).map(|offset| entry(id, epoch, offset)).collect();
     let fill = Patch::Merge(json!({"spec": {"skips": others}}));
-    api(cluster).patch("projector", &PatchParams::default(), &fill).await.unwrap();
+    api(cluster)
+        .patch("projector", &PatchParams::default(), &fill)
+        .await
+        .unwrap();
     assert_eq!(skip(0).code, Some(0));
     let error = skip(1).expect_failure(1);
-    assert!(error.contains("`pyramid sub unskip shop/projector --stream "), "{error}");
+    assert!(
+        error.contains("`pyramid sub unskip shop/projector --stream "),
+        "{error}"
+    );
 
     sub(cluster, "scale projector --shards 8 --yes").ok();
     assert_eq!(spec(cluster).await["delivery"]["shards"], 8);

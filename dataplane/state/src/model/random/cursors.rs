@@ -16,8 +16,15 @@ const NAMES: [&str; 4] = ["c", "c#0/2", "c#1/2", "cc"];
 const IDENTITIES: [&str; 3] = ["spiffe://a/x", "spiffe://b/x", "spiffe://a/y"];
 
 pub(super) fn compare(cursors: &Cursors, model: &ModelStream) {
-    let expected = model.cursors.by_name.iter().map(|(name, cursor)| (name.as_str(), cursor));
-    assert_eq!(cursors.after("").collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    let expected = model
+        .cursors
+        .by_name
+        .iter()
+        .map(|(name, cursor)| (name.as_str(), cursor));
+    assert_eq!(
+        cursors.after("").collect::<Vec<_>>(),
+        expected.collect::<Vec<_>>()
+    );
     assert_eq!(cursors.has_lost(), model.cursors.has_lost);
 }
 
@@ -39,16 +46,27 @@ impl TestCase {
 
 impl EntryGenerator {
     pub(super) fn cursor_entry(&self, stamp: Stamp, model: &StateModel) -> Entry {
-        let Some(stream) = self.stream(model) else { return self.entry(stamp, model) };
+        let Some(stream) = self.stream(model) else {
+            return self.entry(stamp, model);
+        };
         if self.one_in(4) {
-            let command =
-                stored::ChangeCursors { stream_id: stream.id, change: Some(self.change()) };
-            return Entry::Control { stamp, command: Command::ChangeCursors(command) };
+            let command = stored::ChangeCursors {
+                stream_id: stream.id,
+                change: Some(self.change()),
+            };
+            return Entry::Control {
+                stamp,
+                command: Command::ChangeCursors(command),
+            };
         }
         let (mut ops, mut cursors, mut data_pos) = (Vec::new(), Vec::new(), 0);
         for _ in 0..=self.random_below(3) {
             let plain = fixture::op(stream.id, u32::from(self.one_in(2)));
-            let mut op = Op { data_pos, stream_revision: 1 + stream.close_toggles, ..plain };
+            let mut op = Op {
+                data_pos,
+                stream_revision: 1 + stream.close_toggles,
+                ..plain
+            };
             if op.record_count == 0 || !self.one_in(3) {
                 let cursor = self.cursor_move(stream);
                 op = fixture::with_cursor(op, &cursor);
@@ -58,18 +76,42 @@ impl EntryGenerator {
             ops.push(op);
         }
         let data = Bytes::from(vec![0; usize::try_from(data_pos).unwrap()]);
-        Entry::Batch { stamp, ops, cursors, data }
+        Entry::Batch {
+            stamp,
+            ops,
+            cursors,
+            data,
+        }
     }
 
     fn cursor_move(&self, stream: &ModelStream) -> stored::CursorMove {
         let name = self.cursor_name();
-        let base = if self.one_in(5) { self.cursor_value() } else { stream.cursors.value(&name) };
-        let others = NAMES.into_iter().filter(|other| *other != name && self.one_in(6));
+        let base = if self.one_in(5) {
+            self.cursor_value()
+        } else {
+            stream.cursors.value(&name)
+        };
+        let others = NAMES
+            .into_iter()
+            .filter(|other| *other != name && self.one_in(6));
         let others = others
-            .map(|other| stored::CursorValue { name: other.into(), value: self.cursor_value() })
+            .map(|other| stored::CursorValue {
+                name: other.into(),
+                value: self.cursor_value(),
+            })
             .collect();
-        let identity = if self.one_in(3) { self.identity() } else { IDENTITIES[0].into() };
-        stored::CursorMove { identity, name, base, next: self.cursor_value(), others }
+        let identity = if self.one_in(3) {
+            self.identity()
+        } else {
+            IDENTITIES[0].into()
+        };
+        stored::CursorMove {
+            identity,
+            name,
+            base,
+            next: self.cursor_value(),
+            others,
+        }
     }
 
     fn change(&self) -> Change {

@@ -12,7 +12,10 @@ use crate::{
 const SECRET: &str = "X-Amz-Signature=0123456789abcdef";
 
 fn plain_http_fetcher() -> Fetcher {
-    let settings = HttpSettings { allows_plain_http: true, ..HttpSettings::default() };
+    let settings = HttpSettings {
+        allows_plain_http: true,
+        ..HttpSettings::default()
+    };
     Fetcher::new().with_http(settings).unwrap()
 }
 
@@ -37,7 +40,10 @@ async fn read(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, 
 /// Asserts that the error leaks no signature, and returns its reason.
 fn error_reason(error: &Error) -> &str {
     for text in [error.to_string(), format!("{error:?}")] {
-        assert!(!text.contains("0123456789abcdef") && !text.contains("X-Amz"), "{text}");
+        assert!(
+            !text.contains("0123456789abcdef") && !text.contains("X-Amz"),
+            "{text}"
+        );
     }
     match error {
         Error::Unavailable { reason, .. }
@@ -52,7 +58,11 @@ fn error_reason(error: &Error) -> &str {
 /// Starts a server that serves ranges of a ten-digit object as S3 does.
 async fn start_range_server() -> TestServer {
     TestServer::start(|received| {
-        let range = received.header("range").unwrap().strip_prefix("bytes=").unwrap();
+        let range = received
+            .header("range")
+            .unwrap()
+            .strip_prefix("bytes=")
+            .unwrap();
         let (first, last) = range.split_once('-').unwrap();
         let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
         if first >= 10 {
@@ -80,8 +90,17 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
         ("#range=2..8", 4..100, "67"),
         ("#range=2..8", 5..6, "7"),
     ] {
-        let read = read(&plain_http_fetcher(), &format!("{object}{fragment}"), range.clone()).await;
-        assert_eq!(read, Ok(Bytes::from_static(expected.as_bytes())), "{fragment} {range:?}");
+        let read = read(
+            &plain_http_fetcher(),
+            &format!("{object}{fragment}"),
+            range.clone(),
+        )
+        .await;
+        assert_eq!(
+            read,
+            Ok(Bytes::from_static(expected.as_bytes())),
+            "{fragment} {range:?}"
+        );
     }
     let received = server.requests().remove(5);
     assert_eq!(
@@ -90,7 +109,10 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
         "the fragment must not be sent"
     );
     assert_eq!(received.header("range"), Some("bytes=2-7"));
-    assert_eq!(received.header("host"), Some(format!("127.0.0.1:{}", server.port()).as_str()));
+    assert_eq!(
+        received.header("host"),
+        Some(format!("127.0.0.1:{}", server.port()).as_str())
+    );
     assert_eq!(received.header("authorization"), None);
 
     let before = server.requests().len();
@@ -98,7 +120,11 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
         let read = read(&plain_http_fetcher(), &format!("{object}{fragment}"), range).await;
         assert_eq!(read, Ok(Bytes::new()));
     }
-    assert_eq!(server.requests().len(), before, "an empty range must not cause a request");
+    assert_eq!(
+        server.requests().len(),
+        before,
+        "an empty range must not cause a request"
+    );
 }
 
 #[tokio::test]
@@ -121,12 +147,28 @@ async fn response_with_wrong_range_is_rejected() {
     let other = "a different range than requested";
     for (name, reply, expected) in [
         ("exact range", part(0, 10), Ok("0123456789")),
-        ("exact range of a larger object", part(0, 20), Ok("0123456789")),
+        (
+            "exact range of a larger object",
+            part(0, 20),
+            Ok("0123456789"),
+        ),
         ("elsewhere", part(1, 20), Err(other)),
         ("shorter", CannedResponse::part("012", 0, 20), Err(other)),
-        ("longer", CannedResponse::part("0123456789a", 0, 20), Err(other)),
-        ("end of the object", CannedResponse::part("012", 0, 3), Ok("012")),
-        ("no Content-Range", CannedResponse::new(206, "0123456789"), Err(other)),
+        (
+            "longer",
+            CannedResponse::part("0123456789a", 0, 20),
+            Err(other),
+        ),
+        (
+            "end of the object",
+            CannedResponse::part("012", 0, 3),
+            Ok("012"),
+        ),
+        (
+            "no Content-Range",
+            CannedResponse::new(206, "0123456789"),
+            Err(other),
+        ),
         (
             "unknown total length",
             part(0, 10).with_header("content-range", "bytes 0-9/*"),
@@ -138,11 +180,18 @@ async fn response_with_wrong_range_is_rejected() {
             Err(other),
         ),
         ("whole object", whole(), Ok("0123456789")),
-        ("whole object, too long", CannedResponse::new(200, "0123456789a"), Err(other)),
+        (
+            "whole object, too long",
+            CannedResponse::new(200, "0123456789a"),
+            Err(other),
+        ),
         ("empty object", CannedResponse::new(200, ""), Ok("")),
     ] {
         let server = TestServer::start(move |_| reply.clone()).await;
-        match (read(&plain_http_fetcher(), &url(&server), 0..10).await, expected) {
+        match (
+            read(&plain_http_fetcher(), &url(&server), 0..10).await,
+            expected,
+        ) {
             (Ok(bytes), Ok(expected)) => assert_eq!(bytes, expected, "{name}"),
             (Err(error @ Error::Unavailable { .. }), Err(expected)) => {
                 assert!(error_reason(&error).ends_with(expected), "{name}: {error}");
@@ -152,7 +201,10 @@ async fn response_with_wrong_range_is_rejected() {
     }
     let server = TestServer::start(move |_| whole()).await;
     let after = read(&plain_http_fetcher(), &url(&server), 1..10).await;
-    assert!(matches!(after, Err(Error::Unavailable { .. })), "the server ignored the range");
+    assert!(
+        matches!(after, Err(Error::Unavailable { .. })),
+        "the server ignored the range"
+    );
 }
 
 #[tokio::test]
@@ -165,18 +217,33 @@ async fn error_responses_are_classified() {
         |error| matches!(error, Error::Unavailable { wait: None, .. });
     let waiting: ErrorPredicate = |error| error.wait() == Some(Duration::from_secs(7));
     for (reply, check) in [
-        (CannedResponse::s3_error(403, "AccessDenied", SECRET), expired),
-        (CannedResponse::s3_error(403, "SignatureDoesNotMatch", SECRET), expired),
+        (
+            CannedResponse::s3_error(403, "AccessDenied", SECRET),
+            expired,
+        ),
+        (
+            CannedResponse::s3_error(403, "SignatureDoesNotMatch", SECRET),
+            expired,
+        ),
         (CannedResponse::new(403, SECRET), expired),
         (CannedResponse::s3_error(401, "Unauthorized", ""), expired),
         (CannedResponse::s3_error(400, "ExpiredToken", ""), expired),
-        (CannedResponse::s3_error(400, "InvalidRequest", SECRET), refused),
+        (
+            CannedResponse::s3_error(400, "InvalidRequest", SECRET),
+            refused,
+        ),
         (CannedResponse::s3_error(404, "NoSuchKey", ""), not_found),
         (CannedResponse::s3_error(404, "BlobNotFound", ""), not_found),
         (CannedResponse::s3_error(404, "NoSuchBucket", ""), refused),
-        (CannedResponse::s3_error(500, "InternalError", SECRET), unavailable),
+        (
+            CannedResponse::s3_error(500, "InternalError", SECRET),
+            unavailable,
+        ),
         (CannedResponse::s3_error(503, "SlowDown", ""), unavailable),
-        (CannedResponse::s3_error(503, "SlowDown", "").with_header("retry-after", "7"), waiting),
+        (
+            CannedResponse::s3_error(503, "SlowDown", "").with_header("retry-after", "7"),
+            waiting,
+        ),
         (
             CannedResponse::s3_error(429, "TooManyRequests", "").with_header("retry-after", "7"),
             waiting,
@@ -187,12 +254,17 @@ async fn error_responses_are_classified() {
     ] {
         let description = format!("{reply:?}");
         let server = TestServer::start(move |_| reply.clone()).await;
-        let error = read(&plain_http_fetcher(), &url(&server), 0..10).await.unwrap_err();
+        let error = read(&plain_http_fetcher(), &url(&server), 0..10)
+            .await
+            .unwrap_err();
         error_reason(&error);
         assert!(check(&error), "{description}: {error:?}");
         // The fetcher never retries.
         let received = server.single_request();
-        assert_eq!((received.method, received.body), (Method::GET, Bytes::new()));
+        assert_eq!(
+            (received.method, received.body),
+            (Method::GET, Bytes::new())
+        );
     }
 }
 
@@ -200,7 +272,9 @@ async fn error_responses_are_classified() {
 async fn archived_object_is_not_taken_for_an_expired_url() {
     for (status, code) in [(403, "InvalidObjectState"), (409, "BlobArchived")] {
         let server = TestServer::start(move |_| CannedResponse::s3_error(status, code, "")).await;
-        let error = read(&plain_http_fetcher(), &url(&server), 0..10).await.unwrap_err();
+        let error = read(&plain_http_fetcher(), &url(&server), 0..10)
+            .await
+            .unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
         let expected = format!("returned {status} {code}: the object is archived; restore it");
         assert!(error_reason(&error).contains(&expected), "{error}");
@@ -221,7 +295,9 @@ async fn redirect_is_not_followed() {
             CannedResponse::new(status, "").with_header("location", &target)
         })
         .await;
-        let error = read(&plain_http_fetcher(), &url(&server), 0..10).await.unwrap_err();
+        let error = read(&plain_http_fetcher(), &url(&server), 0..10)
+            .await
+            .unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
         assert!(error_reason(&error).contains("do not follow redirects"));
     }
@@ -250,7 +326,10 @@ async fn truncated_body_is_an_error() {
 #[tokio::test]
 async fn stalled_body_times_out() {
     let server = TestServer::start(|_| full_object_reply().stalled_after(4)).await;
-    let mut body = plain_http_fetcher().open(&url(&server), 0..10).await.unwrap();
+    let mut body = plain_http_fetcher()
+        .open(&url(&server), 0..10)
+        .await
+        .unwrap();
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"0123"))));
     tokio::time::pause();
     let started = Instant::now();
@@ -275,11 +354,16 @@ async fn unresponsive_server_times_out() {
 async fn body_never_exceeds_requested_range() {
     // hyper's server does not send more than `Content-Length`, so use chunked encoding.
     let server = TestServer::start(|_| {
-        let reply = full_object_reply().repeated(3).with_header("transfer-encoding", "chunked");
+        let reply = full_object_reply()
+            .repeated(3)
+            .with_header("transfer-encoding", "chunked");
         reply.without_header("content-length")
     })
     .await;
-    let mut body = plain_http_fetcher().open(&url(&server), 0..10).await.unwrap();
+    let mut body = plain_http_fetcher()
+        .open(&url(&server), 0..10)
+        .await
+        .unwrap();
     let mut bytes = Vec::new();
     while let Ok(Some(piece)) = body.next().await {
         bytes.extend_from_slice(&piece);
@@ -315,7 +399,11 @@ async fn plain_http_requires_opt_in() {
     assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
     error_reason(&error);
     assert_eq!(server.requests().len(), 0);
-    assert!(read(&plain_http_fetcher(), &url(&server), 0..10).await.is_ok());
+    assert!(
+        read(&plain_http_fetcher(), &url(&server), 0..10)
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test]
@@ -345,11 +433,17 @@ async fn metadata_services_are_blocked_by_address_and_name() {
         let reason = refusal(format!("http://{host}/latest/meta-data?{SECRET}")).await;
         assert!(reason.contains("is blocked"), "{host}: {reason}");
     }
-    assert_eq!(refusal("https://2852039166/a".to_owned()).await, "the chunk URL has no valid host");
+    assert_eq!(
+        refusal("https://2852039166/a".to_owned()).await,
+        "the chunk URL has no valid host"
+    );
     // The same notations are allowed for loopback.
     for host in ["127.0.0.1", "localhost", "2130706433", "0x7f000001"] {
         let url = format!("http://{host}:{port}/b/a");
-        assert!(read(&plain_http_fetcher(), &url, 0..10).await.is_ok(), "{host}");
+        assert!(
+            read(&plain_http_fetcher(), &url, 0..10).await.is_ok(),
+            "{host}"
+        );
     }
 }
 
@@ -384,25 +478,46 @@ async fn only_the_configured_ca_is_trusted() {
     };
     let with = |name: &str, ca: String| {
         let ca_file = Some(file(name, &ca));
-        Fetcher::new().with_http(HttpSettings { ca_file, ..HttpSettings::default() }).unwrap()
+        Fetcher::new()
+            .with_http(HttpSettings {
+                ca_file,
+                ..HttpSettings::default()
+            })
+            .unwrap()
     };
     let ok = Ok(Bytes::from_static(b"0123456789"));
     let good = TestServer::start_tls(&right.issue(), |_| full_object_reply()).await;
-    assert_eq!(read(&with("right", right.pem()), &url(&good), 0..10).await, ok);
+    assert_eq!(
+        read(&with("right", right.pem()), &url(&good), 0..10).await,
+        ok
+    );
     let both = with("both", wrong.pem() + &right.pem());
     assert_eq!(read(&both, &url(&good), 0..10).await, ok);
 
     let machine = Fetcher::new().with_http(HttpSettings::default()).unwrap();
-    for other in [with("wrong", wrong.pem()), with("twin", twin.pem()), machine] {
+    for other in [
+        with("wrong", wrong.pem()),
+        with("twin", twin.pem()),
+        machine,
+    ] {
         let error = read(&other, &url(&good), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(error_reason(&error).ends_with("set the correct CA with --store-ca"), "{error}");
+        assert!(
+            error_reason(&error).ends_with("set the correct CA with --store-ca"),
+            "{error}"
+        );
     }
 
     let right_ca = with("right", right.pem());
     for (certificate, expected) in [
-        (right.issue_until("127.0.0.2", 4000), "does not match the host name"),
-        (right.issue_until("127.0.0.1", 2001), "has expired or is not yet valid"),
+        (
+            right.issue_until("127.0.0.2", 4000),
+            "does not match the host name",
+        ),
+        (
+            right.issue_until("127.0.0.1", 2001),
+            "has expired or is not yet valid",
+        ),
     ] {
         let bad = TestServer::start_tls(&certificate, |_| full_object_reply()).await;
         let error = read(&right_ca, &url(&bad), 0..10).await.unwrap_err();
@@ -419,11 +534,17 @@ async fn tls_mismatch_is_diagnosed() {
     let fetcher = plain_http_fetcher();
     let without = url(&tls).replace("https:", "http:");
     let error = read(&fetcher, &without, 0..10).await.unwrap_err();
-    assert!(error_reason(&error).contains("does not speak plain HTTP"), "{error}");
+    assert!(
+        error_reason(&error).contains("does not speak plain HTTP"),
+        "{error}"
+    );
     let with = url(&plaintext).replace("http:", "https:");
     let error = read(&fetcher, &with, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-    assert!(error_reason(&error).contains("does not speak TLS"), "{error}");
+    assert!(
+        error_reason(&error).contains("does not speak TLS"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -432,7 +553,10 @@ async fn changed_ca_file_is_reloaded() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ca.crt");
     fs::write(&path, old.pem()).unwrap();
-    let settings = HttpSettings { ca_file: Some(path.clone()), ..HttpSettings::default() };
+    let settings = HttpSettings {
+        ca_file: Some(path.clone()),
+        ..HttpSettings::default()
+    };
     let fetcher = Fetcher::new().with_http(settings).unwrap();
     let server = TestServer::start_tls(&new.issue(), |_| full_object_reply()).await;
     let refused = read(&fetcher, &url(&server), 0..10).await;
@@ -468,11 +592,28 @@ fn invalid_ca_file_is_rejected_up_front() {
     ] {
         let path = dir.path().join("ca.crt");
         fs::write(&path, &text).unwrap();
-        let settings = HttpSettings { ca_file: Some(path), ..HttpSettings::default() };
-        assert_eq!(Fetcher::new().with_http(settings).is_ok(), is_good, "{text}");
-        assert_eq!(Fetcher::new().with_http_ca_pem(&text, false).is_ok(), is_good, "{text}");
+        let settings = HttpSettings {
+            ca_file: Some(path),
+            ..HttpSettings::default()
+        };
+        assert_eq!(
+            Fetcher::new().with_http(settings).is_ok(),
+            is_good,
+            "{text}"
+        );
+        assert_eq!(
+            Fetcher::new().with_http_ca_pem(&text, false).is_ok(),
+            is_good,
+            "{text}"
+        );
     }
     let absent = Some(dir.path().join("absent"));
-    let settings = HttpSettings { ca_file: absent, ..HttpSettings::default() };
-    assert!(matches!(Fetcher::new().with_http(settings), Err(TrustError::File { .. })));
+    let settings = HttpSettings {
+        ca_file: absent,
+        ..HttpSettings::default()
+    };
+    assert!(matches!(
+        Fetcher::new().with_http(settings),
+        Err(TrustError::File { .. })
+    ));
 }

@@ -32,15 +32,21 @@ pub(in crate::object_store) fn open(
     settings: &BucketSettings,
     account: &str,
 ) -> Result<CloudStore<Azure>, OpenError> {
-    let transport = Transport::new(settings, &format!("https://{account}.blob.core.windows.net"))?;
+    let transport = Transport::new(
+        settings,
+        &format!("https://{account}.blob.core.windows.net"),
+    )?;
     // An address has no subdomain for the account, so Azure's tools put it into the path.
     let account_url = if settings.endpoint.as_ref().is_some_and(Endpoint::is_address) {
         format!("{}/{account}", transport.server())
     } else {
         transport.server().to_owned()
     };
-    let azure =
-        Azure { account: account.to_owned(), account_url, container: settings.bucket.clone() };
+    let azure = Azure {
+        account: account.to_owned(),
+        account_url,
+        container: settings.bucket.clone(),
+    };
     Ok(CloudStore::new(azure, transport, settings))
 }
 
@@ -91,7 +97,9 @@ impl Service for Azure {
             .with_http_connector(transport.clone());
         // The parser's message could quote the key.
         let invalid = "expected an access key of the storage account, in base64";
-        builder.build().map_err(|_| Failure::InvalidKey(invalid.to_owned()))
+        builder
+            .build()
+            .map_err(|_| Failure::InvalidKey(invalid.to_owned()))
     }
 
     /// See <https://learn.microsoft.com/rest/api/storageservices/put-blob>.
@@ -112,7 +120,10 @@ impl Service for Azure {
             Condition::Unchanged(version) => request.header(header::IF_MATCH, version.as_str()),
         };
         let response = self.send(connection, request, Upload::new([bytes])).await?;
-        let etag = response.headers().get(header::ETAG).and_then(|etag| etag.to_str().ok());
+        let etag = response
+            .headers()
+            .get(header::ETAG)
+            .and_then(|etag| etag.to_str().ok());
         let missing = || Failure::InvalidResponse("a response without an ETag".to_owned());
         etag.map(Version::new).ok_or_else(missing)
     }
@@ -124,7 +135,9 @@ impl Service for Azure {
         key: &ObjectKey,
     ) -> Result<(), Failure> {
         let request = Request::delete(self.url(key)).header("x-ms-delete-snapshots", "include");
-        self.send(connection, request, Upload::new([])).await.map(drop)
+        self.send(connection, request, Upload::new([]))
+            .await
+            .map(drop)
     }
 
     fn version(meta: &ObjectMeta) -> Option<&str> {

@@ -39,19 +39,30 @@ pub(in crate::object_store) enum Failure {
 
 impl Failure {
     pub(super) fn is_bare_not_found(&self) -> bool {
-        matches!(self, Self::Response(ErrorResponse { status: 404, code: None, .. }))
+        matches!(
+            self,
+            Self::Response(ErrorResponse {
+                status: 404,
+                code: None,
+                ..
+            })
+        )
     }
 
     /// Returns whether a server may respond like this to a range after the end of an object.
     pub(super) fn may_be_past_the_end(&self) -> bool {
-        matches!(self, Self::Response(ErrorResponse { status: 416, .. }) | Self::InvalidResponse(_))
+        matches!(
+            self,
+            Self::Response(ErrorResponse { status: 416, .. }) | Self::InvalidResponse(_)
+        )
     }
 }
 
 impl From<::object_store::Error> for Failure {
     fn from(error: ::object_store::Error) -> Self {
         let own = sources(&error).find_map(|error| error.downcast_ref::<Self>());
-        own.cloned().unwrap_or_else(|| Self::InvalidResponse(sanitize(&error.to_string())))
+        own.cloned()
+            .unwrap_or_else(|| Self::InvalidResponse(sanitize(&error.to_string())))
     }
 }
 
@@ -90,7 +101,9 @@ impl ErrorResponse {
             code: code.map(str::to_owned),
             retry_after: retry_after.map(Duration::from_secs),
             is_corrupted: head.status == 400 && (text.contains("crc32c") || text.contains("md5")),
-            is_json_api: json.pointer("/error/code").is_some_and(serde_json::Value::is_u64),
+            is_json_api: json
+                .pointer("/error/code")
+                .is_some_and(serde_json::Value::is_u64),
         }
     }
 
@@ -143,12 +156,20 @@ impl FailureContext<'_> {
 }
 
 pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error {
-    let FailureContext { action, key, bucket, server, advice, .. } = *context;
+    let FailureContext {
+        action,
+        key,
+        bucket,
+        server,
+        advice,
+        ..
+    } = *context;
     let (is_permanent, reason) = match failure {
         Failure::Response(response) => return classify_response(response, context),
-        Failure::Transport(FailureCause::DnsFailure) if server.ends_with(".core.windows.net") => {
-            (false, format!("cannot resolve {server}; check the account in --object-store"))
-        }
+        Failure::Transport(FailureCause::DnsFailure) if server.ends_with(".core.windows.net") => (
+            false,
+            format!("cannot resolve {server}; check the account in --object-store"),
+        ),
         Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, "--store-ca")),
         Failure::Credentials { host, failure } => {
             let (is_permanent, cause) = match &**failure {
@@ -156,20 +177,36 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
                 // A machine outside of the cloud has no metadata service, so it has no identity.
                 Failure::Transport(cause) => {
                     let is_metadata = METADATA_HOSTS.contains(&host.as_str());
-                    (is_metadata || cause.is_permanent(), cause.text(host, "SSL_CERT_FILE"))
+                    (
+                        is_metadata || cause.is_permanent(),
+                        cause.text(host, "SSL_CERT_FILE"),
+                    )
                 }
                 Failure::Credentials { .. }
                 | Failure::InvalidKey(_)
                 | Failure::InvalidResponse(_)
                 | Failure::UnsortedListing => (false, format!("{host} sent an invalid response")),
             };
-            let Advice { identity, roles, .. } = advice;
+            let Advice {
+                identity, roles, ..
+            } = advice;
             let fix = format!("set --store-credentials, or {identity} and grant it {roles}");
-            (is_permanent, format!("no credentials were obtained ({cause}); {fix}"))
+            (
+                is_permanent,
+                format!("no credentials were obtained ({cause}); {fix}"),
+            )
         }
         Failure::InvalidKey(reason) => {
-            let setting = context.key_file.map_or(advice.variables, |_| "--store-credentials");
-            (true, format!("cannot use {}: {reason}; check {setting}", context.credentials()))
+            let setting = context
+                .key_file
+                .map_or(advice.variables, |_| "--store-credentials");
+            (
+                true,
+                format!(
+                    "cannot use {}: {reason}; check {setting}",
+                    context.credentials()
+                ),
+            )
         }
         Failure::InvalidResponse(what) => {
             (false, format!("the request to {server} failed: {what}"))
@@ -183,16 +220,32 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
             ),
         ),
     };
-    let error = if is_permanent { Error::refused } else { Error::unavailable };
+    let error = if is_permanent {
+        Error::refused
+    } else {
+        Error::unavailable
+    };
     error(action, key, reason)
 }
 
 fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> Error {
-    let FailureContext { action, key, bucket, server, advice, .. } = *context;
+    let FailureContext {
+        action,
+        key,
+        bucket,
+        server,
+        advice,
+        ..
+    } = *context;
     let (summary, credentials) = (response.summary(server), context.credentials());
     let transient = |reason| {
         let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
-        Error::Unavailable { action, key: key.to_owned(), reason, wait }
+        Error::Unavailable {
+            action,
+            key: key.to_owned(),
+            reason,
+            wait,
+        }
     };
     let missing_bucket = || {
         format!(
@@ -203,11 +256,15 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
     };
     let reason = match (response.status, response.code.as_deref()) {
         (404, Some("NoSuchKey" | "BlobNotFound")) => {
-            return Error::NotFound { key: key.to_owned() };
+            return Error::NotFound {
+                key: key.to_owned(),
+            };
         }
         (412, None | Some("ConditionNotMet" | "conditionNotMet" | "PreconditionFailed"))
         | (409, Some("BlobAlreadyExists")) => {
-            return Error::ConditionFailed { key: key.to_owned() };
+            return Error::ConditionFailed {
+                key: key.to_owned(),
+            };
         }
         // The object has changed between two requests.
         (416, _) => return transient(summary),

@@ -31,7 +31,13 @@ pub(in crate::object_store) fn open(
     settings: &BucketSettings,
 ) -> Result<CloudStore<Gcs>, OpenError> {
     let transport = Transport::new(settings, "https://storage.googleapis.com")?;
-    Ok(CloudStore::new(Gcs { bucket: settings.bucket.clone() }, transport, settings))
+    Ok(CloudStore::new(
+        Gcs {
+            bucket: settings.bucket.clone(),
+        },
+        transport,
+        settings,
+    ))
 }
 
 impl Service for Gcs {
@@ -59,7 +65,9 @@ impl Service for Gcs {
             .with_http_connector(transport.clone());
         // The parser's message could quote the key.
         let invalid = "expected the JSON key of a service account";
-        builder.build().map_err(|_| Failure::InvalidKey(invalid.to_owned()))
+        builder
+            .build()
+            .map_err(|_| Failure::InvalidKey(invalid.to_owned()))
     }
 
     /// Sends a multipart upload to the JSON API, with the checksum in its metadata. See
@@ -78,7 +86,10 @@ impl Service for Gcs {
                 Ok(generation @ 1..) => format!("&ifGenerationMatch={generation}"),
                 // No object has this version.
                 Ok(0) | Err(_) => {
-                    let failed = ErrorResponse { status: 412, ..ErrorResponse::default() };
+                    let failed = ErrorResponse {
+                        status: 412,
+                        ..ErrorResponse::default()
+                    };
                     return Err(Failure::Response(failed));
                 }
             },
@@ -91,8 +102,14 @@ impl Service for Gcs {
         );
         let credential = client.credentials().get_credential().await?;
         let request = Request::post(url)
-            .header(header::AUTHORIZATION, format!("Bearer {}", credential.bearer))
-            .header(header::CONTENT_TYPE, format!("multipart/related; boundary={boundary}"))
+            .header(
+                header::AUTHORIZATION,
+                format!("Bearer {}", credential.bearer),
+            )
+            .header(
+                header::CONTENT_TYPE,
+                format!("multipart/related; boundary={boundary}"),
+            )
             .body(body)
             .map_err(|error| Failure::InvalidKey(error.to_string()))?;
         let response = transport.send(request).await?;

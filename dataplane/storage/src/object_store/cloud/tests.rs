@@ -21,21 +21,37 @@ const GCS_KEY: &str =
 async fn open(url: &str, server: &TestServer) -> (Arc<dyn ObjectStore>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("serviceAccountKey"), GCS_KEY).unwrap();
-    fs::write(dir.path().join("accountKey"), BASE64_STANDARD.encode("first")).unwrap();
+    fs::write(
+        dir.path().join("accountKey"),
+        BASE64_STANDARD.encode("first"),
+    )
+    .unwrap();
     let options = StoreOptions {
         endpoint: Some(server.url()),
         credentials_dir: Some(dir.path().to_owned()),
         ..StoreOptions::default()
     };
-    (StoreSettings::parse(url, options).unwrap().open().await.unwrap(), dir)
+    (
+        StoreSettings::parse(url, options)
+            .unwrap()
+            .open()
+            .await
+            .unwrap(),
+        dir,
+    )
 }
 
 #[tokio::test]
 async fn gcs_upload_has_its_condition_and_checksum() {
     let server = TestServer::start(|_| CannedResponse::new(200, r#"{"generation": "8"}"#)).await;
     let (store, _dir) = open(GCS, &server).await;
-    let put =
-        store.put(&key("a/b"), "123456789".into(), Condition::Unchanged(Version::new("7"))).await;
+    let put = store
+        .put(
+            &key("a/b"),
+            "123456789".into(),
+            Condition::Unchanged(Version::new("7")),
+        )
+        .await;
     assert_eq!(put, Ok(Version::new("8")));
     let request = server.single_request();
     assert_eq!(
@@ -56,14 +72,24 @@ async fn azure_upload_has_its_condition_and_checksum() {
         TestServer::start(|_| CannedResponse::new(201, "").with_header("etag", "\"8\"")).await;
     let (store, _dir) = open(AZURE, &server).await;
     assert_eq!(
-        store.put(&key("a/b"), "abc".into(), Condition::Absent).await,
+        store
+            .put(&key("a/b"), "abc".into(), Condition::Absent)
+            .await,
         Ok(Version::new("\"8\""))
     );
     let request = server.single_request();
     assert_eq!(
-        (request.target.as_str(), request.header("if-none-match"), request.header("content-md5")),
+        (
+            request.target.as_str(),
+            request.header("if-none-match"),
+            request.header("content-md5")
+        ),
         // The digest is from RFC 1321.
-        ("/acme/chunks/a/b", Some("*"), Some("kAFQmDzST7DWlj99KOF/cg=="))
+        (
+            "/acme/chunks/a/b",
+            Some("*"),
+            Some("kAFQmDzST7DWlj99KOF/cg==")
+        )
     );
 }
 
@@ -71,46 +97,140 @@ async fn azure_upload_has_its_condition_and_checksum() {
 async fn errors_name_their_cause_and_are_not_retried() {
     for (url, status, code, is_transient, expected) in [
         (GCS, 404, "NoSuchKey", false, "object a not found"),
-        (GCS, 404, "NoSuchBucket", false, "the bucket chunks does not exist"),
-        (GCS, 401, "AuthenticationRequired", false, "serviceAccountKey were rejected"),
-        (GCS, 403, "AccessDenied", false, "grant roles/storage.objectUser"),
-        (GCS, 403, "insufficientPermissions", false, "the OAuth scope"),
-        (AZURE, 403, "KeyBasedAuthenticationNotPermitted", false, "allow shared key access"),
+        (
+            GCS,
+            404,
+            "NoSuchBucket",
+            false,
+            "the bucket chunks does not exist",
+        ),
+        (
+            GCS,
+            401,
+            "AuthenticationRequired",
+            false,
+            "serviceAccountKey were rejected",
+        ),
+        (
+            GCS,
+            403,
+            "AccessDenied",
+            false,
+            "grant roles/storage.objectUser",
+        ),
+        (
+            GCS,
+            403,
+            "insufficientPermissions",
+            false,
+            "the OAuth scope",
+        ),
+        (
+            AZURE,
+            403,
+            "KeyBasedAuthenticationNotPermitted",
+            false,
+            "allow shared key access",
+        ),
         (GCS, 429, "SlowDown", true, "returned 429 SlowDown"),
         (AZURE, 404, "BlobNotFound", false, "object a not found"),
-        (AZURE, 404, "ContainerNotFound", false, "the container chunks does not exist"),
-        (AZURE, 403, "AuthenticationFailed", false, "check them and the local clock"),
+        (
+            AZURE,
+            404,
+            "ContainerNotFound",
+            false,
+            "the container chunks does not exist",
+        ),
+        (
+            AZURE,
+            403,
+            "AuthenticationFailed",
+            false,
+            "check them and the local clock",
+        ),
         (AZURE, 403, "AuthorizationFailure", false, "firewall"),
-        (AZURE, 403, "AuthorizationPermissionMismatch", false, "grant Storage Blob Data"),
-        (AZURE, 409, "BlobArchived", false, "409 BlobArchived: the object is archived; restore"),
-        (AZURE, 409, "BlobImmutableDueToPolicy", false, "a retention policy or hold forbids"),
-        (GCS, 403, "retentionPolicyNotMet", false, "a retention policy or hold forbids"),
+        (
+            AZURE,
+            403,
+            "AuthorizationPermissionMismatch",
+            false,
+            "grant Storage Blob Data",
+        ),
+        (
+            AZURE,
+            409,
+            "BlobArchived",
+            false,
+            "409 BlobArchived: the object is archived; restore",
+        ),
+        (
+            AZURE,
+            409,
+            "BlobImmutableDueToPolicy",
+            false,
+            "a retention policy or hold forbids",
+        ),
+        (
+            GCS,
+            403,
+            "retentionPolicyNotMet",
+            false,
+            "a retention policy or hold forbids",
+        ),
         (AZURE, 503, "ServerBusy", true, "returned 503 ServerBusy"),
     ] {
         let response = CannedResponse::s3_error(status, code, "<Signature>secret</Signature>")
             .with_header("retry-after", "7");
         let server = TestServer::start(move |_| response.clone()).await;
-        let error = open(url, &server).await.0.get(&key("a"), 0..1).await.map(drop);
+        let error = open(url, &server)
+            .await
+            .0
+            .get(&key("a"), 0..1)
+            .await
+            .map(drop);
         let error = error.unwrap_err();
         let text = error.to_string();
-        assert!(text.contains(expected) && !text.contains("secret"), "{code}: {text}");
-        assert_eq!(error.wait(), is_transient.then_some(Duration::from_secs(7)), "{code}");
+        assert!(
+            text.contains(expected) && !text.contains("secret"),
+            "{code}: {text}"
+        );
+        assert_eq!(
+            error.wait(),
+            is_transient.then_some(Duration::from_secs(7)),
+            "{code}"
+        );
         server.single_request();
     }
 }
 
 #[tokio::test]
 async fn unknown_codes_are_shown_without_advice() {
-    for (url, status, code) in
-        [(GCS, 403, "UserProjectAccountProblem"), (AZURE, 400, "InvalidUri"), (AZURE, 404, "Other")]
-    {
+    for (url, status, code) in [
+        (GCS, 403, "UserProjectAccountProblem"),
+        (AZURE, 400, "InvalidUri"),
+        (AZURE, 404, "Other"),
+    ] {
         let server = TestServer::start(move |_| CannedResponse::s3_error(status, code, "")).await;
-        let error = open(url, &server).await.0.get(&key("a"), 0..1).await.map(drop).unwrap_err();
-        let Error::Refused { reason, response: Some(response), .. } = error else {
+        let error = open(url, &server)
+            .await
+            .0
+            .get(&key("a"), 0..1)
+            .await
+            .map(drop)
+            .unwrap_err();
+        let Error::Refused {
+            reason,
+            response: Some(response),
+            ..
+        } = error
+        else {
             panic!("{error:?}")
         };
         assert_eq!(response.explain(), format!("{status} {code}"));
-        assert!(reason.ends_with(&format!(" returned {status} {code}")), "{reason}");
+        assert!(
+            reason.ends_with(&format!(" returned {status} {code}")),
+            "{reason}"
+        );
     }
 }
 
@@ -119,9 +239,14 @@ async fn bare_404_does_not_prove_that_an_object_is_missing() {
     for url in [GCS, AZURE] {
         let server = TestServer::start(|_| CannedResponse::new(404, "Not Found")).await;
         let (store, _dir) = open(url, &server).await;
-        let (got, deleted) = (store.get(&key("a"), 0..1).await, store.delete(&key("a")).await);
+        let (got, deleted) = (
+            store.get(&key("a"), 0..1).await,
+            store.delete(&key("a")).await,
+        );
         for result in [got.map(drop), deleted] {
-            let Err(Error::Refused { reason, .. }) = &result else { panic!("{result:?}") };
+            let Err(Error::Refused { reason, .. }) = &result else {
+                panic!("{result:?}")
+            };
             assert!(!reason.contains("does not exist"), "{reason}");
         }
     }
@@ -132,15 +257,33 @@ async fn upload_that_google_cannot_place_names_the_bucket() {
     let body = r#"{"error":{"code":404,"errors":[{"reason":"notFound"}]}}"#;
     let server = TestServer::start(move |_| CannedResponse::new(404, body)).await;
     let (store, _dir) = open(GCS, &server).await;
-    let error = store.put(&key("a"), Bytes::new(), Condition::None).await.unwrap_err();
-    assert!(error.to_string().contains("the bucket chunks does not exist"), "{error}");
+    let error = store
+        .put(&key("a"), Bytes::new(), Condition::None)
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("the bucket chunks does not exist"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn response_is_bounded_by_the_requested_range() {
     let server = TestServer::start(|_| CannedResponse::part("0123", 0, 10)).await;
-    let error = open(GCS, &server).await.0.get(&key("a"), 0..3).await.map(drop);
-    assert!(error.unwrap_err().to_string().contains("more bytes than requested"));
+    let error = open(GCS, &server)
+        .await
+        .0
+        .get(&key("a"), 0..3)
+        .await
+        .map(drop);
+    assert!(
+        error
+            .unwrap_err()
+            .to_string()
+            .contains("more bytes than requested")
+    );
 }
 
 #[tokio::test]
@@ -158,7 +301,10 @@ async fn key_file_is_reloaded_and_limited() {
     ] {
         fs::write(dir.path().join("accountKey"), content).unwrap();
         tokio::time::advance(KEY_CHECK_INTERVAL).await;
-        match (store.locate(&key("a"), 0..1, Duration::from_secs(60)).await, error) {
+        match (
+            store.locate(&key("a"), 0..1, Duration::from_secs(60)).await,
+            error,
+        ) {
             (Ok(url), None) => {
                 // The order of the parameters is random.
                 let parts: Vec<_> = url.split(['?', '&', '#']).collect();

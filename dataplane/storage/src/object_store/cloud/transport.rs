@@ -55,7 +55,11 @@ impl Transport {
         let pem = settings.ca_file.as_deref().map(read_ca_file).transpose();
         let pem = pem.map_err(OpenError::Trust)?;
         Ok(Self {
-            server: settings.endpoint.as_ref().map_or(default_server, |it| it.as_str()).into(),
+            server: settings
+                .endpoint
+                .as_ref()
+                .map_or(default_server, |it| it.as_str())
+                .into(),
             store: Client::for_store(pem.as_deref()).map_err(OpenError::Trust)?,
             credentials: Client::for_credentials().map_err(OpenError::Trust)?,
         })
@@ -68,10 +72,19 @@ impl Transport {
     fn is_store(&self, uri: &Uri) -> bool {
         // The crate omits default ports.
         let origin = |uri: &Uri| {
-            let port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-            (uri.host().map(str::to_ascii_lowercase), uri.port_u16().unwrap_or(port))
+            let port = if uri.scheme_str() == Some("https") {
+                443
+            } else {
+                80
+            };
+            (
+                uri.host().map(str::to_ascii_lowercase),
+                uri.port_u16().unwrap_or(port),
+            )
         };
-        self.server.parse().is_ok_and(|server| origin(&server) == origin(uri))
+        self.server
+            .parse()
+            .is_ok_and(|server| origin(&server) == origin(uri))
     }
 
     /// Sends a request and returns the whole response. Any status other than 2xx is a failure.
@@ -81,7 +94,10 @@ impl Transport {
         }
         let host = request.uri().host().unwrap_or_default().to_owned();
         let response = exchange(&self.credentials, request).await;
-        response.map_err(|failure| Failure::Credentials { host, failure: Box::new(failure) })
+        response.map_err(|failure| Failure::Credentials {
+            host,
+            failure: Box::new(failure),
+        })
     }
 }
 
@@ -89,10 +105,16 @@ async fn exchange(
     client: &Client<ProgressBody>,
     request: Request<Upload>,
 ) -> Result<Response<Bytes>, Failure> {
-    let limit = request.extensions().get().map_or(RESPONSE_LEN_MAX, |ResponseLimit(len)| *len);
+    let limit = request
+        .extensions()
+        .get()
+        .map_or(RESPONSE_LEN_MAX, |ResponseLimit(len)| *len);
     let upload = request.body().clone();
     let sent = Box::pin(client.request(request.map(|upload| upload.body())));
-    let response = upload.with_stall_timeout(sent).await.unwrap_or(Err(FailureCause::Timeout));
+    let response = upload
+        .with_stall_timeout(sent)
+        .await
+        .unwrap_or(Err(FailureCause::Timeout));
     let (head, body) = response.map_err(Failure::Transport)?.into_parts();
     if !head.status.is_success() {
         // Without the body, the status is still reported.
@@ -101,7 +123,9 @@ async fn exchange(
     }
     let announced = body.size_hint().lower();
     if announced > limit {
-        return Err(Failure::InvalidResponse("more bytes than requested".to_owned()));
+        return Err(Failure::InvalidResponse(
+            "more bytes than requested".to_owned(),
+        ));
     }
     match download(body, announced..=limit).await {
         Ok(body) => Ok(Response::from_parts(head, body)),

@@ -110,7 +110,10 @@ pub(super) async fn open(settings: &BucketSettings) -> Result<ConfiguredClient, 
             let config = config
                 .identity_cache(IdentityCache::no_cache())
                 .credentials_provider(SharedCredentialsProvider::new(provider));
-            (config, CredentialSource::Directory(directory.display().to_string()))
+            (
+                config,
+                CredentialSource::Directory(directory.display().to_string()),
+            )
         }
         None => {
             let chain = DefaultCredentialsChain::builder()
@@ -125,7 +128,11 @@ pub(super) async fn open(settings: &BucketSettings) -> Result<ConfiguredClient, 
             )
         }
     };
-    Ok(ConfiguredClient { client: Client::from_conf(config.build()), server, credentials })
+    Ok(ConfiguredClient {
+        client: Client::from_conf(config.build()),
+        server,
+        credentials,
+    })
 }
 
 /// Returns the configured region, or else the one from the environment. The instance's own AWS
@@ -141,10 +148,16 @@ async fn region(
     let chain = if settings.endpoint.is_some() {
         ambient.or_else(Region::from_static(DEFAULT_REGION))
     } else {
-        ambient.or_else(ImdsRegionProvider::builder().imds_client(imds.clone()).build())
+        ambient.or_else(
+            ImdsRegionProvider::builder()
+                .imds_client(imds.clone())
+                .build(),
+        )
     };
     let found = chain.region().await;
-    found.ok_or_else(|| OpenError::NoRegion { bucket: settings.bucket.clone() })
+    found.ok_or_else(|| OpenError::NoRegion {
+        bucket: settings.bucket.clone(),
+    })
 }
 
 /// Builds the client configuration, except for the credentials.
@@ -158,7 +171,11 @@ fn base_config(
         .http_client(http)
         .region(region)
         .retry_config(RetryConfig::disabled())
-        .timeout_config(TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).build())
+        .timeout_config(
+            TimeoutConfig::builder()
+                .connect_timeout(CONNECT_TIMEOUT)
+                .build(),
+        )
         // The store detects stalls itself. The SDK would use the wall clock.
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
@@ -213,7 +230,11 @@ impl HttpClient for CredentialsClient<SharedHttpClient> {
 impl HttpConnector for CredentialsClient<SharedHttpConnector> {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let is_https = request.uri().starts_with("https:");
-        if is_https { self.proxied.call(request) } else { self.direct.call(request) }
+        if is_https {
+            self.proxied.call(request)
+        } else {
+            self.direct.call(request)
+        }
     }
 }
 
@@ -277,9 +298,14 @@ mod tests {
             .expect("the endpoint is valid")
             .max_attempts(1)
             .build();
-        let provider =
-            ImdsCredentialsProvider::builder().configure(&ambient).imds_client(imds).build();
-        let options = StoreOptions { endpoint: Some(server.url()), ..StoreOptions::default() };
+        let provider = ImdsCredentialsProvider::builder()
+            .configure(&ambient)
+            .imds_client(imds)
+            .build();
+        let options = StoreOptions {
+            endpoint: Some(server.url()),
+            ..StoreOptions::default()
+        };
         let settings = BucketSettings::s3("chunks", options).unwrap();
         let config = base_config(&settings, Region::from_static(DEFAULT_REGION), http)
             .credentials_provider(SharedCredentialsProvider::new(provider));
@@ -288,7 +314,13 @@ mod tests {
         let list = Box::pin(client.list_objects_v2().bucket("chunks").send());
         let error = list.await.unwrap_err();
         let cause = Some("the instance metadata service returned 403".to_owned());
-        assert_eq!(from_sdk_error(&error), S3Failure::Credentials { is_permanent: true, cause });
+        assert_eq!(
+            from_sdk_error(&error),
+            S3Failure::Credentials {
+                is_permanent: true,
+                cause
+            }
+        );
     }
 
     #[tokio::test]
@@ -313,14 +345,19 @@ mod tests {
             (None, None, endpoint(), Some("us-east-1")),
             (None, None, None, None),
         ] {
-            let options =
-                StoreOptions { endpoint: at, region: region_given, ..StoreOptions::default() };
+            let options = StoreOptions {
+                endpoint: at,
+                region: region_given,
+                ..StoreOptions::default()
+            };
             let settings = BucketSettings::s3("chunks", options).unwrap();
             let ambient = RegionProviderChain::first_try(ambient.map(Region::from_static));
             let found = region(&settings, ambient, &imds).await;
             let expected = expected
                 .map(Region::from_static)
-                .ok_or(OpenError::NoRegion { bucket: "chunks".to_owned() });
+                .ok_or(OpenError::NoRegion {
+                    bucket: "chunks".to_owned(),
+                });
             assert_eq!(found, expected, "{settings:?}");
         }
     }

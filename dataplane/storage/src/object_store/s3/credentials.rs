@@ -54,7 +54,10 @@ impl fmt::Debug for FileCredentials {
 
 impl FileCredentials {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, cached: Mutex::new(None) }
+        Self {
+            directory,
+            cached: Mutex::new(None),
+        }
     }
 
     async fn provide(&self) -> provider::Result {
@@ -64,7 +67,9 @@ impl FileCredentials {
         {
             return Ok(credentials.clone());
         }
-        let credentials = load(&self.directory).await.map_err(CredentialsError::provider_error)?;
+        let credentials = load(&self.directory)
+            .await
+            .map_err(CredentialsError::provider_error)?;
         *cached = Some((Instant::now(), credentials.clone()));
         Ok(credentials)
     }
@@ -101,12 +106,21 @@ async fn load(directory: &Path) -> Result<Credentials, FileError> {
     let access_key_id = required(ACCESS_KEY_ID).await?;
     let secret_access_key = required(SECRET_ACCESS_KEY).await?;
     let session_token = read(&directory.join(SESSION_TOKEN)).await?;
-    Ok(Credentials::new(access_key_id, secret_access_key, session_token, None, "files"))
+    Ok(Credentials::new(
+        access_key_id,
+        secret_access_key,
+        session_token,
+        None,
+        "files",
+    ))
 }
 
 /// Returns the trimmed content of a file, or `None` if it does not exist.
 async fn read(path: &Path) -> Result<Option<String>, FileError> {
-    let failed = |reason: String| FileError { file: path.display().to_string(), reason };
+    let failed = |reason: String| FileError {
+        file: path.display().to_string(),
+        reason,
+    };
     let len = match tokio::fs::metadata(path).await {
         Ok(metadata) => metadata.len(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -117,7 +131,9 @@ async fn read(path: &Path) -> Result<Option<String>, FileError> {
             "the credentials file has {len} bytes, but the limit is {FILE_LEN_MAX}"
         )));
     }
-    let text = tokio::fs::read_to_string(path).await.map_err(|error| failed(error.to_string()))?;
+    let text = tokio::fs::read_to_string(path)
+        .await
+        .map_err(|error| failed(error.to_string()))?;
     let text = text.trim();
     // The value must be valid in an HTTP header.
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -171,11 +187,18 @@ mod tests {
         write(dir.path(), "key2", "secret2");
         fs::write(dir.path().join(SESSION_TOKEN), "token2\n").unwrap();
         advance(CACHE_TTL).await;
-        let second = ("key2".to_owned(), "secret2".to_owned(), Some("token2".to_owned()));
+        let second = (
+            "key2".to_owned(),
+            "secret2".to_owned(),
+            Some("token2".to_owned()),
+        );
         assert_eq!(load_credentials(&files).await, second);
         fs::remove_file(dir.path().join(SESSION_TOKEN)).unwrap();
         advance(CACHE_TTL).await;
-        assert_eq!(load_credentials(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
+        assert_eq!(
+            load_credentials(&files).await,
+            ("key2".to_owned(), "secret2".to_owned(), None)
+        );
     }
 
     #[tokio::test]
@@ -195,7 +218,10 @@ mod tests {
         symlink("..2", path.join("..new")).unwrap();
         fs::rename(path.join("..new"), path.join("..data")).unwrap();
         advance(CACHE_TTL).await;
-        assert_eq!(load_credentials(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
+        assert_eq!(
+            load_credentials(&files).await,
+            ("key2".to_owned(), "secret2".to_owned(), None)
+        );
     }
 
     #[tokio::test]

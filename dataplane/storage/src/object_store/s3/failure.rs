@@ -91,34 +91,58 @@ pub(super) struct FailureContext<'a> {
 /// Converts a failure into an error with advice. The error never includes a signature that the
 /// server echoed.
 pub(super) fn classify(failure: &S3Failure, context: &FailureContext<'_>) -> Error {
-    let FailureContext { action, key, bucket, server, .. } = *context;
+    let FailureContext {
+        action,
+        key,
+        bucket,
+        server,
+        ..
+    } = *context;
     let (is_permanent, reason) = match failure {
         S3Failure::Response(response) => {
             return classify_code(response, context)
                 .unwrap_or_else(|| classify_status(response, context));
         }
         S3Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, CA_SETTING)),
-        S3Failure::CredentialFiles(reason) => {
-            (true, format!("cannot read the S3 credentials: {reason}; check --store-credentials"))
-        }
-        S3Failure::Credentials { is_permanent, cause } => {
-            let cause = cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
+        S3Failure::CredentialFiles(reason) => (
+            true,
+            format!("cannot read the S3 credentials: {reason}; check --store-credentials"),
+        ),
+        S3Failure::Credentials {
+            is_permanent,
+            cause,
+        } => {
+            let cause = cause
+                .as_ref()
+                .map_or_else(String::new, |cause| format!(" ({cause})"));
             let advice = "set --store-credentials, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
                           or assign a role to this machine or pod";
-            (*is_permanent, format!("no credentials were found{cause}; {advice}"))
+            (
+                *is_permanent,
+                format!("no credentials were found{cause}; {advice}"),
+            )
         }
-        S3Failure::InvalidResponse(what) => {
-            (false, format!("{server} sent {what}; check that it is an S3 server"))
-        }
+        S3Failure::InvalidResponse(what) => (
+            false,
+            format!("{server} sent {what}; check that it is an S3 server"),
+        ),
         S3Failure::UnsortedListing => {
             let advice = "so objects could be missed; use a server with ordered listings";
-            (true, format!("{server} does not list the keys of {bucket} in order, {advice}"))
+            (
+                true,
+                format!("{server} does not list the keys of {bucket} in order, {advice}"),
+            )
         }
-        S3Failure::UrlTtlTooLong => {
-            (true, "presigned URLs last at most 7 days; reduce the URL lifetime".to_owned())
-        }
+        S3Failure::UrlTtlTooLong => (
+            true,
+            "presigned URLs last at most 7 days; reduce the URL lifetime".to_owned(),
+        ),
     };
-    let error = if is_permanent { Error::refused } else { Error::unavailable };
+    let error = if is_permanent {
+        Error::refused
+    } else {
+        Error::unavailable
+    };
     error(action, key, reason)
 }
 
@@ -130,7 +154,11 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
         408 | 409 | 425 | 429 | 500 | 502..=599 => {
             return retryable_error(context, response, summary);
         }
-        412 => return Error::ConditionFailed { key: context.key.to_owned() },
+        412 => {
+            return Error::ConditionFailed {
+                key: context.key.to_owned(),
+            };
+        }
         301 | 302 | 307 | 308 => match other_region(response, context) {
             Some(advice) => format!("{summary}: {advice}"),
             None => summary,
@@ -143,20 +171,39 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
         501 => format!("{summary}: a required operation is not supported; use another server"),
         _ => summary,
     };
-    Error::refused_with(context.action, context.key, reason, response.response_code())
+    Error::refused_with(
+        context.action,
+        context.key,
+        reason,
+        response.response_code(),
+    )
 }
 
 /// Classifies the error codes that S3 servers agree on. The status is ignored because it varies
 /// between servers.
 fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<Error> {
-    let FailureContext { action, key, bucket, server, .. } = *context;
+    let FailureContext {
+        action,
+        key,
+        bucket,
+        server,
+        ..
+    } = *context;
     let credentials = credentials(context);
     let code = response.response_code();
     let transient =
         |why: String| Some(retryable_error(context, response, format!("{code}: {why}")));
     let reason = match response.code.as_deref()? {
-        "NoSuchKey" => return Some(Error::NotFound { key: key.to_owned() }),
-        "PreconditionFailed" => return Some(Error::ConditionFailed { key: key.to_owned() }),
+        "NoSuchKey" => {
+            return Some(Error::NotFound {
+                key: key.to_owned(),
+            });
+        }
+        "PreconditionFailed" => {
+            return Some(Error::ConditionFailed {
+                key: key.to_owned(),
+            });
+        }
         // It is possible that none of the concurrent puts succeeded.
         "ConditionalRequestConflict" | "OperationAborted" => {
             return transient("a concurrent write was in progress".to_owned());
@@ -174,7 +221,9 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         | "RequestLimitExceeded"
         | "TooManyRequests" => return transient(format!("{server} is throttling")),
         "QuotaExceeded" | "XMinioStorageFull" | "InsufficientStorage" | "ServiceQuotaExceeded" => {
-            return transient(format!("{server} is full; free up space or raise the quota"));
+            return transient(format!(
+                "{server} is full; free up space or raise the quota"
+            ));
         }
         "NoSuchBucket" => format!(
             "the bucket {bucket} does not exist at {server}; create it or change --object-store"
@@ -214,16 +263,25 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         "AuthorizationHeaderMalformed" => other_region(response, context)?,
         _ => code.object_advice()?.to_owned(),
     };
-    Some(Error::refused_with(action, key, format!("{code}: {reason}"), code))
+    Some(Error::refused_with(
+        action,
+        key,
+        format!("{code}: {reason}"),
+        code,
+    ))
 }
 
 /// Names the bucket's region, if the server reported it.
 fn other_region(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<String> {
-    let reported =
-        response.region.as_deref().or_else(|| expected_region(response.message.as_deref()?));
+    let reported = response
+        .region
+        .as_deref()
+        .or_else(|| expected_region(response.message.as_deref()?));
     let region = reported.filter(|region| {
         region.len() <= 64
-            && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && region
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     })?;
     Some(format!(
         "the bucket {} is in region {region}; set --store-region {region}",
@@ -232,7 +290,12 @@ fn other_region(response: &ErrorResponse, context: &FailureContext<'_>) -> Optio
 }
 
 fn unknown_region(context: &FailureContext<'_>) -> String {
-    let FailureContext { bucket, server, has_endpoint, .. } = *context;
+    let FailureContext {
+        bucket,
+        server,
+        has_endpoint,
+        ..
+    } = *context;
     if has_endpoint {
         format!(
             "the bucket {bucket} is not served at {server}; check --store-endpoint and \
@@ -256,7 +319,11 @@ fn describe_clock_skew(response: &ErrorResponse, context: &FailureContext<'_>) -
     if apart < REPORTED_SKEW_MIN {
         return None;
     }
-    let direction = if server_ms > context.now_ms { "behind" } else { "ahead of" };
+    let direction = if server_ms > context.now_ms {
+        "behind"
+    } else {
+        "ahead of"
+    };
     let seconds = apart.as_secs();
     let apart = match seconds {
         0..120 => "1 minute".to_owned(),
@@ -265,7 +332,10 @@ fn describe_clock_skew(response: &ErrorResponse, context: &FailureContext<'_>) -
         7_200..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
     };
-    Some(format!("the local clock is {apart} {direction} the clock of {}", context.server))
+    Some(format!(
+        "the local clock is {apart} {direction} the clock of {}",
+        context.server
+    ))
 }
 
 fn credentials(context: &FailureContext<'_>) -> String {
@@ -318,7 +388,12 @@ fn retryable_error(
 ) -> Error {
     let FailureContext { action, key, .. } = context;
     let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
-    Error::Unavailable { action, key: (*key).to_owned(), reason, wait }
+    Error::Unavailable {
+        action,
+        key: (*key).to_owned(),
+        reason,
+        wait,
+    }
 }
 
 /// The maximum number of bytes of an error response that are inspected.
@@ -359,7 +434,11 @@ where
 
 /// A response that started successfully and then broke off does not indicate a configuration error.
 fn as_transient(cause: FailureCause) -> FailureCause {
-    if cause.is_permanent() { FailureCause::Closed } else { cause }
+    if cause.is_permanent() {
+        FailureCause::Closed
+    } else {
+        cause
+    }
 }
 
 fn parse_error_response(
@@ -371,7 +450,12 @@ fn parse_error_response(
     let body = raw.body().bytes().unwrap_or_default();
     let body = String::from_utf8_lossy(body.get(..BODY_LEN_MAX).unwrap_or(body));
     let time = |text: &str, format| {
-        DateTime::from_str(text, format).ok()?.to_millis().ok()?.try_into().ok()
+        DateTime::from_str(text, format)
+            .ok()?
+            .to_millis()
+            .ok()?
+            .try_into()
+            .ok()
     };
     let server_ms = header("date")
         .and_then(|text| time(text, DateTimeFormat::HttpDate))
@@ -407,7 +491,9 @@ fn credentials_failure(error: &(dyn StdError + 'static)) -> Option<S3Failure> {
             return Some(S3Failure::CredentialFiles(error.to_string()));
         }
         let error = error.downcast_ref::<CredentialsError>()?;
-        let wraps_file_error = error.source().is_some_and(|source| source.is::<FileError>());
+        let wraps_file_error = error
+            .source()
+            .is_some_and(|source| source.is::<FileError>());
         (!wraps_file_error).then(|| provider_failure(error))
     })
 }
@@ -415,18 +501,27 @@ fn credentials_failure(error: &(dyn StdError + 'static)) -> Option<S3Failure> {
 /// Classifies a failure of the SDK's default credentials chain.
 fn provider_failure(error: &CredentialsError) -> S3Failure {
     if matches!(error, CredentialsError::CredentialsNotLoaded(_)) {
-        return S3Failure::Credentials { is_permanent: true, cause: None };
+        return S3Failure::Credentials {
+            is_permanent: true,
+            cause: None,
+        };
     }
     if let Some(status) = metadata_status(error) {
         // A 4xx status means another cloud provider, or a metadata service that denies access.
         let is_permanent = (400..500).contains(&status) && status != 429;
         let cause = format!("the instance metadata service returned {status}");
-        return S3Failure::Credentials { is_permanent, cause: Some(cause) };
+        return S3Failure::Credentials {
+            is_permanent,
+            cause: Some(cause),
+        };
     }
     // Omit the source errors, which could quote the response that held the credentials.
     let cause = Some(sanitize(&error.to_string()));
     let is_permanent = matches!(error, CredentialsError::InvalidConfiguration(_));
-    S3Failure::Credentials { is_permanent, cause }
+    S3Failure::Credentials {
+        is_permanent,
+        cause,
+    }
 }
 
 /// Returns the HTTP status with which the instance metadata service rejected the request.
@@ -463,7 +558,11 @@ mod tests {
 
     fn response(status: u16, code: &str) -> S3Failure {
         let code = (!code.is_empty()).then(|| code.to_owned());
-        S3Failure::Response(ErrorResponse { status, code, ..ErrorResponse::default() })
+        S3Failure::Response(ErrorResponse {
+            status,
+            code,
+            ..ErrorResponse::default()
+        })
     }
 
     /// Classifies a failure of a put.
@@ -474,7 +573,9 @@ mod tests {
 
     /// Returns the reason of an [`Error::Refused`].
     fn reason(error: Error) -> String {
-        let Error::Refused { reason, .. } = error else { panic!("{error:?}") };
+        let Error::Refused { reason, .. } = error else {
+            panic!("{error:?}")
+        };
         reason
     }
 
@@ -493,7 +594,10 @@ mod tests {
     #[test]
     fn missing_key_and_failed_condition_have_their_own_errors() {
         let key = || "dev/a".to_owned();
-        assert_eq!(classify_put(&response(404, "NoSuchKey")), Error::NotFound { key: key() });
+        assert_eq!(
+            classify_put(&response(404, "NoSuchKey")),
+            Error::NotFound { key: key() }
+        );
         for (text, error) in classify_each("412 PreconditionFailed, 412") {
             assert_eq!(error, Error::ConditionFailed { key: key() }, "{text}");
         }
@@ -502,7 +606,10 @@ mod tests {
     #[test]
     fn known_codes_are_shown_with_advice() {
         for (responses, advice) in [
-            ("400 InvalidBucketName", "https://s3 rejects the name chunks; change --object-store"),
+            (
+                "400 InvalidBucketName",
+                "https://s3 rejects the name chunks; change --object-store",
+            ),
             (
                 "403 AccessDenied",
                 "the credentials in /keys are not allowed to put in bucket chunks; grant \
@@ -535,7 +642,10 @@ mod tests {
                 "the bucket chunks is not served at https://s3; check --store-endpoint and \
                  --store-region",
             ),
-            ("400 EntityTooLarge", "the object is too large for https://s3; reduce the chunk size"),
+            (
+                "400 EntityTooLarge",
+                "the object is too large for https://s3; reduce the chunk size",
+            ),
         ] {
             for (text, error) in classify_each(responses) {
                 assert_eq!(reason(error), format!("{text}: {advice}"));
@@ -566,7 +676,13 @@ mod tests {
     #[test]
     fn refusal_keeps_the_code_for_clients() {
         for (text, error) in classify_each("403 AccessDenied, 403 Unknown, 403") {
-            let Error::Refused { response: Some(response), .. } = error else { panic!("{text}") };
+            let Error::Refused {
+                response: Some(response),
+                ..
+            } = error
+            else {
+                panic!("{text}")
+            };
             assert_eq!(response.explain(), text);
         }
     }
@@ -583,7 +699,10 @@ mod tests {
                  400 XAmzContentChecksumMismatch, 400 ChecksumMismatch, 400 IncompleteBody",
                 "data sent to https://s3 was corrupted",
             ),
-            ("400 RequestTimeout", "the upload to https://s3 was too slow"),
+            (
+                "400 RequestTimeout",
+                "the upload to https://s3 was too slow",
+            ),
             (
                 "429 TooManyRequests, 503 SlowDown, 503 Throttling, 400 ThrottlingException, \
                  503 RequestLimitExceeded",
@@ -612,48 +731,114 @@ mod tests {
 
         let detail = || "detail".to_owned();
         for (failure, is_permanent, advice) in [
-            (Transport(FailureCause::UntrustedIssuer), true, "set the correct CA with --store-ca"),
+            (
+                Transport(FailureCause::UntrustedIssuer),
+                true,
+                "set the correct CA with --store-ca",
+            ),
             (
                 Transport(FailureCause::HostnameMismatch),
                 true,
                 "use a name that the certificate lists",
             ),
-            (Transport(FailureCause::OutsideValidity), true, "renew it or correct the local clock"),
-            (Transport(FailureCause::NotTls), true, "use http:// or another port"),
-            (Transport(FailureCause::NotHttp), true, "use https:// if the server has TLS"),
+            (
+                Transport(FailureCause::OutsideValidity),
+                true,
+                "renew it or correct the local clock",
+            ),
+            (
+                Transport(FailureCause::NotTls),
+                true,
+                "use http:// or another port",
+            ),
+            (
+                Transport(FailureCause::NotHttp),
+                true,
+                "use https:// if the server has TLS",
+            ),
             (
                 Transport(FailureCause::Tls(detail())),
                 true,
                 "handshake with https://s3 failed: detail",
             ),
-            (Transport(FailureCause::DnsFailure), false, "resolve https://s3; check the host name"),
+            (
+                Transport(FailureCause::DnsFailure),
+                false,
+                "resolve https://s3; check the host name",
+            ),
             (
                 Transport(FailureCause::ConnectRefused),
                 false,
                 "check the address and that the server",
             ),
-            (Transport(FailureCause::Unreachable), false, "no route to https://s3"),
-            (Transport(FailureCause::Timeout), false, "https://s3 did not respond in time"),
-            (Transport(FailureCause::Closed), false, "https://s3 closed the connection"),
-            (Transport(FailureCause::Other(detail())), false, "https://s3: detail"),
-            (CredentialFiles(detail()), true, "detail; check --store-credentials"),
             (
-                Credentials { is_permanent: true, cause: None },
+                Transport(FailureCause::Unreachable),
+                false,
+                "no route to https://s3",
+            ),
+            (
+                Transport(FailureCause::Timeout),
+                false,
+                "https://s3 did not respond in time",
+            ),
+            (
+                Transport(FailureCause::Closed),
+                false,
+                "https://s3 closed the connection",
+            ),
+            (
+                Transport(FailureCause::Other(detail())),
+                false,
+                "https://s3: detail",
+            ),
+            (
+                CredentialFiles(detail()),
+                true,
+                "detail; check --store-credentials",
+            ),
+            (
+                Credentials {
+                    is_permanent: true,
+                    cause: None,
+                },
                 true,
                 "found; set --store-credentials",
             ),
-            (Credentials { is_permanent: false, cause: Some(detail()) }, false, "(detail); set"),
+            (
+                Credentials {
+                    is_permanent: false,
+                    cause: Some(detail()),
+                },
+                false,
+                "(detail); set",
+            ),
             (
                 S3Failure::InvalidResponse("detail"),
                 false,
                 "https://s3 sent detail; check that it is an S3 server",
             ),
-            (S3Failure::UnsortedListing, true, "does not list the keys of chunks in order"),
-            (S3Failure::UrlTtlTooLong, true, "at most 7 days; reduce the URL lifetime"),
+            (
+                S3Failure::UnsortedListing,
+                true,
+                "does not list the keys of chunks in order",
+            ),
+            (
+                S3Failure::UrlTtlTooLong,
+                true,
+                "at most 7 days; reduce the URL lifetime",
+            ),
         ] {
             let error = classify_put(&failure);
-            assert_eq!(matches!(error, Error::Refused { .. }), is_permanent, "{error:?}");
-            assert_eq!(matches!(error, Error::Unavailable { .. }), !is_permanent, "{error:?}");
+            assert_eq!(
+                matches!(error, Error::Refused { .. }),
+                is_permanent,
+                "{error:?}"
+            );
+            assert_eq!(
+                matches!(error, Error::Unavailable { .. }),
+                !is_permanent,
+                "{error:?}"
+            );
             assert!(error.to_string().contains(advice), "{error}");
         }
     }
@@ -705,7 +890,13 @@ mod tests {
                 ..ErrorResponse::default()
             });
             let source = CredentialSource::Ambient;
-            reason(classify(&failure, &FailureContext { has_endpoint, ..context("get", &source) }))
+            reason(classify(
+                &failure,
+                &FailureContext {
+                    has_endpoint,
+                    ..context("get", &source)
+                },
+            ))
         };
         let expected_text = "400 InvalidRegion: the bucket chunks is in region eu-west-1; set --store-region eu-west-1";
         assert_eq!(reported(Some("eu-west-1"), None, false), expected_text);
@@ -806,7 +997,10 @@ mod tests {
         assert!(long.len() < 400, "{} bytes", long.len());
         assert!(!describe("two\nlines").contains('\n'));
         let invalid_code = response(500, "<script>");
-        assert_eq!(classify_put(&invalid_code), unavailable_put("https://s3 returned 500"));
+        assert_eq!(
+            classify_put(&invalid_code),
+            unavailable_put("https://s3 returned 500")
+        );
     }
 
     #[test]
@@ -823,6 +1017,9 @@ mod tests {
             failure("Client sent an HTTP request to an HTTPS server."),
             "https://s3 does not speak plain HTTP; use https:// if the server has TLS"
         );
-        assert_eq!(failure("bad request"), "https://s3 returned 400 (bad request)");
+        assert_eq!(
+            failure("bad request"),
+            "https://s3 returned 400 (bad request)"
+        );
     }
 }

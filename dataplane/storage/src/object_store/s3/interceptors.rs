@@ -44,7 +44,9 @@ impl BodySignature {
         }
         // The SDK would hash on a runtime thread and block other tasks.
         let hash = spawn_blocking(move || hex::encode(Sha256::digest(&body)));
-        Self(PayloadSigningOverride::Precomputed(hash.await.expect("hashing does not panic")))
+        Self(PayloadSigningOverride::Precomputed(
+            hash.await.expect("hashing does not panic"),
+        ))
     }
 }
 

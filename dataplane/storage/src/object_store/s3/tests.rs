@@ -58,7 +58,9 @@ async fn store(
 ) -> (S3Store, TestServer, tempfile::TempDir) {
     let server = TestServer::start(respond).await;
     let keys = credentials();
-    let store = S3Store::open(&settings(&server.url(), keys.path(), None)).await.unwrap();
+    let store = S3Store::open(&settings(&server.url(), keys.path(), None))
+        .await
+        .unwrap();
     (store, server, keys)
 }
 
@@ -69,7 +71,10 @@ fn put_ok_reply() -> CannedResponse {
 /// Asserts that the error leaks no credentials, and returns its message.
 fn text(error: &Error) -> String {
     for text in [error.to_string(), format!("{error:?}")] {
-        assert!(!text.contains(SECRET) && !text.contains(ACCESS_KEY_ID), "{text}");
+        assert!(
+            !text.contains(SECRET) && !text.contains(ACCESS_KEY_ID),
+            "{text}"
+        );
         assert!(!text.contains("Signature="), "{text}");
     }
     error.to_string()
@@ -80,30 +85,48 @@ async fn put_sends_condition_and_signed_checksum() {
     let (store, server, _keys) = store(|_| put_ok_reply()).await;
     let version = Version::new(ETAG);
     let body = Bytes::from_static(b"the body");
-    for condition in
-        [Condition::None, Condition::Absent, Condition::Unchanged(Version::new("\"before\""))]
-    {
+    for condition in [
+        Condition::None,
+        Condition::Absent,
+        Condition::Unchanged(Version::new("\"before\"")),
+    ] {
         assert_eq!(
             store.put(&key("dev/a.pyc"), body.clone(), condition).await,
             Ok(version.clone())
         );
     }
     let received = server.requests();
-    let sent = |header| received.iter().map(|one| one.header(header)).collect::<Vec<_>>();
+    let sent = |header| {
+        received
+            .iter()
+            .map(|one| one.header(header))
+            .collect::<Vec<_>>()
+    };
     assert_eq!(sent("if-none-match"), [None, Some("*"), None]);
     assert_eq!(sent("if-match"), [None, None, Some("\"before\"")]);
     let sha256 = hex::encode(Sha256::digest(&body));
     for one in &received {
         assert_eq!((one.method.as_str(), &one.body), ("PUT", &body));
-        assert_eq!(one.target.split('?').next(), Some("/chunks/dev/a.pyc"), "path style");
+        assert_eq!(
+            one.target.split('?').next(),
+            Some("/chunks/dev/a.pyc"),
+            "path style"
+        );
         assert_eq!(one.header("x-amz-content-sha256"), Some(sha256.as_str()));
         assert_eq!(one.header("content-md5"), Some("MGYXYYX8yjXSbBsWEqkeeA=="));
-        assert_eq!(one.header("x-amz-checksum-crc32c"), None, "some servers refuse two checksums");
+        assert_eq!(
+            one.header("x-amz-checksum-crc32c"),
+            None,
+            "some servers refuse two checksums"
+        );
         assert_eq!(one.header("content-length"), Some("8"));
         assert_eq!(one.header("content-encoding"), None, "no trailing checksum");
         let authorization = one.header("authorization").unwrap();
         assert!(authorization.contains(ACCESS_KEY_ID) && authorization.contains("/us-east-1/s3/"));
-        assert!(authorization.contains("content-md5"), "the checksum is signed");
+        assert!(
+            authorization.contains("content-md5"),
+            "the checksum is signed"
+        );
     }
 }
 
@@ -115,9 +138,15 @@ async fn put_to_aws_does_not_hash_the_body() {
     let ca_file = keys.path().join("ca.crt");
     fs::write(&ca_file, ca.pem()).unwrap();
     let settings = settings(&server.url(), keys.path(), Some(&ca_file));
-    let store = S3Store { has_endpoint: false, ..S3Store::open(&settings).await.unwrap() };
+    let store = S3Store {
+        has_endpoint: false,
+        ..S3Store::open(&settings).await.unwrap()
+    };
     let body = Bytes::from_static(b"the body");
-    store.put(&key("a"), body.clone(), Condition::None).await.unwrap();
+    store
+        .put(&key("a"), body.clone(), Condition::None)
+        .await
+        .unwrap();
     let one = server.single_request();
     assert_eq!(one.header("x-amz-content-sha256"), Some("UNSIGNED-PAYLOAD"));
     let crc32c = BASE64_STANDARD.encode(crc32c(&body).to_be_bytes());
@@ -126,12 +155,18 @@ async fn put_to_aws_does_not_hash_the_body() {
 
 #[tokio::test]
 async fn failed_precondition_and_missing_etag_are_errors() {
-    let failed = Err(Error::ConditionFailed { key: "a".to_owned() });
+    let failed = Err(Error::ConditionFailed {
+        key: "a".to_owned(),
+    });
     for (status, code) in [(412, "PreconditionFailed"), (404, "NoSuchKey")] {
         let (store, _server, _keys) =
             store(move |_| CannedResponse::s3_error(status, code, "")).await;
         let condition = Condition::Unchanged(Version::new(ETAG));
-        assert_eq!(store.put(&key("a"), Bytes::new(), condition).await, failed, "{code}");
+        assert_eq!(
+            store.put(&key("a"), Bytes::new(), condition).await,
+            failed,
+            "{code}"
+        );
     }
     let (store, _server, _keys) = store(|_| CannedResponse::new(200, "")).await;
     let put = store.put(&key("a"), Bytes::new(), Condition::None).await;
@@ -148,7 +183,11 @@ fn object(
             let head = CannedResponse::new(200, "").with_header("etag", ETAG);
             return head.with_header("content-length", &total.to_string());
         }
-        let range = received.header("range").unwrap().strip_prefix("bytes=").unwrap();
+        let range = received
+            .header("range")
+            .unwrap()
+            .strip_prefix("bytes=")
+            .unwrap();
         let (first, last) = range.split_once('-').unwrap();
         let (first, last): (u64, u64) = (first.parse().unwrap(), last.parse().unwrap());
         if first >= total {
@@ -177,7 +216,15 @@ async fn range_is_clamped_to_the_object() {
     ] {
         let object = store.get(&key("a"), range.clone()).await.unwrap();
         let bytes = Bytes::from_static(expected.as_bytes());
-        assert_eq!(object, Object { bytes, total_len: 10, version: version.clone() }, "{range:?}");
+        assert_eq!(
+            object,
+            Object {
+                bytes,
+                total_len: 10,
+                version: version.clone()
+            },
+            "{range:?}"
+        );
     }
     assert_eq!(server.requests()[1].header("range"), Some("bytes=0-3"));
 }
@@ -185,16 +232,26 @@ async fn range_is_clamped_to_the_object() {
 #[tokio::test]
 async fn empty_object_has_a_version() {
     let (store, _server, _keys) = store(object(b"")).await;
-    let empty = Object { bytes: Bytes::new(), total_len: 0, version: Some(Version::new(ETAG)) };
+    let empty = Object {
+        bytes: Bytes::new(),
+        total_len: 0,
+        version: Some(Version::new(ETAG)),
+    };
     assert_eq!(store.get(&key("a"), 0..10).await, Ok(empty));
 }
 
 #[tokio::test]
 async fn missing_object_is_not_found() {
-    let not_found = Error::NotFound { key: "a".to_owned() };
+    let not_found = Error::NotFound {
+        key: "a".to_owned(),
+    };
     let (there, _server, _keys) = store(|_| CannedResponse::s3_error(404, "NoSuchKey", "")).await;
     assert_eq!(there.get(&key("a"), 0..10).await, Err(not_found.clone()));
-    assert_eq!(there.delete(&key("a")).await, Ok(()), "deleting a missing object succeeds");
+    assert_eq!(
+        there.delete(&key("a")).await,
+        Ok(()),
+        "deleting a missing object succeeds"
+    );
     // The object is deleted between the GET and the HEAD.
     let (gone, _server, _keys) = store(|received| match received.method.as_str() {
         "HEAD" => CannedResponse::new(404, ""),
@@ -204,7 +261,10 @@ async fn missing_object_is_not_found() {
     assert_eq!(gone.get(&key("a"), 5..10).await, Err(not_found));
     // A 404 from a server that is not S3 does not prove that the object is missing.
     let (web, _server, _keys) = store(|_| CannedResponse::new(404, "<html>Not found</html>")).await;
-    assert!(matches!(web.get(&key("a"), 0..10).await, Err(Error::Refused { .. })));
+    assert!(matches!(
+        web.get(&key("a"), 0..10).await,
+        Err(Error::Refused { .. })
+    ));
 }
 
 #[tokio::test]
@@ -212,7 +272,11 @@ async fn response_with_wrong_range_is_rejected() {
     let ten = || CannedResponse::part("0123456789", 0, 20).with_header("etag", ETAG);
     for (name, reply, expected) in [
         ("exact range", ten(), Ok("0123456789")),
-        ("without ranges", CannedResponse::new(200, "0123").with_header("etag", ETAG), Ok("0123")),
+        (
+            "without ranges",
+            CannedResponse::new(200, "0123").with_header("etag", ETAG),
+            Ok("0123"),
+        ),
         (
             "elsewhere",
             ten().with_header("content-range", "bytes 1-10/20"),
@@ -223,10 +287,26 @@ async fn response_with_wrong_range_is_rejected() {
             CannedResponse::new(200, "0123456789a").with_header("etag", ETAG),
             Err("a different range"),
         ),
-        ("a proxy's answer", CannedResponse::new(200, "log in"), Err("without an ETag")),
-        ("a static page", ten().with_header("content-type", "text/html"), Err("a web page")),
-        ("a range without an ETag", ten().without_header("etag"), Ok("0123456789")),
-        ("too little", CannedResponse::part("012", 0, 20), Err("a different range")),
+        (
+            "a proxy's answer",
+            CannedResponse::new(200, "log in"),
+            Err("without an ETag"),
+        ),
+        (
+            "a static page",
+            ten().with_header("content-type", "text/html"),
+            Err("a web page"),
+        ),
+        (
+            "a range without an ETag",
+            ten().without_header("etag"),
+            Ok("0123456789"),
+        ),
+        (
+            "too little",
+            CannedResponse::part("012", 0, 20),
+            Err("a different range"),
+        ),
         ("cut", ten().cut_after(4), Err("closed the connection")),
     ] {
         let (store, _server, _keys) = store(move |_| reply.clone()).await;
@@ -251,11 +331,19 @@ fn page(keys: &[&str], next: Option<&str>) -> CannedResponse {
         ),
         None => "<IsTruncated>false</IsTruncated>".to_owned(),
     };
-    CannedResponse::new(200, format!("<ListBucketResult>{next}{contents}</ListBucketResult>"))
+    CannedResponse::new(
+        200,
+        format!("<ListBucketResult>{next}{contents}</ListBucketResult>"),
+    )
 }
 
 fn listed_objects(keys: &[&str]) -> Vec<ListedObject> {
-    keys.iter().map(|text| ListedObject { key: key(text), len: 5 }).collect()
+    keys.iter()
+        .map(|text| ListedObject {
+            key: key(text),
+            len: 5,
+        })
+        .collect()
 }
 
 #[tokio::test]
@@ -271,20 +359,38 @@ async fn list_joins_pages_and_skips_invalid_keys() {
     })
     .await;
     let objects = listed_objects(&["dev/a", "dev/b", "dev/c", "dev/d"]);
-    assert_eq!(store.list("dev/", None).await, Ok(Listing { objects, more: false }));
+    assert_eq!(
+        store.list("dev/", None).await,
+        Ok(Listing {
+            objects,
+            more: false
+        })
+    );
     let first = &server.requests()[0].target;
-    assert!(first.contains("prefix=dev%2F") && first.contains("max-keys=1000"), "{first}");
+    assert!(
+        first.contains("prefix=dev%2F") && first.contains("max-keys=1000"),
+        "{first}"
+    );
     assert!(!first.contains("start-after"), "{first}");
 }
 
 #[tokio::test]
 async fn full_page_sets_more() {
-    let keys: Vec<_> = (0..LISTING_LEN_MAX).map(|number| format!("dev/{number:04}")).collect();
-    let (store, server, _keys) =
-        store(move |_| page(&keys.iter().map(String::as_str).collect::<Vec<_>>(), Some("next")))
-            .await;
+    let keys: Vec<_> = (0..LISTING_LEN_MAX)
+        .map(|number| format!("dev/{number:04}"))
+        .collect();
+    let (store, server, _keys) = store(move |_| {
+        page(
+            &keys.iter().map(String::as_str).collect::<Vec<_>>(),
+            Some("next"),
+        )
+    })
+    .await;
     let listing = store.list("dev/", None).await.unwrap();
-    assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, true));
+    assert_eq!(
+        (listing.objects.len(), listing.more),
+        (LISTING_LEN_MAX, true)
+    );
     server.single_request();
 }
 
@@ -296,7 +402,12 @@ async fn start_after_is_sent_only_within_the_prefix() {
         async move { store.list("dev/", Some(&key(after))).await.unwrap().objects }
     };
     assert_eq!(list_after("dev/a").await, listed_objects(&["dev/b"]));
-    assert!(server.single_request().target.contains("start-after=dev%2Fa"));
+    assert!(
+        server
+            .single_request()
+            .target
+            .contains("start-after=dev%2Fa")
+    );
     assert_eq!(list_after("a").await, listed_objects(&["dev/b"]));
     assert!(
         !server.requests()[1].target.contains("start-after"),
@@ -318,34 +429,56 @@ async fn unordered_listing_is_refused() {
 #[tokio::test]
 async fn location_is_presigned_for_any_range() {
     let (store, server, _keys) = store(|_| put_ok_reply()).await;
-    let located = store.locate(&key("dev/a.pyc"), 3..9, Duration::from_secs(300)).await.unwrap();
+    let located = store
+        .locate(&key("dev/a.pyc"), 3..9, Duration::from_secs(300))
+        .await
+        .unwrap();
     let (url, fragment) = located.split_once('#').unwrap();
     assert_eq!(fragment, "range=3..9");
     let (path, query) = url.split_once('?').unwrap();
     assert_eq!(path, format!("{}/chunks/dev/a.pyc", server.url()));
     let value = |name: &str| {
         let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        pairs.find(|(known, _)| *known == name).map(|(_, value)| value.to_owned())
+        pairs
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.to_owned())
     };
     assert_eq!(value("X-Amz-Expires").as_deref(), Some("300"));
-    assert_eq!(value("X-Amz-SignedHeaders").as_deref(), Some("host"), "no range is signed");
+    assert_eq!(
+        value("X-Amz-SignedHeaders").as_deref(),
+        Some("host"),
+        "no range is signed"
+    );
     assert!(value("X-Amz-Credential").is_some_and(|value| value.starts_with(ACCESS_KEY_ID)));
     assert_eq!(value("X-Amz-Signature").map(|value| value.len()), Some(64));
     assert_eq!(value("x-amz-checksum-mode"), None);
     assert!(!located.contains(SECRET));
-    assert_eq!(server.requests().len(), 0, "presigning must not send a request");
+    assert_eq!(
+        server.requests().len(),
+        0,
+        "presigning must not send a request"
+    );
 
     let week = Duration::from_secs(7 * 24 * 3600);
     assert!(store.locate(&key("a"), 0..1, week).await.is_ok());
-    let longer = store.locate(&key("a"), 0..1, week + Duration::from_secs(1)).await.unwrap_err();
+    let longer = store
+        .locate(&key("a"), 0..1, week + Duration::from_secs(1))
+        .await
+        .unwrap_err();
     assert!(text(&longer).contains("at most 7 days"));
 }
 
 #[tokio::test]
 async fn fetcher_reads_a_presigned_location() {
     let (store, server, _keys) = store(object(b"0123456789")).await;
-    let url = store.locate(&key("dev/a"), 2..8, Duration::from_secs(300)).await.unwrap();
-    let settings = crate::HttpSettings { allows_plain_http: true, ..Default::default() };
+    let url = store
+        .locate(&key("dev/a"), 2..8, Duration::from_secs(300))
+        .await
+        .unwrap();
+    let settings = crate::HttpSettings {
+        allows_plain_http: true,
+        ..Default::default()
+    };
     let fetcher = crate::Fetcher::new().with_http(settings).unwrap();
     let mut body = fetcher.open(&url, 1..100).await.unwrap();
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"34567"))));
@@ -358,7 +491,9 @@ async fn sdk_does_not_retry() {
     let (store, server, _keys) =
         store(|_| CannedResponse::s3_error(503, "SlowDown", "").with_header("retry-after", "7"))
             .await;
-    let error = store.put(&key("a"), Bytes::from_static(b"a"), Condition::Absent).await;
+    let error = store
+        .put(&key("a"), Bytes::from_static(b"a"), Condition::Absent)
+        .await;
     assert_eq!(error.unwrap_err().wait(), Some(Duration::from_secs(7)));
     server.single_request();
 }
@@ -424,8 +559,14 @@ async fn error_responses_are_parsed_and_classified() {
 #[tokio::test]
 async fn transient_errors_promise_no_retry() {
     for (reply, end) in [
-        (CannedResponse::new(502, "<html>bad gateway</html>"), "returned 502"),
-        (CannedResponse::new(200, "no XML"), "check that it is an S3 server"),
+        (
+            CannedResponse::new(502, "<html>bad gateway</html>"),
+            "returned 502",
+        ),
+        (
+            CannedResponse::new(200, "no XML"),
+            "check that it is an S3 server",
+        ),
     ] {
         let (store, _server, _keys) = store(move |_| reply.clone()).await;
         let error = store.list("dev/", None).await.unwrap_err();
@@ -453,11 +594,18 @@ async fn clock_skew_is_reported_and_not_corrected() {
     let store = store.with_clock(Arc::new(FixedClock(946_684_800_000 + 24 * 3_600_000)));
     for _ in 0..2 {
         let error = text(&store.list("dev/", None).await.unwrap_err());
-        assert!(error.contains("is 24 hours ahead of the clock of http://127.0.0.1"), "{error}");
+        assert!(
+            error.contains("is 24 hours ahead of the clock of http://127.0.0.1"),
+            "{error}"
+        );
         assert!(error.ends_with("correct the local clock"), "{error}");
     }
     let received = server.requests();
-    assert!(received.iter().all(|received| received.header("x-amz-date") > Some("2001")));
+    assert!(
+        received
+            .iter()
+            .all(|received| received.header("x-amz-date") > Some("2001"))
+    );
 }
 
 #[tokio::test]
@@ -471,8 +619,11 @@ async fn rotated_credentials_apply_without_restart() {
         .requests()
         .iter()
         .map(|received| {
-            let (_, remainder) =
-                received.header("authorization").unwrap().split_once("Credential=").unwrap();
+            let (_, remainder) = received
+                .header("authorization")
+                .unwrap()
+                .split_once("Credential=")
+                .unwrap();
             remainder.split('/').next().unwrap().to_owned()
         })
         .collect();
@@ -482,11 +633,17 @@ async fn rotated_credentials_apply_without_restart() {
     expire_cached_credentials().await;
     for error in [
         store.list("", None).await.unwrap_err(),
-        store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap_err(),
+        store
+            .locate(&key("a"), 0..1, Duration::from_secs(1))
+            .await
+            .unwrap_err(),
         store.get(&key("a"), 0..1).await.unwrap_err(),
     ] {
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(text(&error).contains("accessKeyId: file not found"), "{error}");
+        assert!(
+            text(&error).contains("accessKeyId: file not found"),
+            "{error}"
+        );
     }
     assert_eq!(server.requests().len(), 2);
 }
@@ -516,7 +673,10 @@ async fn only_the_configured_ca_is_trusted() {
     for store in others {
         let error = store.list("", None).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(text(&error).ends_with("set the correct CA with --store-ca"), "{error}");
+        assert!(
+            text(&error).ends_with("set the correct CA with --store-ca"),
+            "{error}"
+        );
     }
     for pem in ["", "no PEM"] {
         let path = keys.path().join("bad.crt");
@@ -533,10 +693,27 @@ async fn tls_mismatch_is_diagnosed() {
     let plaintext = TestServer::start(|_| page(&[], None)).await;
     let keys = credentials();
     let without = settings(&tls.url().replace("https:", "http:"), keys.path(), None);
-    let error = S3Store::open(&without).await.unwrap().list("", None).await.unwrap_err();
-    assert!(text(&error).contains("does not speak plain HTTP"), "{error}");
-    let with = settings(&plaintext.url().replace("http:", "https:"), keys.path(), None);
-    let error = S3Store::open(&with).await.unwrap().list("", None).await.unwrap_err();
+    let error = S3Store::open(&without)
+        .await
+        .unwrap()
+        .list("", None)
+        .await
+        .unwrap_err();
+    assert!(
+        text(&error).contains("does not speak plain HTTP"),
+        "{error}"
+    );
+    let with = settings(
+        &plaintext.url().replace("http:", "https:"),
+        keys.path(),
+        None,
+    );
+    let error = S3Store::open(&with)
+        .await
+        .unwrap()
+        .list("", None)
+        .await
+        .unwrap_err();
     assert!(text(&error).contains("does not speak TLS"), "{error}");
 }
 
@@ -547,7 +724,14 @@ async fn unreachable_server_is_unavailable() {
     let keys = credentials();
     let at = |endpoint: String| {
         let settings = settings(&endpoint, keys.path(), None);
-        async move { S3Store::open(&settings).await.unwrap().list("", None).await.unwrap_err() }
+        async move {
+            S3Store::open(&settings)
+                .await
+                .unwrap()
+                .list("", None)
+                .await
+                .unwrap_err()
+        }
     };
     let refused = at(format!("http://{address}")).await;
     assert!(matches!(&refused, Error::Unavailable { .. }), "{refused:?}");
@@ -565,9 +749,14 @@ async fn unresponsive_server_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let keys = credentials();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let store = S3Store::open(&settings(&endpoint, keys.path(), None)).await.unwrap();
+    let store = S3Store::open(&settings(&endpoint, keys.path(), None))
+        .await
+        .unwrap();
     // Load the credentials first, because a paused clock does not wait for file reads.
-    store.locate(&key("a"), 0..1, Duration::from_secs(1)).await.unwrap();
+    store
+        .locate(&key("a"), 0..1, Duration::from_secs(1))
+        .await
+        .unwrap();
     tokio::time::pause();
     let started = tokio::time::Instant::now();
     let error = store.list("", None).await.unwrap_err();
@@ -595,9 +784,15 @@ async fn probe_detects_a_missing_bucket() {
 #[tokio::test]
 async fn display_shows_bucket_and_endpoint_only() {
     let (store, server, keys) = store(|_| put_ok_reply()).await;
-    assert_eq!(format!("{store:?}"), format!("bucket chunks at {}", server.url()));
+    assert_eq!(
+        format!("{store:?}"),
+        format!("bucket chunks at {}", server.url())
+    );
     let settings = StoreSettings::Bucket(settings(&server.url(), keys.path(), None));
-    assert_eq!(settings.to_string(), format!("s3://chunks at {}", server.url()));
+    assert_eq!(
+        settings.to_string(),
+        format!("s3://chunks at {}", server.url())
+    );
     assert!(settings.open().await.is_ok());
 }
 
@@ -667,19 +862,32 @@ async fn concurrent_uploads_survive_a_slow_link() {
     });
 
     let keys = credentials();
-    let store = S3Store::open(&settings(&endpoint, keys.path(), None)).await.unwrap();
+    let store = S3Store::open(&settings(&endpoint, keys.path(), None))
+        .await
+        .unwrap();
     let (store, body) = (Arc::new(store), Bytes::from(vec![7; STEPS * STEP]));
     let mut uploads = JoinSet::new();
     for number in 0..UPLOADS {
-        let (store, body, key) = (Arc::clone(&store), body.clone(), key(&format!("dev/{number}")));
+        let (store, body, key) = (
+            Arc::clone(&store),
+            body.clone(),
+            key(&format!("dev/{number}")),
+        );
         uploads.spawn(async move { store.put(&key, body, Condition::Absent).await });
     }
     for step in 1..=STEPS {
         allow.send_replace(step * STEP);
         for _ in 0..UPLOADS {
-            assert_eq!(steps.recv().await, Some(true), "an upload was aborted at step {step}");
+            assert_eq!(
+                steps.recv().await,
+                Some(true),
+                "an upload was aborted at step {step}"
+            );
         }
         advance(STEP_TIME).await;
     }
-    assert_eq!(uploads.join_all().await, vec![Ok(Version::new(ETAG)); UPLOADS]);
+    assert_eq!(
+        uploads.join_all().await,
+        vec![Ok(Version::new(ETAG)); UPLOADS]
+    );
 }

@@ -18,19 +18,23 @@ const TENANT_SHARES_MAX: usize = 16;
 pub(super) fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {
         MemberPhase::Serving(member) => member_info(member),
-        MemberPhase::Starting(WalIdentity { cluster_id, node_id, disk_id, .. }) => {
-            pb::GetInfoResponse {
-                cluster_id: cluster_id.to_vec().into(),
-                node_id: *node_id,
-                disk_id: disk_id.to_vec().into(),
-                data_state: DataState::Member.into(),
-                starting: true,
-                ..Default::default()
-            }
-        }
-        MemberPhase::Empty => {
-            pb::GetInfoResponse { data_state: DataState::Empty.into(), ..Default::default() }
-        }
+        MemberPhase::Starting(WalIdentity {
+            cluster_id,
+            node_id,
+            disk_id,
+            ..
+        }) => pb::GetInfoResponse {
+            cluster_id: cluster_id.to_vec().into(),
+            node_id: *node_id,
+            disk_id: disk_id.to_vec().into(),
+            data_state: DataState::Member.into(),
+            starting: true,
+            ..Default::default()
+        },
+        MemberPhase::Empty => pb::GetInfoResponse {
+            data_state: DataState::Empty.into(),
+            ..Default::default()
+        },
     };
     let (trust_bundle_sha256, serving_certificate_serial) = match tls.map(Tls::status) {
         Some(status) => (status.bundle_sha256, status.serial),
@@ -48,10 +52,21 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let consensus = &member.consensus;
     let (usage, log) = (member.usage(), member.wal.log_state());
     let (raft, report, members) = (consensus.status(), consensus.report(), consensus.members());
-    let peers = consensus.peers().into_iter().map(|peer| peer_info(peer, &report)).collect();
-    let own = members.nodes.get(&member.node_id).cloned().unwrap_or_default();
-    let data_state =
-        if consensus.removal().is_some() { DataState::Removed } else { DataState::Member };
+    let peers = consensus
+        .peers()
+        .into_iter()
+        .map(|peer| peer_info(peer, &report))
+        .collect();
+    let own = members
+        .nodes
+        .get(&member.node_id)
+        .cloned()
+        .unwrap_or_default();
+    let data_state = if consensus.removal().is_some() {
+        DataState::Removed
+    } else {
+        DataState::Member
+    };
     let state = member.view.read(|state, _| state.clone());
     let drain_error = state.drained_index().and_then(|_| describe_losses(&state));
     let drain_state = match state.drained_index() {
@@ -100,9 +115,15 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         window_ended_index: state.recovery_window().ended_index.unwrap_or(0),
         drain_state: drain_state.into(),
         drain_error: drain_error.unwrap_or_default(),
-        append_refusal: append_refusal(member, &state).filter(|_| leader).unwrap_or_default(),
+        append_refusal: append_refusal(member, &state)
+            .filter(|_| leader)
+            .unwrap_or_default(),
         restart_hazard: restart_hazard.unwrap_or_default(),
-        tenant_shares: if leader { tenant_shares(member) } else { Vec::new() },
+        tenant_shares: if leader {
+            tenant_shares(member)
+        } else {
+            Vec::new()
+        },
         ..Default::default()
     }
 }
@@ -110,12 +131,14 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
 fn tenant_shares(member: &Member) -> Vec<pb::TenantShare> {
     let mut shares = member.fullest_shares();
     shares.sort_by_key(|(.., share)| Reverse((share.used_percent(), share.used)));
-    let shares = shares.into_iter().map(|(pool, tenant, share)| pb::TenantShare {
-        tenant: tenant.to_string(),
-        pool: pool.to_string(),
-        used: share.used as u64,
-        used_percent: u32::try_from(share.used_percent()).unwrap_or(u32::MAX),
-    });
+    let shares = shares
+        .into_iter()
+        .map(|(pool, tenant, share)| pb::TenantShare {
+            tenant: tenant.to_string(),
+            pool: pool.to_string(),
+            used: share.used as u64,
+            used_percent: u32::try_from(share.used_percent()).unwrap_or(u32::MAX),
+        });
     shares.take(TENANT_SHARES_MAX).collect()
 }
 
@@ -124,7 +147,10 @@ fn append_refusal(member: &Member, state: &State) -> Option<String> {
     let (consensus, usage) = (&member.consensus, member.usage());
     let (peers, faults) = (consensus.peers(), consensus.report().faults);
     let acknowledges = |id: u64| {
-        id == member.node_id || peers.iter().any(|it| it.node_id == id && it.can_acknowledge())
+        id == member.node_id
+            || peers
+                .iter()
+                .any(|it| it.node_id == id && it.can_acknowledge())
     };
     let text = if state.drained_index().is_some() {
         "the Writer is drained; finish the move, or run `pyramid drain --undo`"
@@ -159,7 +185,10 @@ fn describe_losses(state: &State) -> Option<String> {
 
 fn peer_info(peer: PeerStatus, own: &pb::ReplicaReport) -> pb::PeerInfo {
     let report = &peer.report;
-    let different = report.settings.iter().filter(|setting| !own.settings.contains(setting));
+    let different = report
+        .settings
+        .iter()
+        .filter(|setting| !own.settings.contains(setting));
     // A long installation is progress, although the peer stores no entries during it.
     let is_stalled = peer.is_stalled && peer.needed_snapshot.is_none();
     let problem = peer
@@ -201,12 +230,18 @@ fn kek_infos(member: &Member, state: &State) -> Vec<pb::KekInfo> {
         let unused = member.shipper.is_unused(id);
         pb::KekInfo {
             id: id.to_owned(),
-            stream_count: state.streams().filter(|stream| stream.wrapped_key.kek_id == id).count()
-                as u64,
+            stream_count: state
+                .streams()
+                .filter(|stream| stream.wrapped_key.kek_id == id)
+                .count() as u64,
             unused,
             needed_until_ms: needed_until_ms.filter(|_| !unused && state.is_kek_retired(id)),
             active: has_active && id == state.kek_id(),
-            waiting: if id == keks.newest_id() { waiting.clone() } else { String::new() },
+            waiting: if id == keks.newest_id() {
+                waiting.clone()
+            } else {
+                String::new()
+            },
             fingerprint: fingerprint(&keks, id),
             unconfirmed: id == keks.newest_id() && shared.is_unconfirmed(&keks, state),
         }

@@ -33,7 +33,11 @@ pub(super) async fn start_offset(
             Ok(offset)
         }
         Some(Start::LastRecords(count)) => {
-            let from = stream.next.get().saturating_sub(count).max(stream.first.get());
+            let from = stream
+                .next
+                .get()
+                .saturating_sub(count)
+                .max(stream.first.get());
             Ok(Offset::new(from))
         }
         Some(Start::TimeMs(time_ms)) => {
@@ -50,7 +54,9 @@ fn check_epoch(
     position_epoch: Option<u32>,
     offset: Offset,
 ) -> Result<(), Refusal> {
-    let Some(position_epoch) = position_epoch else { return Ok(()) };
+    let Some(position_epoch) = position_epoch else {
+        return Ok(());
+    };
     if position_epoch > epoch {
         return Err(refusals::epoch_ahead(epoch, position_epoch));
     }
@@ -74,7 +80,10 @@ fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
     if offset > stream.next {
         return Err(Refusal::new(
             Reason::AheadOfStream,
-            format!("offset {offset} is beyond the end of the stream at {}", stream.next),
+            format!(
+                "offset {offset} is beyond the end of the stream at {}",
+                stream.next
+            ),
         )
         .with_detail(Detail::NextOffset(stream.next.get())));
     }
@@ -96,15 +105,23 @@ async fn offset_at_time(
     });
     let (stream, in_log) = found?;
     let is_before = |chunk: &ChunkRef| chunk.last_time_ms < time_ms;
-    let page = stream.pages.after(|page| page.last_time_ms < time_ms).next();
+    let page = stream
+        .pages
+        .after(|page| page.last_time_ms < time_ms)
+        .next();
     let in_chunk = match page {
-        Some(page) => {
-            read_page(member, &stream, page).await?.iter().find(|it| !is_before(it)).cloned()
-        }
+        Some(page) => read_page(member, &stream, page)
+            .await?
+            .iter()
+            .find(|it| !is_before(it))
+            .cloned(),
         None => stream.chunks.after(is_before).next().cloned(),
     };
     // A page may still have chunks that are trimmed.
-    if in_chunk.as_ref().is_some_and(|chunk| chunk.next_offset <= stream.first.get()) {
+    if in_chunk
+        .as_ref()
+        .is_some_and(|chunk| chunk.next_offset <= stream.first.get())
+    {
         return Ok(stream.first);
     }
     let base = match in_chunk {

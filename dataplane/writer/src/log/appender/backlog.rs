@@ -49,8 +49,16 @@ pub(super) struct Capacity {
 
 impl Capacity {
     /// With this capacity no work waits, so nothing needs to pass.
-    pub(super) const ALL: Self = Self { appends: true, small_appends: false, commands: true };
-    pub(super) const NONE: Self = Self { appends: false, small_appends: false, commands: false };
+    pub(super) const ALL: Self = Self {
+        appends: true,
+        small_appends: false,
+        commands: true,
+    };
+    pub(super) const NONE: Self = Self {
+        appends: false,
+        small_appends: false,
+        commands: false,
+    };
 
     pub(super) fn takes_appends(self) -> bool {
         self.appends || self.small_appends
@@ -109,7 +117,8 @@ impl Backlog {
 
     /// Returns whether several tenants have appended recently.
     pub(super) fn is_shared(&self) -> bool {
-        self.shared_until.is_some_and(|until| Instant::now() < until)
+        self.shared_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns whether a command may be pushed. The backlog holds only the next one.
@@ -121,13 +130,18 @@ impl Backlog {
         match work {
             AppenderRequest::Append(append, reply) => {
                 let tenant = &reply.permit.tenant;
-                if self.last_tenant.replace(tenant.clone()).is_some_and(|last| last != *tenant) {
+                if self
+                    .last_tenant
+                    .replace(tenant.clone())
+                    .is_some_and(|last| last != *tenant)
+                {
                     self.shared_until = Some(Instant::now() + SHARED_DURATION);
                 }
                 // Even an append that is due goes through `delayed`, behind the earlier ones.
                 if let Some(not_before) = reply.permit.not_before {
                     self.arrivals += 1;
-                    self.delayed.insert((not_before, self.arrivals), (append, reply));
+                    self.delayed
+                        .insert((not_before, self.arrivals), (append, reply));
                 } else {
                     self.enqueue((append, reply));
                 }
@@ -138,7 +152,8 @@ impl Backlog {
 
     fn enqueue(&mut self, (append, reply): WaitingAppend) {
         let (tenant, bytes) = (reply.permit.tenant.clone(), reply.permit.bytes);
-        self.appends.push(tenant, append.stream_id, bytes, (append, reply));
+        self.appends
+            .push(tenant, append.stream_id, bytes, (append, reply));
     }
 
     /// Takes back the append that [`Self::pop`] has just returned, because the entry is full.
@@ -150,12 +165,17 @@ impl Backlog {
     /// this number is complete.
     pub(super) fn block(&mut self, number: u64, append: Append, reply: AppendReply) {
         self.arrivals += 1;
-        self.blocked.insert((number, self.arrivals), (append, reply));
+        self.blocked
+            .insert((number, self.arrivals), (append, reply));
     }
 
     /// Releases the appends that were blocked by those up to the number `completed`.
     pub(super) fn unblock(&mut self, completed: u64) {
-        while let Some(entry) = self.blocked.first_entry().filter(|it| it.key().0 <= completed) {
+        while let Some(entry) = self
+            .blocked
+            .first_entry()
+            .filter(|it| it.key().0 <= completed)
+        {
             self.next_appends.push_back(entry.remove());
         }
     }
@@ -195,13 +215,20 @@ impl Backlog {
         if capacity.appends && !self.next_appends.is_empty() {
             return self.next_appends.pop_front();
         }
-        let Self { appends, next_appends, throttle, .. } = self;
+        let Self {
+            appends,
+            next_appends,
+            throttle,
+            ..
+        } = self;
         appends.pop(|tenant, bytes| {
             let may_pass = || {
                 capacity.small_appends
                     && bytes <= small.bytes_max
                     && small.unflushed.get(tenant) < UNFLUSHED_APPENDS_MAX
-                    && next_appends.iter().all(|(_, reply)| reply.permit.tenant != *tenant)
+                    && next_appends
+                        .iter()
+                        .all(|(_, reply)| reply.permit.tenant != *tenant)
             };
             (capacity.appends || may_pass()) && throttle.ready_at(tenant).is_none_or(|at| at <= now)
         })
@@ -215,8 +242,15 @@ impl Backlog {
             return true;
         }
         let padding_bytes = if is_first { amount(PADDING_BYTES) } else { 0 };
-        let Ok(free_bytes) = permit.charge_wal(padding_bytes, usage) else { return false };
-        self.throttle.charge(&permit.tenant, permit.wal_bytes, rate(free_bytes), Instant::now());
+        let Ok(free_bytes) = permit.charge_wal(padding_bytes, usage) else {
+            return false;
+        };
+        self.throttle.charge(
+            &permit.tenant,
+            permit.wal_bytes,
+            rate(free_bytes),
+            Instant::now(),
+        );
         true
     }
 
@@ -224,7 +258,10 @@ impl Backlog {
     pub(super) fn pop_any(&mut self) -> Option<AppenderRequest> {
         self.unblock(u64::MAX);
         self.next_command.take().or_else(|| {
-            let append = self.next_appends.pop_front().or_else(|| self.appends.pop(|_, _| true));
+            let append = self
+                .next_appends
+                .pop_front()
+                .or_else(|| self.appends.pop(|_, _| true));
             let (append, reply) = append.or_else(|| Some(self.delayed.pop_first()?.1))?;
             Some(AppenderRequest::Append(append, reply))
         })
@@ -232,8 +269,13 @@ impl Backlog {
 
     /// Returns when to call [`Self::pop`] again, if appends wait for the throttle or for a rate.
     pub(super) fn ready_at(&self) -> Option<Instant> {
-        let throttled = self.appends.tenants().filter_map(|tenant| self.throttle.ready_at(tenant));
-        throttled.chain(self.delayed.keys().next().map(|(due, _)| *due)).min()
+        let throttled = self
+            .appends
+            .tenants()
+            .filter_map(|tenant| self.throttle.ready_at(tenant));
+        throttled
+            .chain(self.delayed.keys().next().map(|(due, _)| *due))
+            .min()
     }
 }
 
@@ -261,7 +303,8 @@ impl Throttle {
         let own = *self.tenants.entry(tenant.clone()).or_insert(earliest);
         if own <= now {
             let part = (rate / self.tenants.len() as u64).max(1);
-            self.tenants.insert(tenant.clone(), own.max(earliest) + duration_at(part, bytes));
+            self.tenants
+                .insert(tenant.clone(), own.max(earliest) + duration_at(part, bytes));
         }
     }
 }
@@ -298,19 +341,36 @@ mod tests {
     fn rate_falls_between_pressure_and_refusal() {
         let usages = [700, 702, 800, 900, 901].map(usage);
         let rates = usages.map(|usage| is_throttled(usage).then(|| rate(usage.free_bytes())));
-        assert_eq!(rates, [None, Some(99 << 20), Some(50 << 20), Some(THROTTLED_RATE_MIN), None]);
+        assert_eq!(
+            rates,
+            [
+                None,
+                Some(99 << 20),
+                Some(50 << 20),
+                Some(THROTTLED_RATE_MIN),
+                None
+            ]
+        );
     }
 
     #[test]
     fn tenant_with_an_entry_per_append_pays_for_the_padding() {
         let (admission, mut backlog) = (Admission::new(1 << 20, Arc::default()), Backlog::new());
-        let usage =
-            |permille: u64| WalUsage { max_bytes: 100_000, used_bytes: permille * 100, ..usage(0) };
+        let usage = |permille: u64| WalUsage {
+            max_bytes: 100_000,
+            used_bytes: permille * 100,
+            ..usage(0)
+        };
         for (tenant, bytes, is_first) in [("single", 1, true), ("batched", 1_000, false)] {
-            let permit = admission.admit(&Tenant::named(tenant), bytes, usage(701)).unwrap();
+            let permit = admission
+                .admit(&Tenant::named(tenant), bytes, usage(701))
+                .unwrap();
             assert!(backlog.charge(&permit, is_first, usage(701)));
         }
-        assert_eq!(admission.refused_by_wal(usage(880)), BTreeSet::from([Tenant::named("single")]));
+        assert_eq!(
+            admission.refused_by_wal(usage(880)),
+            BTreeSet::from([Tenant::named("single")])
+        );
     }
 
     #[test]
@@ -318,7 +378,10 @@ mod tests {
         let (mut throttle, start) = (Throttle::default(), Instant::now() + BURST);
         let [loud, quiet] = ["loud", "quiet"].map(Tenant::named);
         throttle.charge(&loud, 1 << 20, THROTTLED_RATE_MIN, start);
-        assert_eq!(throttle.ready_at(&loud), Some(start + Duration::from_millis(240)));
+        assert_eq!(
+            throttle.ready_at(&loud),
+            Some(start + Duration::from_millis(240))
+        );
         assert_eq!(throttle.ready_at(&quiet), None);
         throttle.charge(&quiet, 1 << 10, THROTTLED_RATE_MIN, start);
         assert!(throttle.ready_at(&quiet) < Some(start));

@@ -55,7 +55,11 @@ pub(crate) struct Condition {
 impl Condition {
     /// Creates a condition. `since` must be in the current epoch, and not beyond the stream's end.
     pub(crate) fn new<'a>(since: Position, keys: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self { since, keys: keys.into_iter().map(hash_key).collect(), wait_count: 0 }
+        Self {
+            since,
+            keys: keys.into_iter().map(hash_key).collect(),
+            wait_count: 0,
+        }
     }
 }
 
@@ -65,7 +69,10 @@ pub(super) enum Verdict {
     /// The append may be proposed, before any other one.
     Passed,
     /// A record before `wait_for` conflicts, or may conflict unless `is_certain` is set.
-    Refused { wait_for: Position, is_certain: bool },
+    Refused {
+        wait_for: Position,
+        is_certain: bool,
+    },
     /// The condition must be checked again once the append with this number is complete.
     Wait { number: u64 },
     /// The append has waited [`WAITS_MAX`] times. The client must resend it.
@@ -92,7 +99,11 @@ type TableRank = (usize, Reverse<Instant>, StreamId);
 impl StreamTable {
     fn rank(&self, stream_id: StreamId) -> TableRank {
         let bytes = TABLE_OVERHEAD_BYTES + self.keys.key_count() * KEY_BYTES;
-        (bytes.max(TABLE_BYTES_MIN), Reverse(self.checked_at), stream_id)
+        (
+            bytes.max(TABLE_BYTES_MIN),
+            Reverse(self.checked_at),
+            stream_id,
+        )
     }
 }
 
@@ -137,9 +148,17 @@ impl Conditions {
     ) -> Verdict {
         let stream_id = condition.since.stream_id;
         let mut table = self.take(stream_id).unwrap_or_else(|| {
-            let floor = if Canary::KeyTableStartsAtZero.is_planted() { Offset::START } else { end };
+            let floor = if Canary::KeyTableStartsAtZero.is_planted() {
+                Offset::START
+            } else {
+                end
+            };
             let keys = KeyTable::new(floor, self.proposed);
-            Box::new(StreamTable { keys, tenant: tenant.clone(), checked_at: now })
+            Box::new(StreamTable {
+                keys,
+                tenant: tenant.clone(),
+                checked_at: now,
+            })
         });
         table.checked_at = now;
         let verdict = decide(&mut table.keys, condition, self.completed);
@@ -161,7 +180,10 @@ impl Conditions {
             self.put(stream_id, table);
             self.enforce_budget();
         }
-        ProposedAppend { stream_id, number: self.proposed }
+        ProposedAppend {
+            stream_id,
+            number: self.proposed,
+        }
     }
 
     /// Records the outcome of the oldest append in flight: its offsets, if it was written.
@@ -185,7 +207,10 @@ impl Conditions {
             return;
         }
         self.next_expiry = Some(now + EXPIRY_INTERVAL);
-        let idle = self.tables.iter().filter(|(_, table)| table.checked_at + TABLE_IDLE <= now);
+        let idle = self
+            .tables
+            .iter()
+            .filter(|(_, table)| table.checked_at + TABLE_IDLE <= now);
         let idle: Vec<StreamId> = idle.map(|(stream_id, _)| *stream_id).collect();
         for stream_id in idle {
             self.remove(stream_id);
@@ -241,21 +266,36 @@ impl Conditions {
 
 /// Checks a condition against its stream's table. `completed` is the newest complete append.
 fn decide(table: &mut KeyTable, condition: &mut Condition, completed: u64) -> Verdict {
-    let Condition { since, keys, wait_count } = condition;
+    let Condition {
+        since,
+        keys,
+        wait_count,
+    } = condition;
     let is_certain = keys.iter().any(|key| table.has_changed(*key, since.offset));
     // A refusal that rests on the floor waits too. The append in flight may be an earlier attempt of
     // this one, and the client looks for its record only before `wait_for`.
     let number = table.newest_in_flight(keys);
     if !is_certain && number > completed && !Canary::IgnoresKeysInFlight.is_planted() {
         *wait_count += 1;
-        return if *wait_count > WAITS_MAX { Verdict::Undecided } else { Verdict::Wait { number } };
+        return if *wait_count > WAITS_MAX {
+            Verdict::Undecided
+        } else {
+            Verdict::Wait { number }
+        };
     }
-    let offset = keys.iter().map(|key| table.unchanged_from(*key)).max().unwrap_or_default();
+    let offset = keys
+        .iter()
+        .map(|key| table.unchanged_from(*key))
+        .max()
+        .unwrap_or_default();
     if offset <= since.offset {
         return Verdict::Passed;
     }
     for key in keys {
         table.watch(*key);
     }
-    Verdict::Refused { wait_for: Position { offset, ..*since }, is_certain }
+    Verdict::Refused {
+        wait_for: Position { offset, ..*since },
+        is_certain,
+    }
 }

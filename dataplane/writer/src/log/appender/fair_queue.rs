@@ -25,7 +25,10 @@ struct TenantQueue<T> {
 
 impl<T> FairQueue<T> {
     pub(super) fn new() -> Self {
-        Self { tenants: BTreeMap::new(), now: 0 }
+        Self {
+            tenants: BTreeMap::new(),
+            now: 0,
+        }
     }
 
     /// Returns the tenants that have an item.
@@ -35,8 +38,15 @@ impl<T> FairQueue<T> {
 
     /// Adds an item of `bytes`, which must not be zero.
     pub(super) fn push(&mut self, tenant: Tenant, stream: StreamId, bytes: usize, item: T) {
-        let new = || TenantQueue { start: self.now, streams: Flows::new() };
-        self.tenants.entry(tenant).or_insert_with(new).streams.push(stream, bytes, (bytes, item));
+        let new = || TenantQueue {
+            start: self.now,
+            streams: Flows::new(),
+        };
+        self.tenants
+            .entry(tenant)
+            .or_insert_with(new)
+            .streams
+            .push(stream, bytes, (bytes, item));
     }
 
     /// Returns the next item of those tenants for whose next item's bytes `is_ready` holds. The
@@ -46,7 +56,9 @@ impl<T> FairQueue<T> {
             let (_, (_, (bytes, _))) = queue.streams.items.first_key_value()?;
             is_ready(tenant, *bytes).then_some((queue.start + *bytes as u64, tenant))
         });
-        let (finish, tenant) = heads.min().map(|(finish, tenant)| (finish, tenant.clone()))?;
+        let (finish, tenant) = heads
+            .min()
+            .map(|(finish, tenant)| (finish, tenant.clone()))?;
         let queue = self.tenants.get_mut(&tenant)?;
         let (_, (_, item)) = queue.streams.pop()?;
         // A tenant that was not ready has saved up no more than this one item.
@@ -73,7 +85,12 @@ struct Flows<K, T> {
 
 impl<K: Clone + Eq + Hash, T> Flows<K, T> {
     fn new() -> Self {
-        Self { items: BTreeMap::new(), last_finish: HashMap::new(), now: 0, arrivals: 0 }
+        Self {
+            items: BTreeMap::new(),
+            last_finish: HashMap::new(),
+            now: 0,
+            arrivals: 0,
+        }
     }
 
     fn push(&mut self, flow: K, bytes: usize, item: T) {
@@ -99,7 +116,12 @@ mod tests {
 
     fn push(queue: &mut FairQueue<char>, tenant: &str, stream: u64, bytes: usize, items: &str) {
         for item in items.chars() {
-            queue.push(Tenant::named(tenant), StreamId::new(stream).unwrap(), bytes, item);
+            queue.push(
+                Tenant::named(tenant),
+                StreamId::new(stream).unwrap(),
+                bytes,
+                item,
+            );
         }
     }
 

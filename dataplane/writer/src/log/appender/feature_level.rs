@@ -70,7 +70,13 @@ mod tests {
     #[test]
     fn command_is_refused_only_below_its_level() {
         let command = Command::SetTime(SetTime {});
-        let refused = Err(AppenderFailure::FeatureLevelTooLow { level: 0, required: 1 });
-        assert_eq!([0, 1, 2].map(|level| check(&command, level)), [refused, Ok(()), Ok(())]);
+        let refused = Err(AppenderFailure::FeatureLevelTooLow {
+            level: 0,
+            required: 1,
+        });
+        assert_eq!(
+            [0, 1, 2].map(|level| check(&command, level)),
+            [refused, Ok(()), Ok(())]
+        );
     }
 }

@@ -165,7 +165,8 @@ impl ProposalGate {
         tenants: impl Iterator<Item = &'a Tenant>,
     ) {
         if capacity.small_appends && len_bytes <= SMALL_ENTRY_BYTES {
-            self.small_appends.push(number, len_bytes as u64 + PADDING_BYTES);
+            self.small_appends
+                .push(number, len_bytes as u64 + PADDING_BYTES);
         } else {
             self.appends.push(number, len_bytes as u64);
         }
@@ -224,7 +225,11 @@ impl ProposalGate {
     fn fits(&self, class: EntryClass, len_bytes: usize) -> CapacityCheck {
         let log = *self.log.borrow();
         let reserved_bytes = log.reserve_bytes / 16 * class.reserved_sixteenths();
-        let bytes = if class == EntryClass::AddsData { log.append_bytes } else { log.bytes };
+        let bytes = if class == EntryClass::AddsData {
+            log.append_bytes
+        } else {
+            log.bytes
+        };
         let unflushed = self.appends.bytes + self.small_appends.bytes + self.commands.bytes;
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
             CapacityCheck::Fits
@@ -245,7 +250,12 @@ mod tests {
     use super::*;
 
     fn log(bytes: u64, is_exhausted: bool) -> wal::AvailableSpace {
-        wal::AvailableSpace { bytes, append_bytes: bytes, reserve_bytes: 80, is_exhausted }
+        wal::AvailableSpace {
+            bytes,
+            append_bytes: bytes,
+            reserve_bytes: 80,
+            is_exhausted,
+        }
     }
 
     #[test]
@@ -253,19 +263,43 @@ mod tests {
         let (files, receiver) = watch::channel(log(180, true));
         let mut gate = ProposalGate::new(receiver);
         let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
-        assert_eq!(fits(&gate, [100, 101]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
+        assert_eq!(
+            fits(&gate, [100, 101]),
+            [CapacityCheck::Fits, CapacityCheck::LogFull]
+        );
         gate.record_appends(7, 60, Capacity::ALL, iter::empty());
-        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        assert_eq!(
+            fits(&gate, [40, 41]),
+            [CapacityCheck::Fits, CapacityCheck::FitsLater]
+        );
         gate.record_appends(8, 10, Capacity::ALL, iter::empty());
-        assert_eq!(gate.capacity(false), Capacity { appends: false, ..Capacity::ALL });
-        assert_eq!(fits(&gate, [30, 31]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        assert_eq!(
+            gate.capacity(false),
+            Capacity {
+                appends: false,
+                ..Capacity::ALL
+            }
+        );
+        assert_eq!(
+            fits(&gate, [30, 31]),
+            [CapacityCheck::Fits, CapacityCheck::FitsLater]
+        );
         gate.flushed(7);
-        assert_eq!(fits(&gate, [90, 91]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        assert_eq!(
+            fits(&gate, [90, 91]),
+            [CapacityCheck::Fits, CapacityCheck::FitsLater]
+        );
         gate.flushed(8);
         files.send_replace(log(120, false));
-        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        assert_eq!(
+            fits(&gate, [40, 41]),
+            [CapacityCheck::Fits, CapacityCheck::FitsLater]
+        );
         files.send_replace(log(120, true));
-        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
+        assert_eq!(
+            fits(&gate, [40, 41]),
+            [CapacityCheck::Fits, CapacityCheck::LogFull]
+        );
     }
 
     #[test]
@@ -275,7 +309,13 @@ mod tests {
         (1..256).for_each(|number| gate.record_command(number, 0));
         assert_eq!(gate.capacity(false), Capacity::ALL);
         gate.record_command(256, 0);
-        assert_eq!(gate.capacity(false), Capacity { commands: false, ..Capacity::ALL });
+        assert_eq!(
+            gate.capacity(false),
+            Capacity {
+                commands: false,
+                ..Capacity::ALL
+            }
+        );
         let fits = [100, 101].map(|len| gate.fits_append(len));
         assert_eq!(fits, [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         gate.flushed(256);
@@ -291,15 +331,27 @@ mod tests {
         let (_files, receiver) = watch::channel(log(0, true));
         let (mut gate, tenant) = (ProposalGate::new(receiver), Tenant::named("a"));
         let mut record = |number, len_bytes| {
-            gate.record_appends(number, len_bytes, gate.capacity(true), [&tenant; 2].into_iter());
+            gate.record_appends(
+                number,
+                len_bytes,
+                gate.capacity(true),
+                [&tenant; 2].into_iter(),
+            );
             gate.capacity(true)
         };
-        let only_small = Capacity { appends: false, small_appends: true, commands: true };
+        let only_small = Capacity {
+            appends: false,
+            small_appends: true,
+            commands: true,
+        };
         assert_eq!(record(1, 1 << 20), only_small);
         assert!((2..65).all(|number| record(number, 0) == only_small));
         assert!(!record(65, 0).takes_appends());
         gate.flushed(1);
-        assert_eq!((gate.capacity(true), gate.tenants.get(&tenant)), (Capacity::ALL, 64));
+        assert_eq!(
+            (gate.capacity(true), gate.tenants.get(&tenant)),
+            (Capacity::ALL, 64)
+        );
     }
 
     #[test]
@@ -325,13 +377,18 @@ mod tests {
 
     #[test]
     fn appends_leave_a_spare_for_commands() {
-        let (_files, receiver) =
-            watch::channel(wal::AvailableSpace { append_bytes: 90, ..log(200, true) });
+        let (_files, receiver) = watch::channel(wal::AvailableSpace {
+            append_bytes: 90,
+            ..log(200, true)
+        });
         let gate = ProposalGate::new(receiver);
         assert_eq!(
             [10, 11].map(|len| gate.fits_append(len)),
             [CapacityCheck::Fits, CapacityCheck::LogFull]
         );
-        assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), CapacityCheck::Fits);
+        assert_eq!(
+            gate.fits_command(&Command::Trim(stored::Trim::default())),
+            CapacityCheck::Fits
+        );
     }
 }

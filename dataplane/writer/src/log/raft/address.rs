@@ -41,7 +41,12 @@ impl Consensus {
         let mut failures = 0_u32;
         loop {
             sleep(self.shared.timing.election_max * WRITER_CALL_TIMEOUTS).await;
-            let Some(node) = self.shared.peers.own_node().filter(|_| self.is_replicated()) else {
+            let Some(node) = self
+                .shared
+                .peers
+                .own_node()
+                .filter(|_| self.is_replicated())
+            else {
                 failures = 0;
                 self.set_fault(FaultKind::WriterAddress, None);
                 continue;
@@ -54,9 +59,16 @@ impl Consensus {
             };
             failures = failures.saturating_add(1);
             let is_leader = self.leader_term().is_some();
-            let limit = if is_leader { LEADER_FAILURES_MAX } else { FOLLOWER_FAILURES_MAX };
+            let limit = if is_leader {
+                LEADER_FAILURES_MAX
+            } else {
+                FOLLOWER_FAILURES_MAX
+            };
             let can_work = self.report().writer_address_confirmed
-                || self.peers().iter().any(|peer| peer.report.writer_address_confirmed);
+                || self
+                    .peers()
+                    .iter()
+                    .any(|peer| peer.report.writer_address_confirmed);
             if failures >= limit && can_work {
                 // The rest of the error is advice for a client.
                 let cause = error.split(';').next().unwrap_or_default();
@@ -74,21 +86,31 @@ impl Consensus {
     /// let a host call its own address.
     async fn check_writer_address(&self, own: &Node) -> Result<(), String> {
         let (clients, members) = (&self.shared.clients, self.members());
-        let Err(error) = clients.call_writer_address(own).await else { return Ok(()) };
+        let Err(error) = clients.call_writer_address(own).await else {
+            return Ok(());
+        };
         let mut calls = Vec::new();
         for node in members.nodes.values() {
             if node.id != own.id {
                 calls.push(clients.ping_with(node, true));
             }
         }
-        if join_all(calls).await.iter().any(Result::is_ok) { Ok(()) } else { Err(error) }
+        if join_all(calls).await.iter().any(Result::is_ok) {
+            Ok(())
+        } else {
+            Err(error)
+        }
     }
 
     /// Calls this replica's recorded Raft address until a call reaches this process, and announces a
     /// fault if that takes longer than an election.
     pub(super) async fn confirm_address(self) {
         let (peers, clients) = (&self.shared.peers, &self.shared.clients);
-        let RaftTiming { heartbeat, election_min, election_max } = self.shared.timing;
+        let RaftTiming {
+            heartbeat,
+            election_min,
+            election_max,
+        } = self.shared.timing;
         while !self.is_replicated() {
             sleep(election_min).await;
         }
@@ -100,7 +122,9 @@ impl Consensus {
         });
         let (mut calls, mut failing_since) = (pin!(calls.buffer_unordered(CALLS_MAX)), None);
         while let Some(call) = calls.next().await {
-            let Some((result, address, started)) = call else { continue };
+            let Some((result, address, started)) = call else {
+                continue;
+            };
             let Err(error) = result else { break };
             if failing_since.get_or_insert(started).elapsed() >= election_max {
                 let fault = format!(

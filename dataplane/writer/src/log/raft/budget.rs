@@ -21,7 +21,10 @@ impl Consensus {
     #[must_use]
     pub fn smallest_budget(&self) -> Option<WalBudget> {
         let smallest = *self.shared.peers.smallest_budget.lock();
-        smallest.map(|it| WalBudget { node_id: it.node_id, bytes: it.bytes })
+        smallest.map(|it| WalBudget {
+            node_id: it.node_id,
+            bytes: it.bytes,
+        })
     }
 
     /// Returns how much of the Writer's budget this replica's log uses.
@@ -51,7 +54,10 @@ impl Consensus {
         let usage = if node_id == self.node_id() {
             self.shared.peers.wal.usage()
         } else {
-            self.peers().iter().find(|it| it.node_id == node_id && it.is_reachable)?.usage?
+            self.peers()
+                .iter()
+                .find(|it| it.node_id == node_id && it.is_reachable)?
+                .usage?
         };
         usage.is_over_budget().then(|| {
             format!(
@@ -65,9 +71,18 @@ impl Consensus {
     pub(crate) fn voter_budgets(&self, peers: &[PeerStatus]) -> Vec<VoterBudget> {
         let (wal, view) = (&self.shared.peers.wal, &self.shared.peers.view);
         let announced = |peer: &PeerStatus| {
-            (peer.node_id, peer.usage.filter(|_| peer.is_reachable).map(|it| it.max_bytes))
+            (
+                peer.node_id,
+                peer.usage
+                    .filter(|_| peer.is_reachable)
+                    .map(|it| it.max_bytes),
+            )
         };
-        let mut voters: Vec<_> = peers.iter().filter(|it| it.is_voter).map(announced).collect();
+        let mut voters: Vec<_> = peers
+            .iter()
+            .filter(|it| it.is_voter)
+            .map(announced)
+            .collect();
         if !voters.is_empty() && self.members().is_voter(self.node_id()) {
             voters.push((self.node_id(), Some(wal.usage().max_bytes)));
         }
@@ -82,7 +97,12 @@ impl Consensus {
     pub(super) fn update_budgets(&self, peers: &[PeerStatus]) {
         let next = smallest(&self.voter_budgets(peers));
         let last = std::mem::replace(&mut *self.shared.peers.smallest_budget.lock(), next);
-        if let Some(VoterBudget { node_id, bytes, lowered }) = next.filter(|_| next != last) {
+        if let Some(VoterBudget {
+            node_id,
+            bytes,
+            lowered,
+        }) = next.filter(|_| next != last)
+        {
             tracing::info!(
                 replica = node_id,
                 bytes,
@@ -101,16 +121,27 @@ fn current(
     bytes_min: u64,
 ) -> Option<VoterBudget> {
     let recorded = recorded.iter().find(|it| it.node_id == node_id).copied();
-    let Some(bytes) = announced.map(|bytes| bytes.max(bytes_min)) else { return recorded };
+    let Some(bytes) = announced.map(|bytes| bytes.max(bytes_min)) else {
+        return recorded;
+    };
     let lowered = recorded.is_some_and(|it| it.lowered || bytes < it.bytes);
-    Some(VoterBudget { node_id, bytes, lowered })
+    Some(VoterBudget {
+        node_id,
+        bytes,
+        lowered,
+    })
 }
 
 /// Returns the smallest budget, if another one is larger. Among equals, it prefers one that the log
 /// has fitted in.
 fn smallest(budgets: &[VoterBudget]) -> Option<VoterBudget> {
-    let least = budgets.iter().min_by_key(|it| (it.bytes, it.lowered, it.node_id))?;
-    budgets.iter().any(|it| it.bytes > least.bytes).then_some(*least)
+    let least = budgets
+        .iter()
+        .min_by_key(|it| (it.bytes, it.lowered, it.node_id))?;
+    budgets
+        .iter()
+        .any(|it| it.bytes > least.bytes)
+        .then_some(*least)
 }
 
 #[cfg(test)]
@@ -118,14 +149,21 @@ mod tests {
     use super::*;
 
     fn budget(node_id: u64, bytes: u64, lowered: bool) -> VoterBudget {
-        VoterBudget { node_id, bytes, lowered }
+        VoterBudget {
+            node_id,
+            bytes,
+            lowered,
+        }
     }
 
     #[test]
     fn announced_budget_overrules_the_recorded_one() {
         let recorded = [budget(2, 50, false), budget(3, 50, true)];
         let of = |node_id, announced| current(node_id, announced, &recorded, 10);
-        assert_eq!([2, 3, 4].map(|id| of(id, None)), [Some(recorded[0]), Some(recorded[1]), None]);
+        assert_eq!(
+            [2, 3, 4].map(|id| of(id, None)),
+            [Some(recorded[0]), Some(recorded[1]), None]
+        );
         for (bytes, lowered) in [(49, true), (50, false), (51, false)] {
             assert_eq!(of(2, Some(bytes)), Some(budget(2, bytes, lowered)));
         }
@@ -142,8 +180,11 @@ mod tests {
 
     #[test]
     fn smallest_budget_is_lowered_only_if_all_its_equals_are() {
-        let (large, lowered, fitted) =
-            (budget(1, 11, false), budget(2, 10, true), budget(3, 10, false));
+        let (large, lowered, fitted) = (
+            budget(1, 11, false),
+            budget(2, 10, true),
+            budget(3, 10, false),
+        );
         assert_eq!(smallest(&[large, lowered]), Some(lowered));
         assert_eq!(smallest(&[large, lowered, fitted]), Some(fitted));
         assert_eq!(smallest(&[lowered, fitted]), None);

@@ -101,7 +101,10 @@ impl ClientFactory {
         connect: Option<Arc<dyn Connect>>,
         thread: &RaftThread,
     ) -> Self {
-        Self { peers, pool: Arc::new(ConnectionPool::new(connect, thread)) }
+        Self {
+            peers,
+            pool: Arc::new(ConnectionPool::new(connect, thread)),
+        }
     }
 
     /// Exchanges headers with a replica at the address in `node`, which need not be a member.
@@ -120,15 +123,31 @@ impl ClientFactory {
         node: &stored::Node,
         call_back: bool,
     ) -> Result<(), String> {
-        let target = ReplicaId { node_id: node.id, disk_id: node.disk_id.clone() };
+        let target = ReplicaId {
+            node_id: node.id,
+            disk_id: node.disk_id.clone(),
+        };
         let call = async {
             let header = Some(self.peers.header(&target));
-            let request = pb::PingRequest { header, process_id: self.peers.process_id, call_back };
+            let request = pb::PingRequest {
+                header,
+                process_id: self.peers.process_id,
+                call_back,
+            };
             let mut rpc = self.pool.get(node.id, &node.raft_address)?.control;
-            let header = rpc.ping(request).await?.into_inner().header.unwrap_or_default();
-            self.peers.receive(header, |sender| *sender == target).map(drop)
+            let header = rpc
+                .ping(request)
+                .await?
+                .into_inner()
+                .header
+                .unwrap_or_default();
+            self.peers
+                .receive(header, |sender| *sender == target)
+                .map(drop)
         };
-        let result = timeout(PING_TIMEOUT, call).await.unwrap_or_else(|_| Err(stall_error()));
+        let result = timeout(PING_TIMEOUT, call)
+            .await
+            .unwrap_or_else(|_| Err(stall_error()));
         result.map_err(|status| {
             self.handle_failure(node.id, &status);
             describe(&status)
@@ -142,10 +161,17 @@ impl ClientFactory {
     /// Returns why that replica does not respond there.
     pub(super) async fn call_writer_address(&self, node: &stored::Node) -> Result<(), String> {
         let call = async {
-            let request = HealthCheckRequest { service: health_service_name(node.id) };
-            HealthClient::new(self.pool.open(&node.writer_address)?).check(request).await
+            let request = HealthCheckRequest {
+                service: health_service_name(node.id),
+            };
+            HealthClient::new(self.pool.open(&node.writer_address)?)
+                .check(request)
+                .await
         };
-        match timeout(WRITER_CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(stall_error())) {
+        match timeout(WRITER_CALL_TIMEOUT, call)
+            .await
+            .unwrap_or_else(|_| Err(stall_error()))
+        {
             Ok(_) => Ok(()),
             // The load would follow the leadership, so it is no reason to hand over.
             Err(status) if status.code() == Code::ResourceExhausted => Ok(()),
@@ -169,8 +195,9 @@ impl ClientFactory {
     }
 
     async fn reach(&self, node: &stored::Node, limit: Duration) -> Option<u64> {
-        let PeerConnections { entries, control, .. } =
-            self.pool.get(node.id, &node.raft_address).ok()?;
+        let PeerConnections {
+            entries, control, ..
+        } = self.pool.get(node.id, &node.raft_address).ok()?;
         let calls = vec![
             self.check_connection(node, entries, false),
             self.check_connection(node, control, false),
@@ -190,9 +217,14 @@ impl ClientFactory {
         node: &stored::Node,
         limit: Duration,
     ) -> Result<Vec<u64>, String> {
-        let connections = self.pool.get(node.id, &node.raft_address).map_err(|it| describe(&it))?;
+        let connections = self
+            .pool
+            .get(node.id, &node.raft_address)
+            .map_err(|it| describe(&it))?;
         let call = Box::pin(self.check_connection(node, connections.control, true));
-        let result = timeout(limit, call).await.unwrap_or_else(|_| Err(stall_error()));
+        let result = timeout(limit, call)
+            .await
+            .unwrap_or_else(|_| Err(stall_error()));
         result.map_err(|status| describe(&status))
     }
 
@@ -204,7 +236,10 @@ impl ClientFactory {
     ) -> Result<Vec<u64>, Status> {
         let request = pb::CheckConnectionRequest {
             cluster_id: self.peers.cluster_id.clone(),
-            receiver: Some(ReplicaId { node_id: node.id, disk_id: node.disk_id.clone() }),
+            receiver: Some(ReplicaId {
+                node_id: node.id,
+                disk_id: node.disk_id.clone(),
+            }),
             as_successor,
         };
         let mut result = rpc.check_connection(request.clone()).await;
@@ -232,7 +267,10 @@ impl ClientFactory {
 
     /// Closes the connections to replicas that are no longer members.
     pub(super) fn retain(&self, members: &Members) {
-        self.pool.by_node.lock().retain(|(node_id, _), _| members.nodes.contains_key(node_id));
+        self.pool
+            .by_node
+            .lock()
+            .retain(|(node_id, _), _| members.nodes.contains_key(node_id));
     }
 }
 
@@ -256,7 +294,11 @@ struct PeerConnections {
 
 impl ConnectionPool {
     fn new(connect: Option<Arc<dyn Connect>>, thread: &RaftThread) -> Self {
-        Self { connect, runtime: thread.runtime(), by_node: Mutex::default() }
+        Self {
+            connect,
+            runtime: thread.runtime(),
+            by_node: Mutex::default(),
+        }
     }
 
     fn get(&self, node_id: u64, address: &str) -> Result<PeerConnections, Status> {
@@ -265,8 +307,11 @@ impl ConnectionPool {
             return Ok(connections.clone());
         }
         let open = || self.open(address).map(RaftClient::new);
-        let connections =
-            PeerConnections { entries: open()?, control: open()?, created_at: Instant::now() };
+        let connections = PeerConnections {
+            entries: open()?,
+            control: open()?,
+            created_at: Instant::now(),
+        };
         by_node.insert(key, connections.clone());
         Ok(connections)
     }
@@ -286,7 +331,9 @@ impl ConnectionPool {
     /// replica, and a connection to that replica would outlive the record.
     fn reconnect(&self, node_id: u64) {
         let is_recent = |it: &PeerConnections| it.created_at.elapsed() < RECONNECT_AFTER;
-        self.by_node.lock().retain(|(id, _), connections| *id != node_id || is_recent(connections));
+        self.by_node
+            .lock()
+            .retain(|(id, _), connections| *id != node_id || is_recent(connections));
     }
 }
 
@@ -296,7 +343,10 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     async fn new_client(&mut self, target: u64, node: &Node) -> PeerClient {
         PeerClient {
             peers: Arc::clone(&self.peers),
-            target: ReplicaId { node_id: target, disk_id: node.disk_id.clone() },
+            target: ReplicaId {
+                node_id: target,
+                disk_id: node.disk_id.clone(),
+            },
             first_address: node.raft_address.clone(),
             factory: self.clone(),
             is_heartbeat: false,
@@ -304,7 +354,10 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> PeerClient {
-        PeerClient { is_heartbeat: true, ..self.new_client(target, node).await }
+        PeerClient {
+            is_heartbeat: true,
+            ..self.new_client(target, node).await
+        }
     }
 }
 
@@ -326,7 +379,8 @@ impl PeerClient {
     fn address(&self) -> String {
         let members = self.peers.members();
         let node = members.nodes.get(&self.target.node_id);
-        node.map_or(&self.first_address, |node| &node.raft_address).clone()
+        node.map_or(&self.first_address, |node| &node.raft_address)
+            .clone()
     }
 
     fn connections(&self) -> Result<PeerConnections, Status> {
@@ -339,7 +393,9 @@ impl PeerClient {
 
     /// Checks that a response comes from the replica that was called.
     fn check(&self, header: Option<RaftHeader>) -> Result<(), Status> {
-        self.peers.receive(header.unwrap_or_default(), |sender| *sender == self.target).map(drop)
+        self.peers
+            .receive(header.unwrap_or_default(), |sender| *sender == self.target)
+            .map(drop)
     }
 
     /// Logs that calls to the peer fail, or succeed again. Every error makes openraft back off.
@@ -353,7 +409,12 @@ impl PeerClient {
             let (replica, address) = (self.target.node_id, self.address());
             match &error {
                 Some(error) => {
-                    tracing::warn!(replica, address, error, "calling a replica failed; retrying");
+                    tracing::warn!(
+                        replica,
+                        address,
+                        error,
+                        "calling a replica failed; retrying"
+                    );
                 }
                 None => tracing::info!(replica, address, "the replica responds again"),
             }
@@ -367,10 +428,15 @@ impl PeerClient {
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, Status> {
-        let (mut rpc, request) =
-            (self.control()?, wire::encode_vote_request(self.header(), request));
-        let response =
-            if is_pre_vote { rpc.pre_vote(request).await } else { rpc.vote(request).await };
+        let (mut rpc, request) = (
+            self.control()?,
+            wire::encode_vote_request(self.header(), request),
+        );
+        let response = if is_pre_vote {
+            rpc.pre_vote(request).await
+        } else {
+            rpc.vote(request).await
+        };
         let mut response = response?.into_inner();
         self.check(response.header.take())?;
         wire::decode_vote_response(&response)
@@ -464,7 +530,11 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let (replica, index) = (self.target.node_id, snapshot.snapshot.index);
         let attempt = SnapshotAttempt::start(&self.peers, replica, index);
         if attempt.is_first {
-            tracing::info!(replica, index, "a replica needs purged entries; sending it a snapshot");
+            tracing::info!(
+                replica,
+                index,
+                "a replica needs purged entries; sending it a snapshot"
+            );
         }
         let limit =
             INSTALL_TIMEOUT + Duration::from_secs(snapshot.snapshot.size / INSTALL_RATE_MIN);
@@ -474,7 +544,11 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             descriptor: snapshot.snapshot.encode_to_vec().into(),
         };
         let call = async {
-            let response = self.control()?.install_snapshot(request).await?.into_inner();
+            let response = self
+                .control()?
+                .install_snapshot(request)
+                .await?
+                .into_inner();
             self.check(response.header)?;
             wire::decode_vote(response.vote).map(SnapshotResponse::new)
         };
@@ -505,7 +579,9 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         let client: &'s Self = self;
         Box::pin(async move {
             // openraft backs off inside `input`. Calling the peer first would bypass the backoff.
-            let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+            let Some(first) = input.next().await else {
+                return Ok(stream::empty().boxed());
+            };
             let mut pipeline = AppendPipeline::open(client, input.boxed());
             pipeline.matched_index = first.prev_log_id.as_ref().map_or(0, |prev| prev.index());
             pipeline.send(first);
@@ -546,9 +622,14 @@ impl<'s> AppendPipeline<'s> {
         let (requests, body) = mpsc::channel(window::REQUESTS_MAX);
         let (connections, is_heartbeat) = (client.connections(), client.is_heartbeat);
         let call = async move {
-            let PeerConnections { entries, control, .. } = connections?;
+            let PeerConnections {
+                entries, control, ..
+            } = connections?;
             let mut rpc = if is_heartbeat { control } else { entries };
-            Ok(rpc.append_entries(ReceiverStream::new(body)).await?.into_inner())
+            Ok(rpc
+                .append_entries(ReceiverStream::new(body))
+                .await?
+                .into_inner())
         };
         Self {
             client,
@@ -593,7 +674,10 @@ impl<'s> AppendPipeline<'s> {
 
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let needed_from = self.client.peers.needed_from();
-        let header = self.client.peers.next_header(&self.client.target, &mut self.sent_report);
+        let header = self
+            .client
+            .peers
+            .next_header(&self.client.target, &mut self.sent_report);
         let request = wire::encode_append(header, request, needed_from);
         if self.window.is_empty() {
             self.waiting_since = Instant::now();
@@ -608,7 +692,11 @@ impl<'s> AppendPipeline<'s> {
 
     /// Reports a follower that has lost entries, and fails the call of one that is too slow.
     fn check_progress(&mut self, result: &StreamAppendResult<TypeConfig>) -> Result<(), Status> {
-        let PeerClient { target, is_heartbeat, .. } = self.client;
+        let PeerClient {
+            target,
+            is_heartbeat,
+            ..
+        } = self.client;
         match result {
             // A heartbeat names the last entry that the follower has acknowledged.
             Err(StreamAppendError::Conflict(lost)) if *is_heartbeat => tracing::error!(
@@ -628,7 +716,9 @@ impl<'s> AppendPipeline<'s> {
 
     fn check_purge(&self) -> Result<(), Status> {
         if !self.client.is_heartbeat && self.client.peers.blocks_purge(self.matched_index) {
-            return Err(Status::aborted("the replica is too slow, and the log is filling up"));
+            return Err(Status::aborted(
+                "the replica is too slow, and the log is filling up",
+            ));
         }
         Ok(())
     }
@@ -689,7 +779,9 @@ mod tests {
     #[tonic::async_trait]
     impl Connect for RecordingConnect {
         async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
-            self.0.lock().push(std::thread::current().name().unwrap_or_default().to_owned());
+            self.0
+                .lock()
+                .push(std::thread::current().name().unwrap_or_default().to_owned());
             Err(ErrorKind::ConnectionRefused.into())
         }
     }
@@ -699,7 +791,11 @@ mod tests {
         let thread = RaftThread::start(Threads::Dedicated, true).unwrap();
         let connect = Arc::new(RecordingConnect::default());
         let pool = ConnectionPool::new(Some(Arc::clone(&connect) as Arc<dyn Connect>), &thread);
-        let PeerConnections { mut entries, mut control, .. } = pool.get(2, "peer:7401").unwrap();
+        let PeerConnections {
+            mut entries,
+            mut control,
+            ..
+        } = pool.get(2, "peer:7401").unwrap();
         entries.ping(pb::PingRequest::default()).await.unwrap_err();
         control.ping(pb::PingRequest::default()).await.unwrap_err();
         assert_eq!(*connect.0.lock(), ["raft", "raft"]);
@@ -710,9 +806,21 @@ mod tests {
         let of =
             |kind, text: &str| describe(&Status::from_error(io::Error::new(kind, text).into()));
         assert_eq!(of(ErrorKind::TimedOut, "TLS handshake"), NO_RESPONSE);
-        assert_eq!(of(ErrorKind::UnexpectedEof, "no close_notify"), "the connection was lost");
-        assert_eq!(describe(&Status::from_error("h2 error".into())), "the connection was lost");
-        assert_eq!(of(ErrorKind::InvalidData, "expired certificate"), "expired certificate");
-        assert_eq!(describe(&Status::permission_denied("not a member")), "not a member");
+        assert_eq!(
+            of(ErrorKind::UnexpectedEof, "no close_notify"),
+            "the connection was lost"
+        );
+        assert_eq!(
+            describe(&Status::from_error("h2 error".into())),
+            "the connection was lost"
+        );
+        assert_eq!(
+            of(ErrorKind::InvalidData, "expired certificate"),
+            "expired certificate"
+        );
+        assert_eq!(
+            describe(&Status::permission_denied("not a member")),
+            "not a member"
+        );
     }
 }

@@ -30,7 +30,10 @@ pub(super) struct Installer {
 
 impl Installer {
     /// Installs the snapshot of a leader with this vote, and returns this replica's vote.
-    #[expect(clippy::disallowed_methods, reason = "the task ends with the Raft thread")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the task ends with the Raft thread"
+    )]
     pub(super) async fn install(
         &self,
         raft: &RaftNode,
@@ -41,10 +44,14 @@ impl Installer {
         let term = wal_vote(&vote).term;
         // openraft would panic.
         if descriptor.term > term {
-            return Err(Status::invalid_argument("the snapshot is newer than the leader's term"));
+            return Err(Status::invalid_argument(
+                "the snapshot is newer than the leader's term",
+            ));
         }
         if self.wal.log_state().vote.is_some_and(|own| own.term > term) {
-            return Err(Status::failed_precondition("the replica has seen a newer term"));
+            return Err(Status::failed_precondition(
+                "the replica has seen a newer term",
+            ));
         }
         let in_progress = Arc::clone(&self.in_progress).try_lock_owned();
         let in_progress =
@@ -60,9 +67,13 @@ impl Installer {
             let response = raft.install_full_snapshot(vote, snapshot).await;
             run_step(&requests, InstallStep::Discard).await?;
             attempt.succeed();
-            response.map(|response| response.vote).map_err(|error| error.to_string())
+            response
+                .map(|response| response.vote)
+                .map_err(|error| error.to_string())
         });
-        let installed = installing.await.unwrap_or_else(|error| Err(error.to_string()));
+        let installed = installing
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()));
         installed.map_err(Status::failed_precondition)
     }
 }

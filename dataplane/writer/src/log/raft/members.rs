@@ -20,27 +20,48 @@ pub struct Members {
 
 impl Members {
     pub(crate) fn from_stored(id: Option<LogId>, stored: stored::Membership) -> Self {
-        let mut sets =
-            stored.configurations.into_iter().map(|it| it.node_ids.into_iter().collect());
+        let mut sets = stored
+            .configurations
+            .into_iter()
+            .map(|it| it.node_ids.into_iter().collect());
         let voters = sets.next_back().unwrap_or_default();
-        let nodes = stored.nodes.into_iter().map(|node| (node.id, node)).collect();
-        Self { id, voters, outgoing: sets.next().unwrap_or_default(), nodes }
+        let nodes = stored
+            .nodes
+            .into_iter()
+            .map(|node| (node.id, node))
+            .collect();
+        Self {
+            id,
+            voters,
+            outgoing: sets.next().unwrap_or_default(),
+            nodes,
+        }
     }
 
     pub(crate) fn to_stored(&self) -> stored::Membership {
-        let to_stored =
-            |set: &BTreeSet<u64>| stored::Voters { node_ids: set.iter().copied().collect() };
+        let to_stored = |set: &BTreeSet<u64>| stored::Voters {
+            node_ids: set.iter().copied().collect(),
+        };
         let configurations = self.voter_sets().map(to_stored).collect();
-        stored::Membership { configurations, nodes: self.nodes.values().cloned().collect() }
+        stored::Membership {
+            configurations,
+            nodes: self.nodes.values().cloned().collect(),
+        }
     }
 
     /// Returns the membership of a single replica.
     pub(crate) fn single(node: Node) -> Self {
-        Self { voters: [node.id].into(), nodes: [(node.id, node)].into(), ..Self::default() }
+        Self {
+            voters: [node.id].into(),
+            nodes: [(node.id, node)].into(),
+            ..Self::default()
+        }
     }
 
     fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<u64>> {
-        [&self.outgoing, &self.voters].into_iter().filter(|set| !set.is_empty())
+        [&self.outgoing, &self.voters]
+            .into_iter()
+            .filter(|set| !set.is_empty())
     }
 
     /// Returns whether the replicas that satisfy `counts` are a majority of the voters, and also of
@@ -70,8 +91,12 @@ impl Members {
     /// Returns the membership that completes a joint consensus change. Former voters are removed.
     #[must_use]
     pub(crate) fn completed(&self) -> Self {
-        let mut next = Self { outgoing: BTreeSet::new(), ..self.clone() };
-        next.nodes.retain(|id, _| self.voters.contains(id) || !self.outgoing.contains(id));
+        let mut next = Self {
+            outgoing: BTreeSet::new(),
+            ..self.clone()
+        };
+        next.nodes
+            .retain(|id, _| self.voters.contains(id) || !self.outgoing.contains(id));
         next
     }
 }
@@ -86,7 +111,17 @@ pub(crate) mod tests {
             id: Some(LogId { term: 1, index: 7 }),
             voters: voters.iter().copied().collect(),
             outgoing: outgoing.iter().copied().collect(),
-            nodes: (1..=9).map(|id| (id, Node { id, ..Node::default() })).collect(),
+            nodes: (1..=9)
+                .map(|id| {
+                    (
+                        id,
+                        Node {
+                            id,
+                            ..Node::default()
+                        },
+                    )
+                })
+                .collect(),
         }
     }
 

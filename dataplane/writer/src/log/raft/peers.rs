@@ -138,9 +138,14 @@ impl OutageLog {
     }
 
     fn admit_failure_after(&mut self, interval: Duration) -> bool {
-        let is_due = self.failure_logged_at.is_none_or(|at| at.elapsed() >= interval);
+        let is_due = self
+            .failure_logged_at
+            .is_none_or(|at| at.elapsed() >= interval);
         if is_due {
-            *self = Self { failure_logged_at: Some(Instant::now()), is_down: true };
+            *self = Self {
+                failure_logged_at: Some(Instant::now()),
+                is_down: true,
+            };
         }
         is_due
     }
@@ -158,7 +163,11 @@ impl PeerRecord {
             return self.outage.admit_success();
         }
         let is_changed = self.error != self.logged_error;
-        let interval = if is_changed { CHANGED_ERROR_LOG_INTERVAL } else { OUTAGE_LOG_INTERVAL };
+        let interval = if is_changed {
+            CHANGED_ERROR_LOG_INTERVAL
+        } else {
+            OUTAGE_LOG_INTERVAL
+        };
         let is_due = self.outage.admit_failure_after(interval);
         if is_due {
             self.logged_error.clone_from(&self.error);
@@ -169,7 +178,9 @@ impl PeerRecord {
     /// Returns the index of the snapshot that the replica needs because the log is purged.
     pub(super) fn needed_snapshot(&self) -> Option<u64> {
         let (index, failed_at) = self.snapshot?;
-        failed_at.is_none_or(|at| at.elapsed() < SNAPSHOT_ATTEMPT_TTL).then_some(index)
+        failed_at
+            .is_none_or(|at| at.elapsed() < SNAPSHOT_ATTEMPT_TTL)
+            .then_some(index)
     }
 
     /// Returns why the replica has just failed to install a snapshot, if it has.
@@ -194,7 +205,11 @@ impl SnapshotAttempt {
             record.snapshot = Some((index, None));
             is_first
         });
-        Self { peers: Arc::clone(peers), node_id, is_first }
+        Self {
+            peers: Arc::clone(peers),
+            node_id,
+            is_first,
+        }
     }
 
     pub(super) fn succeed(self) {
@@ -205,14 +220,17 @@ impl SnapshotAttempt {
 
     pub(super) fn fail(self, error: String) {
         let failure = Some((error, Instant::now()));
-        self.peers.update(self.node_id, |record| record.install_error = failure);
+        self.peers
+            .update(self.node_id, |record| record.install_error = failure);
     }
 }
 
 impl Drop for SnapshotAttempt {
     fn drop(&mut self) {
         self.peers.update(self.node_id, |record| {
-            record.snapshot = record.snapshot.map(|(index, _)| (index, Some(Instant::now())));
+            record.snapshot = record
+                .snapshot
+                .map(|(index, _)| (index, Some(Instant::now())));
         });
     }
 }
@@ -228,7 +246,10 @@ impl Peers {
         let disk_id = Bytes::copy_from_slice(&identity.disk_id);
         Self {
             cluster_id: Bytes::copy_from_slice(&identity.cluster_id),
-            own: ReplicaId { node_id: identity.node_id, disk_id },
+            own: ReplicaId {
+                node_id: identity.node_id,
+                disk_id,
+            },
             process_id,
             is_address_confirmed: AtomicBool::new(false),
             clock,
@@ -259,8 +280,15 @@ impl Peers {
     pub(super) fn own_node(&self) -> Option<Node> {
         let id = self.own.node_id;
         self.members().nodes.get(&id).cloned().or_else(|| {
-            self.view
-                .read(|state, _| state.membership()?.1.nodes.iter().find(|it| it.id == id).cloned())
+            self.view.read(|state, _| {
+                state
+                    .membership()?
+                    .1
+                    .nodes
+                    .iter()
+                    .find(|it| it.id == id)
+                    .cloned()
+            })
         })
     }
 
@@ -312,8 +340,10 @@ impl Peers {
     /// replica was away.
     pub(super) fn receive_request(&self, header: Option<RaftHeader>) -> Result<ReplicaId, Status> {
         let header = header.unwrap_or_default();
-        let (members, node_id) =
-            (self.members(), header.sender.as_ref().map_or(0, |it| it.node_id));
+        let (members, node_id) = (
+            self.members(),
+            header.sender.as_ref().map_or(0, |it| it.node_id),
+        );
         let known = members.nodes.get(&node_id);
         // A lost log may have had members that the log of a later epoch does not know.
         if known.is_none() && header.cluster_id == self.cluster_id {
@@ -331,7 +361,9 @@ impl Peers {
             if is_removed && header.epoch == epoch && header.receiver.as_ref() == Some(&self.own) {
                 let mut status =
                     Status::permission_denied(format!("replica {node_id} was removed"));
-                status.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static("1"));
+                status
+                    .metadata_mut()
+                    .insert(REMOVED_KEY, MetadataValue::from_static("1"));
                 return Err(status);
             }
             if is_removed {
@@ -358,7 +390,9 @@ impl Peers {
         let sender = header.sender.unwrap_or_default();
         let receiver = header.receiver.unwrap_or_default();
         if header.cluster_id != self.cluster_id {
-            return Err(Status::permission_denied("the replica belongs to another cluster"));
+            return Err(Status::permission_denied(
+                "the replica belongs to another cluster",
+            ));
         }
         // The canary is a deliberate bug for `make canaries`: one disk can count as two voters.
         let is_checked = !Canary::AcknowledgesForOtherNode.is_planted();
@@ -382,8 +416,20 @@ impl Peers {
             is_disk_full: header.disk_full,
             is_lowered: false,
         };
-        let RaftHeader { wall_ms, epoch, cannot_commit, report, .. } = header;
-        let contact = LastContact { at: Instant::now(), usage, epoch, cannot_commit, wall_ms };
+        let RaftHeader {
+            wall_ms,
+            epoch,
+            cannot_commit,
+            report,
+            ..
+        } = header;
+        let contact = LastContact {
+            at: Instant::now(),
+            usage,
+            epoch,
+            cannot_commit,
+            wall_ms,
+        };
         self.update(sender.node_id, |record| {
             record.contact = Some(contact);
             if report.is_empty() || report == record.encoded_report {
@@ -403,14 +449,19 @@ impl Peers {
     /// Records that the peer `node_id` considers this replica removed, if its refusal says so.
     pub(super) fn receive_refusal(&self, node_id: u64, status: &Status) {
         if status.metadata().contains_key(REMOVED_KEY) {
-            self.update(node_id, |record| record.reported_removal_at = Some(Instant::now()));
+            self.update(node_id, |record| {
+                record.reported_removal_at = Some(Instant::now())
+            });
         }
     }
 
     /// Returns a peer that has reported this replica's removal at `since` or later.
     pub(super) fn removal_reporter(&self, since: Instant) -> Option<u64> {
         let records = self.records.lock();
-        records.iter().find(|(_, it)| it.reported_removal_at >= Some(since)).map(|(id, _)| *id)
+        records
+            .iter()
+            .find(|(_, it)| it.reported_removal_at >= Some(since))
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn set_removed(&self) {
@@ -447,7 +498,11 @@ impl Peers {
     }
 
     pub(super) fn record(&self, node_id: u64) -> PeerRecord {
-        self.records.lock().get(&node_id).cloned().unwrap_or_default()
+        self.records
+            .lock()
+            .get(&node_id)
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub(super) fn update<T>(&self, node_id: u64, change: impl FnOnce(&mut PeerRecord) -> T) -> T {
@@ -456,12 +511,19 @@ impl Peers {
 
     /// Records that a peer has called this replica as the leader of `term`.
     pub(super) fn record_leader_call(&self, node_id: u64, term: u64) {
-        self.update(node_id, |record| record.led = record.led.max(Some((term, Instant::now()))));
+        self.update(node_id, |record| {
+            record.led = record.led.max(Some((term, Instant::now())))
+        });
     }
 
     /// Returns the record of the peer that has led most recently.
     pub(super) fn last_leader(&self) -> Option<PeerRecord> {
-        self.records.lock().values().filter(|it| it.led.is_some()).max_by_key(|it| it.led).cloned()
+        self.records
+            .lock()
+            .values()
+            .filter(|it| it.led.is_some())
+            .max_by_key(|it| it.led)
+            .cloned()
     }
 
     /// Stores the outcome of a call to a peer. Returns whether to log it.
@@ -469,7 +531,9 @@ impl Peers {
         let mut records = self.records.lock();
         let record = records.entry(node_id).or_default();
         // A full follower still accepts the empty request that starts each call.
-        let is_full = record.contact.is_some_and(|contact| contact.usage.refuses_appends());
+        let is_full = record
+            .contact
+            .is_some_and(|contact| contact.usage.refuses_appends());
         if error.is_none() && is_full && record.error.as_deref() == Some(NO_SPACE) {
             return false;
         }
@@ -499,8 +563,13 @@ impl Peers {
 
     pub(super) fn budget_usage(&self) -> WalUsage {
         let smallest = *self.smallest_budget.lock();
-        let usage = self.wal.usage_within(smallest.map_or(u64::MAX, |budget| budget.bytes));
-        WalUsage { is_lowered: smallest.is_some_and(|budget| budget.lowered), ..usage }
+        let usage = self
+            .wal
+            .usage_within(smallest.map_or(u64::MAX, |budget| budget.bytes));
+        WalUsage {
+            is_lowered: smallest.is_some_and(|budget| budget.lowered),
+            ..usage
+        }
     }
 
     /// Returns the time that the clocks of a majority have reached.
@@ -512,10 +581,19 @@ impl Peers {
         }
         let records = self.records.lock().clone();
         let readings = records.into_iter().filter_map(|(id, record)| {
-            let contact = record.contact.filter(|it| it.at.elapsed() < CLOCK_READING_TTL)?;
-            Some((id, contact.wall_ms.saturating_add(millis(contact.at.elapsed()))))
+            let contact = record
+                .contact
+                .filter(|it| it.at.elapsed() < CLOCK_READING_TTL)?;
+            Some((
+                id,
+                contact.wall_ms.saturating_add(millis(contact.at.elapsed())),
+            ))
         });
-        majority_time((self.own.node_id, own_ms), readings.collect(), &self.members())
+        majority_time(
+            (self.own.node_id, own_ms),
+            readings.collect(),
+            &self.members(),
+        )
     }
 }
 
@@ -526,9 +604,22 @@ fn majority_time(own: (u64, u64), mut readings: BTreeMap<u64, u64>, members: &Me
     readings.insert(own_id, own_ms);
     let is_reached =
         |ms: &u64| members.is_quorum(|id| readings.get(&id).is_some_and(|reading| reading >= ms));
-    let times = || readings.iter().filter(|(id, _)| members.is_voter(**id)).map(|(_, ms)| *ms);
-    let reached_ms = times().filter(is_reached).max().or(times().min()).unwrap_or(own_ms);
-    if reached_ms.abs_diff(own_ms) <= CLOCK_TOLERANCE_MS { own_ms } else { reached_ms }
+    let times = || {
+        readings
+            .iter()
+            .filter(|(id, _)| members.is_voter(**id))
+            .map(|(_, ms)| *ms)
+    };
+    let reached_ms = times()
+        .filter(is_reached)
+        .max()
+        .or(times().min())
+        .unwrap_or(own_ms);
+    if reached_ms.abs_diff(own_ms) <= CLOCK_TOLERANCE_MS {
+        own_ms
+    } else {
+        reached_ms
+    }
 }
 
 #[cfg(test)]
@@ -566,12 +657,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn changed_error_is_logged_after_ten_seconds() {
         let mut record = PeerRecord::default();
-        let steps =
-            [(0, "lost", true), (9, "other", false), (1, "other", true), (59, "other", false)];
+        let steps = [
+            (0, "lost", true),
+            (9, "other", false),
+            (1, "other", true),
+            (59, "other", false),
+        ];
         for (seconds, error, is_logged) in steps {
             tokio::time::advance(Duration::from_secs(seconds)).await;
             record.error = Some(error.to_owned());
-            assert_eq!(record.admit_outcome(), is_logged, "{error} after {seconds} s");
+            assert_eq!(
+                record.admit_outcome(),
+                is_logged,
+                "{error} after {seconds} s"
+            );
         }
     }
 
@@ -589,9 +688,16 @@ mod tests {
             majority_time(DAY_AHEAD_MS, vec![DAY_AHEAD_MS, NOW_MS, NOW_MS, NOW_MS], 5),
             NOW_MS
         );
-        assert_eq!(majority_time(DAY_AHEAD_MS, vec![DAY_AHEAD_MS, NOW_MS], 5), NOW_MS);
         assert_eq!(
-            majority_time(NOW_MS, vec![DAY_AHEAD_MS, DAY_AHEAD_MS, DAY_AHEAD_MS, NOW_MS], 5),
+            majority_time(DAY_AHEAD_MS, vec![DAY_AHEAD_MS, NOW_MS], 5),
+            NOW_MS
+        );
+        assert_eq!(
+            majority_time(
+                NOW_MS,
+                vec![DAY_AHEAD_MS, DAY_AHEAD_MS, DAY_AHEAD_MS, NOW_MS],
+                5
+            ),
             DAY_AHEAD_MS
         );
     }
@@ -605,7 +711,13 @@ mod tests {
     #[test]
     fn own_clock_is_used_within_the_tolerance() {
         assert_eq!(majority_time(DAY_AHEAD_MS, vec![], 1), DAY_AHEAD_MS);
-        assert_eq!(majority_time(NOW_MS + 1_000, vec![NOW_MS, NOW_MS], 3), NOW_MS + 1_000);
-        assert_eq!(majority_time(NOW_MS + 1_001, vec![NOW_MS, NOW_MS], 3), NOW_MS);
+        assert_eq!(
+            majority_time(NOW_MS + 1_000, vec![NOW_MS, NOW_MS], 3),
+            NOW_MS + 1_000
+        );
+        assert_eq!(
+            majority_time(NOW_MS + 1_001, vec![NOW_MS, NOW_MS], 3),
+            NOW_MS
+        );
     }
 }

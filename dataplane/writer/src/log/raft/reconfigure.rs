@@ -30,7 +30,8 @@ impl Consensus {
         let membership =
             types::membership(next.to_stored()).map_err(|_| ChangeError::Concurrent)?;
         let change =
-            self.raft.append_membership(membership, EntryPayload::Blank, [unchanged(next)]);
+            self.raft
+                .append_membership(membership, EntryPayload::Blank, [unchanged(next)]);
         self.while_leading(change).await
     }
 
@@ -41,7 +42,11 @@ impl Consensus {
         node: Node,
     ) -> Result<(), ChangeError> {
         let nodes = ChangeMembers::SetNodes(types::nodes(vec![node]));
-        self.while_leading(self.raft.change_membership_if(nodes, true, [unchanged(current)])).await
+        self.while_leading(
+            self.raft
+                .change_membership_if(nodes, true, [unchanged(current)]),
+        )
+        .await
     }
 
     /// Waits for a change, which would never complete without a majority.
@@ -51,7 +56,11 @@ impl Consensus {
     ) -> Result<(), ChangeError> {
         let (mut status, term) = (self.watch_status(), self.leader_term());
         let deposed = async {
-            drop(status.wait_for(|status| term.is_none() || status.leader_term() != term).await);
+            drop(
+                status
+                    .wait_for(|status| term.is_none() || status.leader_term() != term)
+                    .await,
+            );
         };
         tokio::select! {
             biased;
@@ -84,5 +93,7 @@ impl Consensus {
 }
 
 fn unchanged(members: &Members) -> Precondition<TypeConfig> {
-    Precondition::LastMembershipLogId { last_membership_log_id: members.id.map(types::log_id) }
+    Precondition::LastMembershipLogId {
+        last_membership_log_id: members.id.map(types::log_id),
+    }
 }

@@ -57,7 +57,10 @@ impl Consensus {
 
     /// Returns the epoch and the report of the leader, if this replica follows one.
     pub(crate) fn leader_report(&self) -> Option<(u32, ReplicaReport)> {
-        let record = self.shared.peers.record(self.leader().filter(|id| *id != self.node_id())?);
+        let record = self
+            .shared
+            .peers
+            .record(self.leader().filter(|id| *id != self.node_id())?);
         Some((record.contact?.epoch, (*record.report).clone()))
     }
 
@@ -68,7 +71,10 @@ impl Consensus {
             report.faults.retain(|fault| fault.kind() != kind);
             report.faults.extend(message.clone().map(|mut message| {
                 message.truncate(message.floor_char_boundary(FAULT_MESSAGE_LEN_MAX));
-                ReplicaFault { kind: kind.into(), message }
+                ReplicaFault {
+                    kind: kind.into(),
+                    message,
+                }
             }));
             report.faults.sort_by_key(|fault| fault.kind);
             had_fault
@@ -112,7 +118,12 @@ impl Consensus {
         let source = if self.shared.peers.is_removed() {
             "its log".to_owned()
         } else {
-            format!("replica {}", self.shared.peers.removal_reporter(self.election_overdue_at()?)?)
+            format!(
+                "replica {}",
+                self.shared
+                    .peers
+                    .removal_reporter(self.election_overdue_at()?)?
+            )
         };
         Some(format!(
             "replica {} was removed from its Writer, according to {source}; if the leader does not \
@@ -124,7 +135,9 @@ impl Consensus {
 
     /// Returns why this replica serves nothing, if it is fenced or removed.
     pub(crate) fn out_of_service(&self) -> Option<String> {
-        self.fence().map(|fence| fence.reason).or_else(|| self.removal())
+        self.fence()
+            .map(|fence| fence.reason)
+            .or_else(|| self.removal())
     }
 
     /// Records that this replica has applied its own removal.
@@ -148,7 +161,9 @@ impl Consensus {
         for replica in self.members().nodes.keys().copied() {
             self.shared.peers.update(replica, |record| {
                 let index = record.report.state_hash_index;
-                let Some(own) = hashes.get(&index) else { return };
+                let Some(own) = hashes.get(&index) else {
+                    return;
+                };
                 let is_diverged = *own != record.report.state_hash;
                 if is_diverged && !record.is_diverged {
                     tracing::error!(

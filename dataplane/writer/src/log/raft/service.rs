@@ -61,9 +61,9 @@ pub(super) async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let authorize = move |request: Request<()>| match request.extensions().get::<Peer>() {
         Some(peer) if peer.identity == identity => Ok(request),
-        Some(_) | None => {
-            Err(Status::permission_denied("only replicas of this Writer may use the Raft port"))
-        }
+        Some(_) | None => Err(Status::permission_denied(
+            "only replicas of this Writer may use the Raft port",
+        )),
     };
     let service = RaftServer::new(service).max_decoding_message_size(wire::MESSAGE_BYTES_MAX);
     net::server()
@@ -79,10 +79,14 @@ pub(super) async fn serve(
 /// Dropping the future closes the connections.
 pub(crate) async fn serve_empty(accept: Arc<dyn Accept>) -> Result<(), tonic::transport::Error> {
     let refuse = |_: Request<()>| -> Result<Request<()>, Status> {
-        Err(Status::permission_denied("the replica has an empty volume, and is not a member"))
+        Err(Status::permission_denied(
+            "the replica has an empty volume, and is not a member",
+        ))
     };
     let service = InterceptedService::new(Routes::default(), refuse);
-    net::server().serve_with_incoming_shutdown(service, net::incoming(accept), pending()).await
+    net::server()
+        .serve_with_incoming_shutdown(service, net::incoming(accept), pending())
+        .await
 }
 
 /// The implementation of the `Raft` service.
@@ -128,7 +132,11 @@ impl RaftService {
         let Some(committed) = log.committed.max(applied).filter(|_| !is_deposed) else {
             return Ok(());
         };
-        let mut ids = request.entries.iter().filter_map(|entry| entry.id).chain(request.prev);
+        let mut ids = request
+            .entries
+            .iter()
+            .filter_map(|entry| entry.id)
+            .chain(request.prev);
         if !ids.any(|id| contradicts(id, committed)) {
             return Ok(());
         }
@@ -137,7 +145,10 @@ impl RaftService {
              volumes was restored from a backup or has lost writes; keep this replica's volume",
             self.peers.own.node_id
         );
-        if self.peers.update(leader, |record| record.refusals.admit_failure()) {
+        if self
+            .peers
+            .update(leader, |record| record.refusals.admit_failure())
+        {
             tracing::error!(leader, %committed, reason = message, "refusing the leader's entries");
         }
         Err(Status::failed_precondition(message))
@@ -156,7 +167,10 @@ impl RaftService {
             self.raft.vote(request).await
         };
         let response = response.map_err(shutting_down_status)?;
-        Ok(Response::new(wire::encode_vote_response(self.peers.header(&sender), &response)))
+        Ok(Response::new(wire::encode_vote_response(
+            self.peers.header(&sender),
+            &response,
+        )))
     }
 }
 
@@ -198,9 +212,14 @@ impl Raft for RaftService {
             stream::once(async move { stream::iter(ended.refusal.lock().take().map(Err)) });
         let mut sent_report = Bytes::new();
         let responses = results.map(move |result| {
-            call.unflushed.send_if_modified(|sizes| sizes.pop_front().is_some());
+            call.unflushed
+                .send_if_modified(|sizes| sizes.pop_front().is_some());
             Ok(pb::AppendEntriesResponse {
-                header: Some(call.service.peers.next_header(&call.sender.lock(), &mut sent_report)),
+                header: Some(
+                    call.service
+                        .peers
+                        .next_header(&call.sender.lock(), &mut sent_report),
+                ),
                 result: wire::encode_append_result(&result.map_err(shutting_down_status)?),
             })
         });
@@ -225,7 +244,11 @@ impl Raft for RaftService {
         &self,
         request: Request<pb::InstallSnapshotRequest>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        let pb::InstallSnapshotRequest { header, vote, descriptor } = request.into_inner();
+        let pb::InstallSnapshotRequest {
+            header,
+            vote,
+            descriptor,
+        } = request.into_inner();
         let sender = self.receive(header)?;
         let descriptor =
             decode::<SnapshotDescriptor>(&descriptor).map_err(|error| match error {
@@ -236,8 +259,12 @@ impl Raft for RaftService {
                     "the snapshot was written by a newer version; upgrade this replica",
                 ),
             })?;
-        let vote =
-            self.installer.install(&self.raft, &self.peers, wire::decode_vote(vote)?, descriptor);
+        let vote = self.installer.install(
+            &self.raft,
+            &self.peers,
+            wire::decode_vote(vote)?,
+            descriptor,
+        );
         let vote = Some(wire::encode_vote(&vote.await?));
         let header = Some(self.peers.header(&sender));
         Ok(Response::new(pb::InstallSnapshotResponse { header, vote }))
@@ -247,28 +274,43 @@ impl Raft for RaftService {
         &self,
         request: Request<pb::PingRequest>,
     ) -> Result<Response<pb::PingResponse>, Status> {
-        let pb::PingRequest { header, process_id, call_back } = request.into_inner();
+        let pb::PingRequest {
+            header,
+            process_id,
+            call_back,
+        } = request.into_inner();
         let is_own = header.as_ref().and_then(|it| it.sender.as_ref()) == Some(&self.peers.own);
         if is_own && process_id != self.peers.process_id {
-            return Err(Status::permission_denied("another process with this volume runs there"));
+            return Err(Status::permission_denied(
+                "another process with this volume runs there",
+            ));
         }
         let sender = self.receive(header)?;
         if call_back {
             let node = self.peers.members().nodes.get(&sender.node_id).cloned();
             let node = node.ok_or_else(|| Status::unavailable("the sender is not a member"))?;
-            Box::pin(self.clients.call_writer_address(&node)).await.map_err(Status::unavailable)?;
+            Box::pin(self.clients.call_writer_address(&node))
+                .await
+                .map_err(Status::unavailable)?;
         }
-        Ok(Response::new(pb::PingResponse { header: Some(self.peers.header(&sender)) }))
+        Ok(Response::new(pb::PingResponse {
+            header: Some(self.peers.header(&sender)),
+        }))
     }
 
     async fn check_connection(
         &self,
         request: Request<pb::CheckConnectionRequest>,
     ) -> Result<Response<pb::CheckConnectionResponse>, Status> {
-        let pb::CheckConnectionRequest { cluster_id, receiver, as_successor } =
-            request.into_inner();
+        let pb::CheckConnectionRequest {
+            cluster_id,
+            receiver,
+            as_successor,
+        } = request.into_inner();
         if cluster_id != self.peers.cluster_id || receiver.as_ref() != Some(&self.peers.own) {
-            return Err(Status::permission_denied("the address belongs to another replica"));
+            return Err(Status::permission_denied(
+                "the address belongs to another replica",
+            ));
         }
         let mut reached_node_ids = Vec::new();
         if as_successor {
@@ -277,24 +319,36 @@ impl Raft for RaftService {
             reached_node_ids = self.clients.reach_voters(self.timing.election_min).await;
             reached_node_ids.push(self.peers.own.node_id);
         }
-        Ok(Response::new(pb::CheckConnectionResponse { reached_node_ids }))
+        Ok(Response::new(pb::CheckConnectionResponse {
+            reached_node_ids,
+        }))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
-        let pb::TransferLeaderRequest { header, vote, to, last_log } = request.into_inner();
+        let pb::TransferLeaderRequest {
+            header,
+            vote,
+            to,
+            last_log,
+        } = request.into_inner();
         let sender = self.receive(header)?;
         if to == self.peers.own.node_id {
             self.check_may_lead()?;
         }
         let last_log = last_log.map(wire::decode_log_id);
         let request = TransferLeaderRequest::new(wire::decode_vote(vote)?, to, last_log);
-        let accepted =
-            self.raft.handle_transfer_leader(request).await.map_err(shutting_down_status)?;
+        let accepted = self
+            .raft
+            .handle_transfer_leader(request)
+            .await
+            .map_err(shutting_down_status)?;
         accepted.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        Ok(Response::new(pb::TransferLeaderResponse { header: Some(self.peers.header(&sender)) }))
+        Ok(Response::new(pb::TransferLeaderResponse {
+            header: Some(self.peers.header(&sender)),
+        }))
     }
 }
 
@@ -341,20 +395,29 @@ impl AppendReader {
     ) -> Result<(AppendEntriesRequest<TypeConfig>, bool), Status> {
         let sender = self.call.service.receive(request.header.take())?;
         let term = request.vote.map_or(0, |vote| vote.term);
-        self.call.service.check_history(sender.node_id, term, &request)?;
-        self.call.service.peers.record_leader_call(sender.node_id, term);
+        self.call
+            .service
+            .check_history(sender.node_id, term, &request)?;
+        self.call
+            .service
+            .peers
+            .record_leader_call(sender.node_id, term);
         *self.call.sender.lock() = sender;
         self.call.service.peers.set_needed_from(request.needed_from);
         let sent = request.entries.len();
         if sent > 0 {
             let fitting = timeout(SPACE_TIMEOUT, self.wait_for_space(&request.entries)).await;
             let no_space = || Status::resource_exhausted(NO_SPACE);
-            request.entries.truncate(fitting.ok().flatten().ok_or_else(no_space)?);
+            request
+                .entries
+                .truncate(fitting.ok().flatten().ok_or_else(no_space)?);
         }
         let is_whole = request.entries.len() == sent;
         let log_bytes = log_bytes(&request.entries).last().unwrap_or(0);
         let request = wire::decode_append(request, self.call.service.feature_level_max)?;
-        self.call.unflushed.send_modify(|sizes| sizes.push_back(log_bytes));
+        self.call
+            .unflushed
+            .send_modify(|sizes| sizes.push_back(log_bytes));
         Ok((request, is_whole))
     }
 
@@ -405,8 +468,12 @@ fn count_fitting_entries(
     space: &AvailableSpace,
     unflushed_bytes: u64,
 ) -> usize {
-    let free_bytes = space.bytes.saturating_sub(unflushed_bytes + space.reserve_bytes / 8);
-    log_bytes(entries).take_while(|bytes| *bytes <= free_bytes).count()
+    let free_bytes = space
+        .bytes
+        .saturating_sub(unflushed_bytes + space.reserve_bytes / 8);
+    log_bytes(entries)
+        .take_while(|bytes| *bytes <= free_bytes)
+        .count()
 }
 
 #[cfg(test)]
@@ -417,19 +484,36 @@ mod tests {
     fn entry_contradicts_a_commit_if_terms_would_decrease() {
         let committed = LogId { term: 2, index: 5 };
         let at = |index| [1, 2, 3].map(|term| contradicts(pb::LogId { term, index }, committed));
-        let expected = [[false, false, true], [true, false, true], [true, false, false]];
+        let expected = [
+            [false, false, true],
+            [true, false, true],
+            [true, false, false],
+        ];
         assert_eq!([4, 5, 6].map(at), expected);
     }
 
     #[test]
     fn entries_fit_up_to_the_last_part_of_the_reserve() {
-        let entry = pb::RaftEntry { id: None, payload: vec![0; 904].into() };
+        let entry = pb::RaftEntry {
+            id: None,
+            payload: vec![0; 904].into(),
+        };
         let entries = [entry.clone(), entry];
         let fit = |bytes, unflushed_bytes| {
-            let space = AvailableSpace { bytes, reserve_bytes: 800, ..AvailableSpace::default() };
+            let space = AvailableSpace {
+                bytes,
+                reserve_bytes: 800,
+                ..AvailableSpace::default()
+            };
             count_fitting_entries(&entries, &space, unflushed_bytes)
         };
-        assert_eq!([5_195, 5_196, 6_195, 6_196].map(|bytes| fit(bytes, 0)), [0, 1, 1, 2]);
-        assert_eq!([1, 1_001, 9_999].map(|unflushed| fit(6_196, unflushed)), [1, 0, 0]);
+        assert_eq!(
+            [5_195, 5_196, 6_195, 6_196].map(|bytes| fit(bytes, 0)),
+            [0, 1, 1, 2]
+        );
+        assert_eq!(
+            [1, 1_001, 9_999].map(|unflushed| fit(6_196, unflushed)),
+            [1, 0, 0]
+        );
     }
 }

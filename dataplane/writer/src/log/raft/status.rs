@@ -133,7 +133,9 @@ impl PeerStatus {
         self.is_replicating()
             && self.matched_index.is_some()
             && !self.is_caught_up
-            && self.usage.is_some_and(|usage| usage.is_over_budget() && !usage.is_disk_full)
+            && self
+                .usage
+                .is_some_and(|usage| usage.is_over_budget() && !usage.is_disk_full)
     }
 
     /// Returns why the peer cannot acknowledge, as the end of a sentence about it.
@@ -205,8 +207,9 @@ impl Consensus {
     /// Returns the `host:port` of the leader's Writer service, if another replica leads.
     #[must_use]
     pub fn leader_address(&self) -> Option<String> {
-        let leader =
-            self.leader().filter(|id| *id != self.node_id() && self.is_status_current())?;
+        let leader = self
+            .leader()
+            .filter(|id| *id != self.node_id() && self.is_status_current())?;
         Some(self.members().nodes.get(&leader)?.writer_address.clone())
     }
 
@@ -214,7 +217,9 @@ impl Consensus {
     /// as soon as there is a leader. It waits for 1.5 times the longest election timeout at most,
     /// and not at all once the replica has been without a leader for three of them.
     pub async fn wait_for_leader(&self) {
-        let Some(since) = self.status().leaderless_since else { return };
+        let Some(since) = self.status().leaderless_since else {
+            return;
+        };
         let election = self.shared.timing.election_max;
         let deadline = (Instant::now() + election * 3 / 2).min(since + election * 3);
         let mut status = self.watch_status();
@@ -243,7 +248,10 @@ impl Consensus {
             || (Canary::StaysSingleAfterGrowth.is_planted() && !self.is_replicated());
         self.shared.clients.retain(&members);
         self.shared.peers.set_members(members);
-        self.shared.log.is_single.store(is_single, Ordering::Relaxed);
+        self.shared
+            .log
+            .is_single
+            .store(is_single, Ordering::Relaxed);
     }
 
     /// Returns the other members, ordered by node id.
@@ -252,22 +260,37 @@ impl Consensus {
         let (matched, last_log) = {
             let metrics = self.raft.data_metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.replication.clone().unwrap_or_default(), metrics.last_log.map(|id| id.index()))
+            (
+                metrics.replication.clone().unwrap_or_default(),
+                metrics.last_log.map(|id| id.index()),
+            )
         };
         let (members, election_max) = (self.members(), self.shared.timing.election_max);
         let caught_up_at = self.shared.progress.lock().recent_commit;
-        let others = members.nodes.values().filter(|node| node.id != self.node_id());
+        let others = members
+            .nodes
+            .values()
+            .filter(|node| node.id != self.node_id());
         let peers = others.map(|node| {
             let record = self.shared.peers.record(node.id);
             let last_contact = record.contact.map(|contact| contact.at.elapsed());
             let is_reachable = last_contact.is_some_and(|age| age < election_max);
-            let matched_index = matched.get(&node.id).and_then(Option::as_ref).map(|id| id.index());
+            let matched_index = matched
+                .get(&node.id)
+                .and_then(Option::as_ref)
+                .map(|id| id.index());
             let is_complete = is_reachable && matched_index.is_some() && matched_index >= last_log;
             let has_waited =
                 |(_, since): (_, Instant)| since.elapsed() >= election_max * STALL_TIMEOUTS;
             let is_installing = is_reachable && record.needed_snapshot().is_some();
-            let error = if is_installing { record.install_error() } else { record.error.clone() };
-            let learner = record.contact.filter(|_| is_reachable && !members.is_voter(node.id));
+            let error = if is_installing {
+                record.install_error()
+            } else {
+                record.error.clone()
+            };
+            let learner = record
+                .contact
+                .filter(|_| is_reachable && !members.is_voter(node.id));
             let too_small = learner.and_then(|contact| self.too_small(contact.usage.max_bytes));
             PeerStatus {
                 node_id: node.id,
@@ -296,7 +319,11 @@ impl Consensus {
     /// Returns whether this replica needs entries that the leader has purged.
     #[must_use]
     pub fn is_too_far_behind(&self) -> bool {
-        self.shared.peers.record(self.node_id()).needed_snapshot().is_some()
+        self.shared
+            .peers
+            .record(self.node_id())
+            .needed_snapshot()
+            .is_some()
     }
 
     /// Returns the first log index that some replica still needs, or `None` for a single replica.
@@ -304,7 +331,8 @@ impl Consensus {
     /// the entries after its snapshot.
     #[must_use]
     pub fn needed_from(&self) -> Option<u64> {
-        self.is_replicated().then(|| self.shared.peers.needed_from())
+        self.is_replicated()
+            .then(|| self.shared.peers.needed_from())
     }
 
     /// Returns the log usage of the fullest follower that the leader needs for a majority, or
@@ -326,7 +354,10 @@ impl Consensus {
     pub fn committed(&self) -> Option<u64> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.cluster_committed.as_ref().map(|committed| wal_log_id(committed).index)
+        metrics
+            .cluster_committed
+            .as_ref()
+            .map(|committed| wal_log_id(committed).index)
     }
 
     /// Keeps the status current until Raft stops. A single replica needs no timer.
@@ -335,7 +366,10 @@ impl Consensus {
         loop {
             let stored = Arc::clone(&metrics.borrow_watched().membership_config);
             // The first metrics may be older than the membership that the replica started with.
-            if known.replace(Arc::clone(&stored)).is_some_and(|known| known != stored) {
+            if known
+                .replace(Arc::clone(&stored))
+                .is_some_and(|known| known != stored)
+            {
                 self.set_members(&stored);
             }
             self.follow_peers();
@@ -364,10 +398,15 @@ impl Consensus {
     pub(super) async fn ping_while_leaderless(self) {
         loop {
             sleep(self.shared.timing.election_min).await;
-            let is_overdue = self.election_overdue_at().is_some_and(|at| at <= Instant::now());
+            let is_overdue = self
+                .election_overdue_at()
+                .is_some_and(|at| at <= Instant::now());
             if is_overdue && self.removal().is_none() {
                 let members = self.members();
-                let others = members.nodes.values().filter(|node| node.id != self.node_id());
+                let others = members
+                    .nodes
+                    .values()
+                    .filter(|node| node.id != self.node_id());
                 join_all(others.map(|node| self.ping(node))).await;
             }
         }
@@ -384,7 +423,9 @@ impl Consensus {
         if self.shared.is_read_only || !self.shared.peers.may_lead() {
             return false;
         }
-        let Some(leader) = self.shared.peers.last_leader() else { return true };
+        let Some(leader) = self.shared.peers.last_leader() else {
+            return true;
+        };
         let election_max = self.timing_with(&leader.report).election_max;
         let hold_off = if severity(&self.report().faults) > severity(&leader.report.faults) {
             election_max * HOLD_OFF_TIMEOUTS
@@ -410,13 +451,23 @@ impl Consensus {
     /// Returns how long the status may go unchecked. A new leader's first commit does not change
     /// the server metrics, so it is polled for.
     fn poll_interval(&self) -> Duration {
-        let RaftTiming { heartbeat, election_max, .. } = self.shared.timing;
+        let RaftTiming {
+            heartbeat,
+            election_max,
+            ..
+        } = self.shared.timing;
         let elected = self.shared.progress.lock().elected;
         let is_first_commit_due = elected.is_some_and(|(term, at)| {
-            self.status().live_terms.is_none_or(|(_, last)| last != term)
+            self.status()
+                .live_terms
+                .is_none_or(|(_, last)| last != term)
                 && at.elapsed() < election_max
         });
-        if is_first_commit_due { heartbeat / 50 } else { heartbeat / 2 }
+        if is_first_commit_due {
+            heartbeat / 50
+        } else {
+            heartbeat / 2
+        }
     }
 
     fn server_state(&self) -> (ServerState, Vote) {
@@ -433,16 +484,24 @@ impl Consensus {
         };
         let is_heard = |node_id: &u64| {
             let record = peers.record(*node_id);
-            record.contact.is_some_and(|contact| is_recent(contact.at, &record.report))
+            record
+                .contact
+                .is_some_and(|contact| is_recent(contact.at, &record.report))
         };
         // The stored vote survives a restart, so it does not prove that the former leader is alive.
         // Neither do its vote requests.
         let is_leading = |node_id: &u64| {
             let record = peers.record(*node_id);
-            record.led.is_some_and(|(term, at)| term == vote.term && is_recent(at, &record.report))
+            record
+                .led
+                .is_some_and(|(term, at)| term == vote.term && is_recent(at, &record.report))
                 && record.contact.is_some_and(|contact| !contact.cannot_commit)
         };
-        let transfer = self.shared.transfer.lock().filter(|(term, ..)| *term == vote.term);
+        let transfer = self
+            .shared
+            .transfer
+            .lock()
+            .filter(|(term, ..)| *term == vote.term);
         let leader = match transfer {
             // The target has not won, although it may still respond.
             Some((.., at)) if at.elapsed() >= self.shared.timing.election_max * 2 => None,
@@ -461,7 +520,12 @@ impl Consensus {
             let before = *status;
             *status = before.next(self.node_id(), vote.term, leader, Instant::now());
             if self.is_replicated() && transfer.is_none() {
-                log_contact(&before, status, state, &mut self.shared.leader_outage.lock());
+                log_contact(
+                    &before,
+                    status,
+                    state,
+                    &mut self.shared.leader_outage.lock(),
+                );
             }
             *status != before
         });
@@ -476,10 +540,16 @@ impl Consensus {
         let (acknowledged, committed) = {
             let metrics = self.raft.data_metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.last_quorum_acked, metrics.cluster_committed.as_ref().map(wal_log_id))
+            (
+                metrics.last_quorum_acked,
+                metrics.cluster_committed.as_ref().map(wal_log_id),
+            )
         };
-        let (members, own_id, lease) =
-            (self.members(), self.node_id(), self.shared.timing.election_max);
+        let (members, own_id, lease) = (
+            self.members(),
+            self.node_id(),
+            self.shared.timing.election_max,
+        );
         // Without the lease, openraft refuses proposals. The only voter needs none.
         let has_lease = members.is_quorum(|id| id == own_id)
             || acknowledged.is_some_and(|at| openraft::Instant::elapsed(&at.into_inner()) < lease);
@@ -496,7 +566,8 @@ impl Consensus {
         counts: impl Fn(&PeerStatus) -> bool,
     ) -> bool {
         let is_counted = |id| peers.iter().any(|peer| peer.node_id == id && counts(peer));
-        self.members().is_quorum(|id| id == self.node_id() || is_counted(id))
+        self.members()
+            .is_quorum(|id| id == self.node_id() || is_counted(id))
     }
 
     /// Updates what the leader derives from the state of its followers.
@@ -505,7 +576,12 @@ impl Consensus {
         let is_new_term = self.sample_commit(term);
         let peers = self.peers();
         self.update_budgets(&peers);
-        let last_log = self.raft.data_metrics().borrow_watched().last_log.map(|id| id.index());
+        let last_log = self
+            .raft
+            .data_metrics()
+            .borrow_watched()
+            .last_log
+            .map(|id| id.index());
         for peer in &peers {
             let has_space = peer.usage.is_some_and(|usage| !usage.refuses_appends());
             let is_waiting = term.is_some()
@@ -514,7 +590,9 @@ impl Consensus {
                 && has_space
                 && peer.matched_index < last_log;
             self.shared.peers.update(peer.node_id, |record| {
-                let unmoved = record.waiting.filter(|(matched, _)| *matched == peer.matched_index);
+                let unmoved = record
+                    .waiting
+                    .filter(|(matched, _)| *matched == peer.matched_index);
                 record.waiting =
                     is_waiting.then(|| unmoved.unwrap_or((peer.matched_index, Instant::now())));
             });
@@ -536,7 +614,9 @@ impl Consensus {
         // The next leader may replace an uncommitted entry that a peer has matched. A new leader has
         // no commit index yet, but the entries before the value that it inherited are committed.
         let uncommitted_from = self.committed().map_or(0, |index| index + 1).max(before);
-        self.shared.peers.set_needed_from(needed_from(&peers, before).min(uncommitted_from));
+        self.shared
+            .peers
+            .set_needed_from(needed_from(&peers, before).min(uncommitted_from));
     }
 
     /// Samples the commit index of the leader of `term`. Returns whether that term is new.
@@ -546,8 +626,14 @@ impl Consensus {
         let is_new = progress.elected.map(|(term, _)| term) != term;
         if is_new {
             let (elected, sample) = (term.map(|term| (term, now)), Some((committed, now)));
-            *progress = LeaderProgress { elected, recent_commit: committed, sample };
-        } else if progress.sample.is_none_or(|(_, at)| now - at >= self.shared.timing.election_min)
+            *progress = LeaderProgress {
+                elected,
+                recent_commit: committed,
+                sample,
+            };
+        } else if progress
+            .sample
+            .is_none_or(|(_, at)| now - at >= self.shared.timing.election_min)
         {
             progress.recent_commit = progress.sample.and_then(|(committed, _)| committed);
             progress.sample = Some((committed, now));
@@ -566,11 +652,21 @@ impl RaftStatus {
     fn next(self, own: u64, term: u64, leader: Option<u64>, now: Instant) -> Self {
         let Some(leader) = leader else {
             let leaderless_since = self.leaderless_since.or(Some(now));
-            return Self { role: Role::Leaderless, term, leader, leaderless_since, ..self };
+            return Self {
+                role: Role::Leaderless,
+                term,
+                leader,
+                leaderless_since,
+                ..self
+            };
         };
         let (first, last) = self.live_terms.unwrap_or((term, term));
         Self {
-            role: if leader == own { Role::Leader } else { Role::Follower },
+            role: if leader == own {
+                Role::Leader
+            } else {
+                Role::Follower
+            },
             term,
             leader: Some(leader),
             live_terms: Some((first, term)),
@@ -610,17 +706,32 @@ fn log_contact(before: &RaftStatus, now: &RaftStatus, state: ServerState, outage
 /// no less than `before`, the value from the previous leader. One that has overflowed needs none.
 fn needed_from(peers: &[PeerStatus], before: u64) -> u64 {
     let next = |peer: &PeerStatus| {
-        let next = peer.needed_snapshot.or(peer.matched_index).map(|index| index + 1);
-        if peer.has_overflowed() { Some(u64::MAX) } else { next }
+        let next = peer
+            .needed_snapshot
+            .or(peer.matched_index)
+            .map(|index| index + 1);
+        if peer.has_overflowed() {
+            Some(u64::MAX)
+        } else {
+            next
+        }
     };
-    peers.iter().map(|peer| next(peer).unwrap_or(before)).min().unwrap_or(before)
+    peers
+        .iter()
+        .map(|peer| next(peer).unwrap_or(before))
+        .min()
+        .unwrap_or(before)
 }
 
 /// Returns the usage of the fullest follower within the emptiest majority, or `None` if the leader
 /// needs no follower.
 fn majority_usage(own_id: u64, members: &Members, peers: &[PeerStatus]) -> Option<WalUsage> {
-    let usable = peers.iter().filter(|peer| peer.is_voter && peer.is_replicating());
-    let mut usages: Vec<_> = usable.filter_map(|peer| Some((peer.node_id, peer.usage?))).collect();
+    let usable = peers
+        .iter()
+        .filter(|peer| peer.is_voter && peer.is_replicating());
+    let mut usages: Vec<_> = usable
+        .filter_map(|peer| Some((peer.node_id, peer.usage?)))
+        .collect();
     usages.sort_by_key(|(_, usage)| usage.fullness());
     let (mut majority, mut fullest) = (vec![own_id], None);
     for (node_id, usage) in usages {
@@ -639,8 +750,12 @@ mod tests {
     use crate::log::raft::members::tests::members;
 
     fn peer(matched_index: Option<u64>, used_bytes: u64) -> PeerStatus {
-        let usage =
-            Some(WalUsage { used_bytes, max_bytes: 100, is_disk_full: false, is_lowered: false });
+        let usage = Some(WalUsage {
+            used_bytes,
+            max_bytes: 100,
+            is_disk_full: false,
+            is_lowered: false,
+        });
         PeerStatus {
             is_voter: true,
             matched_index,
@@ -654,7 +769,10 @@ mod tests {
     fn log_is_needed_from_the_slowest_peer_or_its_snapshot() {
         assert_eq!(needed_from(&[peer(Some(9), 0), peer(Some(4), 0)], 2), 5);
         assert_eq!(needed_from(&[peer(Some(9), 0), peer(None, 0)], 2), 2);
-        let installing = PeerStatus { needed_snapshot: Some(7), ..peer(Some(4), 0) };
+        let installing = PeerStatus {
+            needed_snapshot: Some(7),
+            ..peer(Some(4), 0)
+        };
         assert_eq!(needed_from(&[peer(Some(9), 0), installing], 2), 8);
     }
 
@@ -662,39 +780,81 @@ mod tests {
     fn log_is_not_retained_for_a_peer_that_has_overflowed() {
         let needed = |second| needed_from(&[peer(Some(9), 0), second], 2);
         assert_eq!([90, 91].map(|used| needed(peer(Some(4), used))), [5, 10]);
-        assert_eq!(needed(PeerStatus { is_caught_up: true, ..peer(Some(4), 91) }), 5);
-        assert_eq!(needed(PeerStatus { is_reachable: false, ..peer(Some(4), 91) }), 5);
+        assert_eq!(
+            needed(PeerStatus {
+                is_caught_up: true,
+                ..peer(Some(4), 91)
+            }),
+            5
+        );
+        assert_eq!(
+            needed(PeerStatus {
+                is_reachable: false,
+                ..peer(Some(4), 91)
+            }),
+            5
+        );
     }
 
     #[test]
     fn only_followers_that_a_majority_needs_cause_pressure() {
         let used = |voters: &[u64], peers: &[PeerStatus]| {
-            let numbered =
-                (2..).zip(peers).map(|(node_id, peer)| PeerStatus { node_id, ..peer.clone() });
+            let numbered = (2..).zip(peers).map(|(node_id, peer)| PeerStatus {
+                node_id,
+                ..peer.clone()
+            });
             majority_usage(1, &members(&[], voters), &Vec::from_iter(numbered))
                 .map(|it| it.used_bytes)
         };
-        assert_eq!(used(&[1, 2, 3], &[peer(None, 99), peer(None, 10)]), Some(10));
-        let away = PeerStatus { is_reachable: false, ..peer(None, 10) };
+        assert_eq!(
+            used(&[1, 2, 3], &[peer(None, 99), peer(None, 10)]),
+            Some(10)
+        );
+        let away = PeerStatus {
+            is_reachable: false,
+            ..peer(None, 10)
+        };
         assert_eq!(used(&[1, 2, 3], &[peer(None, 99), away]), Some(99));
         assert_eq!(
-            used(&[1, 2, 3, 4, 5], &[40, 10, 30, 20].map(|used| peer(None, used))),
+            used(
+                &[1, 2, 3, 4, 5],
+                &[40, 10, 30, 20].map(|used| peer(None, used))
+            ),
             Some(20)
         );
-        assert_eq!(used(&[1], &[PeerStatus { is_voter: false, ..peer(None, 99) }]), None);
+        assert_eq!(
+            used(
+                &[1],
+                &[PeerStatus {
+                    is_voter: false,
+                    ..peer(None, 99)
+                }]
+            ),
+            None
+        );
     }
 
     #[test]
     fn leader_changes_count_terms_and_not_gaps_in_contact() {
         let now = Instant::now();
-        let steps = [(1, None), (1, Some(2)), (1, None), (1, Some(2)), (2, None), (3, Some(1))];
+        let steps = [
+            (1, None),
+            (1, Some(2)),
+            (1, None),
+            (1, Some(2)),
+            (2, None),
+            (3, Some(1)),
+        ];
         let mut status = RaftStatus::default();
         let seen = steps.map(|(term, leader)| {
             status = status.next(1, term, leader, now);
             (status.role, status.leader_changes)
         });
         let (none, follower) = ((Role::Leaderless, 0), (Role::Follower, 0));
-        assert_eq!(seen, [none, follower, none, follower, none, (Role::Leader, 1)]);
+        assert_eq!(
+            seen,
+            [none, follower, none, follower, none, (Role::Leader, 1)]
+        );
         assert_eq!(status.live_terms, Some((1, 3)));
     }
 }

@@ -127,7 +127,17 @@ impl LogStore {
     pub(super) fn new(wal: Wal, node_id: u64) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
         let (wal, shared, unsupported) = (Arc::new(wal), Arc::default(), Arc::default());
-        (Self { wal, flushed, shared, node_id, commits_all: false, unsupported }, newest)
+        (
+            Self {
+                wal,
+                flushed,
+                shared,
+                node_id,
+                commits_all: false,
+                unsupported,
+            },
+            newest,
+        )
     }
 
     /// Reads the entries in `start..end`, or a prefix of about `bytes_max`.
@@ -141,7 +151,9 @@ impl LogStore {
     fn convert(&self, entries: Vec<wal::LogEntry>) -> io::Result<Vec<EntryOf>> {
         let converted: io::Result<Vec<EntryOf>> = entries.into_iter().map(from_wal).collect();
         converted.inspect_err(|error| {
-            let cause = error.get_ref().and_then(|it| it.downcast_ref::<entry::Error>());
+            let cause = error
+                .get_ref()
+                .and_then(|it| it.downcast_ref::<entry::Error>());
             if let Some(cause) = cause.filter(|it| it.is_from_newer_version()) {
                 self.unsupported.get_or_init(|| cause.clone());
             }
@@ -194,7 +206,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     return Err(io::Error::other(format!("log index {start} is missing")));
                 };
                 let next = last.log_id.index() + 1;
-                Ok(Some((futures::stream::iter(page.into_iter().map(Ok)), next)))
+                Ok(Some((
+                    futures::stream::iter(page.into_iter().map(Ok)),
+                    next,
+                )))
             }
         });
         Box::pin(pages.try_flatten())
@@ -210,7 +225,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> io::Result<Vec<LogIdOf>> {
         let (first, last) = (wal_log_id(range.start()), wal_log_id(range.end()));
         // The default implementation searches the entries, but the WAL already knows the terms.
-        Ok(self.wal.last_of_terms(first.index..=last.index).into_iter().map(log_id).collect())
+        Ok(self
+            .wal
+            .last_of_terms(first.index..=last.index)
+            .into_iter()
+            .map(log_id)
+            .collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<EntryOf>> {
@@ -219,7 +239,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // A follower that catches up reads from the disk, which must not delay heartbeats.
         let entries = match self.wal.cached(start) {
             Some(_) => read(),
-            None => self.wal.threads().spawn_blocking(read).await.map_err(io::Error::other)?,
+            None => self
+                .wal
+                .threads()
+                .spawn_blocking(read)
+                .await
+                .map_err(io::Error::other)?,
         };
         match entries {
             // The entries were purged during the read, and this replication is ending.
@@ -242,7 +267,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_reader(&mut self) -> Self {
         // Each reader has its own cursor.
-        Self { wal: Arc::new(Wal::clone(&self.wal)), ..self.clone() }
+        Self {
+            wal: Arc::new(Wal::clone(&self.wal)),
+            ..self.clone()
+        }
     }
 
     async fn save_vote(&mut self, vote: &VoteOf) -> io::Result<()> {
@@ -262,7 +290,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> io::Result<Option<LogIdOf>> {
         let state = self.wal.log_state();
-        Ok(if self.commits_all { state.last } else { state.committed }.map(log_id))
+        Ok(if self.commits_all {
+            state.last
+        } else {
+            state.committed
+        }
+        .map(log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -271,9 +304,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<wal::LogEntry> = entries.into_iter().map(to_wal).collect();
-        let stamp = entries.iter().rev().find_map(|entry| entry::stamp_of(&entry.payload));
-        let (newest, shared, started) =
-            (self.flushed.clone(), Arc::clone(&self.shared), Instant::now());
+        let stamp = entries
+            .iter()
+            .rev()
+            .find_map(|entry| entry::stamp_of(&entry.payload));
+        let (newest, shared, started) = (
+            self.flushed.clone(),
+            Arc::clone(&self.shared),
+            Instant::now(),
+        );
         let on_flushed: wal::Callback = Box::new(move |result| {
             shared.flush_time.lock().record(started, Instant::now());
             if let (Ok(()), Some(stamp)) = (&result, stamp) {
@@ -288,11 +327,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(());
         }
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
-        let is_following =
-            || self.wal.log_state().vote.is_some_and(|it| it.node_id != self.node_id);
+        let is_following = || {
+            self.wal
+                .log_state()
+                .vote
+                .is_some_and(|it| it.node_id != self.node_id)
+        };
         let is_inline = bytes <= INLINE_BYTES_MAX
             && (self.shared.is_single.load(Ordering::Relaxed) || is_following());
-        let write_on = if is_inline { WriteThread::Caller } else { WriteThread::WalThread };
+        let write_on = if is_inline {
+            WriteThread::Caller
+        } else {
+            WriteThread::WalThread
+        };
         Ok(self.wal.append_on(write_on, entries, on_flushed)?)
     }
 
@@ -305,8 +352,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let upto = wal_log_id(&upto);
         // The entry that published the snapshot is committed, and everything up to `upto` was
         // shipped before it.
-        let committed = self.wal.log_state().committed.map_or(0, |committed| committed.index);
-        let purged = wal::PurgeMark { upto, complete_at: committed.max(upto.index) };
+        let committed = self
+            .wal
+            .log_state()
+            .committed
+            .map_or(0, |committed| committed.index);
+        let purged = wal::PurgeMark {
+            upto,
+            complete_at: committed.max(upto.index),
+        };
         // Do not wait for the flush: Raft is blocked until this returns, and a full disk can delay
         // the mark indefinitely. If the mark is lost, a restart merely finds extra entries.
         self.wal.purge(purged, Box::new(drop))?;
@@ -321,7 +375,9 @@ async fn until_flushed(
     let (done, flushed) = oneshot::channel();
     // The receiver is dropped only when Raft has stopped.
     request(Box::new(move |result| drop(done.send(result))))?;
-    flushed.await.unwrap_or_else(|_| Err(io::Error::other("the write-ahead log has stopped")))
+    flushed
+        .await
+        .unwrap_or_else(|_| Err(io::Error::other("the write-ahead log has stopped")))
 }
 
 /// Applies committed entries to the [`View`].
@@ -342,7 +398,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf>, StoredMembership)> {
         let (applied, stored) = self.view.read(|state, _| {
-            (state.applied(), state.membership().map(|(at, m)| (at, (**m).clone())))
+            (
+                state.applied(),
+                state.membership().map(|(at, m)| (at, (**m).clone())),
+            )
         });
         let membership = match stored {
             Some((at, stored)) => StoredMembership::new(
@@ -400,7 +459,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _meta: &SnapshotMetaOf<TypeConfig>,
         _snapshot: SnapshotRef,
     ) -> io::Result<()> {
-        run_step(&self.installs, InstallStep::Commit).await.map_err(io::Error::other)
+        run_step(&self.installs, InstallStep::Commit)
+            .await
+            .map_err(io::Error::other)
     }
 
     async fn get_current_snapshot(
@@ -412,12 +473,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 pub(super) fn snapshot(published: SnapshotRef) -> io::Result<SnapshotOf<TypeConfig, SnapshotRef>> {
     let stored = published.membership.clone().unwrap_or_default();
-    let at = LogId { term: published.membership_term, index: published.membership_index };
-    let last_membership =
-        StoredMembership::new(Some(log_id(at)), membership(stored).map_err(io::Error::other)?);
-    let last = LogId { term: published.term, index: published.index };
-    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: Some(log_id(last)), last_membership };
-    Ok(SnapshotOf::<TypeConfig, SnapshotRef> { meta, snapshot: published })
+    let at = LogId {
+        term: published.membership_term,
+        index: published.membership_index,
+    };
+    let last_membership = StoredMembership::new(
+        Some(log_id(at)),
+        membership(stored).map_err(io::Error::other)?,
+    );
+    let last = LogId {
+        term: published.term,
+        index: published.index,
+    };
+    let meta = SnapshotMetaOf::<TypeConfig> {
+        last_log_id: Some(log_id(last)),
+        last_membership,
+    };
+    Ok(SnapshotOf::<TypeConfig, SnapshotRef> {
+        meta,
+        snapshot: published,
+    })
 }
 
 /// A snapshot builder that returns the newest published snapshot instead of building one.

@@ -120,18 +120,27 @@ impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, WalGuard> for SuiteBuilde
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(RealDisk::open(directory.path()).unwrap());
         let mut data_dir = DataDir::open(disk).unwrap();
-        let identity = data_dir.bootstrap([1; 16], 1, &SeededEntropy::new(1), &config).unwrap();
+        let identity = data_dir
+            .bootstrap([1; 16], 1, &SeededEntropy::new(1), &config)
+            .unwrap();
         let disk = Arc::clone(data_dir.disk());
         let (wal, _) = Wal::open(disk, config, &identity, None).unwrap();
         let (log, _) = LogStore::new(wal.clone(), 1);
-        let guard = WalGuard { wal, _data_dir: Mutex::new(data_dir), _directory: directory };
+        let guard = WalGuard {
+            wal,
+            _data_dir: Mutex::new(data_dir),
+            _directory: directory,
+        };
         Ok((guard, log, MemoryMachine::default()))
     }
 }
 
 #[test]
 fn wal_passes_the_openraft_storage_suite() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let suite = DeterministicRng::<TokioRuntime>::scope(1, Suite::test_all(SuiteBuilder));
     runtime.block_on(suite).unwrap();
 }

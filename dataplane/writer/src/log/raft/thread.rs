@@ -29,20 +29,34 @@ impl RaftThread {
         let tasks = Mutex::default();
         if threads == Threads::Inline {
             let (runtime, stop) = (Handle::current(), CancellationToken::new());
-            return Ok(Self { runtime, stop, thread: None, tasks });
+            return Ok(Self {
+                runtime,
+                stop,
+                thread: None,
+                tasks,
+            });
         }
         // A single replica needs no I/O driver. Without one, a wake-up is a futex call, or free
         // while the thread is running; with one, every wake-up is a write to the poller.
         let mut builder = Builder::new_current_thread();
-        let runtime =
-            if has_peers { builder.enable_all() } else { builder.enable_time() }.build()?;
+        let runtime = if has_peers {
+            builder.enable_all()
+        } else {
+            builder.enable_time()
+        }
+        .build()?;
         let handle = runtime.handle().clone();
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let thread = thread::Builder::new()
             .name("raft".to_owned())
             .spawn(move || runtime.block_on(stopped.cancelled()))?;
-        Ok(Self { runtime: handle, stop, thread: Some(thread), tasks })
+        Ok(Self {
+            runtime: handle,
+            stop,
+            thread: Some(thread),
+            tasks,
+        })
     }
 
     /// Returns the thread's runtime, for libraries that spawn their own tasks.
@@ -76,7 +90,9 @@ impl RaftThread {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.spawn(task).await.expect("the task must not panic or be cancelled")
+        self.spawn(task)
+            .await
+            .expect("the task must not panic or be cancelled")
     }
 
     /// Aborts the remaining tasks and joins the thread.

@@ -66,7 +66,10 @@ pub(crate) fn log_id(id: LogId) -> LogIdOf {
 }
 
 pub(crate) fn wal_log_id(id: &LogIdOf) -> LogId {
-    LogId { term: **id.committed_leader_id(), index: id.index() }
+    LogId {
+        term: **id.committed_leader_id(),
+        index: id.index(),
+    }
 }
 
 pub(crate) fn vote(vote: wal::Vote) -> VoteOf {
@@ -79,7 +82,11 @@ pub(crate) fn vote(vote: wal::Vote) -> VoteOf {
 
 pub(crate) fn wal_vote(vote: &VoteOf) -> wal::Vote {
     let leader = vote.leader_id();
-    wal::Vote { term: leader.term(), node_id: *leader.node_id(), committed: vote.is_committed() }
+    wal::Vote {
+        term: leader.term(),
+        node_id: *leader.node_id(),
+        committed: vote.is_committed(),
+    }
 }
 
 pub(crate) fn membership(stored: stored::Membership) -> Result<Membership, String> {
@@ -92,8 +99,20 @@ pub(crate) fn membership(stored: stored::Membership) -> Result<Membership, Strin
 }
 
 pub(crate) fn nodes(stored: Vec<stored::Node>) -> BTreeMap<u64, Node> {
-    let node = |stored::Node { id, raft_address, writer_address, disk_id }| {
-        (id, Node { raft_address, writer_address, disk_id })
+    let node = |stored::Node {
+                    id,
+                    raft_address,
+                    writer_address,
+                    disk_id,
+                }| {
+        (
+            id,
+            Node {
+                raft_address,
+                writer_address,
+                disk_id,
+            },
+        )
     };
     stored.into_iter().map(node).collect()
 }
@@ -103,7 +122,9 @@ pub(crate) fn stored_membership(membership: &Membership) -> stored::Membership {
         configurations: membership
             .get_joint_config()
             .iter()
-            .map(|voters| stored::Voters { node_ids: voters.iter().copied().collect() })
+            .map(|voters| stored::Voters {
+                node_ids: voters.iter().copied().collect(),
+            })
             .collect(),
         nodes: membership
             .nodes()

@@ -58,7 +58,11 @@ impl InflightWindow {
 
     pub(super) fn push(&mut self, request: &AppendEntriesRequest) {
         self.0.push_back(SentRequest {
-            len_bytes: request.entries.iter().map(|entry| entry.payload.len()).sum(),
+            len_bytes: request
+                .entries
+                .iter()
+                .map(|entry| entry.payload.len())
+                .sum(),
             prev: request.prev,
             has_entries: !request.entries.is_empty(),
             is_followed_by_commit: false,
@@ -67,7 +71,11 @@ impl InflightWindow {
 
     /// Removes the oldest request, whose response has arrived.
     pub(super) fn pop(&mut self) -> Acknowledgement {
-        match self.0.pop_front().filter(|request| request.is_followed_by_commit) {
+        match self
+            .0
+            .pop_front()
+            .filter(|request| request.is_followed_by_commit)
+        {
             None => Acknowledgement::Full,
             Some(request) if request.has_entries => Acknowledgement::UpTo(request.prev),
             Some(_) => Acknowledgement::Skip,
@@ -84,9 +92,16 @@ mod tests {
     const PREV_LOG_ID: Option<LogId> = Some(LogId { term: 1, index: 4 });
 
     fn request(payload_lens: &[usize]) -> AppendEntriesRequest {
-        let entry = |len: &usize| RaftEntry { id: None, payload: vec![0; *len].into() };
+        let entry = |len: &usize| RaftEntry {
+            id: None,
+            payload: vec![0; *len].into(),
+        };
         let entries = payload_lens.iter().map(entry).collect();
-        AppendEntriesRequest { prev: PREV_LOG_ID, entries, ..AppendEntriesRequest::default() }
+        AppendEntriesRequest {
+            prev: PREV_LOG_ID,
+            entries,
+            ..AppendEntriesRequest::default()
+        }
     }
 
     #[test]

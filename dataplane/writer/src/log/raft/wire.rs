@@ -32,14 +32,29 @@ pub(super) fn decode_log_id(pb::LogId { term, index }: pb::LogId) -> LogIdOf {
 }
 
 pub(super) fn encode_vote(vote: &VoteOf) -> pb::RaftVote {
-    let wal::Vote { term, node_id, committed } = types::wal_vote(vote);
-    pb::RaftVote { term, node_id, committed }
+    let wal::Vote {
+        term,
+        node_id,
+        committed,
+    } = types::wal_vote(vote);
+    pb::RaftVote {
+        term,
+        node_id,
+        committed,
+    }
 }
 
 pub(super) fn decode_vote(vote: Option<pb::RaftVote>) -> Result<VoteOf, Status> {
-    let pb::RaftVote { term, node_id, committed } =
-        vote.ok_or_else(|| Status::invalid_argument("the message has no vote"))?;
-    Ok(types::vote(wal::Vote { term, node_id, committed }))
+    let pb::RaftVote {
+        term,
+        node_id,
+        committed,
+    } = vote.ok_or_else(|| Status::invalid_argument("the message has no vote"))?;
+    Ok(types::vote(wal::Vote {
+        term,
+        node_id,
+        committed,
+    }))
 }
 
 pub(super) fn encode_append(
@@ -47,10 +62,17 @@ pub(super) fn encode_append(
     request: AppendEntriesRequest<TypeConfig>,
     needed_from: u64,
 ) -> pb::AppendEntriesRequest {
-    let entries = request.entries.into_iter().map(to_wal).map(|entry| pb::RaftEntry {
-        id: Some(pb::LogId { term: entry.id.term, index: entry.id.index }),
-        payload: entry.payload,
-    });
+    let entries = request
+        .entries
+        .into_iter()
+        .map(to_wal)
+        .map(|entry| pb::RaftEntry {
+            id: Some(pb::LogId {
+                term: entry.id.term,
+                index: entry.id.index,
+            }),
+            payload: entry.payload,
+        });
     pb::AppendEntriesRequest {
         header: Some(header),
         vote: Some(encode_vote(&request.vote)),
@@ -69,22 +91,33 @@ pub(super) fn decode_append(
     feature_level_max: u32,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     let first = request.prev.map_or(0, |prev| prev.index.saturating_add(1));
-    let entries = request.entries.into_iter().zip(first..=u64::MAX).map(|(entry, index)| {
-        let pb::RaftEntry { id, mut payload } = entry;
-        let Some(pb::LogId { term, .. }) = id.filter(|id| id.index == index) else {
-            return Err(Status::invalid_argument(format!("log index {index} is missing")));
-        };
-        if payload.len() < COPIED_BYTES_MAX {
-            payload = Bytes::copy_from_slice(&payload);
-        }
-        let invalid =
-            |error: &dyn Display| Status::invalid_argument(format!("log index {index}: {error}"));
-        if EntryKind::of(&payload) == Ok(EntryKind::Control) {
-            Entry::decode_up_to(&payload, feature_level_max).map_err(|error| invalid(&error))?;
-        }
-        from_wal(wal::LogEntry { id: LogId { term, index }, payload })
+    let entries = request
+        .entries
+        .into_iter()
+        .zip(first..=u64::MAX)
+        .map(|(entry, index)| {
+            let pb::RaftEntry { id, mut payload } = entry;
+            let Some(pb::LogId { term, .. }) = id.filter(|id| id.index == index) else {
+                return Err(Status::invalid_argument(format!(
+                    "log index {index} is missing"
+                )));
+            };
+            if payload.len() < COPIED_BYTES_MAX {
+                payload = Bytes::copy_from_slice(&payload);
+            }
+            let invalid = |error: &dyn Display| {
+                Status::invalid_argument(format!("log index {index}: {error}"))
+            };
+            if EntryKind::of(&payload) == Ok(EntryKind::Control) {
+                Entry::decode_up_to(&payload, feature_level_max)
+                    .map_err(|error| invalid(&error))?;
+            }
+            from_wal(wal::LogEntry {
+                id: LogId { term, index },
+                payload,
+            })
             .map_err(|error| invalid(&error))
-    });
+        });
     Ok(AppendEntriesRequest {
         vote: decode_vote(request.vote)?,
         prev_log_id: request.prev.map(decode_log_id),
@@ -156,7 +189,11 @@ pub(super) fn decode_vote_response(
     response: &pb::VoteResponse,
 ) -> Result<VoteResponse<TypeConfig>, Status> {
     let last_log = response.last_log.map(decode_log_id);
-    Ok(VoteResponse::new(decode_vote(response.vote)?, last_log, response.granted))
+    Ok(VoteResponse::new(
+        decode_vote(response.vote)?,
+        last_log,
+        response.granted,
+    ))
 }
 
 #[cfg(test)]
@@ -172,11 +209,17 @@ mod tests {
 
     fn request(prev: Option<u64>, indexes: &[u64]) -> pb::AppendEntriesRequest {
         let id = |index| pb::LogId { term: 2, index };
-        let entry =
-            |index: &u64| pb::RaftEntry { id: Some(id(*index)), payload: Entry::Blank.encode() };
+        let entry = |index: &u64| pb::RaftEntry {
+            id: Some(id(*index)),
+            payload: Entry::Blank.encode(),
+        };
         pb::AppendEntriesRequest {
             header: Some(pb::RaftHeader::default()),
-            vote: Some(pb::RaftVote { term: 2, node_id: 1, committed: true }),
+            vote: Some(pb::RaftVote {
+                term: 2,
+                node_id: 1,
+                committed: true,
+            }),
             prev: prev.map(id),
             entries: indexes.iter().map(entry).collect(),
             committed: prev.map(id),
@@ -186,7 +229,11 @@ mod tests {
 
     #[test]
     fn append_request_survives_a_round_trip() {
-        for sent in [request(None, &[]), request(None, &[0, 1]), request(Some(4), &[5, 6])] {
+        for sent in [
+            request(None, &[]),
+            request(None, &[0, 1]),
+            request(Some(4), &[5, 6]),
+        ] {
             let decoded = decode_append(sent.clone()).unwrap();
             assert_eq!(encode_append(pb::RaftHeader::default(), decoded, 3), sent);
         }
@@ -196,7 +243,11 @@ mod tests {
     /// `prev` and corrupted its followers.
     #[test]
     fn entries_that_do_not_continue_prev_are_refused() {
-        let gaps = [request(None, &[5]), request(Some(4), &[6]), request(Some(4), &[5, 7])];
+        let gaps = [
+            request(None, &[5]),
+            request(Some(4), &[6]),
+            request(Some(4), &[5, 7]),
+        ];
         let messages = gaps.map(|gap| decode_append(gap).unwrap_err().message().to_owned());
         let missing = [0, 5, 6].map(|index| format!("log index {index} is missing"));
         assert_eq!(messages, missing);

@@ -37,7 +37,12 @@ impl<'a> Backlog<'a> {
         stream: &'a Stream,
         remembered: Option<&'a RememberedPosition>,
     ) -> Self {
-        Self { snapshot, stream, remembered, expiring_before: OnceCell::new() }
+        Self {
+            snapshot,
+            stream,
+            remembered,
+            expiring_before: OnceCell::new(),
+        }
     }
 
     /// Returns the offset of a position, unless it is of another stream, beyond the end, or after
@@ -48,7 +53,10 @@ impl<'a> Backlog<'a> {
         let is_valid = accepted.stream_id == self.stream.id.get()
             && accepted.epoch <= self.snapshot.state.epoch()
             && offset <= self.stream.next
-            && self.stream.safe_since(accepted.epoch).is_none_or(|safe| offset <= safe);
+            && self
+                .stream
+                .safe_since(accepted.epoch)
+                .is_none_or(|safe| offset <= safe);
         is_valid.then_some(offset)
     }
 
@@ -65,12 +73,17 @@ impl<'a> Backlog<'a> {
     fn lag_at(&self, offset: Offset, time_ms: Option<u64>) -> Lag {
         let records = self.stream.next.get().saturating_sub(offset.get());
         if records == 0 {
-            return Lag { records, age_ms: Some(0), expiring_records: 0 };
+            return Lag {
+                records,
+                age_ms: Some(0),
+                expiring_records: 0,
+            };
         }
         let time_ms = time_ms.unwrap_or_else(|| self.estimated_time_ms(offset));
         let running_ms = self.snapshot.running_ms;
-        let expiring =
-            self.expiring_before.get_or_init(|| expiring_before(self.stream, running_ms));
+        let expiring = self
+            .expiring_before
+            .get_or_init(|| expiring_before(self.stream, running_ms));
         Lag {
             records,
             age_ms: (time_ms > 0).then(|| self.snapshot.time_ms.saturating_sub(time_ms)),
@@ -81,8 +94,12 @@ impl<'a> Backlog<'a> {
     /// Returns the append time of the record at a position, if it exists and its time is known. A
     /// pusher's claim comes last, and only counts if it agrees with the index.
     pub(super) fn exact_time_ms(&self, position: &RememberedPosition) -> Option<u64> {
-        let Self { stream, snapshot, .. } = self;
-        let offset = self.offset(position).filter(|offset| *offset < stream.next)?;
+        let Self {
+            stream, snapshot, ..
+        } = self;
+        let offset = self
+            .offset(position)
+            .filter(|offset| *offset < stream.next)?;
         if let Some(batch) = snapshot.live.batch_at(stream.id, offset) {
             return Some(batch.time_ms);
         }
@@ -95,21 +112,40 @@ impl<'a> Backlog<'a> {
             (None, None) => (0, stream.last_time_ms),
         };
         let remembered = self.remembered.filter(|it| self.offset(it) == Some(offset));
-        let mut claims = remembered.into_iter().chain([position]).map(|it| it.unaccepted_time_ms);
+        let mut claims = remembered
+            .into_iter()
+            .chain([position])
+            .map(|it| it.unaccepted_time_ms);
         claims.find(|time_ms| (earliest.max(1)..=latest).contains(time_ms))
     }
 
     /// Returns the time at which the page, chunk or batch at or after `offset` starts, or else that
     /// of the last record. The placeholder of a gap may have the time 0.
     fn estimated_time_ms(&self, offset: Offset) -> u64 {
-        let Self { stream, snapshot, .. } = self;
+        let Self {
+            stream, snapshot, ..
+        } = self;
         let in_page = stream.pages.from(offset).next().map(|page| {
-            let span_ms = page.sealed_running_ms.saturating_sub(page.oldest_sealed_running_ms);
+            let span_ms = page
+                .sealed_running_ms
+                .saturating_sub(page.oldest_sealed_running_ms);
             page.last_time_ms.saturating_sub(span_ms)
         });
         in_page
-            .or_else(|| stream.chunks.from(offset).next().map(|chunk| chunk.first_time_ms))
-            .or_else(|| snapshot.live.batches(stream.id, offset).next().map(|it| it.time_ms))
+            .or_else(|| {
+                stream
+                    .chunks
+                    .from(offset)
+                    .next()
+                    .map(|chunk| chunk.first_time_ms)
+            })
+            .or_else(|| {
+                snapshot
+                    .live
+                    .batches(stream.id, offset)
+                    .next()
+                    .map(|it| it.time_ms)
+            })
             .unwrap_or(stream.last_time_ms)
     }
 }
@@ -130,7 +166,11 @@ fn expiring_before(stream: &Stream, running_ms: u64) -> u64 {
     let mut before = stream.first.get();
     for page in stream.pages.iter() {
         if !is_due(page.sealed_running_ms, page.total_len, excess_bytes) {
-            if is_due(page.oldest_sealed_running_ms, page.oldest_total_len, excess_bytes) {
+            if is_due(
+                page.oldest_sealed_running_ms,
+                page.oldest_total_len,
+                excess_bytes,
+            ) {
                 before = before.max(expiring_in_page(page, sealed_by, excess_bytes));
             }
             return before;
@@ -154,11 +194,16 @@ fn expiring_in_page(page: &PageRef, sealed_by: Option<u64>, excess_bytes: u64) -
     let records = page.next_offset.saturating_sub(page.oldest_next_offset);
     let share = |value: u64, from: u64, to: u64| {
         let scaled = u128::from(records) * u128::from(value.saturating_sub(from));
-        let share = scaled.checked_div(to.saturating_sub(from).into()).unwrap_or(0);
+        let share = scaled
+            .checked_div(to.saturating_sub(from).into())
+            .unwrap_or(0);
         u64::try_from(share).unwrap_or(records).min(records)
     };
-    let by_age =
-        share(sealed_by.unwrap_or(0), page.oldest_sealed_running_ms, page.sealed_running_ms);
+    let by_age = share(
+        sealed_by.unwrap_or(0),
+        page.oldest_sealed_running_ms,
+        page.sealed_running_ms,
+    );
     let by_size = share(excess_bytes, page.oldest_total_len, page.total_len);
     page.oldest_next_offset + by_age.max(by_size)
 }

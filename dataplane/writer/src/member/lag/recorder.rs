@@ -64,7 +64,9 @@ async fn record_round(member: &Member, cursor: &mut String) -> bool {
     if member.check_serving().is_err() {
         return false;
     }
-    let Some(mut snapshot) = LagSnapshot::take(member) else { return false };
+    let Some(mut snapshot) = LagSnapshot::take(member) else {
+        return false;
+    };
     let round = next_round(&snapshot, cursor).await;
     let (mut final_reports, deleted): (BTreeMap<_, _>, _) = take(&mut snapshot.final_reports)
         .into_iter()
@@ -73,9 +75,14 @@ async fn record_round(member: &Member, cursor: &mut String) -> bool {
     // Apply must copy whatever it shares with a snapshot.
     drop(snapshot);
     if !round.changes.is_empty() {
-        let command = RememberPositions { subscriptions: round.changes };
+        let command = RememberPositions {
+            subscriptions: round.changes,
+        };
         if let Err(refusal) = member.command(Command::RememberPositions(command)).await {
-            tracing::debug!(reason = refusal.message, "recording positions failed; retrying");
+            tracing::debug!(
+                reason = refusal.message,
+                "recording positions failed; retrying"
+            );
             return false;
         }
     }
@@ -88,8 +95,15 @@ async fn record_round(member: &Member, cursor: &mut String) -> bool {
 /// Collects changes until an entry is full, starting after the subscription `cursor`. It lets other
 /// tasks run in between.
 pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
-    let LagSnapshot { state, pushers, final_reports, .. } = snapshot;
-    let earlier = state.subscriptions("").take_while(|it| it.name.as_str() <= cursor);
+    let LagSnapshot {
+        state,
+        pushers,
+        final_reports,
+        ..
+    } = snapshot;
+    let earlier = state
+        .subscriptions("")
+        .take_while(|it| it.name.as_str() <= cursor);
     let (mut round, mut bytes) = (Round::default(), 0);
     for subscription in state.subscriptions(cursor).chain(earlier) {
         let name = &subscription.name;
@@ -100,7 +114,11 @@ pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
         let positions = snapshot.of(subscription).changed_positions();
         if !positions.is_empty() {
             let (name, uid) = (name.clone(), uid(subscription).to_owned());
-            let changes = SubscriptionPositions { name, uid, positions };
+            let changes = SubscriptionPositions {
+                name,
+                uid,
+                positions,
+            };
             bytes += changes.encoded_len() + FIELD_OVERHEAD_BYTES;
             if bytes > ENTRY_BYTES_MAX {
                 round.is_full = true;
@@ -108,7 +126,9 @@ pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
             }
             round.changes.push(changes);
         }
-        round.visited.extend(has_final_reports.then(|| name.clone()));
+        round
+            .visited
+            .extend(has_final_reports.then(|| name.clone()));
         round.cursor.clone_from(name);
         tokio::task::yield_now().await;
     }

@@ -24,8 +24,14 @@ fn declaration(name: &str, streams: &[&str]) -> Subscription {
 }
 
 fn declare(log: &mut TestLog, subscription: Subscription) {
-    let put = stored::PutSubscription { subscription: Some(subscription), expected: None };
-    assert_eq!(log.command(Command::PutSubscription(put)), ControlOutcome::SubscriptionPut);
+    let put = stored::PutSubscription {
+        subscription: Some(subscription),
+        expected: None,
+    };
+    assert_eq!(
+        log.command(Command::PutSubscription(put)),
+        ControlOutcome::SubscriptionPut
+    );
 }
 
 fn wait(log: &mut TestLog, ms: u64) {
@@ -54,7 +60,10 @@ fn ship(log: &mut TestLog) {
         let chunk = committed.chunk.as_mut().unwrap();
         chunk.first_time_ms = START_MS + base * 1_000;
         chunk.last_time_ms = chunk.first_time_ms + 1_000;
-        assert_eq!(log.command(Command::ChunkCommitted(committed)), ControlOutcome::Committed);
+        assert_eq!(
+            log.command(Command::ChunkCommitted(committed)),
+            ControlOutcome::Committed
+        );
         wait(log, 1_000);
     }
 }
@@ -79,8 +88,16 @@ fn paged(log: &TestLog) -> TestLog {
 }
 
 fn report(stream: &str, stream_id: u64, offset: u64) -> pb::StreamReport {
-    let accepted = Some(pb::Position { stream_id, epoch: 0, offset });
-    pb::StreamReport { stream: stream.into(), accepted, ..Default::default() }
+    let accepted = Some(pb::Position {
+        stream_id,
+        epoch: 0,
+        offset,
+    });
+    pb::StreamReport {
+        stream: stream.into(),
+        accepted,
+        ..Default::default()
+    }
 }
 
 fn at(offset: u64) -> pb::StreamReport {
@@ -88,20 +105,36 @@ fn at(offset: u64) -> pb::StreamReport {
 }
 
 fn in_state(state: PushState, report: pb::StreamReport) -> pb::StreamReport {
-    pb::StreamReport { state: state.into(), ..report }
+    pb::StreamReport {
+        state: state.into(),
+        ..report
+    }
 }
 
 fn no_position(state: PushState) -> pb::StreamReport {
-    in_state(state, pb::StreamReport { accepted: None, ..at(0) })
+    in_state(
+        state,
+        pb::StreamReport {
+            accepted: None,
+            ..at(0)
+        },
+    )
 }
 
 fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamReport>) -> Pusher {
     Pusher {
         caller: Caller::Local,
-        hello: pb::AttachHello { subscription: name.into(), pod: pod.into(), ..Default::default() },
+        hello: pb::AttachHello {
+            subscription: name.into(),
+            pod: pod.into(),
+            ..Default::default()
+        },
         uid: "uid".into(),
         reports: Arc::new(
-            reports.into_iter().map(|it| (cursor_name(&it.stream, it.shard), it)).collect(),
+            reports
+                .into_iter()
+                .map(|it| (cursor_name(&it.stream, it.shard), it))
+                .collect(),
         ),
         health: pb::ApplicationHealth::Unspecified,
         append_error: String::new(),
@@ -112,7 +145,10 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
 fn snapshot(log: &TestLog, attached: &[Pusher]) -> LagSnapshot {
     let mut pushers: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for pusher in attached {
-        pushers.entry(pusher.hello.subscription.clone()).or_default().push(pusher.clone());
+        pushers
+            .entry(pusher.hello.subscription.clone())
+            .or_default()
+            .push(pusher.clone());
     }
     LagSnapshot {
         state: log.state.clone(),
@@ -121,22 +157,32 @@ fn snapshot(log: &TestLog, attached: &[Pusher]) -> LagSnapshot {
         final_reports: BTreeMap::new(),
         vanished: BTreeMap::new(),
         departed: BTreeMap::new(),
-        now: attached.first().map_or_else(Instant::now, |it| it.last_message_at),
+        now: attached
+            .first()
+            .map_or_else(Instant::now, |it| it.last_message_at),
         time_ms: log.time_ms,
         running_ms: log.running_ms,
     }
 }
 
 fn stats(snapshot: &LagSnapshot, name: &str) -> pb::SubscriptionStats {
-    snapshot.of(snapshot.state.subscription(name).unwrap()).stats(LISTED_STREAMS, false)
+    snapshot
+        .of(snapshot.state.subscription(name).unwrap())
+        .stats(LISTED_STREAMS, false)
 }
 
 /// Returns the lag of `s` in records and in seconds, and its source, with one Pod per report.
 fn lag(log: &TestLog, reports: &[pb::StreamReport]) -> (Option<u64>, Option<u64>, PositionSource) {
-    let pushers: Vec<_> = reports.iter().map(|it| pusher("s", "", [it.clone()])).collect();
+    let pushers: Vec<_> = reports
+        .iter()
+        .map(|it| pusher("s", "", [it.clone()]))
+        .collect();
     let stats = stats(&snapshot(log, &pushers), "s");
     let source = stats.streams[0].source();
-    assert_eq!(stats.stale_streams, u32::from(source != PositionSource::Reported));
+    assert_eq!(
+        stats.stale_streams,
+        u32::from(source != PositionSource::Reported)
+    );
     (stats.lag_records, stats.lag_ms.map(|ms| ms / 1_000), source)
 }
 
@@ -144,7 +190,9 @@ fn lag(log: &TestLog, reports: &[pb::StreamReport]) -> (Option<u64>, Option<u64>
 async fn record(log: &mut TestLog, pushers: &[Pusher], cursor: &mut String) -> Vec<String> {
     let round = next_round(&snapshot(log, pushers), cursor).await;
     let names = round.changes.iter().map(|it| it.name.clone()).collect();
-    let command = stored::RememberPositions { subscriptions: round.changes };
+    let command = stored::RememberPositions {
+        subscriptions: round.changes,
+    };
     assert!(command.encoded_len() <= ENTRY_BYTES_MAX);
     log.command(Command::RememberPositions(command));
     *cursor = round.cursor;
@@ -153,7 +201,10 @@ async fn record(log: &mut TestLog, pushers: &[Pusher], cursor: &mut String) -> V
 
 /// Runs one round with one Pod per report, and returns whether it recorded anything.
 async fn remember(log: &mut TestLog, reports: &[pb::StreamReport]) -> bool {
-    let pushers: Vec<_> = reports.iter().map(|it| pusher("s", "", [it.clone()])).collect();
+    let pushers: Vec<_> = reports
+        .iter()
+        .map(|it| pusher("s", "", [it.clone()]))
+        .collect();
     !record(log, &pushers, &mut String::new()).await.is_empty()
 }
 
@@ -164,27 +215,45 @@ fn new_subscription_lags_from_its_start() {
     log.command(trim(ORDERS, 4));
     assert_eq!(lag(&log, &[]), (Some(6), Some(6), PositionSource::Start));
     let start_from = StartFrom::Latest.into();
-    declare(&mut log, Subscription { start_from, ..declaration("s", &["orders"]) });
+    declare(
+        &mut log,
+        Subscription {
+            start_from,
+            ..declaration("s", &["orders"])
+        },
+    );
     assert_eq!(lag(&log, &[]), (None, None, PositionSource::Unspecified));
     log.command(trim(ORDERS, 10));
     assert_eq!(lag(&log, &[]), (Some(0), Some(0), PositionSource::Start));
     declare(&mut log, declaration("s", &["missing", "orders"]));
     let stats = stats(&snapshot(&log, &[]), "s");
-    assert_eq!((stats.lag_records, stats.lag_ms, stats.stale_streams), (None, None, 2));
+    assert_eq!(
+        (stats.lag_records, stats.lag_ms, stats.stale_streams),
+        (None, None, 2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn pusher_that_is_furthest_behind_is_remembered() {
     let mut log = ten_records();
-    assert_eq!(lag(&log, &[at(7), at(3), at(9)]), (Some(7), Some(7), PositionSource::Reported));
+    assert_eq!(
+        lag(&log, &[at(7), at(3), at(9)]),
+        (Some(7), Some(7), PositionSource::Reported)
+    );
     assert!(remember(&mut log, &[at(7), at(3), at(9)]).await);
-    assert!(!remember(&mut log, &[at(8), at(3)]).await, "nothing has changed");
+    assert!(
+        !remember(&mut log, &[at(8), at(3)]).await,
+        "nothing has changed"
+    );
     assert!(!remember(&mut log, &[]).await);
     wait(&mut log, 60_000);
     let remembered = (Some(7), Some(67), PositionSource::Remembered);
     assert_eq!(lag(&log, &[]), remembered);
     assert_eq!(lag(&log, &[no_position(PushState::Retrying)]), remembered);
-    assert_eq!(lag(&log, &[at(10), no_position(PushState::Asking)]), remembered);
+    assert_eq!(
+        lag(&log, &[at(10), no_position(PushState::Asking)]),
+        remembered
+    );
 }
 
 #[test]
@@ -194,11 +263,23 @@ fn standby_and_replaced_attachments_do_not_count() {
     let found = stats(&snapshot(&log, &reconnected), "s");
     assert_eq!((found.pusher_count, found.lag_records), (1, Some(0)));
     let mode = DeliveryMode::Exclusive.into();
-    declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
+    declare(
+        &mut log,
+        Subscription {
+            mode,
+            ..declaration("s", &["orders"])
+        },
+    );
     for other in [PushState::Standby, PushState::Paused].map(no_position) {
         let reports = [other, at(10)];
-        assert_eq!(lag(&log, &reports), (Some(0), Some(0), PositionSource::Reported));
-        assert_eq!(lag(&log, &reports[..1]), (Some(10), Some(10), PositionSource::Start));
+        assert_eq!(
+            lag(&log, &reports),
+            (Some(0), Some(0), PositionSource::Reported)
+        );
+        assert_eq!(
+            lag(&log, &reports[..1]),
+            (Some(10), Some(10), PositionSource::Start)
+        );
     }
 }
 
@@ -215,7 +296,10 @@ fn report_of_a_silent_pusher_is_stale() {
 async fn position_outside_the_stream_has_an_unknown_lag() {
     let mut log = ten_records().recovered(|image| {
         image.epoch = 1;
-        image.streams[0].safe_offsets = vec![stored::SafeOffset { epoch: 1, offset: 5 }];
+        image.streams[0].safe_offsets = vec![stored::SafeOffset {
+            epoch: 1,
+            offset: 5,
+        }];
     });
     for (stream_id, epoch, offset, expected) in [
         (ORDERS, 0, 5, Some(5)),
@@ -225,11 +309,21 @@ async fn position_outside_the_stream_has_an_unknown_lag() {
         (ORDERS, 2, 0, None),
         (ORDERS + 1, 1, 10, None),
     ] {
-        let accepted = Some(pb::Position { stream_id, epoch, offset });
+        let accepted = Some(pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        });
         let reports = [pb::StreamReport { accepted, ..at(0) }];
-        assert_eq!(lag(&log, &reports), (expected, expected, PositionSource::Reported));
+        assert_eq!(
+            lag(&log, &reports),
+            (expected, expected, PositionSource::Reported)
+        );
         remember(&mut log, &reports).await;
-        assert_eq!(lag(&log, &[]), (expected, expected, PositionSource::Remembered));
+        assert_eq!(
+            lag(&log, &[]),
+            (expected, expected, PositionSource::Remembered)
+        );
     }
 }
 
@@ -244,10 +338,17 @@ async fn age_is_exact_once_it_was_known() {
 
     ship(&mut unknown);
     let claimed = |ms| {
-        let report = pb::StreamReport { unaccepted_time_ms: START_MS + ms, ..at(3) };
+        let report = pb::StreamReport {
+            unaccepted_time_ms: START_MS + ms,
+            ..at(3)
+        };
         lag(&unknown, &[report]).1.unwrap()
     };
-    assert_eq!([1_000, 3_000, 3_001].map(claimed), [13, 12, 13], "the chunk bounds a claim");
+    assert_eq!(
+        [1_000, 3_000, 3_001].map(claimed),
+        [13, 12, 13],
+        "the chunk bounds a claim"
+    );
     assert_eq!(lag(&paged(&unknown), &[at(3)]).1, Some(10));
 }
 
@@ -256,12 +357,18 @@ async fn time_of_a_record_after_the_last_report_is_remembered() {
     let mut log = ten_records();
     remember(&mut log, &[at(10)]).await;
     wait(&mut log, 60_000);
-    assert_eq!(lag(&log, &[]), (Some(0), Some(0), PositionSource::Remembered));
+    assert_eq!(
+        lag(&log, &[]),
+        (Some(0), Some(0), PositionSource::Remembered)
+    );
     log.appended(op(ORDERS, 2));
     assert!(remember(&mut log, &[]).await);
     assert!(!remember(&mut log, &[]).await);
     wait(&mut log, 3_000);
-    assert_eq!(lag(&log, &[]), (Some(2), Some(3), PositionSource::Remembered));
+    assert_eq!(
+        lag(&log, &[]),
+        (Some(2), Some(3), PositionSource::Remembered)
+    );
 }
 
 #[test]
@@ -282,12 +389,18 @@ fn records_expire_in_the_last_fifth_of_their_retention() {
         (0, 250, 5),
     ] {
         let log = log.recovered(|image| {
-            let settings =
-                stored::StreamSettings { retention_ms, retention_bytes, ..Default::default() };
+            let settings = stored::StreamSettings {
+                retention_ms,
+                retention_bytes,
+                ..Default::default()
+            };
             image.streams[0].settings = Some(settings);
         });
         let found = [expiring(&log), expiring(&paged(&log))];
-        assert_eq!(found, [expected; 2], "{retention_ms} ms, {retention_bytes} bytes");
+        assert_eq!(
+            found, [expected; 2],
+            "{retention_ms} ms, {retention_bytes} bytes"
+        );
     }
     log.command(trim(ORDERS, 4));
     assert_eq!(expiring(&log), 3, "removed records count");
@@ -307,23 +420,44 @@ async fn unreadable_stream_reveals_nothing_and_is_not_remembered() {
         let mut log = TestLog::with_orders(3).recovered(|image| {
             let readers = vec![reader.to_owned()];
             image.streams[0].name = "bank/orders".into();
-            image.streams[0].permissions =
-                Some(stored::StreamPermissions { readers, ..Default::default() });
+            image.streams[0].permissions = Some(stored::StreamPermissions {
+                readers,
+                ..Default::default()
+            });
         });
         let service_accounts = vec![account.to_owned()];
         declare(
             &mut log,
-            Subscription { service_accounts, ..declaration("a/s", &["bank/orders"]) },
+            Subscription {
+                service_accounts,
+                ..declaration("a/s", &["bank/orders"])
+            },
         );
         let found = stats(&snapshot(&log, &[]), "a/s");
         let expected = is_readable.then_some(3);
-        assert_eq!((found.lag_records, found.streams[0].next_offset), (expected, expected));
+        assert_eq!(
+            (found.lag_records, found.streams[0].next_offset),
+            (expected, expected)
+        );
 
-        let caller = Caller::Authenticated { identity: OWN.parse().unwrap(), namespace_uid: None };
-        let pushers = [Pusher { caller, ..pusher("a/s", "p", [report("bank/orders", ORDERS, 0)]) }];
-        assert_eq!(stats(&snapshot(&log, &pushers), "a/s").lag_records, expected);
+        let caller = Caller::Authenticated {
+            identity: OWN.parse().unwrap(),
+            namespace_uid: None,
+        };
+        let pushers = [Pusher {
+            caller,
+            ..pusher("a/s", "p", [report("bank/orders", ORDERS, 0)])
+        }];
+        assert_eq!(
+            stats(&snapshot(&log, &pushers), "a/s").lag_records,
+            expected
+        );
         let recorded = record(&mut log, &pushers, &mut String::new()).await;
-        assert_eq!(recorded.len(), usize::from(is_readable), "{account} {reader}");
+        assert_eq!(
+            recorded.len(),
+            usize::from(is_readable),
+            "{account} {reader}"
+        );
     }
 }
 
@@ -351,7 +485,9 @@ async fn large_subscriptions_do_not_hide_a_halt() {
     for report in &mut reports {
         report.message = "x".repeat(1_000);
     }
-    let mut pushers = ["a", "b"].map(|name| pusher(name, "p", reports.clone())).to_vec();
+    let mut pushers = ["a", "b"]
+        .map(|name| pusher(name, "p", reports.clone()))
+        .to_vec();
     reports[1_023].set_state(PushState::HaltedRejected);
     reports[1_022].set_state(PushState::Retrying);
     reports[1_021].accepted.as_mut().unwrap().offset = 1;
@@ -360,29 +496,53 @@ async fn large_subscriptions_do_not_hide_a_halt() {
 
     let mut request = pb::ListSubscriptionStatsRequest::default();
     let page = snapshot.page(&request).await;
-    let totals = page
-        .subscriptions
-        .iter()
-        .map(|it| (it.halted_streams, it.retrying_streams, it.lag_records, it.streams_omitted));
+    let totals = page.subscriptions.iter().map(|it| {
+        (
+            it.halted_streams,
+            it.retrying_streams,
+            it.lag_records,
+            it.streams_omitted,
+        )
+    });
     let healthy = (0, 0, Some(16), 1_014);
-    assert_eq!(totals.collect::<Vec<_>>(), [healthy, healthy, (1, 1, None, 1_014)]);
-    let worst = page.subscriptions[2].streams.iter().map(|it| &it.report.as_ref().unwrap().stream);
-    assert_eq!(worst.take(6).collect::<Vec<_>>(), ["1023", "1022", "1021", "0600", "0500", "0000"]);
+    assert_eq!(
+        totals.collect::<Vec<_>>(),
+        [healthy, healthy, (1, 1, None, 1_014)]
+    );
+    let worst = page.subscriptions[2]
+        .streams
+        .iter()
+        .map(|it| &it.report.as_ref().unwrap().stream);
+    assert_eq!(
+        worst.take(6).collect::<Vec<_>>(),
+        ["1023", "1022", "1021", "0600", "0500", "0000"]
+    );
 
     request.streams_max = u32::MAX;
     for (name, halted, more) in [("a", 0, true), ("b", 0, true), ("c", 1, false)] {
         let page = snapshot.page(&request).await;
         assert!((STATS_BYTES_MAX * 9 / 10..=STATS_BYTES_MAX).contains(&page.encoded_len()));
-        let [only] = &page.subscriptions[..] else { panic!("not one subscription") };
-        assert_eq!((&*only.name, only.halted_streams, page.more), (name, halted, more));
+        let [only] = &page.subscriptions[..] else {
+            panic!("not one subscription")
+        };
+        assert_eq!(
+            (&*only.name, only.halted_streams, page.more),
+            (name, halted, more)
+        );
         assert_eq!(count(only.streams.len()) + only.streams_omitted, 1_024);
         request.after = name.into();
     }
-    let request =
-        pb::ListSubscriptionStatsRequest { name: "b".into(), after: "".into(), ..request };
+    let request = pb::ListSubscriptionStatsRequest {
+        name: "b".into(),
+        after: "".into(),
+        ..request
+    };
     let page = self::snapshot(&log, &[]).page(&request).await;
-    let listed: Vec<_> =
-        page.subscriptions.iter().map(|it| (&*it.name, it.streams.len())).collect();
+    let listed: Vec<_> = page
+        .subscriptions
+        .iter()
+        .map(|it| (&*it.name, it.streams.len()))
+        .collect();
     assert_eq!(listed, [("b", LISTED_STREAMS_MAX)]);
 }
 
@@ -395,40 +555,66 @@ async fn subscriptions_take_turns_when_an_entry_is_full() {
         // These are the largest numbers that a pusher can get recorded.
         for report in &mut reports {
             let offset = u64::MAX - round;
-            report.accepted = Some(pb::Position { stream_id: u64::MAX, epoch: u32::MAX, offset });
+            report.accepted = Some(pb::Position {
+                stream_id: u64::MAX,
+                epoch: u32::MAX,
+                offset,
+            });
             (report.parked_in_a_row, report.retry_hash) = (u32::MAX, u32::MAX);
             (report.parked_records, report.parked_time_ms) = (u64::MAX, u64::MAX);
         }
-        let pushers = names.each_ref().map(|name| pusher(name, "p", reports.clone()));
+        let pushers = names
+            .each_ref()
+            .map(|name| pusher(name, "p", reports.clone()));
         let recorded = record(&mut log, &pushers, &mut cursor).await;
-        assert_eq!(recorded.iter().map(|name| &name[..1]).collect::<String>(), expected);
+        assert_eq!(
+            recorded.iter().map(|name| &name[..1]).collect::<String>(),
+            expected
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn outdated_report_is_shown_without_its_state() {
     let shown = |log: &TestLog, silence| {
-        let mut snapshot =
-            snapshot(log, &[pusher("s", "p", [in_state(PushState::Waiting, at(9))])]);
+        let mut snapshot = snapshot(
+            log,
+            &[pusher("s", "p", [in_state(PushState::Waiting, at(9))])],
+        );
         snapshot.now += silence;
         let mut stats = stats(&snapshot, "s");
         let report = stats.streams.remove(0).report.unwrap();
         (stats.stale_streams, report.state(), report.message)
     };
-    let outdated = |cause| (1, PushState::Unspecified, format!("the pusher {cause}; see its log"));
+    let outdated = |cause| {
+        (
+            1,
+            PushState::Unspecified,
+            format!("the pusher {cause}; see its log"),
+        )
+    };
     let mut log = ten_records();
     wait(&mut log, WAITING_LAG_MS_MAX - 1_000);
-    assert_eq!(shown(&log, SILENCE_MAX), (0, PushState::Waiting, String::new()));
+    assert_eq!(
+        shown(&log, SILENCE_MAX),
+        (0, PushState::Waiting, String::new())
+    );
     let silence = SILENCE_MAX + Duration::from_millis(1);
     assert_eq!(shown(&log, silence), outdated("has stopped reporting"));
     wait(&mut log, 1);
-    assert_eq!(shown(&log, Duration::ZERO), outdated("is not receiving the stream's records"));
+    assert_eq!(
+        shown(&log, Duration::ZERO),
+        outdated("is not receiving the stream's records")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn append_error_of_any_pod_is_shown() {
     let (log, healthy) = (ten_records(), pusher("s", "p", [at(10)]));
-    let failing = Pusher { append_error: "cause".into(), ..pusher("s", "q", []) };
+    let failing = Pusher {
+        append_error: "cause".into(),
+        ..pusher("s", "q", [])
+    };
     let error = |pushers: &[Pusher]| stats(&snapshot(&log, pushers), "s").append_error;
     assert_eq!(error(&[failing, healthy.clone()]), "Pod q: cause");
     assert_eq!(error(&[healthy]), "");
@@ -437,12 +623,24 @@ async fn append_error_of_any_pod_is_shown() {
 #[tokio::test(start_paused = true)]
 async fn standby_whose_application_is_down_says_so() {
     let log = ten_records();
-    for (health, is_shown) in
-        [(pb::ApplicationHealth::Healthy, false), (pb::ApplicationHealth::Down, true)]
-    {
-        let standby = Pusher { health, ..pusher("s", "p", [in_state(PushState::Standby, at(10))]) };
-        let report = stats(&snapshot(&log, &[standby]), "s").streams.remove(0).report.unwrap();
-        assert_eq!(report.message.contains("the application is down"), is_shown, "{health:?}");
+    for (health, is_shown) in [
+        (pb::ApplicationHealth::Healthy, false),
+        (pb::ApplicationHealth::Down, true),
+    ] {
+        let standby = Pusher {
+            health,
+            ..pusher("s", "p", [in_state(PushState::Standby, at(10))])
+        };
+        let report = stats(&snapshot(&log, &[standby]), "s")
+            .streams
+            .remove(0)
+            .report
+            .unwrap();
+        assert_eq!(
+            report.message.contains("the application is down"),
+            is_shown,
+            "{health:?}"
+        );
     }
 }
 
@@ -491,13 +689,23 @@ async fn pod_that_has_just_gone_can_be_the_furthest() {
 #[tokio::test(start_paused = true)]
 async fn pod_that_has_gone_counts_for_its_shard_and_the_children() {
     let mut log = ten_records();
-    declare(&mut log, Subscription { shards: 4, ..declaration("s", &["orders"]) });
+    declare(
+        &mut log,
+        Subscription {
+            shards: 4,
+            ..declaration("s", &["orders"])
+        },
+    );
     let furthest = |cursor: &str| {
         let reports = (0..4).map(|index| of_shard(index, 4, at(index.into())));
         let mut snapshot = snapshot(&log, &[pusher("s", "p", reports)]);
         let all = BTreeMap::from([(cursor.to_owned(), (at(9).accepted.unwrap(), snapshot.now))]);
         snapshot.departed.insert("s".into(), Arc::new(all));
-        stats(&snapshot, "s").streams.iter().map(|it| it.furthest_offset).collect::<Vec<_>>()
+        stats(&snapshot, "s")
+            .streams
+            .iter()
+            .map(|it| it.furthest_offset)
+            .collect::<Vec<_>>()
     };
     assert_eq!(furthest("orders#1/4"), [None, Some(9), None, None]);
     assert_eq!(furthest("orders#1/2"), [None, Some(9), None, Some(9)]);
@@ -509,7 +717,13 @@ async fn outlived_pod_is_unknown_even_without_pushers() {
     let is_known = |is_outlived| {
         let mut snapshot = snapshot(&ten_records(), &[]);
         let (name, uid, caller) = ("gone".to_owned(), "uid".to_owned(), Caller::Local);
-        let pod = VanishedPod { name, caller, uid, at: snapshot.now, is_outlived };
+        let pod = VanishedPod {
+            name,
+            caller,
+            uid,
+            at: snapshot.now,
+            is_outlived,
+        };
         snapshot.vanished.insert("s".into(), pod);
         stats(&snapshot, "s").lag_records.is_some()
     };
@@ -521,28 +735,52 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
     let shown = |log: &TestLog, uid: &str| {
         let mut snapshot = snapshot(log, &[pusher("s", "p", [at(10)])]);
         let (name, uid, caller) = ("gone".to_owned(), uid.to_owned(), Caller::Local);
-        let pod = VanishedPod { name, caller, uid, at: snapshot.now, is_outlived: true };
+        let pod = VanishedPod {
+            name,
+            caller,
+            uid,
+            at: snapshot.now,
+            is_outlived: true,
+        };
         snapshot.vanished.insert("s".into(), pod);
         let mut stats = stats(&snapshot, "s");
-        (stats.pusher_count, stats.lag_records, stats.stale_streams, stats.streams.remove(0).pod)
+        (
+            stats.pusher_count,
+            stats.lag_records,
+            stats.stale_streams,
+            stats.streams.remove(0).pod,
+        )
     };
     let (mut log, caught_up) = (ten_records(), (1, Some(0), 0, "p".to_owned()));
     assert_eq!(shown(&log, "uid"), (1, None, 1, "gone".to_owned()));
     assert_eq!(shown(&log, "earlier object"), caught_up);
     let mode = DeliveryMode::Exclusive.into();
-    declare(&mut log, Subscription { mode, ..declaration("s", &["orders"]) });
+    declare(
+        &mut log,
+        Subscription {
+            mode,
+            ..declaration("s", &["orders"])
+        },
+    );
     assert_eq!(shown(&log, "uid"), caught_up);
 }
 
 fn of_shard(index: u32, count: u32, report: pb::StreamReport) -> pb::StreamReport {
-    pb::StreamReport { shard: Some(pb::Shard { index, count }), ..report }
+    pb::StreamReport {
+        shard: Some(pb::Shard { index, count }),
+        ..report
+    }
 }
 
 /// Returns the cursor and the lag of each row.
 fn rows(stats: &pb::SubscriptionStats) -> Vec<String> {
     let row = |it: &pb::StreamProgress| {
         let report = it.report.as_ref().unwrap();
-        format!("{} {}", cursor_name(&report.stream, report.shard), it.lag_records.unwrap())
+        format!(
+            "{} {}",
+            cursor_name(&report.stream, report.shard),
+            it.lag_records.unwrap()
+        )
     };
     stats.streams.iter().map(row).collect()
 }
@@ -550,25 +788,63 @@ fn rows(stats: &pb::SubscriptionStats) -> Vec<String> {
 #[test]
 fn stream_lags_as_much_as_its_slowest_shard() {
     let mut log = ten_records();
-    declare(&mut log, Subscription { shards: 4, ..declaration("s", &["orders"]) });
+    declare(
+        &mut log,
+        Subscription {
+            shards: 4,
+            ..declaration("s", &["orders"])
+        },
+    );
     let halted = |offset| in_state(PushState::HaltedShardMismatch, at(offset));
-    let parked = |offset| pb::StreamReport { parked_records: 2, ..at(offset) };
+    let parked = |offset| pb::StreamReport {
+        parked_records: 2,
+        ..at(offset)
+    };
     let reports = [parked(10), halted(9), parked(4), halted(8)];
-    let reports = (0..).zip(reports).map(|(index, report)| of_shard(index, 4, report));
+    let reports = (0..)
+        .zip(reports)
+        .map(|(index, report)| of_shard(index, 4, report));
     let found = stats(&snapshot(&log, &[pusher("s", "p", reports)]), "s");
     assert_eq!((found.lag_records, found.lag_ms), (Some(6), Some(6_000)));
-    assert_eq!((found.stream_count, found.shards, found.halted_streams), (1, 4, 1));
+    assert_eq!(
+        (found.stream_count, found.shards, found.halted_streams),
+        (1, 4, 1)
+    );
     assert_eq!((found.stale_streams, found.parked_records), (0, 4));
-    assert_eq!(rows(&found), ["orders#3/4 2", "orders#1/4 1", "orders#2/4 6", "orders#0/4 0"]);
+    assert_eq!(
+        rows(&found),
+        [
+            "orders#3/4 2",
+            "orders#1/4 1",
+            "orders#2/4 6",
+            "orders#0/4 0"
+        ]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn lag_outlasts_a_raise_and_ignores_the_old_shards() {
     let mut log = ten_records();
-    remember(&mut log, &[pb::StreamReport { parked_records: 5, ..at(3) }]).await;
-    declare(&mut log, Subscription { shards: 2, ..declaration("s", &["orders"]) });
+    remember(
+        &mut log,
+        &[pb::StreamReport {
+            parked_records: 5,
+            ..at(3)
+        }],
+    )
+    .await;
+    declare(
+        &mut log,
+        Subscription {
+            shards: 2,
+            ..declaration("s", &["orders"])
+        },
+    );
     assert!(!remember(&mut log, &[at(10)]).await);
-    assert_eq!(lag(&log, &[at(10)]), (Some(7), Some(7), PositionSource::Remembered));
+    assert_eq!(
+        lag(&log, &[at(10)]),
+        (Some(7), Some(7), PositionSource::Remembered)
+    );
     assert!(remember(&mut log, &[of_shard(0, 2, at(9))]).await);
     let found = stats(&snapshot(&log, &[]), "s");
     assert_eq!(rows(&found), ["orders#1/2 7", "orders#0/2 1"]);
@@ -579,20 +855,36 @@ async fn lag_outlasts_a_raise_and_ignores_the_old_shards() {
 async fn most_shards_fit_in_an_entry_and_in_ten_rows() {
     let (mut log, reports) = large_subscriptions(["a", "b", "c"]);
     let streams: Vec<_> = reports[..16].iter().map(|it| it.stream.as_str()).collect();
-    declare(&mut log, Subscription { shards: 64, ..declaration("s", &streams) });
+    declare(
+        &mut log,
+        Subscription {
+            shards: 64,
+            ..declaration("s", &streams)
+        },
+    );
     let largest = |stream: &str| pb::StreamReport {
         stream: stream.into(),
-        accepted: Some(pb::Position { stream_id: u64::MAX, epoch: u32::MAX, offset: u64::MAX }),
+        accepted: Some(pb::Position {
+            stream_id: u64::MAX,
+            epoch: u32::MAX,
+            offset: u64::MAX,
+        }),
         parked_in_a_row: u32::MAX,
         retry_hash: u32::MAX,
         parked_records: u64::MAX,
         parked_time_ms: u64::MAX,
         ..Default::default()
     };
-    let all = streams.iter().flat_map(|it| (0..64).map(move |n| of_shard(n, 64, largest(it))));
+    let all = streams
+        .iter()
+        .flat_map(|it| (0..64).map(move |n| of_shard(n, 64, largest(it))));
     let pushers = [pusher("s", "p", all)];
     assert_eq!(record(&mut log, &pushers, &mut String::new()).await, ["s"]);
-    assert!(record(&mut log, &pushers, &mut String::new()).await.is_empty());
+    assert!(
+        record(&mut log, &pushers, &mut String::new())
+            .await
+            .is_empty()
+    );
     let found = stats(&snapshot(&log, &pushers), "s");
     assert_eq!((found.streams.len(), found.streams_omitted), (10, 1_014));
 }

@@ -54,7 +54,10 @@ impl Model {
             table: LeaseTable::default(),
             now: Instant::now(),
             may_grant: true,
-            subscription: stored::Subscription { streams, ..Default::default() },
+            subscription: stored::Subscription {
+                streams,
+                ..Default::default()
+            },
             pods: BTreeMap::new(),
             next_id: 1,
             offset: 0,
@@ -95,14 +98,23 @@ impl Model {
     /// Lets each pod act on its leases and report, and then updates the table.
     fn step(&mut self) {
         let mut leased: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
-        for (stream, lease) in self.table.leases.iter().filter(|(_, it)| it.is_held(self.now)) {
+        for (stream, lease) in self
+            .table
+            .leases
+            .iter()
+            .filter(|(_, it)| it.is_held(self.now))
+        {
             leased.entry(lease.holder).or_default().push(stream);
         }
         let mut pushed = BTreeSet::new();
         for (id, pod) in self.pods.iter_mut().filter(|(_, pod)| !pod.is_silent) {
             let leased = leased.remove(id).unwrap_or_default();
             if let Some(poison) = self.poison {
-                pod.health = if leased.contains(&poison) { Down } else { Healthy };
+                pod.health = if leased.contains(&poison) {
+                    Down
+                } else {
+                    Healthy
+                };
             }
             if !pod.is_busy {
                 pod.reports.values_mut().for_each(|report| {
@@ -120,22 +132,38 @@ impl Model {
             for stream in leased {
                 let report = pod.reports.entry(stream.to_owned()).or_default();
                 report.set_state(state);
-                report.accepted = Some(pb::Position { offset, ..Default::default() });
+                report.accepted = Some(pb::Position {
+                    offset,
+                    ..Default::default()
+                });
                 report.push_records = 10;
                 let retrying_ms = report.retrying_ms + u64::from(1_000 / STEPS_PER_SECOND);
-                report.retrying_ms = if state == PushState::Retrying { retrying_ms } else { 0 };
+                report.retrying_ms = if state == PushState::Retrying {
+                    retrying_ms
+                } else {
+                    0
+                };
             }
             for (stream, report) in &pod.reports {
                 let is_pushing = report.state() != PushState::Standby && pod.health != Down;
-                assert!(!is_pushing || pushed.insert(stream.clone()), "{stream} has two holders");
+                assert!(
+                    !is_pushing || pushed.insert(stream.clone()),
+                    "{stream} has two holders"
+                );
             }
         }
         self.now += Duration::from_secs(1) / STEPS_PER_SECOND;
         for pod in self.pods.values_mut().filter(|pod| !pod.is_silent) {
             pod.last_message_at = self.now;
         }
-        let all: Vec<_> = self.pods.iter().map(|(id, pod)| candidate(*id, pod)).collect();
-        let changes = self.table.update(self.now, self.may_grant, &self.subscription, &all);
+        let all: Vec<_> = self
+            .pods
+            .iter()
+            .map(|(id, pod)| candidate(*id, pod))
+            .collect();
+        let changes = self
+            .table
+            .update(self.now, self.may_grant, &self.subscription, &all);
         self.moves.extend(changes.moves);
     }
 
@@ -147,12 +175,17 @@ impl Model {
 
     fn streams_of(&self, id: u64) -> Vec<(&String, Grant)> {
         let streams = self.table.leases.keys();
-        streams.filter_map(|it| Some((it, self.table.held(it, id, self.now)?))).collect()
+        streams
+            .filter_map(|it| Some((it, self.table.held(it, id, self.now)?)))
+            .collect()
     }
 
     /// Returns the number of leases of each pod.
     fn loads(&self) -> Vec<usize> {
-        self.pods.keys().map(|id| self.streams_of(*id).len()).collect()
+        self.pods
+            .keys()
+            .map(|id| self.streams_of(*id).len())
+            .collect()
     }
 
     fn reasons(&self) -> Vec<MoveReason> {
@@ -191,20 +224,31 @@ fn free_streams_go_to_the_healthiest_pods() {
             model.add(health);
         }
         model.run(5);
-        assert_eq!((model.loads(), model.reasons()), (loads.to_vec(), vec![]), "{healths:?}");
+        assert_eq!(
+            (model.loads(), model.reasons()),
+            (loads.to_vec(), vec![]),
+            "{healths:?}"
+        );
     }
 }
 
 #[test]
 fn stream_fails_over_only_from_down_to_healthy() {
     let all = [Healthy, Recovering, Unspecified, Down];
-    for (holder, standby) in all.into_iter().flat_map(|one| all.map(|other| (one, other))) {
+    for (holder, standby) in all
+        .into_iter()
+        .flat_map(|one| all.map(|other| (one, other)))
+    {
         let mut model = Model::new(1, 2);
         model.pod(1).health = holder;
         model.pod(2).health = standby;
         model.run(30);
         let moves = usize::from((holder, standby) == (Down, Healthy));
-        assert_eq!(model.reasons(), vec![MoveReason::Failover; moves], "{holder:?} {standby:?}");
+        assert_eq!(
+            model.reasons(),
+            vec![MoveReason::Failover; moves],
+            "{holder:?} {standby:?}"
+        );
         assert_eq!(model.loads(), [1 - moves, moves]);
     }
 }
@@ -222,7 +266,15 @@ fn lease_of_a_silent_pusher_lasts_three_seconds() {
     model.pod(1).is_silent = false;
     model.run(30);
     let (stream, from, to) = ("0000".into(), "1".into(), "2".into());
-    assert_eq!(model.moves, [Move { stream, from, to, reason: MoveReason::PusherGone }]);
+    assert_eq!(
+        model.moves,
+        [Move {
+            stream,
+            from,
+            to,
+            reason: MoveReason::PusherGone
+        }]
+    );
 }
 
 #[test]
@@ -378,7 +430,11 @@ fn load_in_other_subscriptions_breaks_ties() {
         model.pod(1).load_elsewhere = elsewhere[0];
         model.add(Healthy).load_elsewhere = elsewhere[1];
         model.run(10);
-        assert_eq!((model.loads(), model.moves.len()), (loads.to_vec(), loads[1]), "{elsewhere:?}");
+        assert_eq!(
+            (model.loads(), model.moves.len()),
+            (loads.to_vec(), loads[1]),
+            "{elsewhere:?}"
+        );
     }
 }
 
@@ -408,7 +464,11 @@ fn poison_record_stops_moving_and_ends_up_alone() {
             model.run(60);
             let of_poison = model.moves.iter().filter(|it| it.stream == poison);
             let reasons: Vec<_> = of_poison.map(|it| it.reason).collect();
-            assert_eq!(reasons, [MoveReason::Failover, MoveReason::LastFailover], "{pods}");
+            assert_eq!(
+                reasons,
+                [MoveReason::Failover, MoveReason::LastFailover],
+                "{pods}"
+            );
             let down = model.pods.iter().filter(|(_, pod)| pod.health == Down);
             let loads: Vec<_> = down.map(|(id, _)| model.streams_of(*id).len()).collect();
             assert_eq!(loads, [1], "{pods} {state:?}");
@@ -527,10 +587,17 @@ fn random_histories_converge_and_then_stand_still() {
                 continue;
             }
             for (_, grant) in held {
-                assert_eq!(grant.failovers.map(|it| it.count), Some(FAILOVERS_MAX), "seed {seed}");
+                assert_eq!(
+                    grant.failovers.map(|it| it.count),
+                    Some(FAILOVERS_MAX),
+                    "seed {seed}"
+                );
             }
         }
-        assert!(loads.last().unwrap() - loads.first().unwrap() <= 1, "seed {seed}: {loads:?}");
+        assert!(
+            loads.last().unwrap() - loads.first().unwrap() <= 1,
+            "seed {seed}: {loads:?}"
+        );
         model.moves.clear();
         model.change_leader();
         model.run(10);
@@ -562,7 +629,11 @@ fn new_pods_get_shards_of_every_stream() {
         model.run(10);
         for id in model.pods.keys() {
             let held = model.streams_of(*id);
-            let of = |stream: &str| held.iter().filter(|(it, _)| stream_of(it) == stream).count();
+            let of = |stream: &str| {
+                held.iter()
+                    .filter(|(it, _)| stream_of(it) == stream)
+                    .count()
+            };
             assert_eq!([of("0000"), of("0001")], [each; 2], "pod {id}");
         }
     }
@@ -574,10 +645,22 @@ fn failed_push_of_a_shard_spans_the_records_of_others() {
     model.subscription.shards = 4;
     model.run(1);
     let pod = model.pod(1);
-    pod.reports.values_mut().for_each(|it| it.shard = Some(pb::Shard { index: 0, count: 4 }));
+    pod.reports
+        .values_mut()
+        .for_each(|it| it.shard = Some(pb::Shard { index: 0, count: 4 }));
     pod.health = Down;
     model.add(Healthy).state = PushState::Pushing;
     model.run(5);
-    let failovers: Vec<_> = model.streams_of(2).iter().map(|(_, it)| it.failovers).collect();
-    assert_eq!(failovers, [Some(pb::Failovers { count: 1, failed_next_offset: 37 }); 4]);
+    let failovers: Vec<_> = model
+        .streams_of(2)
+        .iter()
+        .map(|(_, it)| it.failovers)
+        .collect();
+    assert_eq!(
+        failovers,
+        [Some(pb::Failovers {
+            count: 1,
+            failed_next_offset: 37
+        }); 4]
+    );
 }

@@ -61,7 +61,12 @@ impl ClusterView {
                 node.writer_address
             )));
         }
-        if self.members.nodes.get(&self.own_id).is_none_or(|own| own.raft_address.is_empty()) {
+        if self
+            .members
+            .nodes
+            .get(&self.own_id)
+            .is_none_or(|own| own.raft_address.is_empty())
+        {
             return Err(bad_request(format!(
                 "replica {} has no addresses yet; set them first",
                 self.own_id
@@ -77,8 +82,16 @@ impl ClusterView {
 
     /// Checks that the member `node` may have its addresses.
     pub(super) fn check_address(&self, node: &Node) -> Result<(), Refusal> {
-        if self.members.nodes.get(&node.id).is_none_or(|known| known.disk_id != node.disk_id) {
-            return Err(bad_request(format!("there is no replica {} with this volume", node.id)));
+        if self
+            .members
+            .nodes
+            .get(&node.id)
+            .is_none_or(|known| known.disk_id != node.disk_id)
+        {
+            return Err(bad_request(format!(
+                "there is no replica {} with this volume",
+                node.id
+            )));
         }
         self.check_writer_address(node)
     }
@@ -93,15 +106,25 @@ impl ClusterView {
                 && other.raft_address != node.raft_address
                 && is_running(other.id)
         });
-        taken.map_or(Ok(()), |Node { id, writer_address, .. }| {
-            Err(bad_request(format!("{writer_address} is the address of replica {id}")))
-        })
+        taken.map_or(
+            Ok(()),
+            |Node {
+                 id, writer_address, ..
+             }| {
+                Err(bad_request(format!(
+                    "{writer_address} is the address of replica {id}"
+                )))
+            },
+        )
     }
 
     /// Checks that `voters` may replace the current voters.
     pub(super) fn check_voters(&self, voters: &BTreeSet<u64>) -> Result<(), Refusal> {
         let own_id = self.own_id;
-        if let Some(id) = voters.iter().find(|id| !self.members.nodes.contains_key(id)) {
+        if let Some(id) = voters
+            .iter()
+            .find(|id| !self.members.nodes.contains_key(id))
+        {
             return Err(bad_request(format!(
                 "replica {id} is not a member; add it as a learner first"
             )));
@@ -114,7 +137,9 @@ impl ClusterView {
         // If all voters are replaced at once, the leader stays until one of the new ones can lead.
         let replaces_all = voters.intersection(&self.members.voters).eq([&own_id]);
         if voters.len() > VOTERS_MAX + usize::from(replaces_all) {
-            return Err(bad_request(format!("a Writer has at most {VOTERS_MAX} voters")));
+            return Err(bad_request(format!(
+                "a Writer has at most {VOTERS_MAX} voters"
+            )));
         }
         // The canary is a deliberate bug for `make canaries`.
         if Canary::PromotesAnyLearner.is_planted() {
@@ -123,11 +148,18 @@ impl ClusterView {
         let is_promoted = |peer: &&PeerStatus| voters.contains(&peer.node_id) && !peer.is_voter;
         for peer in self.peers.iter().filter(is_promoted) {
             if let Some(obstacle) = self.obstacle(peer) {
-                return Err(wait(format!("replica {} cannot vote yet: {obstacle}", peer.node_id)));
+                return Err(wait(format!(
+                    "replica {} cannot vote yet: {obstacle}",
+                    peer.node_id
+                )));
             }
         }
         let outgoing = self.members.voters.clone();
-        let joint = Members { voters: voters.clone(), outgoing, ..Members::default() };
+        let joint = Members {
+            voters: voters.clone(),
+            outgoing,
+            ..Members::default()
+        };
         if joint
             .is_quorum(|id| id == own_id || self.peer(id).is_some_and(PeerStatus::can_acknowledge))
         {
@@ -141,14 +173,19 @@ impl ClusterView {
             .filter(|peer| joint.is_voter(peer.node_id))
             .filter_map(describe)
             .collect();
-        Err(wait(format!("the change would lose the majority, because {}", problems.join(" and "))))
+        Err(wait(format!(
+            "the change would lose the majority, because {}",
+            problems.join(" and ")
+        )))
     }
 
     /// Checks that no fit voter leaves unless a majority of `voters` has the keys, the object store
     /// and a working disk. An unfit voter may always leave, because that is how it is replaced.
     fn check_fit_majority(&self, voters: &BTreeSet<u64>) -> Result<(), Refusal> {
         let fault = |id: u64| {
-            let faults = self.peer(id).map_or(&self.own_faults, |peer| &peer.report.faults);
+            let faults = self
+                .peer(id)
+                .map_or(&self.own_faults, |peer| &peer.report.faults);
             let kinds = [FaultKind::Keys, FaultKind::OtherStore, FaultKind::Disk];
             let fault = faults.iter().find(|fault| kinds.contains(&fault.kind()))?;
             Some(format!("replica {id}: {}", fault.message))
@@ -158,7 +195,10 @@ impl ClusterView {
         if faults.len() * 2 < voters.len() || leaving.all(|id| fault(*id).is_some()) {
             return Ok(());
         }
-        Err(wait(format!("the change would leave no healthy majority; {}", faults.join("; "))))
+        Err(wait(format!(
+            "the change would leave no healthy majority; {}",
+            faults.join("; ")
+        )))
     }
 
     /// Returns why a learner cannot become a voter.
@@ -171,27 +211,46 @@ impl ClusterView {
             return peer.error.clone();
         }
         if let Some(problem) = peer.problem() {
-            let cause = peer.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+            let cause = peer
+                .error
+                .as_ref()
+                .map(|error| format!(" ({error})"))
+                .unwrap_or_default();
             return Some(format!("it {problem}{cause}"));
         }
         let found = report.store_incarnation[..].try_into().ok();
-        let has_store =
-            self.state.incarnation().zip(found).is_some_and(|(own, it)| own.accepts(it));
+        let has_store = self
+            .state
+            .incarnation()
+            .zip(found)
+            .is_some_and(|(own, it)| own.accepts(it));
         let obstacles = [
             (!peer.is_caught_up, "it is catching up"),
-            (!has_store, "it has not found this Writer's cluster.json in its object store"),
+            (
+                !has_store,
+                "it has not found this Writer's cluster.json in its object store",
+            ),
             (
                 !keks::announces_active(&report.keks, &self.state),
                 "it has not shown that it has the active key",
             ),
             (peer.is_diverged, "its state differs from the leader's"),
         ];
-        obstacles.into_iter().find_map(|(applies, text)| applies.then(|| text.to_owned()))
+        obstacles
+            .into_iter()
+            .find_map(|(applies, text)| applies.then(|| text.to_owned()))
     }
 
     /// Checks that every member has just announced `level`, and has the leader's State.
     pub(super) fn check_members_support(&self, level: u32) -> Result<(), Refusal> {
-        for PeerStatus { node_id, is_reachable, is_diverged, report, .. } in &self.peers {
+        for PeerStatus {
+            node_id,
+            is_reachable,
+            is_diverged,
+            report,
+            ..
+        } in &self.peers
+        {
             // The canary is a deliberate bug for `make canaries`.
             if !is_reachable && !Canary::RaisesLevelWithoutMember.is_planted() {
                 return Err(wait(format!(
@@ -221,22 +280,40 @@ mod tests {
 
     fn node(id: u64) -> Node {
         let address = format!("replica-{id}:1");
-        Node { id, raft_address: address.clone(), writer_address: address, ..Node::default() }
+        Node {
+            id,
+            raft_address: address.clone(),
+            writer_address: address,
+            ..Node::default()
+        }
     }
 
     /// Returns the view of replica 1, without the states of its peers.
     fn view(voters: u64, members: usize) -> ClusterView {
         let nodes = (1..).take(members).map(|id| (id, node(id))).collect();
-        let members = Members { voters: (1..=voters).collect(), nodes, ..Members::default() };
+        let members = Members {
+            voters: (1..=voters).collect(),
+            nodes,
+            ..Members::default()
+        };
         let (members, state) = (members.into(), State::default());
-        ClusterView { own_id: 1, own_faults: vec![], members, peers: vec![], state }
+        ClusterView {
+            own_id: 1,
+            own_faults: vec![],
+            members,
+            peers: vec![],
+            state,
+        }
     }
 
     #[test]
     fn members_are_limited() {
         assert_eq!(view(3, MEMBERS_MAX - 1).check_learner(&node(99)), Ok(()));
         let refusal = view(3, MEMBERS_MAX).check_learner(&node(99)).unwrap_err();
-        assert_eq!(refusal.message, "a Writer has at most 10 members; remove a learner first");
+        assert_eq!(
+            refusal.message,
+            "a Writer has at most 10 members; remove a learner first"
+        );
     }
 
     #[test]
@@ -254,7 +331,10 @@ mod tests {
     fn fit_voter_leaves_only_if_a_fit_majority_stays() {
         let check = |kind: FaultKind, unfit: &[u64], voters: &[u64]| {
             let faults = |id| {
-                let fault = ReplicaFault { kind: kind.into(), message: "unfit".to_owned() };
+                let fault = ReplicaFault {
+                    kind: kind.into(),
+                    message: "unfit".to_owned(),
+                };
                 Vec::from_iter(unfit.contains(&id).then_some(fault))
             };
             let peer = |node_id| PeerStatus {
@@ -267,12 +347,22 @@ mod tests {
                     is_disk_full: false,
                     is_lowered: false,
                 }),
-                report: ReplicaReport { faults: faults(node_id), ..Default::default() }.into(),
+                report: ReplicaReport {
+                    faults: faults(node_id),
+                    ..Default::default()
+                }
+                .into(),
                 ..PeerStatus::default()
             };
             let peers = (2..=5).map(peer).collect();
-            let cluster = ClusterView { own_faults: faults(1), peers, ..view(5, 5) };
-            cluster.check_voters(&voters.iter().copied().collect()).map_err(|it| it.message)
+            let cluster = ClusterView {
+                own_faults: faults(1),
+                peers,
+                ..view(5, 5)
+            };
+            cluster
+                .check_voters(&voters.iter().copied().collect())
+                .map_err(|it| it.message)
         };
         let refusal =
             |id| format!("the change would leave no healthy majority; replica {id}: unfit");

@@ -35,7 +35,10 @@ pub(super) enum Installation {
 impl Checkpointer {
     /// Runs one step, and returns the message for the leader if it fails.
     pub(super) async fn install(&mut self, step: InstallStep) -> Result<(), String> {
-        match (step, std::mem::replace(&mut self.installation, Installation::None)) {
+        match (
+            step,
+            std::mem::replace(&mut self.installation, Installation::None),
+        ) {
             (InstallStep::Stage(_), Installation::Failed(error, at))
                 if at.elapsed() < RETRY_DELAY =>
             {
@@ -50,9 +53,10 @@ impl Checkpointer {
                 self.installation = Installation::Failed(error.clone(), Instant::now());
                 error
             }),
-            (InstallStep::Commit, Installation::Staged(checkpoint, len_bytes)) => {
-                self.commit(checkpoint, len_bytes).await.map_err(|error| error.to_string())
-            }
+            (InstallStep::Commit, Installation::Staged(checkpoint, len_bytes)) => self
+                .commit(checkpoint, len_bytes)
+                .await
+                .map_err(|error| error.to_string()),
             (InstallStep::Commit, _) => Err("no snapshot is staged".to_owned()),
             (InstallStep::Discard, Installation::Staged(..)) => {
                 // The next installation overwrites a file that remains.
@@ -64,16 +68,30 @@ impl Checkpointer {
     }
 
     async fn stage(&mut self, snapshot: Arc<SnapshotDescriptor>) -> Result<(), String> {
-        let CheckpointerParts { shipper, consensus, wal, cluster_id, .. } = &self.parts;
+        let CheckpointerParts {
+            shipper,
+            consensus,
+            wal,
+            cluster_id,
+            ..
+        } = &self.parts;
         let level_max = consensus.report().feature_level_max;
         let state = snapshot::fetch(&shipper.parts.chunks, &snapshot, level_max).await;
         let state = state.map_err(|error| error_chain(&error))?;
-        let mut base = wal.base(LogId { term: snapshot.term, index: snapshot.index });
+        let mut base = wal.base(LogId {
+            term: snapshot.term,
+            index: snapshot.index,
+        });
         // The uncommitted part of the log may conflict with the snapshot.
         let committed = wal.log_state().committed.map(|committed| committed.index);
         base.terms.retain(|run| Some(run.index) <= committed);
         let (changed_index, snapshot) = (Some(snapshot.index), Some(snapshot));
-        let image = StateImage { state, snapshot, changed_index, ..StateImage::default() };
+        let image = StateImage {
+            state,
+            snapshot,
+            changed_index,
+            ..StateImage::default()
+        };
         let (checkpoint, cluster_id) = (Arc::new(Checkpoint { image, base }), *cluster_id);
         let len_bytes = loop {
             let staged = Arc::clone(&checkpoint);
@@ -101,12 +119,20 @@ impl Checkpointer {
         let keeps_older = Canary::InstallKeepsOldCheckpoints.is_planted();
         self.on_disk_thread(move |disk| {
             staged.commit_staged(disk)?;
-            if keeps_older { Ok(()) } else { retain_checkpoints(disk, &[info.index]) }
+            if keeps_older {
+                Ok(())
+            } else {
+                retain_checkpoints(disk, &[info.index])
+            }
         })
         .await?;
         self.on_disk.retain(|_| keeps_older);
         self.on_disk.push(info);
-        self.last = LastCheckpoint { at: Instant::now(), lsn: info.flushed_lsn, len_bytes };
+        self.last = LastCheckpoint {
+            at: Instant::now(),
+            lsn: info.flushed_lsn,
+            len_bytes,
+        };
         self.parts.view.replace(checkpoint.image.clone());
         tracing::info!(index = info.index, len_bytes, "installed a snapshot");
         Ok(())

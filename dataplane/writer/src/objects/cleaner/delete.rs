@@ -102,17 +102,28 @@ impl ObjectDeleter {
 
     async fn attempt(&self, stream_id: StreamId) -> Result<(), Error> {
         // The semaphore is never closed.
-        let Ok(_slot) = self.slots.acquire().await else { return Ok(()) };
-        let deleting = self.handle.view.read(|state, _| state.deleting(stream_id).copied());
-        let Some(deleting) = deleting else { return Ok(()) };
+        let Ok(_slot) = self.slots.acquire().await else {
+            return Ok(());
+        };
+        let deleting = self
+            .handle
+            .view
+            .read(|state, _| state.deleting(stream_id).copied());
+        let Some(deleting) = deleting else {
+            return Ok(());
+        };
         self.check_bucket().await?;
         let names = &self.chunks.names;
-        let prefixes = [names.chunks_prefix(stream_id), names.key_objects_prefix(stream_id)];
+        let prefixes = [
+            names.chunks_prefix(stream_id),
+            names.key_objects_prefix(stream_id),
+        ];
         let mut passes = 0;
         loop {
             let mut deletions = DeletionSummary::default();
             for prefix in &prefixes {
-                self.delete_below(prefix, stream_id, &deleting, &mut deletions).await?;
+                self.delete_below(prefix, stream_id, &deleting, &mut deletions)
+                    .await?;
             }
             if let Some(refused) = deletions.refused {
                 return Err(refused);
@@ -126,9 +137,11 @@ impl ObjectDeleter {
             }
             passes += 1;
         }
-        self.commit(Command::StreamObjectsDeleted(stored::StreamObjectsDeleted {
-            stream_id: stream_id.get(),
-        }))
+        self.commit(Command::StreamObjectsDeleted(
+            stored::StreamObjectsDeleted {
+                stream_id: stream_id.get(),
+            },
+        ))
         .await?;
         self.period.remaining.remove(stream_id);
         tracing::info!(stream = %stream_id, "deleted all objects of a deleted stream");
@@ -139,13 +152,24 @@ impl ObjectDeleter {
     /// to be restored. In that case the stream's other key objects must be kept, because whatever
     /// deleted this one may do so again.
     pub(super) async fn ensure_key_object(&self, stream: &Stream) -> Result<bool, Error> {
-        let Some(r) = stream.key_object_r else { return Ok(false) };
+        let Some(r) = stream.key_object_r else {
+            return Ok(false);
+        };
         self.check_bucket().await?;
         let verified = within_timeout(0, key_objects::verify(&self.chunks, stream.id, r)).await??;
-        let Some(condition) = verified else { return Ok(false) };
+        let Some(condition) = verified else {
+            return Ok(false);
+        };
         // A later leader may have deleted the object on purpose.
-        self.period.ownership.read_barrier().await.map_err(Error::Ownership)?;
-        let current = self.handle.view.read(|state, _| state.stream(stream.id)?.key_object_r);
+        self.period
+            .ownership
+            .read_barrier()
+            .await
+            .map_err(Error::Ownership)?;
+        let current = self
+            .handle
+            .view
+            .read(|state, _| state.stream(stream.id)?.key_object_r);
         if current == Some(r) {
             let epoch = self.handle.view.read(|state, _| state.epoch());
             key_objects::put(&self.chunks, &*self.entropy, epoch, stream, r, condition).await?;
@@ -160,8 +184,12 @@ impl ObjectDeleter {
     }
 
     pub(super) async fn commit(&self, command: Command) -> Result<(), Error> {
-        let (_, applied) =
-            self.handle.appender.command_within_term(command).await.map_err(Error::Log)?;
+        let (_, applied) = self
+            .handle
+            .appender
+            .command_within_term(command)
+            .await
+            .map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 
@@ -169,7 +197,9 @@ impl ObjectDeleter {
     pub(super) async fn next_keys(
         pages: &mut ListPaginator<'_>,
     ) -> Result<Option<Vec<ObjectKey>>, Error> {
-        let page = within_timeout(0, pages.next()).await?.map_err(Error::Store)?;
+        let page = within_timeout(0, pages.next())
+            .await?
+            .map_err(Error::Store)?;
         Ok(page.map(|page| page.into_iter().map(|object| object.key).collect()))
     }
 
@@ -191,10 +221,15 @@ impl ObjectDeleter {
         keys: Vec<ObjectKey>,
         due_upto: u64,
     ) -> Result<usize, Error> {
-        let calls =
-            self.deletable(keys, due_upto).await?.into_iter().map(|key| self.delete_object(key));
+        let calls = self
+            .deletable(keys, due_upto)
+            .await?
+            .into_iter()
+            .map(|key| self.delete_object(key));
         let mut deletions = DeletionSummary::default();
-        deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
+        deletions
+            .add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS))
+            .await?;
         deletions.refused.map_or(Ok(deletions.done), Err)
     }
 
@@ -209,11 +244,18 @@ impl ObjectDeleter {
             return Ok(listed);
         }
         let checked = self.period.ownership.check_before_deleting();
-        within_timeout(0, checked).await?.map_err(Error::Ownership)?;
+        within_timeout(0, checked)
+            .await?
+            .map_err(Error::Ownership)?;
         // Work on a copy, because the listing may be long and `View::read` blocks apply.
         let state = self.handle.view.read(|state, _| state.clone());
-        let mut usage =
-            ObjectUsage { chunks: &self.chunks, state, due_upto, page: None, stored: None };
+        let mut usage = ObjectUsage {
+            chunks: &self.chunks,
+            state,
+            due_upto,
+            page: None,
+            stored: None,
+        };
         let mut deletable = Vec::new();
         for key in listed {
             if !usage.is_needed(&key).await? {
@@ -231,8 +273,10 @@ impl ObjectDeleter {
                 .await?
                 .map_err(Error::Ownership)?;
             let deleted = within_timeout(0, self.chunks.store.delete(&key)).await?;
-            let is_repeated =
-                matches!(deleted, Err(object_store::Error::Unavailable { wait: None, .. }));
+            let is_repeated = matches!(
+                deleted,
+                Err(object_store::Error::Unavailable { wait: None, .. })
+            );
             let Some(wait) = waits.next().filter(|_| is_repeated) else {
                 return deleted.map_err(Error::Store);
             };
@@ -243,7 +287,9 @@ impl ObjectDeleter {
     /// Verifies ownership of the bucket. This prevents deleting another Writer's objects, and
     /// mistaking the wrong store for one that has lost the chunks.
     pub(super) async fn check_bucket(&self) -> Result<(), Error> {
-        within_timeout(0, self.period.ownership.check()).await?.map_err(Error::Ownership)
+        within_timeout(0, self.period.ownership.check())
+            .await?
+            .map_err(Error::Ownership)
     }
 
     /// Deletes all objects under a prefix. Stops at a page from which nothing can be deleted.
@@ -263,7 +309,9 @@ impl ObjectDeleter {
                 self.period.remaining.decrement(stream_id, deleting);
                 Ok(())
             });
-            deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
+            deletions
+                .add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS))
+                .await?;
             if deletions.done == done_before {
                 break;
             }
@@ -287,19 +335,31 @@ impl ObjectUsage<'_> {
     /// Returns whether a stream is deleted, and the caller is not its erasure. State has lost the
     /// stream's index, so it cannot tell garbage from what a recovery within the window needs.
     fn awaits_erasure(&self, stream_id: StreamId) -> bool {
-        self.state.deleting(stream_id).is_some_and(|it| it.index != self.due_upto)
+        self.state
+            .deleting(stream_id)
+            .is_some_and(|it| it.index != self.due_upto)
     }
 
     /// Returns whether an object is part of a stream, may still be committed, may be needed by a
     /// snapshot, or may be the last copy of its records.
     async fn is_needed(&mut self, key: &ObjectKey) -> Result<bool, index::Error> {
         let names = &self.chunks.names;
-        let Some(StreamObject { stream_id, offset, intent, is_page }) =
-            StreamObject::parse(names, key)
+        let Some(StreamObject {
+            stream_id,
+            offset,
+            intent,
+            is_page,
+        }) = StreamObject::parse(names, key)
         else {
-            let Some(id) = names.parse_key_object(key) else { return Ok(false) };
-            let Some(stream) = self.state.stream(id) else { return Ok(self.awaits_erasure(id)) };
-            return Ok(stream.key_object_r.is_none_or(|r| names.key_object(id, r) == *key));
+            let Some(id) = names.parse_key_object(key) else {
+                return Ok(false);
+            };
+            let Some(stream) = self.state.stream(id) else {
+                return Ok(self.awaits_erasure(id));
+            };
+            return Ok(stream
+                .key_object_r
+                .is_none_or(|r| names.key_object(id, r) == *key));
         };
         let Some(stream) = self.state.stream(stream_id) else {
             return Ok(self.awaits_erasure(stream_id));
@@ -327,12 +387,18 @@ impl ObjectUsage<'_> {
             };
             current = chunk_at(chunks, offset);
         }
-        let Some(current) = current.filter(|_| !is_page) else { return Ok(false) };
+        let Some(current) = current.filter(|_| !is_page) else {
+            return Ok(false);
+        };
         let current_key = names.chunk_of(stream_id, current);
         if current_key == *key {
             return Ok(true);
         }
-        if self.stored.as_ref().is_none_or(|(checked, _)| *checked != current_key) {
+        if self
+            .stored
+            .as_ref()
+            .is_none_or(|(checked, _)| *checked != current_key)
+        {
             let is_intact = gaps::is_intact(self.chunks, stream, current).await?;
             if !is_intact {
                 self.chunks.pages.suspect(stream_id, offset);

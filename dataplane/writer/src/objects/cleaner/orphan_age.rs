@@ -29,15 +29,26 @@ pub(super) struct OrphanAge {
 impl OrphanAge {
     pub(super) fn new(age: Duration) -> Self {
         let (snapshots, postponed_at) = (VecDeque::new(), BTreeMap::new());
-        Self { age, started_at: Instant::now(), snapshots, postponed_at }
+        Self {
+            age,
+            started_at: Instant::now(),
+            snapshots,
+            postponed_at,
+        }
     }
 
     /// Records the log index of the newest snapshot.
     pub(super) fn record_snapshot(&mut self, index: u64) {
-        if self.snapshots.back().is_none_or(|(newest, _)| *newest < index) {
+        if self
+            .snapshots
+            .back()
+            .is_none_or(|(newest, _)| *newest < index)
+        {
             self.snapshots.push_back((index, Instant::now()));
         }
-        let old = self.snapshots.partition_point(|(_, at)| at.elapsed() >= self.age);
+        let old = self
+            .snapshots
+            .partition_point(|(_, at)| at.elapsed() >= self.age);
         self.snapshots.drain(..old.saturating_sub(1));
     }
 
@@ -50,9 +61,16 @@ impl OrphanAge {
     /// Returns whether an orphan may be deleted. A key object has no intent.
     pub(super) fn is_reached(&self, stream_id: StreamId, intent: Option<u64>) -> bool {
         let is_old = |at: &Instant| at.elapsed() >= self.age;
-        let settled = self.snapshots.front().filter(|(_, at)| is_old(at)).map(|(index, _)| *index);
-        is_old(self.postponed_at.get(&stream_id).unwrap_or(&self.started_at))
-            && intent.is_none_or(|intent| Some(intent) <= settled)
+        let settled = self
+            .snapshots
+            .front()
+            .filter(|(_, at)| is_old(at))
+            .map(|(index, _)| *index);
+        is_old(
+            self.postponed_at
+                .get(&stream_id)
+                .unwrap_or(&self.started_at),
+        ) && intent.is_none_or(|intent| Some(intent) <= settled)
     }
 }
 

@@ -76,7 +76,9 @@ impl Sweep {
     pub(super) fn new(handle: &ShipperHandle) -> Self {
         let start = Instant::now() + FIRST_SWEEP_DELAY.min(handle.sweep_interval());
         let prefix = handle.parts.chunks.names.all_chunks_prefix();
-        let after = handle.view.read(|state, _| format!("{prefix}{}", state.swept_after()));
+        let after = handle
+            .view
+            .read(|state, _| format!("{prefix}{}", state.swept_after()));
         Self {
             next_step_at: start,
             next_key_objects_at: start,
@@ -89,7 +91,10 @@ impl Sweep {
             orphans: Vec::new(),
             // A recovery within the window may need an object that a repair has replaced.
             orphan_age: OrphanAge::new(
-                handle.defaults.orphan_age.max(handle.defaults.recovery_window),
+                handle
+                    .defaults
+                    .orphan_age
+                    .max(handle.defaults.recovery_window),
             ),
             expired_count: 0,
             checked_at: BTreeMap::new(),
@@ -122,7 +127,9 @@ impl KeyWindow {
             prefix.as_str() < after && !after.starts_with(&prefix)
         });
         let end = streams.partition_point(|id| {
-            self.upto.as_ref().is_none_or(|upto| names.chunks_prefix(*id).as_str() <= upto.as_str())
+            self.upto
+                .as_ref()
+                .is_none_or(|upto| names.chunks_prefix(*id).as_str() <= upto.as_str())
         });
         streams.get(start..end).unwrap_or_default()
     }
@@ -130,7 +137,12 @@ impl KeyWindow {
     /// Returns the offsets at which a stream may have objects in the window.
     fn offsets(&self, names: &ObjectNames, id: StreamId) -> Range<u64> {
         let offset = |key: Option<&ObjectKey>| {
-            Some(StreamObject::parse(names, key?).filter(|it| it.stream_id == id)?.offset.get())
+            Some(
+                StreamObject::parse(names, key?)
+                    .filter(|it| it.stream_id == id)?
+                    .offset
+                    .get(),
+            )
         };
         let end = offset(self.upto.as_ref()).map_or(u64::MAX, |last| last.saturating_add(1));
         offset(self.after.as_ref()).unwrap_or(0)..end
@@ -153,8 +165,12 @@ impl ObjectCleaner {
         }
         self.sweep_step().await?;
         let is_done = self.sweep.after.is_none();
-        self.sweep.next_step_at =
-            now + if is_done { interval } else { interval / STEPS_PER_INTERVAL };
+        self.sweep.next_step_at = now
+            + if is_done {
+                interval
+            } else {
+                interval / STEPS_PER_INTERVAL
+            };
         self.sweep.steps += 1;
         if is_done {
             self.sweep.steps = 0;
@@ -169,12 +185,21 @@ impl ObjectCleaner {
 
     async fn commit_position(&self) -> Result<(), Error> {
         let prefix = self.deleter.chunks.names.all_chunks_prefix();
-        let after = self.sweep.after.as_ref().and_then(|key| key.as_str().strip_prefix(&prefix));
+        let after = self
+            .sweep
+            .after
+            .as_ref()
+            .and_then(|key| key.as_str().strip_prefix(&prefix));
         let after = after.unwrap_or_default().to_owned();
-        if self.handle.view.read(|state, _| state.swept_after() == after) {
+        if self
+            .handle
+            .view
+            .read(|state, _| state.swept_after() == after)
+        {
             return Ok(());
         }
-        self.commit(Command::SweepAdvanced(SweepAdvanced { after })).await
+        self.commit(Command::SweepAdvanced(SweepAdvanced { after }))
+            .await
     }
 
     async fn sweep_step(&mut self) -> Result<(), Error> {
@@ -186,21 +211,33 @@ impl ObjectCleaner {
         }
         if self.sweep.steps == 0 {
             self.sweep.streams = state.streams().map(|stream| stream.id).collect();
-            self.sweep.streams.sort_by_cached_key(|id| names.chunks_prefix(*id));
+            self.sweep
+                .streams
+                .sort_by_cached_key(|id| names.chunks_prefix(*id));
         }
-        let (window, keys) =
-            self.list(&names.all_chunks_prefix(), self.sweep.after.clone()).await?;
+        let (window, keys) = self
+            .list(&names.all_chunks_prefix(), self.sweep.after.clone())
+            .await?;
         let mut listed: BTreeMap<StreamId, BTreeMap<ObjectKey, StreamObject>> = BTreeMap::new();
         for key in keys {
             if let Some(object) = StreamObject::parse(&names, &key) {
-                listed.entry(object.stream_id).or_default().insert(key, object);
+                listed
+                    .entry(object.stream_id)
+                    .or_default()
+                    .insert(key, object);
             }
         }
         // An object that is newer than the snapshot may still be committed, or be the only copy that
         // a recovery finds.
-        let is_settled = |intent| state.snapshot().is_some_and(|newest| intent <= newest.index);
+        let is_settled = |intent| {
+            state
+                .snapshot()
+                .is_some_and(|newest| intent <= newest.index)
+        };
         for id in window.streams(&names, &self.sweep.streams).to_vec() {
-            let Some(stream) = state.stream(id) else { continue };
+            let Some(stream) = state.stream(id) else {
+                continue;
+            };
             let mut objects = listed.remove(&id).unwrap_or_default();
             let compared = self.compare(stream, &window, &mut objects).await;
             if compared.is_err() {
@@ -218,13 +255,18 @@ impl ObjectCleaner {
         }
         for (key, object) in listed.into_values().flatten() {
             if is_settled(object.intent) && is_gone(&state, object.stream_id) {
-                self.sweep.orphans.push((key, object.stream_id, Some(object.intent)));
+                self.sweep
+                    .orphans
+                    .push((key, object.stream_id, Some(object.intent)));
                 self.sweep.expired_count += 1;
             }
         }
         let expired = &self.deleter.period.expired_orphans;
         if window.upto.is_none() {
-            expired.store(std::mem::take(&mut self.sweep.expired_count), Ordering::Relaxed);
+            expired.store(
+                std::mem::take(&mut self.sweep.expired_count),
+                Ordering::Relaxed,
+            );
         } else {
             expired.fetch_max(self.sweep.expired_count, Ordering::Relaxed);
         }
@@ -240,8 +282,18 @@ impl ObjectCleaner {
     ) -> Result<(KeyWindow, Vec<ObjectKey>), Error> {
         let listing = self.deleter.chunks.store.list(prefix, after.as_ref());
         let listing = within_timeout(0, listing).await?.map_err(Error::Store)?;
-        let keys: Vec<_> = listing.objects.into_iter().map(|object| object.key).collect();
-        Ok((KeyWindow { after, upto: keys.last().filter(|_| listing.more).cloned() }, keys))
+        let keys: Vec<_> = listing
+            .objects
+            .into_iter()
+            .map(|object| object.key)
+            .collect();
+        Ok((
+            KeyWindow {
+                after,
+                upto: keys.last().filter(|_| listing.more).cloned(),
+            },
+            keys,
+        ))
     }
 
     /// Removes the objects that the stream's index refers to from `listed`, and handles those that
@@ -266,8 +318,11 @@ impl ObjectCleaner {
                     true
                 }
                 chunks => {
-                    let keys = chunks?.into_iter().map(|chunk| names.chunk_of(stream.id, &chunk));
-                    keys.filter(|key| listed.remove(key).is_none() && window.contains(key)).count()
+                    let keys = chunks?
+                        .into_iter()
+                        .map(|chunk| names.chunk_of(stream.id, &chunk));
+                    keys.filter(|key| listed.remove(key).is_none() && window.contains(key))
+                        .count()
                         > 0
                 }
             };
@@ -280,7 +335,9 @@ impl ObjectCleaner {
 
     /// Checks the objects that readers and other tasks could not read.
     pub(super) async fn repair_suspects(&mut self) -> Result<(), Error> {
-        self.sweep.checked_at.retain(|_, at| at.elapsed() < REPAIR_INTERVAL);
+        self.sweep
+            .checked_at
+            .retain(|_, at| at.elapsed() < REPAIR_INTERVAL);
         let suspects = self.deleter.chunks.pages.take_suspects();
         for (id, offset) in suspects.clone() {
             let offsets = offset.get()..offset.get().saturating_add(1);
@@ -290,8 +347,11 @@ impl ObjectCleaner {
             if self.sweep.is_checked(id, end) {
                 continue;
             }
-            let own: Vec<_> =
-                suspects.iter().filter(|it| it.0 == id).map(|it| it.1.get()).collect();
+            let own: Vec<_> = suspects
+                .iter()
+                .filter(|it| it.0 == id)
+                .map(|it| it.1.get())
+                .collect();
             let mut repaired = self.repair(id, offsets, &own).await;
             // Objects are rarely lost alone, and a reader should learn where the loss ends.
             if matches!(repaired, Ok(true))
@@ -309,8 +369,13 @@ impl ObjectCleaner {
 
     /// Returns the offsets of the first current section at these offsets.
     fn first_section(&self, id: StreamId, offsets: Range<u64>) -> Option<Range<u64>> {
-        let stream = self.handle.view.read(|state, _| state.stream(id).cloned())?;
-        sections(&stream, offsets).next().map(|section| section.offsets())
+        let stream = self
+            .handle
+            .view
+            .read(|state, _| state.stream(id).cloned())?;
+        sections(&stream, offsets)
+            .next()
+            .map(|section| section.offsets())
     }
 
     /// Checks the current sections at these offsets, records which records are lost, and commits what
@@ -327,7 +392,9 @@ impl ObjectCleaner {
         while from < offsets.end
             && let Some(stream) = self.handle.view.read(|state, _| state.stream(id).cloned())
         {
-            let Some(section) = sections(&stream, from..offsets.end).next() else { break };
+            let Some(section) = sections(&stream, from..offsets.end).next() else {
+                break;
+            };
             from = section.offsets().end;
             let checked = Box::pin(self.check_section(&stream, &section, suspects)).await?;
             // The check may have taken minutes, in which the objects may have been replaced or
@@ -338,7 +405,9 @@ impl ObjectCleaner {
                 continue;
             }
             let replaced = self.replace_section(&stream, &section, &checked).await;
-            has_changed |= self.record_losses(&stream, section.offsets(), &checked).await?;
+            has_changed |= self
+                .record_losses(&stream, section.offsets(), &checked)
+                .await?;
             has_changed |= replaced?;
         }
         Ok(has_changed)
@@ -356,10 +425,15 @@ impl ObjectCleaner {
         }
         let (chunks, entropy) = (&self.deleter.chunks, &*self.handle.parts.entropy);
         let content = (checked.chunks.clone(), matches!(section, Section::Page(_)));
-        let intent = self.handle.view.read(|state, _| state.next_index().saturating_sub(1));
+        let intent = self
+            .handle
+            .view
+            .read(|state, _| state.next_index().saturating_sub(1));
         let command = chunks.replacement(stream, content, intent, entropy).await?;
         self.sweep.orphan_age.postpone(stream.id);
-        self.deleter.commit(Command::ChunksReplaced(command)).await?;
+        self.deleter
+            .commit(Command::ChunksReplaced(command))
+            .await?;
         self.deleter.metrics.repairs.inc();
         tracing::warn!(
             stream = %stream.name,
@@ -380,10 +454,22 @@ impl ObjectCleaner {
     ) -> Result<CheckedSection, Error> {
         let (chunks, entropy) = (&self.deleter.chunks, &*self.handle.parts.entropy);
         let gets = Semaphore::new(GETS_MAX);
-        let checker = SectionChecker { chunks, stream, entropy, gets: &gets };
-        let mut hints = Hints { suspects: suspects.to_vec(), commits: Vec::new() };
+        let checker = SectionChecker {
+            chunks,
+            stream,
+            entropy,
+            gets: &gets,
+        };
+        let mut hints = Hints {
+            suspects: suspects.to_vec(),
+            commits: Vec::new(),
+        };
         let mut checked = checker.check_with(section, u64::MAX, &hints).await?;
-        let mut lost: Vec<_> = checked.lost.iter().map(|(_, offsets)| offsets.clone()).collect();
+        let mut lost: Vec<_> = checked
+            .lost
+            .iter()
+            .map(|(_, offsets)| offsets.clone())
+            .collect();
         lost.retain(|offsets| !self.sweep.not_in_log.contains(&(stream.id, offsets.start)));
         match rebuild::run(&self.handle, stream, section, &lost).await {
             Ok(commits) => hints.commits = commits,
@@ -396,7 +482,9 @@ impl ObjectCleaner {
         if !hints.commits.is_empty() {
             checked = checker.check_with(section, u64::MAX, &hints).await?;
         }
-        self.sweep.not_in_log.extend(checked.lost.iter().map(|it| (stream.id, it.1.start)));
+        self.sweep
+            .not_in_log
+            .extend(checked.lost.iter().map(|it| (stream.id, it.1.start)));
         Ok(checked)
     }
 
@@ -447,19 +535,28 @@ impl ObjectCleaner {
     /// Finds the next orphaned key objects, and restores the lost ones among them.
     async fn sweep_key_objects(&mut self) -> Result<(), Error> {
         let names = self.deleter.chunks.names.clone();
-        let (prefix, after) =
-            (names.all_key_objects_prefix(), self.sweep.key_objects_after.clone());
+        let (prefix, after) = (
+            names.all_key_objects_prefix(),
+            self.sweep.key_objects_after.clone(),
+        );
         let (window, listed) = self.list(&prefix, after).await?;
         // State is read after the listing, so it accounts for every listed object.
-        let (state, mut with_key) =
-            (self.handle.view.read(|state, _| state.clone()), HashSet::new());
+        let (state, mut with_key) = (
+            self.handle.view.read(|state, _| state.clone()),
+            HashSet::new(),
+        );
         for key in listed {
-            let Some((id, r)) = names.parse_key_object_name(&key) else { continue };
+            let Some((id, r)) = names.parse_key_object_name(&key) else {
+                continue;
+            };
             // The first key object that was committed for a generation is final.
             match state.stream(id).and_then(|stream| stream.key_object_r) {
                 Some(current) if current == r => drop(with_key.insert(id)),
                 // Replaced key objects stay for the recovery window, and then go together.
-                Some(_) if state.stream(id).is_some_and(|it| it.replaced_key_r.is_some()) => {}
+                Some(_)
+                    if state
+                        .stream(id)
+                        .is_some_and(|it| it.replaced_key_r.is_some()) => {}
                 None if !is_gone(&state, id) => {}
                 Some(_) | None => self.sweep.orphans.push((key, id, None)),
             }
@@ -470,7 +567,9 @@ impl ObjectCleaner {
         let unlisted = state.streams().filter(|it| {
             (from <= Some(it.id) && upto.is_none_or(|upto| it.id <= upto))
                 && !with_key.contains(&it.id)
-                && it.key_object_r.is_some_and(|r| window.contains(&names.key_object(it.id, r)))
+                && it
+                    .key_object_r
+                    .is_some_and(|r| window.contains(&names.key_object(it.id, r)))
         });
         let unlisted = unlisted.map(|stream| stream.id).collect();
         drop(state);
@@ -480,14 +579,23 @@ impl ObjectCleaner {
     }
 
     async fn delete_orphans(&mut self) -> Result<(), Error> {
-        let (names, mut old) =
-            (self.deleter.chunks.names.clone(), std::mem::take(&mut self.sweep.orphans));
+        let (names, mut old) = (
+            self.deleter.chunks.names.clone(),
+            std::mem::take(&mut self.sweep.orphans),
+        );
         old.retain(|(_, id, intent)| self.sweep.orphan_age.is_reached(*id, *intent));
         let mut old: Vec<ObjectKey> = old.into_iter().map(|(key, ..)| key).collect();
         // An orphan may be the last readable key object of its stream.
-        let owners = old.iter().filter_map(|key| names.parse_key_object(key)).collect();
+        let owners = old
+            .iter()
+            .filter_map(|key| names.parse_key_object(key))
+            .collect();
         let without_key = self.ensure_key_objects(owners).await?;
-        old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
+        old.retain(|key| {
+            names
+                .parse_key_object(key)
+                .is_none_or(|id| !without_key.contains(&id))
+        });
         // An orphan from a failed merge may have the records of a lost chunk.
         // The canary is a deliberate bug for `make canaries`.
         let has_losses = |id| {
@@ -496,7 +604,11 @@ impl ObjectCleaner {
                 .read(|state, _| state.stream(id).is_some_and(|it| it.lost_records() > 0))
                 && !Canary::IgnoresUnreadablePage.is_planted()
         };
-        old.retain(|key| names.parse_chunk(key).is_none_or(|it| !has_losses(it.stream_id)));
+        old.retain(|key| {
+            names
+                .parse_chunk(key)
+                .is_none_or(|it| !has_losses(it.stream_id))
+        });
         if old.is_empty() || self.handle.is_on_hold() {
             return Ok(());
         }
@@ -517,7 +629,10 @@ impl ObjectCleaner {
         let mut without_key = BTreeSet::new();
         for stream_id in streams {
             // Look the stream up late, so the key object of a deleted stream is not restored.
-            let stream = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+            let stream = self
+                .handle
+                .view
+                .read(|state, _| state.stream(stream_id).cloned());
             if let Some(stream) = stream {
                 let restored = self.deleter.ensure_key_object(&stream).await;
                 if !matches!(restored, Ok(false)) {
@@ -542,5 +657,8 @@ fn is_gone(state: &State, id: StreamId) -> bool {
     }
     let predates = |epoch| id.get() < id_in_epoch(epoch, 1);
     predates(state.epoch())
-        && !state.epoch_starts().iter().any(|start| start.dropped_streams && predates(start.epoch))
+        && !state
+            .epoch_starts()
+            .iter()
+            .any(|start| start.dropped_streams && predates(start.epoch))
 }

@@ -39,7 +39,13 @@ impl MergeRule {
     pub(super) fn new(settings: &StreamSettings, defaults: ShipperSettings) -> Self {
         let (tier_len, chunk_bytes) =
             (defaults.index.merge_chunks, chunk_bytes(settings, defaults));
-        let part = |limit: u64| if limit == 0 { u64::MAX } else { limit / RETENTION_DIVISOR };
+        let part = |limit: u64| {
+            if limit == 0 {
+                u64::MAX
+            } else {
+                limit / RETENTION_DIVISOR
+            }
+        };
         Self {
             tier_len,
             small_bytes: chunk_bytes / (tier_len as u64 / 2).max(2),
@@ -72,15 +78,20 @@ impl MergeRule {
 
     /// Returns how many of the first `chunks` fit in one.
     fn group_len(&self, chunks: &[ChunkRef], is_usable: impl Fn(&ChunkRef) -> bool) -> usize {
-        let Some(first) = chunks.first() else { return 0 };
+        let Some(first) = chunks.first() else {
+            return 0;
+        };
         let (mut plain_bytes, mut total_len) = (0_u64, 0_u64);
         let fits = |chunk: &&ChunkRef| {
             plain_bytes = plain_bytes.saturating_add(chunk.plain_bytes);
             total_len = total_len.saturating_add(chunk.total_len);
             // Ages are running time, but a merged chunk has only the log time of its oldest record.
             let span_ms = chunk.last_time_ms.saturating_sub(first.first_time_ms);
-            let span_ms =
-                span_ms.max(chunk.sealed_running_ms.saturating_sub(first.sealed_running_ms));
+            let span_ms = span_ms.max(
+                chunk
+                    .sealed_running_ms
+                    .saturating_sub(first.sealed_running_ms),
+            );
             chunk.plain_bytes < self.small_bytes
                 && !is_placeholder(chunk)
                 && (chunk.epoch, chunk.key_generation) == (first.epoch, first.key_generation)
@@ -97,13 +108,20 @@ impl MergeRule {
     fn full_tier(&self, group: &[ChunkRef]) -> Option<Range<usize>> {
         (0..=group.iter().map(|chunk| chunk.generation).max()?).find_map(|generation| {
             let mut start = 0;
-            group.split(|chunk| chunk.generation > generation).find_map(|run| {
-                let positions = start..start + run.len();
-                start = positions.end + 1;
-                let own = run.iter().filter(|chunk| chunk.generation == generation).count();
-                let end = run.iter().rposition(|chunk| chunk.generation == generation)?;
-                (own >= self.tier_len).then_some(positions.start..positions.start + end + 1)
-            })
+            group
+                .split(|chunk| chunk.generation > generation)
+                .find_map(|run| {
+                    let positions = start..start + run.len();
+                    start = positions.end + 1;
+                    let own = run
+                        .iter()
+                        .filter(|chunk| chunk.generation == generation)
+                        .count();
+                    let end = run
+                        .iter()
+                        .rposition(|chunk| chunk.generation == generation)?;
+                    (own >= self.tier_len).then_some(positions.start..positions.start + end + 1)
+                })
         })
     }
 }
@@ -126,7 +144,13 @@ mod tests {
 
     fn chunk(plain_bytes: u64, time_ms: u64) -> ChunkRef {
         let (first_time_ms, last_time_ms, total_len) = (time_ms, time_ms, plain_bytes);
-        ChunkRef { plain_bytes, total_len, first_time_ms, last_time_ms, ..ChunkRef::default() }
+        ChunkRef {
+            plain_bytes,
+            total_len,
+            first_time_ms,
+            last_time_ms,
+            ..ChunkRef::default()
+        }
     }
 
     /// Seals `count` chunks and merges after each. Returns the chunks, and how often the average byte
@@ -155,7 +179,10 @@ mod tests {
         let summary = |(chunks, rewritten): (Vec<_>, u64)| (chunks.len(), rewritten);
         assert_eq!(summary(compact(rule(0, 0), 10_000, 40, 1)), (10, 3));
         let (five_years, rewritten) = summary(compact(rule(0, 0), 5 * 365 * 24, 200, HOUR_MS));
-        assert!(five_years < 100 && rewritten <= 3, "{five_years} chunks, {rewritten} times");
+        assert!(
+            five_years < 100 && rewritten <= 3,
+            "{five_years} chunks, {rewritten} times"
+        );
         assert_eq!(summary(compact(rule(0, 0), 100, 1 << 17, 1)), (100, 0));
     }
 
@@ -175,11 +202,23 @@ mod tests {
         let small = chunk(40, 0);
         let next = |chunks: &[ChunkRef]| rule(0, 0).next_merge(chunks, |chunk| chunk.r == 0);
         let run = |len| vec![small.clone(); len];
-        assert_eq!([15, 16, 300].map(|len| next(&run(len))), [None, Some(0..16), Some(0..256)]);
+        assert_eq!(
+            [15, 16, 300].map(|len| next(&run(len))),
+            [None, Some(0..16), Some(0..256)]
+        );
         for other in [
-            ChunkRef { epoch: 1, ..small.clone() },
-            ChunkRef { key_generation: 1, ..small.clone() },
-            ChunkRef { r: 1, ..small.clone() },
+            ChunkRef {
+                epoch: 1,
+                ..small.clone()
+            },
+            ChunkRef {
+                key_generation: 1,
+                ..small.clone()
+            },
+            ChunkRef {
+                r: 1,
+                ..small.clone()
+            },
             chunk(0, 0),
             chunk(1 << 17, 0),
         ] {

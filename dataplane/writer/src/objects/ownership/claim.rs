@@ -30,8 +30,11 @@ pub(super) const NO_FILE: RandomId = [0; INCARNATION_LEN];
 
 /// The holder in a restored file. A Writer with the same incarnation may still be running, so the
 /// claim continues with a challenge.
-pub(super) const UNKNOWN_HOLDER: ClusterHolder =
-    ClusterHolder { place: [0; 32], running: true, term: None };
+pub(super) const UNKNOWN_HOLDER: ClusterHolder = ClusterHolder {
+    place: [0; 32],
+    running: true,
+    term: None,
+};
 
 /// The first bytes of the challenge of a recovery or a survivor.
 const RECOVERY_PREFIX: &[u8] = b"recovery";
@@ -101,7 +104,9 @@ impl ChallengeTimer {
     /// Returns how long the challenge had been pending when a read started at `read_at`.
     pub(super) fn waited(&self, challenge: RandomId, read_at: Instant) -> Duration {
         let pending = self.pending.filter(|(id, _)| *id == challenge);
-        pending.map_or(Duration::ZERO, |(_, since)| read_at.saturating_duration_since(since))
+        pending.map_or(Duration::ZERO, |(_, since)| {
+            read_at.saturating_duration_since(since)
+        })
     }
 }
 
@@ -148,7 +153,9 @@ pub(crate) fn new_incarnation(generation: u64, entropy: &dyn Entropy) -> RandomI
 
 /// Marks a random id as the challenge of a recovery or a survivor.
 pub(crate) fn recovery_challenge(mut id: RandomId) -> RandomId {
-    id.iter_mut().zip(RECOVERY_PREFIX).for_each(|(byte, prefix)| *byte = *prefix);
+    id.iter_mut()
+        .zip(RECOVERY_PREFIX)
+        .for_each(|(byte, prefix)| *byte = *prefix);
     id
 }
 
@@ -202,7 +209,15 @@ impl ClaimState {
     }
 
     pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, ClaimConflict> {
-        let Self { place, restores_file, own, has_objects, generated, challenge, .. } = *self;
+        let Self {
+            place,
+            restores_file,
+            own,
+            has_objects,
+            generated,
+            challenge,
+            ..
+        } = *self;
         let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
             let has_existed = has_objects || own.is_some_and(|own| own.before != Some(NO_FILE));
@@ -227,7 +242,11 @@ impl ClaimState {
         };
         if !is_known {
             let is_running = is_running_elsewhere(holder, place);
-            return Err(if is_running { ClaimConflict::InUse } else { ClaimConflict::Superseded });
+            return Err(if is_running {
+                ClaimConflict::InUse
+            } else {
+                ClaimConflict::Superseded
+            });
         }
         if holder.place != place && !self.is_predecessor(holder) {
             match (challenge, file.challenger) {
@@ -255,7 +274,9 @@ impl ClaimState {
                 ClaimStep::Confirm(own.confirmed())
             }
             Some(own) if own.current == found && is_generated => ClaimStep::Done,
-            Some(_) | None => ClaimStep::Generate { before: Some(found) },
+            Some(_) | None => ClaimStep::Generate {
+                before: Some(found),
+            },
         })
     }
 }
@@ -274,11 +295,17 @@ mod tests {
     }
 
     fn own_incarnation(current: u8, before: Option<u8>) -> Option<Incarnation> {
-        Some(Incarnation { current: id(current), before: before.map(id) })
+        Some(Incarnation {
+            current: id(current),
+            before: before.map(id),
+        })
     }
 
     fn first_incarnation() -> Incarnation {
-        Incarnation { current: id(1), before: Some(NO_FILE) }
+        Incarnation {
+            current: id(1),
+            before: Some(NO_FILE),
+        }
     }
 
     /// Returns the claim state of a process that has just started.
@@ -303,31 +330,53 @@ mod tests {
             cluster_id: ClusterId::new([7; 16]),
             epoch: 0,
             incarnation: id(incarnation),
-            holder: ClusterHolder { place: LOCAL_PLACE, running: true, term: None },
+            holder: ClusterHolder {
+                place: LOCAL_PLACE,
+                running: true,
+                term: None,
+            },
             challenger: None,
         }
     }
 
     /// Returns a file whose holder may be running elsewhere.
     fn file_with_remote_holder(incarnation: u8) -> ClusterFile {
-        let holder = ClusterHolder { place: REMOTE_PLACE, running: true, term: None };
-        ClusterFile { holder, ..file(incarnation) }
+        let holder = ClusterHolder {
+            place: REMOTE_PLACE,
+            running: true,
+            term: None,
+        };
+        ClusterFile {
+            holder,
+            ..file(incarnation)
+        }
     }
 
     fn generate(before: Option<u8>) -> Result<ClaimStep, ClaimConflict> {
-        Ok(ClaimStep::Generate { before: before.map(id) })
+        Ok(ClaimStep::Generate {
+            before: before.map(id),
+        })
     }
 
     #[test]
     fn new_cluster_logs_incarnation_before_writing_it() {
         let new = initial_state(None, false);
         assert_eq!(new.next_step(None), generate(None));
-        let generated =
-            ClaimState { own: Some(first_incarnation()), generated: Some(id(1)), ..new };
+        let generated = ClaimState {
+            own: Some(first_incarnation()),
+            generated: Some(id(1)),
+            ..new
+        };
         assert_eq!(generated.next_step(None), Ok(ClaimStep::Write(id(1))));
         let own = first_incarnation().confirmed();
-        assert_eq!(generated.next_step(Some(&file(1))), Ok(ClaimStep::Confirm(own)));
-        let confirmed = ClaimState { own: Some(own), ..generated };
+        assert_eq!(
+            generated.next_step(Some(&file(1))),
+            Ok(ClaimStep::Confirm(own))
+        );
+        let confirmed = ClaimState {
+            own: Some(own),
+            ..generated
+        };
         assert_eq!(confirmed.next_step(Some(&file(1))), Ok(ClaimStep::Done));
     }
 
@@ -335,21 +384,39 @@ mod tests {
     fn each_start_replaces_the_last_incarnation() {
         let again = initial_state(own_incarnation(1, None), true);
         assert_eq!(again.next_step(Some(&file(1))), generate(Some(1)));
-        let generated =
-            ClaimState { own: own_incarnation(2, Some(1)), generated: Some(id(2)), ..again };
-        assert_eq!(generated.next_step(Some(&file(1))), Ok(ClaimStep::Write(id(2))));
+        let generated = ClaimState {
+            own: own_incarnation(2, Some(1)),
+            generated: Some(id(2)),
+            ..again
+        };
+        assert_eq!(
+            generated.next_step(Some(&file(1))),
+            Ok(ClaimStep::Write(id(2)))
+        );
         let confirmed = own_incarnation(2, None).unwrap();
-        assert_eq!(generated.next_step(Some(&file(2))), Ok(ClaimStep::Confirm(confirmed)));
-        let confirmed = ClaimState { own: Some(confirmed), ..generated };
+        assert_eq!(
+            generated.next_step(Some(&file(2))),
+            Ok(ClaimStep::Confirm(confirmed))
+        );
+        let confirmed = ClaimState {
+            own: Some(confirmed),
+            ..generated
+        };
         assert_eq!(confirmed.next_step(Some(&file(2))), Ok(ClaimStep::Done));
     }
 
     #[test]
     fn interrupted_claim_is_completed_first() {
         let logged = initial_state(own_incarnation(2, Some(1)), true);
-        assert_eq!(logged.next_step(Some(&file(1))), Ok(ClaimStep::Write(id(2))));
+        assert_eq!(
+            logged.next_step(Some(&file(1))),
+            Ok(ClaimStep::Write(id(2)))
+        );
         let confirmed = own_incarnation(2, None).unwrap();
-        assert_eq!(logged.next_step(Some(&file(2))), Ok(ClaimStep::Confirm(confirmed)));
+        assert_eq!(
+            logged.next_step(Some(&file(2))),
+            Ok(ClaimStep::Confirm(confirmed))
+        );
         // The process was killed after the first entry of a new cluster.
         assert_eq!(
             initial_state(Some(first_incarnation()), false).next_step(None),
@@ -361,7 +428,10 @@ mod tests {
     fn unknown_incarnation_belongs_to_another_writer() {
         for own in [None, own_incarnation(2, None), own_incarnation(2, Some(1))] {
             let copy = initial_state(own, true);
-            assert_eq!(copy.next_step(Some(&file(3))), Err(ClaimConflict::Superseded));
+            assert_eq!(
+                copy.next_step(Some(&file(3))),
+                Err(ClaimConflict::Superseded)
+            );
             assert_eq!(
                 copy.next_step(Some(&file_with_remote_holder(3))),
                 Err(ClaimConflict::InUse)
@@ -372,14 +442,20 @@ mod tests {
     #[test]
     fn missing_cluster_file_conflicts_with_known_objects() {
         for own in [None, own_incarnation(1, None), own_incarnation(2, Some(1))] {
-            assert_eq!(initial_state(own, true).next_step(None), Err(ClaimConflict::NoFile));
+            assert_eq!(
+                initial_state(own, true).next_step(None),
+                Err(ClaimConflict::NoFile)
+            );
         }
     }
 
     #[test]
     fn file_that_once_existed_is_not_written_again() {
         for own in [own_incarnation(1, None), own_incarnation(2, Some(1))] {
-            assert_eq!(initial_state(own, false).next_step(None), Err(ClaimConflict::NoFile));
+            assert_eq!(
+                initial_state(own, false).next_step(None),
+                Err(ClaimConflict::NoFile)
+            );
         }
     }
 
@@ -390,29 +466,54 @@ mod tests {
         assert_eq!(copy.next_step(Some(&holder)), Ok(ClaimStep::Challenge));
         // The compiler cannot handle a closure with `..copy` here.
         fn with_challenge(copy: ClaimState, waited: Duration) -> ClaimState {
-            ClaimState { challenge: Some((id(8), waited)), ..copy }
+            ClaimState {
+                challenge: Some((id(8), waited)),
+                ..copy
+            }
         }
-        let open = ClusterFile { challenger: Some(id(8)), ..holder.clone() };
+        let open = ClusterFile {
+            challenger: Some(id(8)),
+            ..holder.clone()
+        };
         let almost = CHALLENGE_TIMEOUT.saturating_sub(Duration::from_millis(1));
-        assert_eq!(with_challenge(copy, almost).next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
+        assert_eq!(
+            with_challenge(copy, almost).next_step(Some(&open)),
+            Ok(ClaimStep::Wait(id(8)))
+        );
         assert_eq!(
             with_challenge(copy, CHALLENGE_TIMEOUT).next_step(Some(&open)),
             generate(Some(1))
         );
         // The holder has removed the challenge. Since then a third Writer may have written its own,
         // or the holder may have stopped.
-        let other = ClusterFile { challenger: Some(id(9)), ..holder.clone() };
-        let stopped = ClusterHolder { place: REMOTE_PLACE, running: false, term: None };
-        let stopped = ClusterFile { holder: stopped, ..holder.clone() };
+        let other = ClusterFile {
+            challenger: Some(id(9)),
+            ..holder.clone()
+        };
+        let stopped = ClusterHolder {
+            place: REMOTE_PLACE,
+            running: false,
+            term: None,
+        };
+        let stopped = ClusterFile {
+            holder: stopped,
+            ..holder.clone()
+        };
         for responded in [holder, other, stopped] {
             let late = with_challenge(copy, CHALLENGE_TIMEOUT);
-            assert_eq!(late.next_step(Some(&responded)), Err(ClaimConflict::HolderResponded));
+            assert_eq!(
+                late.next_step(Some(&responded)),
+                Err(ClaimConflict::HolderResponded)
+            );
         }
     }
 
     #[test]
     fn pending_challenge_is_awaited() {
-        let open = ClusterFile { challenger: Some(id(8)), ..file_with_remote_holder(1) };
+        let open = ClusterFile {
+            challenger: Some(id(8)),
+            ..file_with_remote_holder(1)
+        };
         let copy = initial_state(own_incarnation(1, None), true);
         assert_eq!(copy.next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
     }
@@ -420,11 +521,21 @@ mod tests {
     #[test]
     fn leader_and_recovery_replace_each_others_challenge() {
         let step = |is_recovery, open| {
-            let file = ClusterFile { challenger: Some(open), ..file_with_remote_holder(1) };
-            ClaimState { is_recovery, ..initial_state(None, false) }.next_step(Some(&file))
+            let file = ClusterFile {
+                challenger: Some(open),
+                ..file_with_remote_holder(1)
+            };
+            ClaimState {
+                is_recovery,
+                ..initial_state(None, false)
+            }
+            .next_step(Some(&file))
         };
         let marked = recovery_challenge(id(8));
-        assert_eq!([step(false, marked), step(true, id(8))], [Ok(ClaimStep::Challenge); 2]);
+        assert_eq!(
+            [step(false, marked), step(true, id(8))],
+            [Ok(ClaimStep::Challenge); 2]
+        );
         assert_eq!(step(true, marked), Ok(ClaimStep::Wait(marked)));
     }
 
@@ -439,8 +550,14 @@ mod tests {
             timer.record(challenge.map(id), at);
             timer.waited(id(8), at).as_millis()
         };
-        assert_eq!([read(0, 0, Some(8)), read(6_000, 6_000, Some(8))], [0, 6_000]);
-        assert_eq!([read(7_000, 12_000, Some(8)), read(13_000, 18_001, Some(8))], [12_000, 0]);
+        assert_eq!(
+            [read(0, 0, Some(8)), read(6_000, 6_000, Some(8))],
+            [0, 6_000]
+        );
+        assert_eq!(
+            [read(7_000, 12_000, Some(8)), read(13_000, 18_001, Some(8))],
+            [12_000, 0]
+        );
         for (at_ms, other) in [(20_000, None), (30_000, Some(9))] {
             assert_eq!(read(at_ms, at_ms, other), 0);
             assert_eq!(read(at_ms + 1, at_ms + 1, Some(8)), 0);
@@ -449,9 +566,23 @@ mod tests {
 
     #[test]
     fn stopped_or_local_holder_is_not_challenged() {
-        let stopped = ClusterHolder { place: REMOTE_PLACE, running: false, term: None };
-        let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
-        for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
+        let stopped = ClusterHolder {
+            place: REMOTE_PLACE,
+            running: false,
+            term: None,
+        };
+        let open = ClusterFile {
+            challenger: Some(id(8)),
+            ..file(1)
+        };
+        for file in [
+            ClusterFile {
+                holder: stopped,
+                ..file(1)
+            },
+            file(1),
+            open,
+        ] {
             assert_eq!(
                 initial_state(own_incarnation(1, None), true).next_step(Some(&file)),
                 generate(Some(1))
@@ -466,27 +597,61 @@ mod tests {
             ..initial_state(own_incarnation(1, None), true)
         };
         let step = |incarnation, term| {
-            let holder = ClusterHolder { place: REMOTE_PLACE, running: true, term };
-            leader.next_step(Some(&ClusterFile { holder, ..file(incarnation) }))
+            let holder = ClusterHolder {
+                place: REMOTE_PLACE,
+                running: true,
+                term,
+            };
+            leader.next_step(Some(&ClusterFile {
+                holder,
+                ..file(incarnation)
+            }))
         };
-        assert_eq!([4, 6].map(|term| step(1, Some(term))), [generate(Some(1)); 2]);
+        assert_eq!(
+            [4, 6].map(|term| step(1, Some(term))),
+            [generate(Some(1)); 2]
+        );
         let unknown = [None, Some(3), Some(7), Some(8)];
-        assert_eq!(unknown.map(|term| step(1, term)), [Ok(ClaimStep::Challenge); 4]);
-        assert_eq!(step(2, Some(5)), Err(ClaimConflict::InUse), "a copy counts its own terms");
+        assert_eq!(
+            unknown.map(|term| step(1, term)),
+            [Ok(ClaimStep::Challenge); 4]
+        );
+        assert_eq!(
+            step(2, Some(5)),
+            Err(ClaimConflict::InUse),
+            "a copy counts its own terms"
+        );
     }
 
     #[test]
     fn restoring_the_file_overrides_no_other_check() {
-        let state =
-            ClaimState { restores_file: true, ..initial_state(own_incarnation(1, None), true) };
+        let state = ClaimState {
+            restores_file: true,
+            ..initial_state(own_incarnation(1, None), true)
+        };
         assert_eq!(state.next_step(None), Ok(ClaimStep::Restore(id(1))));
-        let restored = ClusterFile { holder: UNKNOWN_HOLDER, ..file(1) };
+        let restored = ClusterFile {
+            holder: UNKNOWN_HOLDER,
+            ..file(1)
+        };
         assert_eq!(state.next_step(Some(&restored)), Ok(ClaimStep::Challenge));
-        let refused = ClaimState { own: own_incarnation(0, None), ..state };
+        let refused = ClaimState {
+            own: own_incarnation(0, None),
+            ..state
+        };
         assert_eq!(refused.next_step(None), Err(ClaimConflict::InUse));
         assert_eq!(state.next_step(Some(&file(1))), generate(Some(1)));
-        assert_eq!(state.next_step(Some(&file(5))), Err(ClaimConflict::Superseded));
-        assert_eq!(state.next_step(Some(&file_with_remote_holder(5))), Err(ClaimConflict::InUse));
-        assert_eq!(state.next_step(Some(&file_with_remote_holder(1))), Ok(ClaimStep::Challenge));
+        assert_eq!(
+            state.next_step(Some(&file(5))),
+            Err(ClaimConflict::Superseded)
+        );
+        assert_eq!(
+            state.next_step(Some(&file_with_remote_holder(5))),
+            Err(ClaimConflict::InUse)
+        );
+        assert_eq!(
+            state.next_step(Some(&file_with_remote_holder(1))),
+            Ok(ClaimStep::Challenge)
+        );
     }
 }

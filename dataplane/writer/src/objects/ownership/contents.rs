@@ -27,7 +27,9 @@ impl BucketParts {
         &self,
         mut objects: Vec<ListedArchive>,
     ) -> Result<Option<ObjectKey>, Error> {
-        let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
+        let (epoch, own) = self
+            .view
+            .read(|state, _| (state.epoch(), state.incarnation()));
         let names_owner = self.findings.file.lock().as_ref().is_some_and(|file| {
             own.is_none_or(|own| FileOwner::of(file, epoch, own) != FileOwner::Outdated)
         });
@@ -39,13 +41,19 @@ impl BucketParts {
         let mut matching_starts = BTreeSet::new();
         for object in objects {
             let is_continued = matching_starts.contains(&object.name.last.saturating_add(1));
-            let is_match = if is_continued { Some(true) } else { self.is_in_log(object).await? };
+            let is_match = if is_continued {
+                Some(true)
+            } else {
+                self.is_in_log(object).await?
+            };
             if is_match == Some(false) {
                 return Ok(Some(self.chunks.names.archive(&object.name)));
             }
             matching_starts.extend(is_match.map(|_| object.name.first));
         }
-        self.findings.has_compared_contents.store(true, Ordering::Relaxed);
+        self.findings
+            .has_compared_contents
+            .store(true, Ordering::Relaxed);
         Ok(None)
     }
 

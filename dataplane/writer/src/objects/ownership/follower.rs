@@ -40,7 +40,12 @@ impl BucketParts {
         let (mut due_at, mut changed_at) = (Instant::now(), Instant::now());
         loop {
             let is_replicated = self.consensus.is_replicated();
-            sleep(if is_replicated { POLL_INTERVAL } else { RETRY_INTERVAL }).await;
+            sleep(if is_replicated {
+                POLL_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            })
+            .await;
             if !is_replicated || self.appender.leadership().is_some() {
                 continue;
             }
@@ -50,12 +55,22 @@ impl BucketParts {
                 changed_at = Instant::now();
             }
             // The leader writes the file just after the log entry, and then waits for witnesses.
-            let found = self.findings.file.lock().as_ref().map(|file| file.incarnation);
+            let found = self
+                .findings
+                .file
+                .lock()
+                .as_ref()
+                .map(|file| file.incarnation);
             let is_awaited = expected.is_some_and(|(_, own)| found != Some(own.current));
             if Instant::now() >= due_at || (is_awaited && changed_at.elapsed() < RETRY_INTERVAL * 2)
             {
                 let is_healthy = self.check_as_follower(&mut check).await && !is_awaited;
-                due_at = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_INTERVAL };
+                due_at = Instant::now()
+                    + if is_healthy {
+                        CHECK_INTERVAL
+                    } else {
+                        RETRY_INTERVAL
+                    };
             }
         }
     }
@@ -69,11 +84,15 @@ impl BucketParts {
     /// current than State, and the State of a replica that is joining says nothing yet.
     fn expected(&self) -> Option<(u32, Incarnation)> {
         let of_leader = self.consensus.leader_report().and_then(|(epoch, report)| {
-            Some((epoch, Incarnation::from_bytes(&report.incarnation, &report.incarnation_before)?))
+            Some((
+                epoch,
+                Incarnation::from_bytes(&report.incarnation, &report.incarnation_before)?,
+            ))
         });
         let own = self.view.read(|state, _| {
-            let incarnation =
-                state.incarnation().filter(|_| state.is_member(self.consensus.node_id()));
+            let incarnation = state
+                .incarnation()
+                .filter(|_| state.is_member(self.consensus.node_id()));
             incarnation.map(|incarnation| (state.epoch(), incarnation))
         });
         let age = |(epoch, it): &(u32, Incarnation)| (*epoch, it.current, it.before.is_none());
@@ -83,11 +102,16 @@ impl BucketParts {
     /// Reads the file and updates this replica's faults. Returns whether it is as expected.
     async fn check_as_follower(&self, check: &mut FollowerCheck) -> bool {
         // What was expected before the read cannot be newer than the file.
-        let Some(expected) = self.expected() else { return false };
+        let Some(expected) = self.expected() else {
+            return false;
+        };
         let mut found = self.read_once().await;
         let is_own =
             |file: &ClusterFile| FileOwner::of(file, expected.0, expected.1) == FileOwner::Own;
-        if found.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|(file, _)| !is_own(file))) {
+        if found
+            .as_ref()
+            .is_ok_and(|found| found.as_ref().is_none_or(|(file, _)| !is_own(file)))
+        {
             found = self.read().await;
         }
         let has_failed = std::mem::replace(&mut check.has_failed, found.is_err());
@@ -96,13 +120,16 @@ impl BucketParts {
             Err(error) => {
                 let fault = format!("it cannot read the object store: {}", error_chain(&error));
                 if has_failed {
-                    self.consensus.set_fault(FaultKind::StoreUnreachable, Some(fault));
+                    self.consensus
+                        .set_fault(FaultKind::StoreUnreachable, Some(fault));
                 }
                 return false;
             }
         };
         self.consensus.set_fault(FaultKind::StoreUnreachable, None);
-        let owner = file.as_ref().map(|file| FileOwner::of(file, expected.0, expected.1));
+        let owner = file
+            .as_ref()
+            .map(|file| FileOwner::of(file, expected.0, expected.1));
         let is_other_store = owner.is_none_or(|owner| owner == FileOwner::Outdated);
         if owner != Some(FileOwner::Other) {
             check.unknown = None;
@@ -113,7 +140,10 @@ impl BucketParts {
         match file.zip(owner) {
             Some((_, FileOwner::Own)) => self.consensus.update_report(|it| it.store_checks += 1),
             Some((file, FileOwner::Recovery)) => {
-                self.fence(StopReason::Recovered { key, epoch: file.epoch });
+                self.fence(StopReason::Recovered {
+                    key,
+                    epoch: file.epoch,
+                });
             }
             // The log itself says that it is a copy, and its last replica never gets a leader.
             Some((_, FileOwner::Other)) if generation(expected.1.current) == REFUSED_GENERATION => {
@@ -121,8 +151,12 @@ impl BucketParts {
             }
             // Without a leader, the incarnation may be that of one which this replica has missed.
             Some((file, FileOwner::Other)) if self.consensus.leader_report().is_some() => {
-                check.unknown.take_if(|(unknown, _)| *unknown != file.incarnation);
-                let (_, since) = *check.unknown.get_or_insert((file.incarnation, Instant::now()));
+                check
+                    .unknown
+                    .take_if(|(unknown, _)| *unknown != file.incarnation);
+                let (_, since) = *check
+                    .unknown
+                    .get_or_insert((file.incarnation, Instant::now()));
                 if since.elapsed() >= CHECK_INTERVAL && self.expected() == Some(expected) {
                     self.fence(StopReason::OtherWriter { key });
                 }
@@ -142,7 +176,11 @@ pub(super) fn is_witnessed(
     members: &Members,
     peers: &[PeerStatus],
 ) -> bool {
-    let voters = || peers.iter().filter(|peer| peer.is_voter && peer.is_reachable);
+    let voters = || {
+        peers
+            .iter()
+            .filter(|peer| peer.is_voter && peer.is_reachable)
+    };
     let has_found = |peer: &PeerStatus| peer.report.store_incarnation == own.current[..];
     let is_excused = |peer: &PeerStatus| {
         let mut kinds = peer.report.faults.iter().map(|fault| fault.kind());
@@ -161,11 +199,15 @@ mod tests {
 
     #[test]
     fn leader_waits_while_voters_find_the_previous_incarnation() {
-        let own = Incarnation { current: [2; 16], before: Some([1; 16]) };
+        let own = Incarnation {
+            current: [2; 16],
+            before: Some([1; 16]),
+        };
         let peer = |node_id, found: u8, fault: Option<FaultKind>| {
-            let faults = Vec::from_iter(
-                fault.map(|kind| ReplicaFault { kind: kind.into(), ..Default::default() }),
-            );
+            let faults = Vec::from_iter(fault.map(|kind| ReplicaFault {
+                kind: kind.into(),
+                ..Default::default()
+            }));
             let report = ReplicaReport {
                 store_incarnation: vec![found; 16].into(),
                 faults,

@@ -97,7 +97,10 @@ impl BucketParts {
                 // The file only names the conflict and decides when the fence ends. If this read
                 // fails, an earlier one is used.
                 drop(self.read().await);
-                let rolled_back = StopReason::RolledBack { key: object.key.clone(), log_end };
+                let rolled_back = StopReason::RolledBack {
+                    key: object.key.clone(),
+                    log_end,
+                };
                 self.fence(self.conflict_in_file().unwrap_or(rolled_back));
                 return;
             }
@@ -139,12 +142,17 @@ impl BucketParts {
     /// Returns the conflict with another owner that the last `cluster.json` names.
     fn conflict_in_file(&self) -> Option<StopReason> {
         let file = self.findings.file.lock().clone()?;
-        let (epoch, own) = self.view.read(|state, _| (state.epoch(), state.incarnation()));
+        let (epoch, own) = self
+            .view
+            .read(|state, _| (state.epoch(), state.incarnation()));
         match FileOwner::of(&file, epoch, own?) {
             FileOwner::Own | FileOwner::Outdated => None,
             FileOwner::Recovery => {
                 let key = self.chunks.names.cluster_file();
-                Some(StopReason::Recovered { key, epoch: file.epoch })
+                Some(StopReason::Recovered {
+                    key,
+                    epoch: file.epoch,
+                })
             }
             FileOwner::Other => {
                 Some(self.other_writer(is_running_elsewhere(file.holder, self.claimant.place)))
@@ -191,6 +199,9 @@ impl Ownership {
                 }
             }
         }
-        tracing::debug!(?wait, "starting to serve before the object store has responded");
+        tracing::debug!(
+            ?wait,
+            "starting to serve before the object store has responded"
+        );
     }
 }

@@ -49,7 +49,9 @@ pub(crate) fn compare(
     if epoch < own_epoch {
         return Comparison::Contained;
     }
-    let Some(applied) = applied.filter(|_| epoch == own_epoch) else { return Comparison::Behind };
+    let Some(applied) = applied.filter(|_| epoch == own_epoch) else {
+        return Comparison::Behind;
+    };
     let is_applied = entry.index <= applied.index;
     if own_term.map_or(is_applied, |term| term == entry.term) {
         Comparison::Contained
@@ -65,7 +67,10 @@ pub(crate) fn compare(
 pub(crate) fn term_at(wal: &Wal, index: u64) -> Option<u64> {
     let log = wal.log_state();
     let is_in_log = (log.first_index?..=log.last?.index).contains(&index);
-    wal.last_of_terms(index..=index).first().filter(|_| is_in_log).map(|entry| entry.term)
+    wal.last_of_terms(index..=index)
+        .first()
+        .filter(|_| is_in_log)
+        .map(|entry| entry.term)
 }
 
 impl BucketParts {
@@ -81,22 +86,44 @@ impl BucketParts {
         let names = &self.chunks.names;
         let starts = self.view.snapshot().map(|own| {
             let (epoch, first, max) = (own.epoch, own.index, u64::MAX);
-            let archive = ArchiveName { epoch, first, last: max, term: max, r: max };
-            (names.archive(&archive), names.snapshot(epoch, first, max, max))
+            let archive = ArchiveName {
+                epoch,
+                first,
+                last: max,
+                term: max,
+                r: max,
+            };
+            (
+                names.archive(&archive),
+                names.snapshot(epoch, first, max, max),
+            )
         });
         let (archive, snapshot) = starts.unzip();
         let parse = |ListedObject { key, len }: ListedObject| {
-            let snapshot = names.parse_snapshot(&key).map(|it| (it.epoch, it.index, it.term));
-            let archive = names.parse_archive(&key).map(|name| ListedArchive { name, len });
+            let snapshot = names
+                .parse_snapshot(&key)
+                .map(|it| (it.epoch, it.index, it.term));
+            let archive = names
+                .parse_archive(&key)
+                .map(|name| ListedArchive { name, len });
             let archived = archive.map(|it| (it.name.epoch, it.name.last, it.name.term));
             let (epoch, index, term) = snapshot.or(archived)?;
-            Some(LogObject { key, epoch, last: LogId { term, index }, archive })
+            Some(LogObject {
+                key,
+                epoch,
+                last: LogId { term, index },
+                archive,
+            })
         };
         let mut objects = Vec::new();
-        for (directory, after) in [(Directory::Archive, archive), (Directory::Snapshots, snapshot)]
-        {
+        for (directory, after) in [
+            (Directory::Archive, archive),
+            (Directory::Snapshots, snapshot),
+        ] {
             let listing = log_listing::newest(&self.chunks, directory, after);
-            let listed = with_timeout(call_timeout(0), listing).await?.map_err(Error::Compare)?;
+            let listed = with_timeout(call_timeout(0), listing)
+                .await?
+                .map_err(Error::Compare)?;
             objects.extend(listed.into_iter().filter_map(parse));
         }
         Ok(objects)
@@ -144,7 +171,10 @@ impl Ownership {
     pub(super) async fn compare_with_objects(&self) -> Result<(), Error> {
         self.check_for_rollback().await?;
         // After the first upload, objects may be newer than the log was at this startup.
-        self.parts.findings.has_moved_on.store(true, Ordering::Relaxed);
+        self.parts
+            .findings
+            .has_moved_on
+            .store(true, Ordering::Relaxed);
         self.parts.set_startup_state(StartupState::Verified);
         let (done, flushed) = oneshot::channel();
         let on_flushed = Box::new(move |result: std::io::Result<()>| {
@@ -152,15 +182,33 @@ impl Ownership {
             done.send(result.is_ok()).ok();
         });
         let stopped = || Error::Log(AppenderFailure::Unknown);
-        self.parts.wal.mark_verified(on_flushed).map_err(|_| stopped())?;
-        if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
+        self.parts
+            .wal
+            .mark_verified(on_flushed)
+            .map_err(|_| stopped())?;
+        if flushed.await.unwrap_or(false) {
+            Ok(())
+        } else {
+            Err(stopped())
+        }
     }
 
     /// Looks for an archive object or a snapshot that the log on this volume cannot have produced.
     async fn find_lacking_object(&self) -> Result<Option<StopReason>, Error> {
-        let BucketParts { view, wal, consensus, .. } = &*self.parts;
+        let BucketParts {
+            view,
+            wal,
+            consensus,
+            ..
+        } = &*self.parts;
         let (epoch, end) = (view.read(|state, _| state.epoch()), self.log_end());
-        let applied = (epoch, end.map(|index| LogId { term: self.leadership.term, index }));
+        let applied = (
+            epoch,
+            end.map(|index| LogId {
+                term: self.leadership.term,
+                index,
+            }),
+        );
         let objects = self.parts.objects_after_snapshot().await?;
         let newer = objects.iter().rfind(|it| {
             // Replicas that were rolled back may have grown past an object under a leader that
@@ -174,7 +222,11 @@ impl Ownership {
             return Ok(Some(StopReason::RolledBack { key, log_end }));
         }
         let archive = objects.iter().filter_map(|it| it.archive).collect();
-        Ok(self.parts.find_fork(archive).await?.map(|key| StopReason::Forked { key }))
+        Ok(self
+            .parts
+            .find_fork(archive)
+            .await?
+            .map(|key| StopReason::Forked { key }))
     }
 
     /// Returns the index that no object exceeded when this leader started. A single replica uses
@@ -195,7 +247,9 @@ impl Ownership {
         let ChunkStore { store, names, .. } = &self.parts.chunks;
         let prefix = names.root_prefix();
         let listing = store.list(&prefix, None);
-        let page = with_timeout(call_timeout(0), listing).await?.map_err(Error::Compare)?;
+        let page = with_timeout(call_timeout(0), listing)
+            .await?
+            .map_err(Error::Compare)?;
         let is_known = |key: &ObjectKey| {
             let chunk_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
             // An upload attempt that crashed before its commit leaves such an object.
@@ -235,7 +289,11 @@ mod tests {
             let (entry, applied) = (LogId { term: 3, index: 10 }, LogId { term, index });
             let in_epoch = |epoch| compare((epoch, entry), own_term, (1, Some(applied)));
             let expected = [Contained, expected, Behind];
-            assert_eq!([0, 1, 2].map(in_epoch), expected, "{own_term:?}, {applied:?}");
+            assert_eq!(
+                [0, 1, 2].map(in_epoch),
+                expected,
+                "{own_term:?}, {applied:?}"
+            );
         }
     }
 }

@@ -30,7 +30,11 @@ pub(super) struct SealThresholds {
 }
 
 fn chunk_age_ms(settings: &StreamSettings, defaults: ShipperSettings) -> u64 {
-    if settings.chunk_age_ms == 0 { millis(defaults.chunk_age) } else { settings.chunk_age_ms }
+    if settings.chunk_age_ms == 0 {
+        millis(defaults.chunk_age)
+    } else {
+        settings.chunk_age_ms
+    }
 }
 
 impl SealThresholds {
@@ -41,14 +45,26 @@ impl SealThresholds {
     ) -> Self {
         let chunk_bytes = chunk_bytes(settings, defaults);
         let age_ms = chunk_age_ms(settings, defaults);
-        let part = if is_under_pressure { PRESSURE_DIVISOR } else { 1 };
-        Self { chunk_bytes, seal_bytes: chunk_bytes / part, seal_age_ms: age_ms / part }
+        let part = if is_under_pressure {
+            PRESSURE_DIVISOR
+        } else {
+            1
+        };
+        Self {
+            chunk_bytes,
+            seal_bytes: chunk_bytes / part,
+            seal_age_ms: age_ms / part,
+        }
     }
 
     /// Returns the log time from which a seal is due, unless the stream changes. A full chunk counts
     /// as due since its first record.
     pub(super) fn due_ms(&self, unsealed: &UnsealedTail) -> u64 {
-        let wait_ms = if unsealed.len_bytes >= self.seal_bytes { 0 } else { self.seal_age_ms };
+        let wait_ms = if unsealed.len_bytes >= self.seal_bytes {
+            0
+        } else {
+            self.seal_age_ms
+        };
         unsealed.oldest_ms.saturating_add(wait_ms)
     }
 
@@ -99,7 +115,11 @@ pub(super) enum NextBuild {
 /// Returns the next step for a stream whose chunks are built up to `built`, if any are.
 pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
     let built = built.unwrap_or(stream.shipped);
-    match stream.open_seals.iter().find(|seal| seal.base_offset == built.get()) {
+    match stream
+        .open_seals
+        .iter()
+        .find(|seal| seal.base_offset == built.get())
+    {
         Some(seal) if built == stream.shipped => NextBuild::First(*seal),
         Some(seal) => NextBuild::Ahead(*seal),
         None if built > stream.shipped && built == stream.sealed() => NextBuild::Wait,
@@ -116,7 +136,12 @@ mod tests {
     use crate::objects::settings::{CHUNK_BYTES_MAX, TEST_SETTINGS};
 
     fn unsealed_tail(len_bytes: u64) -> UnsealedTail {
-        UnsealedTail { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
+        UnsealedTail {
+            base: Offset::new(5),
+            next: Offset::new(25),
+            len_bytes,
+            oldest_ms: 1_000,
+        }
     }
 
     fn due(
@@ -135,26 +160,41 @@ mod tests {
         assert!(is_urgent(&usual, TEST_SETTINGS, SMALL_CHUNK_BYTES_MAX, 0));
         assert!(!is_urgent(&usual, TEST_SETTINGS, large, 599));
         assert!(is_urgent(&usual, TEST_SETTINGS, large, 600));
-        let own_age = StreamSettings { chunk_age_ms: 50, ..usual };
-        assert_eq!([49, 50].map(|ms| is_urgent(&own_age, TEST_SETTINGS, large, ms)), [false, true]);
+        let own_age = StreamSettings {
+            chunk_age_ms: 50,
+            ..usual
+        };
+        assert_eq!(
+            [49, 50].map(|ms| is_urgent(&own_age, TEST_SETTINGS, large, ms)),
+            [false, true]
+        );
     }
 
     #[test]
     fn full_chunk_is_sealed_and_rest_stays_live() {
-        assert_eq!(due(StreamSettings::default(), false, 8_000, 1_000), Some(SealExtent::OneChunk));
+        assert_eq!(
+            due(StreamSettings::default(), false, 8_000, 1_000),
+            Some(SealExtent::OneChunk)
+        );
         assert_eq!(due(StreamSettings::default(), false, 7_999, 1_000), None);
     }
 
     #[test]
     fn old_record_seals_everything() {
-        assert_eq!(due(StreamSettings::default(), false, 1, 1_600), Some(SealExtent::All));
+        assert_eq!(
+            due(StreamSettings::default(), false, 1, 1_600),
+            Some(SealExtent::All)
+        );
         assert_eq!(due(StreamSettings::default(), false, 1, 1_599), None);
     }
 
     #[test]
     fn stream_settings_override_defaults() {
-        let settings =
-            StreamSettings { chunk_bytes: 100, chunk_age_ms: 50, ..StreamSettings::default() };
+        let settings = StreamSettings {
+            chunk_bytes: 100,
+            chunk_age_ms: 50,
+            ..StreamSettings::default()
+        };
         assert_eq!(due(settings, false, 100, 1_000), Some(SealExtent::OneChunk));
         assert_eq!(due(settings, false, 99, 1_049), None);
         assert_eq!(due(settings, false, 99, 1_050), Some(SealExtent::All));
@@ -162,15 +202,27 @@ mod tests {
 
     #[test]
     fn pressure_lowers_size_and_age_thresholds() {
-        assert_eq!(due(StreamSettings::default(), true, 1_000, 1_000), Some(SealExtent::OneChunk));
+        assert_eq!(
+            due(StreamSettings::default(), true, 1_000, 1_000),
+            Some(SealExtent::OneChunk)
+        );
         assert_eq!(due(StreamSettings::default(), true, 999, 1_074), None);
-        assert_eq!(due(StreamSettings::default(), true, 999, 1_075), Some(SealExtent::All));
+        assert_eq!(
+            due(StreamSettings::default(), true, 999, 1_075),
+            Some(SealExtent::All)
+        );
     }
 
     #[test]
     fn chunk_size_is_capped_by_memory() {
         let chunk_of = |bytes| {
-            chunk_bytes(&StreamSettings { chunk_bytes: bytes, ..Default::default() }, TEST_SETTINGS)
+            chunk_bytes(
+                &StreamSettings {
+                    chunk_bytes: bytes,
+                    ..Default::default()
+                },
+                TEST_SETTINGS,
+            )
         };
         let sizes = [0, 1, 1 << 20, (1 << 20) + 1, CHUNK_BYTES_MAX].map(chunk_of);
         assert_eq!(sizes, [8_000, 1, 1 << 20, 1 << 20, 1 << 20]);
@@ -184,7 +236,10 @@ mod tests {
         }
         log.command(key_stored(ORDERS, 3));
         let next = |log: &TestLog, built: Option<u64>| {
-            next_build(log.state.stream(id(ORDERS)).unwrap(), built.map(Offset::new))
+            next_build(
+                log.state.stream(id(ORDERS)).unwrap(),
+                built.map(Offset::new),
+            )
         };
         assert_eq!(next(&log, None), NextBuild::Done);
         log.command(seal(ORDERS, 0, 2));
@@ -194,12 +249,26 @@ mod tests {
         assert_eq!(next(&log, Some(2)), NextBuild::Ahead(seals[1]));
         assert_eq!(next(&log, Some(4)), NextBuild::Wait);
 
-        log.command(Command::ChunkCommitted(commit(seals[0].intent, 0, 2, (0, 1))));
+        log.command(Command::ChunkCommitted(commit(
+            seals[0].intent,
+            0,
+            2,
+            (0, 1),
+        )));
         assert_eq!(next(&log, None), NextBuild::First(seals[1]));
         assert_eq!(next(&log, Some(2)), NextBuild::First(seals[1]));
         assert_eq!(next(&log, Some(4)), NextBuild::Wait);
-        log.command(Command::ChunkCommitted(commit(seals[1].intent, 2, 4, (1, 2))));
+        log.command(Command::ChunkCommitted(commit(
+            seals[1].intent,
+            2,
+            4,
+            (1, 2),
+        )));
         assert_eq!(next(&log, Some(4)), NextBuild::Done);
-        assert_eq!(next(&log, Some(2)), NextBuild::Done, "another uploader has committed more");
+        assert_eq!(
+            next(&log, Some(2)),
+            NextBuild::Done,
+            "another uploader has committed more"
+        );
     }
 }

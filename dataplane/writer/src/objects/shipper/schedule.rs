@@ -22,7 +22,12 @@ pub(super) struct SealSchedule {
 
 impl SealSchedule {
     pub(super) fn new(defaults: ShipperSettings) -> Self {
-        Self { defaults, is_under_pressure: false, due_ms: BTreeMap::new(), queue: BTreeSet::new() }
+        Self {
+            defaults,
+            is_under_pressure: false,
+            due_ms: BTreeMap::new(),
+            queue: BTreeSet::new(),
+        }
     }
 
     /// Must be called after each change of a stream's records, seals or settings.
@@ -45,7 +50,8 @@ impl SealSchedule {
         is_under_pressure: bool,
     ) {
         if std::mem::replace(&mut self.is_under_pressure, is_under_pressure) != is_under_pressure {
-            live.stream_ids().for_each(|id| self.update(state, live, id));
+            live.stream_ids()
+                .for_each(|id| self.update(state, live, id));
         }
     }
 
@@ -56,7 +62,10 @@ impl SealSchedule {
         live: &LiveIndex,
         now_ms: u64,
     ) -> impl Iterator<Item = (StreamId, Offset)> {
-        let due = self.queue.iter().take_while(move |(due_ms, _)| *due_ms <= now_ms);
+        let due = self
+            .queue
+            .iter()
+            .take_while(move |(due_ms, _)| *due_ms <= now_ms);
         due.filter_map(move |&(_, id)| {
             let (thresholds, unsealed) = self.unsealed(state, live, id)?;
             let next = match thresholds.due(&unsealed, now_ms)? {
@@ -93,7 +102,11 @@ mod tests {
         schedule.update(&log.state, &log.live, id(ORDERS));
         let unsealed = log.live.unsealed(id(ORDERS)).unwrap();
         let due = |schedule: &SealSchedule, log: &TestLog, ages_ms: [u64; 2]| {
-            ages_ms.map(|ms| schedule.due(&log.state, &log.live, unsealed.oldest_ms + ms).next())
+            ages_ms.map(|ms| {
+                schedule
+                    .due(&log.state, &log.live, unsealed.oldest_ms + ms)
+                    .next()
+            })
         };
         let expected = [None, Some((id(ORDERS), unsealed.next))];
         assert_eq!(due(&schedule, &log, [599, 600]), expected);

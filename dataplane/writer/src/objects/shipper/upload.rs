@@ -156,7 +156,11 @@ impl ChunkUploader {
     pub(super) async fn ship(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
         while self.has_open_seals(stream_id) {
-            let turn = self.turns.acquire().await.expect("the semaphore is never closed");
+            let turn = self
+                .turns
+                .acquire()
+                .await
+                .expect("the semaphore is never closed");
             // The box keeps the tasks of the waiting streams small. There may be thousands.
             let shipped = Box::pin(self.ship_open(stream_id, &mut backoff)).await;
             drop(turn);
@@ -165,10 +169,16 @@ impl ChunkUploader {
                 Ok(()) | Err(Error::Refused(ControlRefusal::KeyGenerationMismatch)) => continue,
                 Err(error) => error,
             };
-            if !matches!(error, Error::Log(AppenderFailure::NotLeader | AppenderFailure::Unknown)) {
+            if !matches!(
+                error,
+                Error::Log(AppenderFailure::NotLeader | AppenderFailure::Unknown)
+            ) {
                 // The store monitor judges the claim, which may only be waiting for a challenge.
                 let is_fault = !matches!(error, Error::Ownership(_));
-                self.period.errors.lock().record_upload_failure(error_chain(&error), is_fault);
+                self.period
+                    .errors
+                    .lock()
+                    .record_upload_failure(error_chain(&error), is_fault);
             }
             self.metrics.upload_failures.inc(error.label());
             let wait = retry_delay(&mut backoff, &*self.entropy, error.retry_after());
@@ -181,7 +191,9 @@ impl ChunkUploader {
 
     fn has_open_seals(&self, stream_id: StreamId) -> bool {
         let has_some = |stream: &Arc<Stream>| !stream.open_seals.is_empty();
-        self.handle.view.read(|state, _| state.stream(stream_id).is_some_and(has_some))
+        self.handle
+            .view
+            .read(|state, _| state.stream(stream_id).is_some_and(has_some))
     }
 
     /// Takes one turn: builds and uploads chunks concurrently until one fails or all are committed.
@@ -213,8 +225,10 @@ impl ChunkUploader {
     ) -> Result<(), Error> {
         // This holds the end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
-        let sealed_at_start =
-            self.handle.view.read(|state, _| state.stream(stream_id).map(|it| it.sealed()));
+        let sealed_at_start = self
+            .handle
+            .view
+            .read(|state, _| state.stream(stream_id).map(|it| it.sealed()));
         loop {
             // Only shipping frees a full log, so it must not wait for a rotation then.
             let may_wait = !self.handle.usage(&self.wal).refuses_appends();
@@ -227,11 +241,14 @@ impl ChunkUploader {
                 };
                 Some((Arc::clone(stream), next, state.epoch()))
             });
-            let Some((stream, next, epoch)) = found else { return Ok(()) };
+            let Some((stream, next, epoch)) = found else {
+                return Ok(());
+            };
             let ready = match next {
-                NextBuild::First(seal) => {
-                    Some((seal, self.memory.acquire(self.content(stream_id, seal)).await))
-                }
+                NextBuild::First(seal) => Some((
+                    seal,
+                    self.memory.acquire(self.content(stream_id, seal)).await,
+                )),
                 NextBuild::Ahead(seal) => {
                     let memory = self.memory.try_acquire_ahead(self.content(stream_id, seal));
                     memory.map(|memory| (seal, memory))
@@ -251,7 +268,11 @@ impl ChunkUploader {
             let Some(batches) = self.batches(&stream, seal).await? else {
                 // If the seal is still open, fail so that the caller backs off instead of spinning.
                 let is_open = self.open_stream(stream_id, seal).is_some();
-                return if is_open { Err(Error::RecordsMissing) } else { Ok(()) };
+                return if is_open {
+                    Err(Error::RecordsMissing)
+                } else {
+                    Ok(())
+                };
             };
             let digest_before = newest.map_or(stream.last_digest, |(_, digest)| digest);
             let (building, digest_after) =
@@ -262,7 +283,9 @@ impl ChunkUploader {
                 return Ok(());
             }
             // A build that has no digest has failed, which its upload reports.
-            let Ok(digest_after) = digest_after.await else { return Ok(()) };
+            let Ok(digest_after) = digest_after.await else {
+                return Ok(());
+            };
             newest = Some((end, digest_after));
         }
     }
@@ -316,7 +339,14 @@ impl ChunkUploader {
         if let Some(previous) = previous {
             previous.await.ok();
         }
-        let Some(UploadedChunk { commit, started, _memory }) = uploaded? else { return Ok(false) };
+        let Some(UploadedChunk {
+            commit,
+            started,
+            _memory,
+        }) = uploaded?
+        else {
+            return Ok(false);
+        };
         // There is no timeout here, because the log may be full for hours, and a retry would upload
         // the chunk again.
         self.commit(commit).await?;
@@ -342,11 +372,21 @@ impl ChunkUploader {
 
     /// Returns the priority with which a chunk is read and built.
     fn priority(&self, stream: &Stream, seal: OpenSeal) -> Priority {
-        let since_ms = self.handle.view.read(|_, live| live.live_since_ms(stream.id));
+        let since_ms = self
+            .handle
+            .view
+            .read(|_, live| live.live_since_ms(stream.id));
         let now_ms = self.handle.appender.log_time_ms();
-        let unshipped_ms = now_ms.zip(since_ms).map_or(0, |(now, since)| now.saturating_sub(since));
+        let unshipped_ms = now_ms
+            .zip(since_ms)
+            .map_or(0, |(now, since)| now.saturating_sub(since));
         let record_bytes = self.content(stream.id, seal).record_bytes;
-        if plan::is_urgent(&stream.settings, self.handle.defaults, record_bytes, unshipped_ms) {
+        if plan::is_urgent(
+            &stream.settings,
+            self.handle.defaults,
+            record_bytes,
+            unshipped_ms,
+        ) {
             Priority::Normal
         } else {
             self.handle.usage(&self.wal).background_priority()
@@ -356,7 +396,11 @@ impl ChunkUploader {
     /// Does all that precedes the commit of a chunk. Returns `None` if its seal was closed.
     async fn upload(
         &self,
-        ChunkBuild { stream_id, seal, chunk }: ChunkBuild,
+        ChunkBuild {
+            stream_id,
+            seal,
+            chunk,
+        }: ChunkBuild,
         key_lock: &AsyncMutex<()>,
         progress: &Notify,
     ) -> Result<Option<UploadedChunk>, Error> {
@@ -389,8 +433,16 @@ impl ChunkUploader {
         drop(sealed);
         memory.shrink_to(CHUNK_OVERHEAD_BYTES);
         progress.notify_one();
-        self.period.ownership.check_before_commit().await.map_err(Error::Ownership)?;
-        Ok(Some(UploadedChunk { commit, started, _memory: memory }))
+        self.period
+            .ownership
+            .check_before_commit()
+            .await
+            .map_err(Error::Ownership)?;
+        Ok(Some(UploadedChunk {
+            commit,
+            started,
+            _memory: memory,
+        }))
     }
 
     /// Stores a chunk and what must precede it. `key_lock` lets only one chunk of the stream store
@@ -407,7 +459,9 @@ impl ChunkUploader {
         let Some(stream) = self.open_stream(stream_id, seal) else {
             return Ok(UploadResult::Other);
         };
-        stream.check_key_generation(sealed.chunk_ref().key_generation).map_err(Error::Refused)?;
+        stream
+            .check_key_generation(sealed.chunk_ref().key_generation)
+            .map_err(Error::Refused)?;
         self.prepare(&stream).await?;
         drop(preparing);
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
@@ -416,11 +470,18 @@ impl ChunkUploader {
 
     /// Ensures that this Writer owns the bucket and that the stream's key object is stored.
     async fn prepare(&self, stream: &Stream) -> Result<(), Error> {
-        self.period.ownership.claim().await.map_err(Error::Ownership)?;
+        self.period
+            .ownership
+            .claim()
+            .await
+            .map_err(Error::Ownership)?;
         if stream.key_object_r.is_some() {
             return Ok(());
         }
-        match self.command(key_objects::store(&self.handle.parts, stream).await?).await {
+        match self
+            .command(key_objects::store(&self.handle.parts, stream).await?)
+            .await
+        {
             // The stream was deleted concurrently, which the next lookup notices.
             Ok(()) | Err(Error::Refused(ControlRefusal::NotFound)) => Ok(()),
             Err(error) => Err(error),
@@ -457,26 +518,39 @@ impl ChunkUploader {
         let stream_key = self.chunks.stream_key(stream).map_err(Error::Key)?;
         let (names, entropy) = (self.chunks.names.clone(), Arc::clone(&self.entropy));
         let (stream_id, (sender, digest_after)) = (stream.id, oneshot::channel());
-        let chunk = self.chunks.threads.spawn_background(self.priority(stream, seal), move || {
-            let identity = ChunkIdentity {
-                names: &names,
-                epoch,
+        let chunk = self
+            .chunks
+            .threads
+            .spawn_background(self.priority(stream, seal), move || {
+                let identity = ChunkIdentity {
+                    names: &names,
+                    epoch,
+                    stream_id,
+                    intent: seal.intent,
+                    generation: 0,
+                    stream_key: &stream_key,
+                    digest_before,
+                };
+                let digest_after = identity.digest_after(&batches).map_err(Error::Seal)?;
+                // The receiver is gone after a failure.
+                let _gone = sender.send(digest_after);
+                let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
+                // The object's buffer has room for the records without compression.
+                let object_bytes = sealed
+                    .chunk_ref()
+                    .total_len
+                    .max(sealed.chunk_ref().plain_bytes);
+                let memory = permit.finish(object_bytes + CHUNK_OVERHEAD_BYTES);
+                Ok((sealed, memory))
+            });
+        Ok((
+            ChunkBuild {
                 stream_id,
-                intent: seal.intent,
-                generation: 0,
-                stream_key: &stream_key,
-                digest_before,
-            };
-            let digest_after = identity.digest_after(&batches).map_err(Error::Seal)?;
-            // The receiver is gone after a failure.
-            let _gone = sender.send(digest_after);
-            let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
-            // The object's buffer has room for the records without compression.
-            let object_bytes = sealed.chunk_ref().total_len.max(sealed.chunk_ref().plain_bytes);
-            let memory = permit.finish(object_bytes + CHUNK_OVERHEAD_BYTES);
-            Ok((sealed, memory))
-        });
-        Ok((ChunkBuild { stream_id, seal, chunk }, digest_after))
+                seal,
+                chunk,
+            },
+            digest_after,
+        ))
     }
 
     /// Stores a chunk, and reads its head back. The caller checks the ownership before the commit.
@@ -486,14 +560,23 @@ impl ChunkUploader {
             .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
             .await
             .map_err(Error::Store)?;
-        let head = store.get(sealed.key(), 0..sealed.head_len()).await.map_err(Error::Store)?;
-        sealed.verify_read_back(&head.bytes, head.total_len).map_err(Error::Damaged)
+        let head = store
+            .get(sealed.key(), 0..sealed.head_len())
+            .await
+            .map_err(Error::Store)?;
+        sealed
+            .verify_read_back(&head.bytes, head.total_len)
+            .map_err(Error::Damaged)
     }
 
     async fn commit(&self, commit: stored::ChunkCommitted) -> Result<(), Error> {
         let stream = commit.stream_id;
         let stored::ChunkRef {
-            base_offset: base, next_offset: next, plain_bytes, total_len, ..
+            base_offset: base,
+            next_offset: next,
+            plain_bytes,
+            total_len,
+            ..
         } = commit.chunk.clone().unwrap_or_default();
         match self.command(Command::ChunkCommitted(commit)).await {
             Ok(()) => {
@@ -509,8 +592,12 @@ impl ChunkUploader {
     }
 
     pub(in crate::objects) async fn command(&self, command: Command) -> Result<(), Error> {
-        let (_, applied) =
-            self.handle.appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
+        let (_, applied) = self
+            .handle
+            .appender
+            .command_retrying_when_full(command)
+            .await
+            .map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 }
@@ -525,7 +612,10 @@ mod tests {
     use super::*;
 
     fn batches(value: &'static str) -> Vec<StoredBatch> {
-        let records = Records::encode(&[Record { value: value.into(), ..Record::default() }]);
+        let records = Records::encode(&[Record {
+            value: value.into(),
+            ..Record::default()
+        }]);
         vec![pyramid_protocol::Batch::new(Offset::START, 1, &records.unwrap()).into()]
     }
 

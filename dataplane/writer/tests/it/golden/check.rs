@@ -29,7 +29,10 @@ pub(super) async fn assert_continues(
             expected.produce(writer, &name, &producer).await;
         }
         for producer in &expected.streams[&name].removed_producers {
-            let refusal = writer.init_producer(&name, producer, None).await.unwrap_err();
+            let refusal = writer
+                .init_producer(&name, producer, None)
+                .await
+                .unwrap_err();
             assert_eq!(refusal.reason(), Reason::UnknownProducer, "{name}");
         }
         expected.ship(writer, &name, 1).await;
@@ -44,8 +47,17 @@ pub(super) async fn assert_serves(
     store: &Arc<MemoryStore>,
 ) {
     assert_eq!(writer.get_info().await.epoch, expected.epoch);
-    let listed = writer.calls.list_streams(pb::ListStreamsRequest::default()).await.unwrap();
-    let names: Vec<_> = listed.into_inner().streams.into_iter().map(|info| info.name).collect();
+    let listed = writer
+        .calls
+        .list_streams(pb::ListStreamsRequest::default())
+        .await
+        .unwrap();
+    let names: Vec<_> = listed
+        .into_inner()
+        .streams
+        .into_iter()
+        .map(|info| info.name)
+        .collect();
     assert_eq!(names, Vec::from_iter(expected.streams.keys().cloned()));
     for (name, stream) in &expected.streams {
         assert_stream(name, stream, writer).await;
@@ -55,54 +67,127 @@ pub(super) async fn assert_serves(
 }
 
 async fn assert_stream(name: &str, stream: &Stream, writer: &mut Writer) {
-    let request = pb::GetStreamConfigRequest { name: name.to_owned() };
-    let config = writer.admin.get_stream_config(request).await.unwrap().into_inner();
+    let request = pb::GetStreamConfigRequest {
+        name: name.to_owned(),
+    };
+    let config = writer
+        .admin
+        .get_stream_config(request)
+        .await
+        .unwrap()
+        .into_inner();
     let (info, declared) = (writer.info(name).await, stream.declaration(name));
     assert_eq!(
         (config.object, info.settings, config.permissions),
         (declared.object, declared.settings, declared.permissions),
     );
     assert_eq!(
-        (info.stream_id, info.closed, info.first_offset, info.next_offset),
-        (stream.id, stream.closed, stream.first_offset, stream.next_offset),
+        (
+            info.stream_id,
+            info.closed,
+            info.first_offset,
+            info.next_offset
+        ),
+        (
+            stream.id,
+            stream.closed,
+            stream.first_offset,
+            stream.next_offset
+        ),
         "{name}"
     );
     assert_eq!(
-        (info.producer_count, info.lost_records, info.accepted_lost_records),
-        (stream.producers.len() as u64, 0, stream.lost_offsets.len() as u64),
+        (
+            info.producer_count,
+            info.lost_records,
+            info.accepted_lost_records
+        ),
+        (
+            stream.producers.len() as u64,
+            0,
+            stream.lost_offsets.len() as u64
+        ),
         "{name}"
     );
 
-    let request = pb::ListCursorsRequest { stream: name.to_owned(), ..Default::default() };
-    let cursors = writer.calls.list_cursors(request).await.unwrap().into_inner().cursors;
-    let cursors =
-        cursors.into_iter().map(|it| (it.name, Cursor { value: it.value, owner: it.owner }));
-    assert_eq!(cursors.collect::<BTreeMap<_, _>>(), stream.cursors, "{name}");
+    let request = pb::ListCursorsRequest {
+        stream: name.to_owned(),
+        ..Default::default()
+    };
+    let cursors = writer
+        .calls
+        .list_cursors(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .cursors;
+    let cursors = cursors.into_iter().map(|it| {
+        (
+            it.name,
+            Cursor {
+                value: it.value,
+                owner: it.owner,
+            },
+        )
+    });
+    assert_eq!(
+        cursors.collect::<BTreeMap<_, _>>(),
+        stream.cursors,
+        "{name}"
+    );
 
-    let beyond = pb::ReadRequest { epoch: Some(0), ..read(name, stream.next_offset + 1) };
+    let beyond = pb::ReadRequest {
+        epoch: Some(0),
+        ..read(name, stream.next_offset + 1)
+    };
     let items = writer.read(beyond).await;
-    let detail =
-        stream.safe_offset.map_or(Detail::NextOffset(stream.next_offset), Detail::SafeOffset);
+    let detail = stream
+        .safe_offset
+        .map_or(Detail::NextOffset(stream.next_offset), Detail::SafeOffset);
     assert_eq!(expect_refusal(&items).detail, Some(detail), "{name}");
 }
 
 async fn assert_subscriptions(expected: &Expected, writer: &mut Writer) {
     let request = pb::ListSubscriptionStatsRequest::default();
-    let listed = writer.admin.list_subscription_stats(request).await.unwrap().into_inner();
-    let names: Vec<_> = listed.subscriptions.iter().map(|stats| &stats.name).collect();
+    let listed = writer
+        .admin
+        .list_subscription_stats(request)
+        .await
+        .unwrap()
+        .into_inner();
+    let names: Vec<_> = listed
+        .subscriptions
+        .iter()
+        .map(|stats| &stats.name)
+        .collect();
     assert_eq!(names, Vec::from_iter(expected.subscriptions.keys()));
     for (stats, (name, subscription)) in listed.subscriptions.iter().zip(&expected.subscriptions) {
         let request = pb::GetSubscriptionRequest { name: name.clone() };
-        let found = writer.admin.get_subscription(request).await.unwrap().into_inner();
+        let found = writer
+            .admin
+            .get_subscription(request)
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(found.subscription, Some(subscription.declaration(name)));
 
-        let remembered =
-            stats.streams.iter().filter(|it| it.source() == PositionSource::Remembered);
+        let remembered = stats
+            .streams
+            .iter()
+            .filter(|it| it.source() == PositionSource::Remembered);
         let positions: BTreeMap<u32, pb::Position> = remembered
             .map(|it| it.report.as_ref().unwrap())
-            .map(|report| (report.shard.unwrap_or_default().index, report.accepted.unwrap()))
+            .map(|report| {
+                (
+                    report.shard.unwrap_or_default().index,
+                    report.accepted.unwrap(),
+                )
+            })
             .collect();
-        let reported = subscription.positions.iter().map(|(shard, it)| (*shard, it.message()));
+        let reported = subscription
+            .positions
+            .iter()
+            .map(|(shard, it)| (*shard, it.message()));
         assert_eq!(positions, reported.collect::<BTreeMap<_, _>>(), "{name}");
         assert_eq!(stats.parked_records, subscription.parked_records, "{name}");
     }
@@ -115,13 +200,23 @@ pub(super) async fn assert_records(
     writer: &mut Writer,
     store: &Arc<MemoryStore>,
 ) {
-    let fetcher = Fetcher::new().with_memory(Arc::clone(store) as _).with_threads(Threads::Inline);
+    let fetcher = Fetcher::new()
+        .with_memory(Arc::clone(store) as _)
+        .with_threads(Threads::Inline);
     for fetcher in [None, Some(&fetcher)] {
         let (mut found, mut from) = (Vec::new(), stream.first_offset);
-        for end in stream.lost_offsets.iter().copied().chain([stream.next_offset]) {
+        for end in stream
+            .lost_offsets
+            .iter()
+            .copied()
+            .chain([stream.next_offset])
+        {
             let (batches, location_count) = read_batches(writer, fetcher, name, from).await;
             let has_locations = fetcher.is_some() && from < stream.shipped_offset;
-            assert!(location_count > 0 || !has_locations, "{name}: the read has no location");
+            assert!(
+                location_count > 0 || !has_locations,
+                "{name}: the read has no location"
+            );
             for batch in batches {
                 batch.verify().unwrap();
                 let records = batch.iter().map(Result::unwrap);
@@ -131,7 +226,11 @@ pub(super) async fn assert_records(
             from = end + 1;
         }
         let offsets: Vec<_> = found.iter().map(|(offset, ..)| *offset).collect();
-        assert_eq!(offsets, Vec::from_iter(stream.records.iter().map(|it| it.offset)), "{name}");
+        assert_eq!(
+            offsets,
+            Vec::from_iter(stream.records.iter().map(|it| it.offset)),
+            "{name}"
+        );
         for ((_, time_ms, record), expected) in found.into_iter().zip(&stream.records) {
             assert_eq!(
                 (time_ms, record),
@@ -152,13 +251,20 @@ async fn read_batches(
     let (mut batches, mut location_count, mut next) = (Vec::new(), 0, Some(from));
     while let Some(from) = next.take() {
         let request = match fetcher {
-            Some(_) => pb::ReadRequest { chunk_versions: vec![1], ..read(name, from) },
+            Some(_) => pb::ReadRequest {
+                chunk_versions: vec![1],
+                ..read(name, from)
+            },
             None => read(name, from),
         };
         for item in writer.read(request).await {
             match item {
                 Item::Batches(sent) => {
-                    batches.extend(sent.batches.into_iter().map(|it| Batch::decode(it).unwrap()));
+                    batches.extend(
+                        sent.batches
+                            .into_iter()
+                            .map(|it| Batch::decode(it).unwrap()),
+                    );
                 }
                 Item::Chunk(location) => {
                     let start = StartPosition::Offset(Offset::new(from));
@@ -170,7 +276,12 @@ async fn read_batches(
                 }
                 Item::ContinueAt(moved) => next = Some(moved.offset),
                 Item::Refused(refusal) => {
-                    assert_eq!(refusal.reason(), Reason::Damaged, "{name}: {}", refusal.message);
+                    assert_eq!(
+                        refusal.reason(),
+                        Reason::Damaged,
+                        "{name}: {}",
+                        refusal.message
+                    );
                 }
                 Item::Start(_) | Item::CaughtUp(_) => {}
             }

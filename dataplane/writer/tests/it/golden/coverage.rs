@@ -20,7 +20,10 @@ const OBJECT_NAMES_SOURCE: &str = include_str!("../../../../storage/src/object_n
 pub(super) fn missing_kinds(writers: impl Iterator<Item: Borrow<GoldenWriter>>) -> Vec<String> {
     let known = known_kinds();
     let stored: BTreeSet<String> = writers.flat_map(|it| stored_kinds(it.borrow())).collect();
-    assert!(stored.is_subset(&known), "this build knows only {known:?} of {stored:?}");
+    assert!(
+        stored.is_subset(&known),
+        "this build knows only {known:?} of {stored:?}"
+    );
     known.difference(&stored).cloned().collect()
 }
 
@@ -28,7 +31,9 @@ fn known_kinds() -> BTreeSet<String> {
     let (_, oneof) = STORED_PROTO.split_once("oneof command {").unwrap();
     let members = oneof.lines().map(str::trim).take_while(|line| *line != "}");
     let members = members.filter(|line| !line.starts_with("//"));
-    let commands = members.filter_map(|line| line.split_whitespace().next()).map(command_kind);
+    let commands = members
+        .filter_map(|line| line.split_whitespace().next())
+        .map(command_kind);
 
     let entries = (0..=u16::MAX).filter_map(|kind| {
         let header = [kind, entry::VERSION, 0, 0].map(u16::to_le_bytes).concat();
@@ -37,15 +42,25 @@ fn known_kinds() -> BTreeSet<String> {
 
     // Each name ends with its random part and an extension.
     let endings = OBJECT_NAMES_SOURCE.split("{r:016x}.").skip(1);
-    let objects = endings.filter_map(|rest| rest.split('"').next()).chain(["json"]);
-    commands.chain(entries.map(entry_kind)).chain(objects.map(object_kind)).collect()
+    let objects = endings
+        .filter_map(|rest| rest.split('"').next())
+        .chain(["json"]);
+    commands
+        .chain(entries.map(entry_kind))
+        .chain(objects.map(object_kind))
+        .collect()
 }
 
 fn stored_kinds(golden: &GoldenWriter) -> BTreeSet<String> {
     let (mut kinds, keks) = (BTreeSet::new(), golden.keks());
-    for (key, bytes) in [BUCKET, PRUNED].into_iter().flat_map(|it| golden.objects(it)) {
+    for (key, bytes) in [BUCKET, PRUNED]
+        .into_iter()
+        .flat_map(|it| golden.objects(it))
+    {
         kinds.insert(object_kind(key.as_str().rsplit_once('.').unwrap().1));
-        let Some(name) = names().parse_archive(&key) else { continue };
+        let Some(name) = names().parse_archive(&key) else {
+            continue;
+        };
         let opened = archive_object::open(key.as_str(), bytes, names().cluster_id(), &name, &keks);
         let mut content: Bytes = opened.unwrap();
         let len = content.get_u32_le() as usize;
@@ -54,7 +69,9 @@ fn stored_kinds(golden: &GoldenWriter) -> BTreeSet<String> {
             kinds.insert(entry_kind(EntryKind::of(&head).unwrap()));
             // The head of a batch does not decode alone.
             if let Ok(Entry::Control { command, .. }) = Entry::decode(&head) {
-                kinds.insert(command_kind(format!("{command:?}").split_once('(').unwrap().0));
+                kinds.insert(command_kind(
+                    format!("{command:?}").split_once('(').unwrap().0,
+                ));
             }
         }
     }

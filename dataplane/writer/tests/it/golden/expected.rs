@@ -121,7 +121,11 @@ pub(super) struct Position {
 
 fn object(name: &str, generation: u64) -> pb::ObjectRef {
     let (uid, namespace_uid) = (format!("uid of {name}"), NAMESPACE_UID.to_owned());
-    pb::ObjectRef { uid, generation, namespace_uid }
+    pb::ObjectRef {
+        uid,
+        generation,
+        namespace_uid,
+    }
 }
 
 impl Expected {
@@ -151,9 +155,19 @@ impl Expected {
 
 impl Stream {
     pub(super) fn declaration(&self, name: &str) -> pb::PutStream {
-        let Self { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes, .. } = *self;
-        let settings =
-            pb::StreamSettings { chunk_bytes, chunk_age_ms, retention_ms, retention_bytes };
+        let Self {
+            chunk_bytes,
+            chunk_age_ms,
+            retention_ms,
+            retention_bytes,
+            ..
+        } = *self;
+        let settings = pb::StreamSettings {
+            chunk_bytes,
+            chunk_age_ms,
+            retention_ms,
+            retention_bytes,
+        };
         let permissions = pb::StreamPermissions {
             appenders: self.appenders.clone(),
             readers: self.readers.clone(),
@@ -185,7 +199,10 @@ impl Record {
         pb::Record {
             value: format!("{}{}", self.text, ".".repeat(self.dots)).into(),
             headers: headers
-                .map(|(name, value)| pb::Header { name, value: value.into() })
+                .map(|(name, value)| pb::Header {
+                    name,
+                    value: value.into(),
+                })
                 .collect(),
             key: self.key.clone().into(),
         }
@@ -195,10 +212,16 @@ impl Record {
 impl Subscription {
     /// Returns the declaration in the form in which a Writer returns it.
     pub(super) fn declaration(&self, name: &str) -> pb::PutSubscription {
-        let start_from =
-            if self.starts_at_latest { pb::StartFrom::Latest } else { pb::StartFrom::Earliest };
-        let mode =
-            if self.exclusive { pb::DeliveryMode::Exclusive } else { pb::DeliveryMode::Broadcast };
+        let start_from = if self.starts_at_latest {
+            pb::StartFrom::Latest
+        } else {
+            pb::StartFrom::Earliest
+        };
+        let mode = if self.exclusive {
+            pb::DeliveryMode::Exclusive
+        } else {
+            pb::DeliveryMode::Broadcast
+        };
         let parking = self.parking.clone();
         pb::PutSubscription {
             object: Some(object(name, 1)),
@@ -211,7 +234,10 @@ impl Subscription {
             service_accounts: self.service_accounts.clone(),
             skips: self.skips.iter().map(Skip::message).collect(),
             retry_token: self.retry_token.clone(),
-            parking: parking.map(|(stream, max_in_a_row)| pb::Parking { stream, max_in_a_row }),
+            parking: parking.map(|(stream, max_in_a_row)| pb::Parking {
+                stream,
+                max_in_a_row,
+            }),
             shards: self.shards,
             ..Default::default()
         }
@@ -233,7 +259,15 @@ impl Skip {
 
 impl Position {
     pub(super) fn message(self) -> pb::Position {
-        let Self { stream_id, epoch, offset } = self;
-        pb::Position { stream_id, epoch, offset }
+        let Self {
+            stream_id,
+            epoch,
+            offset,
+        } = self;
+        pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        }
     }
 }

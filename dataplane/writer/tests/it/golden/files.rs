@@ -52,8 +52,12 @@ impl GoldenWriter {
     pub(super) fn new(expected: &Expected, keys: &str, store: &MemoryStore) -> Self {
         let expected = serde_json::to_string_pretty(expected).unwrap() + "\n";
         let mut golden = Self(Files::new());
-        golden.0.insert(EXPECTED_FILE.to_owned(), expected.into_bytes());
-        golden.0.insert(KEY_FILE.to_owned(), keys.as_bytes().to_vec());
+        golden
+            .0
+            .insert(EXPECTED_FILE.to_owned(), expected.into_bytes());
+        golden
+            .0
+            .insert(KEY_FILE.to_owned(), keys.as_bytes().to_vec());
         golden.add_objects(BUCKET, store);
         golden
     }
@@ -62,10 +66,15 @@ impl GoldenWriter {
     #[expect(clippy::print_stderr, reason = "the output is captured")]
     pub(super) fn all() -> impl Iterator<Item = Self> {
         let versions = versions();
-        assert!(!versions.is_empty(), "there is no golden data; run `make golden`");
+        assert!(
+            !versions.is_empty(),
+            "there is no golden data; run `make golden`"
+        );
         let directories = versions.into_iter().flat_map(|version| {
             let writers = subdirectories(&root().join(&version));
-            writers.into_iter().map(move |writer| format!("{version}/{writer}"))
+            writers
+                .into_iter()
+                .map(move |writer| format!("{version}/{writer}"))
         });
         directories.map(|directory| {
             eprintln!("reading tests/golden/{directory}");
@@ -91,12 +100,16 @@ impl GoldenWriter {
 
     fn below(&self, directory: &str) -> Vec<(&str, &[u8])> {
         let (prefix, files) = (format!("{directory}/"), self.0.iter());
-        files.filter_map(|(path, bytes)| Some((path.strip_prefix(&prefix)?, &bytes[..]))).collect()
+        files
+            .filter_map(|(path, bytes)| Some((path.strip_prefix(&prefix)?, &bytes[..])))
+            .collect()
     }
 
     pub(super) fn objects(&self, directory: &str) -> Vec<(ObjectKey, &[u8])> {
         let files = self.below(directory).into_iter();
-        files.map(|(path, bytes)| (path.parse().unwrap(), bytes)).collect()
+        files
+            .map(|(path, bytes)| (path.parse().unwrap(), bytes))
+            .collect()
     }
 
     pub(super) fn add_objects(&mut self, directory: &str, store: &MemoryStore) {
@@ -170,7 +183,9 @@ fn root() -> PathBuf {
 fn subdirectories(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
     let entries = entries.filter(|entry| entry.path().is_dir());
-    let mut names: Vec<_> = entries.map(|it| it.file_name().into_string().unwrap()).collect();
+    let mut names: Vec<_> = entries
+        .map(|it| it.file_name().into_string().unwrap())
+        .collect();
     names.sort_unstable();
     names
 }
@@ -179,7 +194,11 @@ fn read_tree(directory: &Path) -> Files {
     let (mut files, mut paths) = (Files::new(), vec![directory.to_owned()]);
     while let Some(path) = paths.pop() {
         if path.is_dir() {
-            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+            paths.extend(
+                fs::read_dir(path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
         } else {
             let relative = path.strip_prefix(directory).unwrap().to_str().unwrap();
             files.insert(relative.to_owned(), fs::read(&path).unwrap());
@@ -197,7 +216,9 @@ pub(super) fn versions() -> Vec<String> {
 pub(super) fn releases() -> BTreeMap<String, String> {
     let text = fs::read_to_string(root().join(RELEASES_FILE)).unwrap_or_default();
     let lines = text.lines().map(|line| line.split_once(' ').unwrap());
-    lines.map(|(version, checksum)| (version.to_owned(), checksum.to_owned())).collect()
+    lines
+        .map(|(version, checksum)| (version.to_owned(), checksum.to_owned()))
+        .collect()
 }
 
 /// Returns the SHA-256 of the paths, lengths and contents of a version's files.
@@ -214,12 +235,19 @@ pub(super) fn checksum(version: &str) -> String {
 /// Returns the name of the directory.
 pub(super) fn save(writers: &[(&str, GoldenWriter)]) -> &'static str {
     let (mut releases, own) = (releases(), env!("CARGO_PKG_VERSION"));
-    let version = if releases.contains_key(own) { NEXT } else { own };
+    let version = if releases.contains_key(own) {
+        NEXT
+    } else {
+        own
+    };
     if root().join(NEXT).exists() {
         fs::remove_dir_all(root().join(NEXT)).unwrap();
     }
     let directory = root().join(version);
-    assert!(!directory.exists(), "{version} is not in {RELEASES_FILE}; restore its line from Git");
+    assert!(
+        !directory.exists(),
+        "{version} is not in {RELEASES_FILE}; restore its line from Git"
+    );
     for (name, GoldenWriter(files)) in writers {
         for (path, bytes) in files {
             let path = directory.join(name).join(path);
@@ -229,7 +257,10 @@ pub(super) fn save(writers: &[(&str, GoldenWriter)]) -> &'static str {
     }
     if version != NEXT {
         releases.insert(version.to_owned(), checksum(version));
-        let lines: Vec<_> = releases.iter().map(|(name, sum)| format!("{name} {sum}\n")).collect();
+        let lines: Vec<_> = releases
+            .iter()
+            .map(|(name, sum)| format!("{name} {sum}\n"))
+            .collect();
         fs::write(root().join(RELEASES_FILE), lines.concat()).unwrap();
     }
     version

@@ -66,15 +66,24 @@ const CHECKOUT: &str = "spiffe://td/ns/shop/sa/checkout";
 #[test]
 #[ignore = "it writes to the checkout; `make golden` runs it"]
 fn write_golden_data() {
-    let threads =
-        [spawn("single", single), spawn("recovered", recovered), spawn("replicated", replicated)];
+    let threads = [
+        spawn("single", single),
+        spawn("recovered", recovered),
+        spawn("replicated", replicated),
+    ];
     let results = threads.map(|(name, thread)| (name, thread.join()));
     let writers = results.map(|(name, result)| {
-        (name, result.unwrap_or_else(|_| panic!("the Writer `{name}` has failed; see above")))
+        (
+            name,
+            result.unwrap_or_else(|_| panic!("the Writer `{name}` has failed; see above")),
+        )
     });
     // A release must not depend on the data of an earlier one.
     let missing = missing_kinds(writers.iter().map(|(_, golden)| golden));
-    assert!(missing.is_empty(), "none of the Writers has stored {missing:?}");
+    assert!(
+        missing.is_empty(),
+        "none of the Writers has stored {missing:?}"
+    );
     crate::print_stats(&format!("wrote tests/golden/{}", files::save(&writers)));
 }
 
@@ -85,9 +94,21 @@ fn spawn<F: Future<Output = GoldenWriter> + 'static>(
 ) -> (&'static str, JoinHandle<GoldenWriter>) {
     let run = move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_all().start_paused(true).build().unwrap().block_on(history())
+        runtime
+            .enable_all()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(history())
     };
-    (name, thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(run).unwrap())
+    (
+        name,
+        thread::Builder::new()
+            .name(name.to_owned())
+            .stack_size(STACK_BYTES)
+            .spawn(run)
+            .unwrap(),
+    )
 }
 
 /// Returns settings with which nothing is sealed or deleted unasked.
@@ -147,9 +168,15 @@ async fn single() -> GoldenWriter {
     let mut machine = Machine::new(Task::ALL);
     set_keys(&machine, KEYS.trim_end().rsplit_once('\n').unwrap().0);
     let store = Arc::clone(&machine.store);
-    let layer = Arc::new(PrunedObjects { store, pruned: MemoryStore::new() });
+    let layer = Arc::new(PrunedObjects {
+        store,
+        pruned: MemoryStore::new(),
+    });
     let (config, (phase, phases)) = (busy_config(&machine), watch::channel(MemberPhase::Empty));
-    let mut expected = Expected { segment_bytes: config.segment_bytes, ..Expected::default() };
+    let mut expected = Expected {
+        segment_bytes: config.segment_bytes,
+        ..Expected::default()
+    };
     let mut writer = machine
         .start_with(config, |environment| {
             environment.store = Arc::clone(&layer) as _;
@@ -157,13 +184,21 @@ async fn single() -> GoldenWriter {
         })
         .await;
     writer.bootstrap(CLUSTER).await.unwrap();
-    let MemberPhase::Serving(member) = phases.borrow().clone() else { panic!("not serving") };
+    let MemberPhase::Serving(member) = phases.borrow().clone() else {
+        panic!("not serving")
+    };
     raise_feature_level(&mut writer).await;
     Box::pin(drain_and_end_the_window(&mut writer)).await;
     Box::pin(append_in_every_way(&mut expected, &mut writer)).await;
     Box::pin(subscribe(&mut expected, &mut writer, &member)).await;
     Box::pin(remove_records(&mut expected, &mut writer, &member)).await;
-    Box::pin(compact_and_rotate(&mut expected, &mut writer, &member, &machine)).await;
+    Box::pin(compact_and_rotate(
+        &mut expected,
+        &mut writer,
+        &member,
+        &machine,
+    ))
+    .await;
     Box::pin(clean_up(&member, &machine.store)).await;
     drop((member, phases));
     writer.stop().await;
@@ -183,16 +218,25 @@ fn cluster_id() -> Bytes {
 /// Every history starts with this, so that the rest is stored in the newest formats.
 async fn raise_feature_level(writer: &mut Writer) {
     let level = writer.get_info().await.feature_level_max;
-    let request = pb::SetFeatureLevelRequest { cluster_id: cluster_id(), level };
+    let request = pb::SetFeatureLevelRequest {
+        cluster_id: cluster_id(),
+        level,
+    };
     writer.admin.set_feature_level(request).await.unwrap();
 }
 
 async fn drain_and_end_the_window(writer: &mut Writer) {
     for drained in [true, false] {
-        let request = pb::SetDrainedRequest { cluster_id: cluster_id(), drained };
+        let request = pb::SetDrainedRequest {
+            cluster_id: cluster_id(),
+            drained,
+        };
         writer.admin.set_drained(request).await.unwrap();
     }
-    let request = pb::EndRecoveryWindowRequest { cluster_id: cluster_id(), ..Default::default() };
+    let request = pb::EndRecoveryWindowRequest {
+        cluster_id: cluster_id(),
+        ..Default::default()
+    };
     writer.admin.end_recovery_window(request).await.unwrap();
 }
 
@@ -201,7 +245,10 @@ async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
         (it.chunk_bytes, it.chunk_age_ms) = (1 << 20, 86_400_000);
         (it.retention_bytes, it.retention_ms) = (1 << 40, 30 * 86_400_000);
         it.appenders = vec![CHECKOUT.to_owned()];
-        it.readers = vec!["spiffe://td/ns/billing/sa/*".to_owned(), CHECKOUT.to_owned()];
+        it.readers = vec![
+            "spiffe://td/ns/billing/sa/*".to_owned(),
+            CHECKOUT.to_owned(),
+        ];
         it.managers = vec!["spiffe://td/ns/shop/sa/admin".to_owned()];
     });
     declaring.await;
@@ -212,7 +259,9 @@ async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
         expected.produce(writer, "orders", producer).await;
     }
     expected.remove_producer(writer, "orders", "removed").await;
-    expected.move_cursors(writer, "orders", &[("relay", "1")], 1).await;
+    expected
+        .move_cursors(writer, "orders", &[("relay", "1")], 1)
+        .await;
     let split = [("relay", "split"), ("relay#0/2", "2"), ("relay#1/2", "3")];
     expected.move_cursors(writer, "orders", &split, 0).await;
     for name in ["manual", "removed"] {
@@ -229,16 +278,34 @@ async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
 
 async fn subscribe(expected: &mut Expected, writer: &mut Writer, member: &Member) {
     let stream_id = expected.streams["orders"].id;
-    let at = |offset| Position { stream_id, epoch: 0, offset };
-    let skip = |offset| Skip { stream: "orders".into(), at: at(offset), ..Skip::default() };
+    let at = |offset| Position {
+        stream_id,
+        epoch: 0,
+        offset,
+    };
+    let skip = |offset| Skip {
+        stream: "orders".into(),
+        at: at(offset),
+        ..Skip::default()
+    };
     let billing = Subscription {
         streams: vec!["orders".into()],
         push_timeout_ms: 15_000,
         service_accounts: vec!["spiffe://td/ns/billing/sa/worker".into()],
         skips: vec![
-            Skip { reason: "malformed".into(), ..skip(1) },
-            Skip { to_offset: 5, key: "customer-4".into(), ..skip(3) },
-            Skip { resume_at: Some(at(6)), ..skip(1_000) },
+            Skip {
+                reason: "malformed".into(),
+                ..skip(1)
+            },
+            Skip {
+                to_offset: 5,
+                key: "customer-4".into(),
+                ..skip(3)
+            },
+            Skip {
+                resume_at: Some(at(6)),
+                ..skip(1_000)
+            },
         ],
         retry_token: "second attempt".into(),
         parking: Some(("empty".into(), 10)),
@@ -256,7 +323,10 @@ async fn subscribe(expected: &mut Expected, writer: &mut Writer, member: &Member
         ..Subscription::default()
     };
     expected.subscribe(writer, "audit", audit).await;
-    writer.put_subscription(subscription("deleted", 1, &["orders"])).await.unwrap();
+    writer
+        .put_subscription(subscription("deleted", 1, &["orders"]))
+        .await
+        .unwrap();
     writer.delete_subscription("deleted").await;
 
     let report = pb::StreamReport {
@@ -268,19 +338,28 @@ async fn subscribe(expected: &mut Expected, writer: &mut Writer, member: &Member
         ..Default::default()
     };
     report_once(writer, "billing", report).await;
-    wait_for_state(member, "remembering a position", |state| state.has_positions("billing")).await;
+    wait_for_state(member, "remembering a position", |state| {
+        state.has_positions("billing")
+    })
+    .await;
 }
 
 /// Attaches like a pusher, sends one report, and detaches.
 async fn report_once(writer: &mut Writer, name: &str, report: pb::StreamReport) {
     let (requests, receiver) = mpsc::channel(1);
-    let hello = pb::AttachHello { subscription: name.into(), ..Default::default() };
+    let hello = pb::AttachHello {
+        subscription: name.into(),
+        ..Default::default()
+    };
     let message = Some(attach_request::Message::Hello(hello));
     requests.send(pb::AttachRequest { message }).await.unwrap();
     let call = writer.calls.attach(ReceiverStream::new(receiver)).await;
     let mut responses = call.unwrap().into_inner();
     responses.message().await.unwrap().expect("an assignment");
-    let report = pb::AttachReport { streams: vec![report], ..Default::default() };
+    let report = pb::AttachReport {
+        streams: vec![report],
+        ..Default::default()
+    };
     let message = Some(attach_request::Message::Report(report));
     requests.send(pb::AttachRequest { message }).await.unwrap();
     drop(requests);
@@ -289,11 +368,18 @@ async fn report_once(writer: &mut Writer, name: &str, report: pb::StreamReport) 
 
 /// Lets a chunk expire, closes a stream, and deletes one.
 async fn remove_records(expected: &mut Expected, writer: &mut Writer, member: &Member) {
-    expected.declare(writer, "expired", |it| it.retention_bytes = 1).await;
+    expected
+        .declare(writer, "expired", |it| it.retention_bytes = 1)
+        .await;
     expected.ship(writer, "expired", 2).await;
-    wait_for_state(member, "retention", |state| stream(state, "expired").first.get() == 1).await;
+    wait_for_state(member, "retention", |state| {
+        stream(state, "expired").first.get() == 1
+    })
+    .await;
     expected.stream("expired").trim(1);
-    expected.declare(writer, "expired", |it| it.retention_bytes = 0).await;
+    expected
+        .declare(writer, "expired", |it| it.retention_bytes = 0)
+        .await;
 
     expected.declare(writer, "closed-ä", |_| {}).await;
     expected.ship(writer, "closed-ä", 1).await;
@@ -313,19 +399,30 @@ async fn compact_and_rotate(
 ) {
     expected.declare(writer, "merged", |_| {}).await;
     expected.ship(writer, "merged", 3).await;
-    wait_for_state(member, "the merge", |state| stream(state, "merged").chunk_count() == 1).await;
+    wait_for_state(member, "the merge", |state| {
+        stream(state, "merged").chunk_count() == 1
+    })
+    .await;
     // With this size, no chunk is small enough to be merged.
-    expected.declare(writer, "paged", |it| it.chunk_bytes = 1).await;
+    expected
+        .declare(writer, "paged", |it| it.chunk_bytes = 1)
+        .await;
     expected.ship(writer, "paged", 6).await;
 
     set_keys(machine, KEYS);
     let is_rotated = |state: &State| state.has_retired_keks() && state.is_rotated();
     wait_for_state(member, "the rotation", is_rotated).await;
     expected.ship(writer, "paged", 3).await;
-    wait_for_state(member, "two pages", |state| stream(state, "paged").pages.len() == 2).await;
+    wait_for_state(member, "two pages", |state| {
+        stream(state, "paged").pages.len() == 2
+    })
+    .await;
     expected.trim(writer, "paged", 1).await;
     wait_for_state(member, "trimming the first page", |state| {
-        stream(state, "paged").pages.first().is_some_and(|page| page.base_offset == 1)
+        stream(state, "paged")
+            .pages
+            .first()
+            .is_some_and(|page| page.base_offset == 1)
     })
     .await;
 }
@@ -333,12 +430,21 @@ async fn compact_and_rotate(
 /// Makes the sweep record its position, and waits until nothing awaits deletion.
 async fn clean_up(member: &Member, store: &MemoryStore) {
     let prefix = names().all_chunks_prefix();
-    let fillers: Vec<ObjectKey> =
-        (0..FILLER_OBJECTS).map(|it| format!("{prefix}filler/{it}").parse().unwrap()).collect();
-    fillers.iter().for_each(|key| store.tamper(key, Bytes::new()));
-    wait_for_state(member, "a long sweep", |state| !state.swept_after().is_empty()).await;
+    let fillers: Vec<ObjectKey> = (0..FILLER_OBJECTS)
+        .map(|it| format!("{prefix}filler/{it}").parse().unwrap())
+        .collect();
+    fillers
+        .iter()
+        .for_each(|key| store.tamper(key, Bytes::new()));
+    wait_for_state(member, "a long sweep", |state| {
+        !state.swept_after().is_empty()
+    })
+    .await;
     fillers.iter().for_each(|key| store.lose(key));
-    wait_for_state(member, "the end of the sweep", |state| state.swept_after().is_empty()).await;
+    wait_for_state(member, "the end of the sweep", |state| {
+        state.swept_after().is_empty()
+    })
+    .await;
     wait_for_state(member, "the deletions", |state| {
         state.all_deleting().count() == 0 && state.streams().all(|it| it.garbage.is_empty())
     })
@@ -349,7 +455,9 @@ async fn clean_up(member: &Member, store: &MemoryStore) {
 async fn stop_with_unfinished_work(expected: &mut Expected, machine: &mut Machine) {
     machine.tasks = &[Archiver, Shipper, Checkpointer];
     let mut writer = machine.start_with(quiet_config(machine), |_| {}).await;
-    expected.create_and_delete(&mut writer, "deleted-later").await;
+    expected
+        .create_and_delete(&mut writer, "deleted-later")
+        .await;
     expected.ship(&mut writer, "expired", 1).await;
     expected.trim(&mut writer, "expired", 2).await;
     expected.append(&mut writer, "orders", 2).await;
@@ -365,11 +473,17 @@ async fn crash_after_the_checkpoint(expected: &mut Expected, machine: &mut Machi
     expected.ship(&mut writer, "merged", 1).await;
     // This stream has no key object yet.
     expected.declare(&mut writer, "unshipped", |_| {}).await;
-    expected.append_together(&mut writer, &["merged", "orders", "expired", "unshipped"]).await;
+    expected
+        .append_together(&mut writer, &["merged", "orders", "expired", "unshipped"])
+        .await;
     expected.append_refused(&mut writer, "orders").await;
     expected.produce(&mut writer, "orders", "checkout").await;
-    expected.move_cursors(&mut writer, "orders", &[("relay#0/2", "4")], 1).await;
-    expected.move_cursors(&mut writer, "orders", &[("relay#1/2", "5")], 0).await;
+    expected
+        .move_cursors(&mut writer, "orders", &[("relay#0/2", "4")], 1)
+        .await;
+    expected
+        .move_cursors(&mut writer, "orders", &[("relay#1/2", "5")], 0)
+        .await;
     archived(&writer, &machine.store).await;
 
     let archived_offset = expected.streams["orders"].next_offset;
@@ -377,7 +491,10 @@ async fn crash_after_the_checkpoint(expected: &mut Expected, machine: &mut Machi
     expected.append_compressed(&mut writer, "orders").await;
     let orders = expected.stream("orders");
     orders.unarchived_records = orders.next_offset - archived_offset;
-    assert_eq!(writer.info("orders").await.shipped_offset, orders.shipped_offset);
+    assert_eq!(
+        writer.info("orders").await.shipped_offset,
+        orders.shipped_offset
+    );
     machine.kill(writer).await;
 }
 
@@ -387,17 +504,24 @@ async fn recovered() -> GoldenWriter {
     let mut config = quiet_config(&lost);
     // The archive then omits the shipped records, so that a lost chunk cannot be rebuilt.
     config.chunks.archive_interval = Duration::from_secs(600);
-    let mut expected = Expected { segment_bytes: config.segment_bytes, ..Expected::default() };
+    let mut expected = Expected {
+        segment_bytes: config.segment_bytes,
+        ..Expected::default()
+    };
     let (mut writer, _) = lost.bootstrap_with_tenants(config).await;
     raise_feature_level(&mut writer).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 3).await;
     expected.produce(&mut writer, "ledger", "bank").await;
-    expected.move_cursors(&mut writer, "ledger", &[("import", "1")], 1).await;
+    expected
+        .move_cursors(&mut writer, "ledger", &[("import", "1")], 1)
+        .await;
     writer.stop().await;
 
     let mut machine = replacement_machine(&lost);
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap();
     let wal = wal_config(&quiet_config(&machine), &machine.disk);
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
@@ -407,7 +531,12 @@ async fn recovered() -> GoldenWriter {
     let mut config = quiet_config(&machine);
     config.chunks.chunk_age = SHORT_CHUNK_AGE;
     let mut writer = machine.start_with(config, |_| {}).await;
-    Box::pin(lose_second_record(&mut expected, &mut writer, &machine.store)).await;
+    Box::pin(lose_second_record(
+        &mut expected,
+        &mut writer,
+        &machine.store,
+    ))
+    .await;
     expected.produce(&mut writer, "ledger", "bank").await;
     expected.seal(&mut writer, "ledger").await;
     snapshot(&writer, &machine.store).await;
@@ -422,15 +551,33 @@ async fn recovered() -> GoldenWriter {
 /// Loses the second chunk of the only stream, and accepts that.
 async fn lose_second_record(expected: &mut Expected, writer: &mut Writer, store: &MemoryStore) {
     for (key, _) in store.objects() {
-        if names().parse_chunk(&key).is_some_and(|name| name.base_offset.get() == 1) {
+        if names()
+            .parse_chunk(&key)
+            .is_some_and(|name| name.base_offset.get() == 1)
+        {
             store.lose(&key);
         }
     }
     writer.values("ledger", 0).await;
-    wait_until("noticing the loss", async || writer.info("ledger").await.lost_records == 1).await;
-    let request =
-        pb::AcceptLossRequest { stream: "ledger".into(), stream_id: None, lost_records: 1 };
-    assert_eq!(writer.calls.accept_loss(request).await.unwrap().into_inner().lost_records, 0);
+    wait_until("noticing the loss", async || {
+        writer.info("ledger").await.lost_records == 1
+    })
+    .await;
+    let request = pb::AcceptLossRequest {
+        stream: "ledger".into(),
+        stream_id: None,
+        lost_records: 1,
+    };
+    assert_eq!(
+        writer
+            .calls
+            .accept_loss(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .lost_records,
+        0
+    );
     let ledger = expected.stream("ledger");
     ledger.records.remove(1);
     ledger.lost_offsets.push(1);
@@ -441,7 +588,10 @@ async fn replicated() -> GoldenWriter {
     let mut cluster = Cluster::new(tasks, &BINARY_SEGMENT_FLAGS);
     let store = Arc::clone(&cluster.machines[0].store);
     let segment_bytes = cluster.configs[0].segment_bytes;
-    let mut expected = Expected { segment_bytes, ..Expected::default() };
+    let mut expected = Expected {
+        segment_bytes,
+        ..Expected::default()
+    };
     for replica in ALL_REPLICAS {
         set_keys(&cluster.machines[replica], KEYS);
         cluster.configs[replica].chunks.recovery_window = LONG_WINDOW;
@@ -455,10 +605,16 @@ async fn replicated() -> GoldenWriter {
     expected.produce(&mut cluster[0], "events", "sensor").await;
 
     // The survivor keeps this record, but cannot know whether it was acknowledged.
-    let (mut session, uncertain) = (cluster[0].session().await, expected.next_records("events", 1));
+    let (mut session, uncertain) = (
+        cluster[0].session().await,
+        expected.next_records("events", 1),
+    );
     cluster.kill(1).await;
     cluster.kill(2).await;
-    session.append(request("events", &uncertain)).await.unwrap_err();
+    session
+        .append(request("events", &uncertain))
+        .await
+        .unwrap_err();
     drop(session);
     assert_eq!(cluster.survive(0).await.error, "");
     expected.start_epoch();
@@ -467,8 +623,14 @@ async fn replicated() -> GoldenWriter {
     cluster.start(1).await;
     cluster.failure_of(1).await;
     let fenced = cluster.machines[1].disk.after_kill();
-    assert!(fenced.contents("fence").is_ok(), "the old replica has stored no fence");
-    cluster.configs.iter_mut().for_each(|config| config.chunks.chunk_age = SHORT_CHUNK_AGE);
+    assert!(
+        fenced.contents("fence").is_ok(),
+        "the old replica has stored no fence"
+    );
+    cluster
+        .configs
+        .iter_mut()
+        .for_each(|config| config.chunks.chunk_age = SHORT_CHUNK_AGE);
     cluster.wipe(1).await;
     cluster.wipe(2).await;
     cluster.change(&[1, 2], &[]).await.unwrap();
@@ -476,10 +638,14 @@ async fn replicated() -> GoldenWriter {
     cluster.stop(0).await;
     cluster.start(0).await;
     let leader = cluster.leader().await;
-    expected.produce(&mut cluster[leader], "events", "sensor").await;
+    expected
+        .produce(&mut cluster[leader], "events", "sensor")
+        .await;
     expected.seal(&mut cluster[leader], "events").await;
     snapshot(&cluster[leader], &store).await;
-    expected.append_compressed(&mut cluster[leader], "events").await;
+    expected
+        .append_compressed(&mut cluster[leader], "events")
+        .await;
     archived(&cluster[leader], &store).await;
 
     for replica in ALL_REPLICAS {

@@ -35,25 +35,36 @@ impl Expected {
         let stream = self.streams.entry(name.to_owned()).or_default();
         change(stream);
         stream.generation += 1;
-        let declared = writer.try_put(vec![stream.declaration(name)]).await.remove(0);
+        let declared = writer
+            .try_put(vec![stream.declaration(name)])
+            .await
+            .remove(0);
         stream.id = declared.expect(name).0.stream_id;
     }
 
     pub(super) async fn subscribe(&mut self, writer: &mut Writer, name: &str, it: Subscription) {
-        writer.put_subscription(it.declaration(name)).await.expect(name);
+        writer
+            .put_subscription(it.declaration(name))
+            .await
+            .expect(name);
         self.subscriptions.insert(name.to_owned(), it);
     }
 
     /// Returns the next records of a stream. Some have a key, and some have headers.
     pub(super) fn next_records(&self, name: &str, count: u64) -> Vec<Record> {
         let record = |offset: u64| {
-            let mut record =
-                Record { offset, text: format!("{name} {offset}"), ..Record::default() };
+            let mut record = Record {
+                offset,
+                text: format!("{name} {offset}"),
+                ..Record::default()
+            };
             if offset.is_multiple_of(2) {
                 record.key = format!("customer-{}", offset % 5);
             }
             if offset.is_multiple_of(3) {
-                record.headers.insert("content-type".to_owned(), "text/plain".to_owned());
+                record
+                    .headers
+                    .insert("content-type".to_owned(), "text/plain".to_owned());
                 record.headers.insert("ä".to_owned(), "\0".to_owned());
             }
             record
@@ -66,7 +77,11 @@ impl Expected {
     pub(super) fn push(&mut self, name: &str, records: Vec<Record>, time_ms: Option<u64>) {
         let stream = self.stream(name);
         stream.next_offset += records.len() as u64;
-        stream.records.extend(records.into_iter().map(|record| Record { time_ms, ..record }));
+        stream.records.extend(
+            records
+                .into_iter()
+                .map(|record| Record { time_ms, ..record }),
+        );
     }
 
     /// Sends `request`, which appends `records`.
@@ -91,34 +106,55 @@ impl Expected {
     pub(super) async fn append(&mut self, writer: &mut Writer, name: &str, count: u64) {
         let records = self.next_records(name, count);
         let (stream_id, offset) = (self.streams[name].id, records[0].offset);
-        let expected_next = Some(pb::Position { stream_id, epoch: self.epoch, offset });
-        let request = pb::AppendRequest { expected_next, ..request(name, &records) };
+        let expected_next = Some(pb::Position {
+            stream_id,
+            epoch: self.epoch,
+            offset,
+        });
+        let request = pb::AppendRequest {
+            expected_next,
+            ..request(name, &records)
+        };
         self.send(writer, request, records).await;
     }
 
     pub(super) async fn append_compressed(&mut self, writer: &mut Writer, name: &str) {
         let mut records = self.next_records(name, 2);
         records[1].dots = COMPRESSED_DOTS;
-        self.send(writer, compressed(request(name, &records)), records).await;
+        self.send(writer, compressed(request(name, &records)), records)
+            .await;
     }
 
     /// Appends to several streams without waiting in between, so that appends can share an entry.
     pub(super) async fn append_together(&mut self, writer: &mut Writer, names: &[&str]) {
         let mut session = writer.session().await;
         for name in names {
-            session.send(request(name, &self.next_records(name, 1))).await;
+            session
+                .send(request(name, &self.next_records(name, 1)))
+                .await;
         }
         for name in names {
             let appended = session.response().await.expect(name);
-            self.push(name, self.next_records(name, 1), Some(appended.append_time_ms));
+            self.push(
+                name,
+                self.next_records(name, 1),
+                Some(appended.append_time_ms),
+            );
         }
     }
 
     /// Sends an append that is logged, but not written.
     pub(super) async fn append_refused(&self, writer: &mut Writer, name: &str) {
         let (stream_id, offset) = (self.streams[name].id, self.streams[name].next_offset + 1);
-        let expected_next = Some(pb::Position { stream_id, epoch: self.epoch, offset });
-        let request = pb::AppendRequest { expected_next, ..append(name, &["refused"]) };
+        let expected_next = Some(pb::Position {
+            stream_id,
+            epoch: self.epoch,
+            offset,
+        });
+        let request = pb::AppendRequest {
+            expected_next,
+            ..append(name, &["refused"])
+        };
         let refusal = writer.session().await.append(request).await.unwrap_err();
         assert_eq!(refusal.reason(), Reason::WrongOffset, "{name}");
     }
@@ -143,17 +179,31 @@ impl Expected {
     /// last append, which must be a duplicate.
     pub(super) async fn produce(&mut self, writer: &mut Writer, name: &str, producer_name: &str) {
         let known = self.streams[name].producers.get(producer_name).copied();
-        let session = writer.init_producer(name, producer_name, known.map(|it| it.id)).await;
-        let pb::InitProducerResponse { id, epoch, next_sequence, written_crc32c, .. } =
-            session.expect(name);
+        let session = writer
+            .init_producer(name, producer_name, known.map(|it| it.id))
+            .await;
+        let pb::InitProducerResponse {
+            id,
+            epoch,
+            next_sequence,
+            written_crc32c,
+            ..
+        } = session.expect(name);
         let numbered = |sequence: u64, records: &[Record]| pb::AppendRequest {
-            producer: Some(pb::Producer { id, epoch, sequence }),
+            producer: Some(pb::Producer {
+                id,
+                epoch,
+                sequence,
+            }),
             ..request(name, records)
         };
         if let Some(known) = known {
             assert_eq!(next_sequence, known.next_sequence, "{name}");
             assert_eq!(written_crc32c, known.written_crc32c, "{name}");
-            let last = self.streams[name].records.iter().find(|it| it.offset == known.last_offset);
+            let last = self.streams[name]
+                .records
+                .iter()
+                .find(|it| it.offset == known.last_offset);
             let repeated = numbered(next_sequence - 1, std::slice::from_ref(last.unwrap()));
             let appended = writer.session().await.append(repeated).await.expect(name);
             assert_eq!(
@@ -170,7 +220,9 @@ impl Expected {
             last_offset: records[0].offset,
         };
         self.send(writer, request, records).await;
-        self.stream(name).producers.insert(producer_name.to_owned(), producer);
+        self.stream(name)
+            .producers
+            .insert(producer_name.to_owned(), producer);
     }
 
     pub(super) async fn remove_producer(
@@ -194,20 +246,38 @@ impl Expected {
         count: u64,
     ) {
         let (cursor, next) = cursors[0];
-        let base = self.streams[name].cursors.get(cursor).cloned().unwrap_or_default().value;
-        let others: BTreeMap<String, String> =
-            cursors[1..].iter().map(|&(other, value)| (other.into(), value.into())).collect();
-        let update = pb::CursorUpdate { name: cursor.into(), base, next: next.into(), others };
+        let base = self.streams[name]
+            .cursors
+            .get(cursor)
+            .cloned()
+            .unwrap_or_default()
+            .value;
+        let others: BTreeMap<String, String> = cursors[1..]
+            .iter()
+            .map(|&(other, value)| (other.into(), value.into()))
+            .collect();
+        let update = pb::CursorUpdate {
+            name: cursor.into(),
+            base,
+            next: next.into(),
+            others,
+        };
         let records = self.next_records(name, count);
         let mut moving = if records.is_empty() {
-            pb::AppendRequest { stream: name.into(), ..Default::default() }
+            pb::AppendRequest {
+                stream: name.into(),
+                ..Default::default()
+            }
         } else {
             request(name, &records)
         };
         moving.cursor = Some(update);
         self.send(writer, moving, records).await;
         for &(cursor, value) in cursors {
-            let stored = Cursor { value: value.into(), owner: LOCAL_IDENTITY.into() };
+            let stored = Cursor {
+                value: value.into(),
+                owner: LOCAL_IDENTITY.into(),
+            };
             self.stream(name).cursors.insert(cursor.into(), stored);
         }
     }
@@ -217,14 +287,23 @@ impl Expected {
         let cursors = &mut self.stream(name).cursors;
         match change.clone() {
             Change::Set(pb::SetCursor { name, value, owner }) => {
-                cursors.insert(name, Cursor { value: value.unwrap(), owner: owner.unwrap() });
+                cursors.insert(
+                    name,
+                    Cursor {
+                        value: value.unwrap(),
+                        owner: owner.unwrap(),
+                    },
+                );
             }
             Change::Remove(name) => {
                 cursors.remove(&name);
             }
             Change::AllowNew(_) => {}
         }
-        let request = pb::ChangeCursorsRequest { stream: name.into(), change: Some(change) };
+        let request = pb::ChangeCursorsRequest {
+            stream: name.into(),
+            change: Some(change),
+        };
         writer.calls.change_cursors(request).await.unwrap();
     }
 

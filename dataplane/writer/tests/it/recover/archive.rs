@@ -27,14 +27,21 @@ pub(super) const LONG_INTERVAL: [&str; 2] = ["--archive-interval", "10m"];
 pub(super) fn is_in_archive(machine: &Machine, text: &str) -> bool {
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     machine.store.objects().into_iter().any(|(key, bytes)| {
-        let Some(name) = names().parse_archive(&key) else { return false };
+        let Some(name) = names().parse_archive(&key) else {
+            return false;
+        };
         let content = archive_object::open("", &bytes, names().cluster_id(), &name, &keks).unwrap();
-        content.windows(text.len()).any(|window| window == text.as_bytes())
+        content
+            .windows(text.len())
+            .any(|window| window == text.as_bytes())
     })
 }
 
 pub(super) async fn set_drained(writer: &mut Writer, drained: bool) {
-    let request = pb::SetDrainedRequest { cluster_id: CLUSTER.to_vec().into(), drained };
+    let request = pb::SetDrainedRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        drained,
+    };
     writer.admin.set_drained(request).await.unwrap();
 }
 
@@ -51,10 +58,20 @@ async fn requests_depend_on_time_and_not_on_streams() {
         sleep(Duration::from_millis(100)).await;
     }
     archived(&writer, &machine.store).await;
-    let (uploads, intervals) = (machine.store.changes() - before, started.elapsed().as_secs() / 2);
-    assert!((intervals - 1..=intervals + 1).contains(&uploads), "{uploads} in {intervals}");
+    let (uploads, intervals) = (
+        machine.store.changes() - before,
+        started.elapsed().as_secs() / 2,
+    );
+    assert!(
+        (intervals - 1..=intervals + 1).contains(&uploads),
+        "{uploads} in {intervals}"
+    );
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(machine.store.changes() - before, uploads, "no heartbeat is due yet");
+    assert_eq!(
+        machine.store.changes() - before,
+        uploads,
+        "no heartbeat is due yet"
+    );
     writer.stop().await;
 }
 
@@ -70,7 +87,11 @@ async fn idle_writer_archives_a_heartbeat_every_four_minutes() {
         let before = archive(&machine.store).len();
         for (seconds, heartbeats) in [(235, 0), (10, 1), (230, 1), (10, 2)] {
             sleep(Duration::from_secs(seconds)).await;
-            assert_eq!(archive(&machine.store).len() - before, heartbeats, "{flags:?}");
+            assert_eq!(
+                archive(&machine.store).len() - before,
+                heartbeats,
+                "{flags:?}"
+            );
             assert_eq!(writer.get_info().await.drain_state(), DrainState::Drained);
         }
         writer.stop().await;
@@ -93,14 +114,22 @@ async fn heartbeats_alone_lead_to_a_snapshot() {
     writer.stop().await;
     let (phase, phases) = watch::channel(MemberPhase::default());
     let config = machine.dir.config(&FLAGS);
-    let writer = machine.start_with(config, |environment| environment.phase = phase).await;
+    let writer = machine
+        .start_with(config, |environment| environment.phase = phase)
+        .await;
     sleep(Duration::from_secs(60)).await;
-    let MemberPhase::Serving(member) = phases.borrow().clone() else { panic!("not serving") };
+    let MemberPhase::Serving(member) = phases.borrow().clone() else {
+        panic!("not serving")
+    };
     let published = || member.view.snapshot().unwrap().index;
     let before = published();
     for (entries, expected) in [(63, before), (64, before + 64)] {
         while writer.get_info().await.applied_index < before + entries {
-            member.appender.command(Command::SetTime(SetTime {})).await.unwrap();
+            member
+                .appender
+                .command(Command::SetTime(SetTime {}))
+                .await
+                .unwrap();
         }
         sleep(Duration::from_secs(30)).await;
         assert_eq!(published(), expected, "after {entries} entries");
@@ -122,7 +151,10 @@ async fn recovery_point_lasts_until_the_records_are_archived() {
     assert_eq!(writer.info("a").await.recovery_point_ms, first_ms);
     assert_eq!(writer.info("idle").await.recovery_point_ms, 0);
     machine.store.clear_faults();
-    wait_until("the archive", async || writer.info("a").await.recovery_point_ms == 0).await;
+    wait_until("the archive", async || {
+        writer.info("a").await.recovery_point_ms == 0
+    })
+    .await;
     assert_eq!(writer.info("a").await.shipped_offset, 0);
     writer.stop().await;
 }
@@ -130,7 +162,10 @@ async fn recovery_point_lasts_until_the_records_are_archived() {
 #[tokio::test(start_paused = true)]
 async fn stop_archives_only_the_records_that_no_chunk_has() {
     let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &LONG_INTERVAL).await;
-    wait_until("the first round", async || !archive(&machine.store).is_empty()).await;
+    wait_until("the first round", async || {
+        !archive(&machine.store).is_empty()
+    })
+    .await;
     writer.ship("a", "in a chunk").await;
     writer.append("a", &["only in the log"]).await;
     writer.stop().await;
@@ -151,14 +186,30 @@ async fn drain_stops_appends_and_archives_the_rest() {
     assert_eq!(writer.get_info().await.append_refusal, "");
     machine.store.fail_at_random(STORE_DOWN, 1);
     set_drained(&mut writer, true).await;
-    assert!(writer.get_info().await.append_refusal.starts_with("the Writer is drained"));
+    assert!(
+        writer
+            .get_info()
+            .await
+            .append_refusal
+            .starts_with("the Writer is drained")
+    );
     sleep(Duration::from_secs(30)).await;
     assert_eq!(writer.get_info().await.drain_state(), DrainState::Draining);
     machine.store.clear_faults();
-    wait_until("the drain", async || writer.get_info().await.drain_state() == DrainState::Drained)
-        .await;
-    let refusal = writer.session().await.append(append("a", &["1"])).await.unwrap_err();
-    assert_eq!((refusal.reason(), refusal.retry), (Reason::Unavailable, true));
+    wait_until("the drain", async || {
+        writer.get_info().await.drain_state() == DrainState::Drained
+    })
+    .await;
+    let refusal = writer
+        .session()
+        .await
+        .append(append("a", &["1"]))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (refusal.reason(), refusal.retry),
+        (Reason::Unavailable, true)
+    );
     machine.kill(writer).await;
 
     let next = replacement_machine(&machine);
@@ -174,16 +225,22 @@ async fn snapshot_waits_for_the_archive() {
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
     writer.append("a", &["0"]).await;
     wait_until("a snapshot", async || !snapshots(&machine.store).is_empty()).await;
-    let newest = names().parse_archive(&archive(&machine.store).pop().unwrap()).unwrap();
+    let newest = names()
+        .parse_archive(&archive(&machine.store).pop().unwrap())
+        .unwrap();
     assert!(newest.last >= snapshots(&machine.store)[0].1.index);
     writer.stop().await;
 }
 
 /// Returns the total size of the archive objects and the size of the largest.
 fn archive_bytes(store: &MemoryStore) -> (usize, usize) {
-    let objects =
-        store.objects().into_iter().filter(|(key, _)| names().parse_archive(key).is_some());
-    objects.fold((0, 0), |(total, max), (_, bytes)| (total + bytes.len(), max.max(bytes.len())))
+    let objects = store
+        .objects()
+        .into_iter()
+        .filter(|(key, _)| names().parse_archive(key).is_some());
+    objects.fold((0, 0), |(total, max), (_, bytes)| {
+        (total + bytes.len(), max.max(bytes.len()))
+    })
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,7 +258,10 @@ async fn backlog_is_archived_in_objects_of_bounded_size() {
     machine.store.clear_faults();
     archived(&writer, &machine.store).await;
     let (total, largest) = archive_bytes(&machine.store);
-    assert!(total > 40_000 && largest < 10_000, "{total} and {largest} bytes");
+    assert!(
+        total > 40_000 && largest < 10_000,
+        "{total} and {largest} bytes"
+    );
     writer.stop().await;
 }
 
@@ -234,7 +294,14 @@ async fn deleted_stream_is_erased_from_the_archive() {
         stream_id,
     };
     wait_until("the deletion", async || {
-        writer.admin.delete_stream(request.clone()).await.unwrap().into_inner().objects_left == 0
+        writer
+            .admin
+            .delete_stream(request.clone())
+            .await
+            .unwrap()
+            .into_inner()
+            .objects_left
+            == 0
     })
     .await;
     assert!(!is_in_archive(&machine, "a secret"));

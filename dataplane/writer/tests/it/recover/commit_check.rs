@@ -44,10 +44,15 @@ impl StoreLayer for LateResponses {
 /// gets the response to its read in 4 s.
 async fn with_pending_read() -> (Machine, Writer, Arc<LateResponses>) {
     let machine = Machine::new(&[Shipper]);
-    let store = LateResponses { store: Arc::clone(&machine.store), delay: Mutex::default() };
+    let store = LateResponses {
+        store: Arc::clone(&machine.store),
+        delay: Mutex::default(),
+    };
     let store = Arc::new(store);
     let (config, of_replica) = (machine.dir.config(&[]), Arc::clone(&store));
-    let mut writer = machine.start_with(config, |parts| parts.store = of_replica).await;
+    let mut writer = machine
+        .start_with(config, |parts| parts.store = of_replica)
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
@@ -69,7 +74,9 @@ async fn read_from_before_an_upload_does_not_allow_its_commit() {
     writer.seal_only("b").await;
     // This chunk was stored before the fence, so the recovery finds it.
     writer.wait_until_shipped("a").await;
-    let request = pb::GetStreamRequest { stream: "b".to_owned() };
+    let request = pb::GetStreamRequest {
+        stream: "b".to_owned(),
+    };
     while let Ok(info) = writer.calls.get_stream(request.clone()).await {
         assert_eq!(info.into_inner().shipped_offset, 1);
         sleep(POLL_INTERVAL).await;
@@ -84,6 +91,10 @@ async fn hanging_read_holds_up_no_commit_after_a_later_one() {
     let started = Instant::now();
     writer.ship("b", "1").await;
     writer.wait_until_shipped("a").await;
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
     writer.stop().await;
 }

@@ -13,7 +13,12 @@ async fn lost_chunk_and_live_records_are_rebuilt_from_frames() {
     let mut expected = Vec::new();
     for name in ["shipped", "live"] {
         let (texts, small) = (texts(name), format!("small {name}"));
-        writer.session().await.append(compressed(plain(&texts))).await.unwrap();
+        writer
+            .session()
+            .await
+            .append(compressed(plain(&texts)))
+            .await
+            .unwrap();
         writer.append("a", &[&small]).await;
         archived(&writer, &lost.store).await;
         assert!(is_in_archive(&lost, &small) && !is_in_archive(&lost, &texts[0]));
@@ -24,11 +29,15 @@ async fn lost_chunk_and_live_records_are_rebuilt_from_frames() {
     }
     lost.kill(writer).await;
     let mut keys = lost.store.objects().into_iter().map(|(key, _)| key);
-    lost.store.lose(&keys.find(|key| key.as_str().ends_with(".pyc")).unwrap());
+    lost.store
+        .lose(&keys.find(|key| key.as_str().ends_with(".pyc")).unwrap());
 
     let machine = replacement_machine(&lost);
     recover(&machine, DEFAULT).await.unwrap();
     let mut writer = machine.start(&FLAGS).await;
-    assert_eq!(writer.values("a", 0).await, (0..).zip(expected).collect::<Vec<_>>());
+    assert_eq!(
+        writer.values("a", 0).await,
+        (0..).zip(expected).collect::<Vec<_>>()
+    );
     writer.stop().await;
 }

@@ -24,8 +24,17 @@ async fn append_with_cursor(
     next: &str,
 ) -> Result<pb::Appended, pb::Refusal> {
     let (name, base, next) = ("c".to_owned(), base.to_owned(), next.to_owned());
-    let cursor = Some(pb::CursorUpdate { name, base, next, ..Default::default() });
-    let mut request = pb::AppendRequest { stream: "a".to_owned(), cursor, ..Default::default() };
+    let cursor = Some(pb::CursorUpdate {
+        name,
+        base,
+        next,
+        ..Default::default()
+    });
+    let mut request = pb::AppendRequest {
+        stream: "a".to_owned(),
+        cursor,
+        ..Default::default()
+    };
     if !records.is_empty() {
         request.records = append("a", records).records;
     }
@@ -36,29 +45,50 @@ async fn append_with_cursor(
 async fn assert_recovered(machine: &Machine, records: &[&str], value: &str) {
     let mut writer = machine.start(&FLAGS).await;
     assert_eq!(writer.values("a", 0).await, values(records));
-    let refusal = append_with_cursor(&mut writer, &["again"], "", "1").await.unwrap_err();
-    assert_eq!(refusal.detail, Some(Detail::CursorValue(value.to_owned())), "{refusal:?}");
-    append_with_cursor(&mut writer, &["new"], value, "new").await.unwrap();
+    let refusal = append_with_cursor(&mut writer, &["again"], "", "1")
+        .await
+        .unwrap_err();
+    assert_eq!(
+        refusal.detail,
+        Some(Detail::CursorValue(value.to_owned())),
+        "{refusal:?}"
+    );
+    append_with_cursor(&mut writer, &["new"], value, "new")
+        .await
+        .unwrap();
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn cursor_goes_back_together_with_its_records() {
     let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
-    append_with_cursor(&mut writer, &["0"], "", "1").await.unwrap();
+    append_with_cursor(&mut writer, &["0"], "", "1")
+        .await
+        .unwrap();
     snapshot(&writer, &lost.store).await;
-    append_with_cursor(&mut writer, &["1"], "1", "2").await.unwrap();
+    append_with_cursor(&mut writer, &["1"], "1", "2")
+        .await
+        .unwrap();
     archived(&writer, &lost.store).await;
     // The next entry gets a later log time than all archived ones.
     tokio::time::advance(Duration::from_millis(10)).await;
-    let third = append_with_cursor(&mut writer, &["2"], "2", "3").await.unwrap();
-    append_with_cursor(&mut writer, &[], "3", "4").await.unwrap();
+    let third = append_with_cursor(&mut writer, &["2"], "2", "3")
+        .await
+        .unwrap();
+    append_with_cursor(&mut writer, &[], "3", "4")
+        .await
+        .unwrap();
     archived(&writer, &lost.store).await;
-    append_with_cursor(&mut writer, &["lost"], "4", "5").await.unwrap();
+    append_with_cursor(&mut writer, &["lost"], "4", "5")
+        .await
+        .unwrap();
     lost.kill(writer).await;
 
     let earlier = with_copy_of_store(&lost);
-    let until = Options { until_ms: Some(third.append_time_ms - 1), ..ALLOW_LOSS };
+    let until = Options {
+        until_ms: Some(third.append_time_ms - 1),
+        ..ALLOW_LOSS
+    };
     recover(&earlier, until).await.unwrap();
     assert_recovered(&earlier, &["0", "1"], "2").await;
 
@@ -73,10 +103,17 @@ async fn cursor_goes_back_together_with_its_records() {
 #[tokio::test(start_paused = true)]
 async fn archive_keeps_the_cursor_of_omitted_records() {
     let (machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &LONG_INTERVAL).await;
-    wait_until("the first round", async || !archive(&machine.store).is_empty()).await;
-    append_with_cursor(&mut writer, &["in a chunk"], "", "1").await.unwrap();
+    wait_until("the first round", async || {
+        !archive(&machine.store).is_empty()
+    })
+    .await;
+    append_with_cursor(&mut writer, &["in a chunk"], "", "1")
+        .await
+        .unwrap();
     // The replay must refuse this append too, although it lacks the records.
-    append_with_cursor(&mut writer, &["refused"], "", "2").await.unwrap_err();
+    append_with_cursor(&mut writer, &["refused"], "", "2")
+        .await
+        .unwrap_err();
     writer.seal("a").await;
     writer.stop().await;
     assert!(!is_in_archive(&machine, "in a chunk"));
@@ -88,11 +125,15 @@ async fn archive_keeps_the_cursor_of_omitted_records() {
 #[tokio::test(start_paused = true)]
 async fn stream_rebuilt_from_chunks_refuses_new_cursors() {
     let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &FLAGS).await;
-    append_with_cursor(&mut writer, &["0"], "", "1").await.unwrap();
+    append_with_cursor(&mut writer, &["0"], "", "1")
+        .await
+        .unwrap();
     writer.seal("a").await;
     archived(&writer, &lost.store).await;
     lost.kill(writer).await;
-    recover(&replacement_machine(&lost), FROM_CHUNKS).await.unwrap();
+    recover(&replacement_machine(&lost), FROM_CHUNKS)
+        .await
+        .unwrap();
     // A later recovery keeps the mark.
     let machine = replacement_machine(&lost);
     recover(&machine, DEFAULT).await.unwrap();
@@ -100,13 +141,23 @@ async fn stream_rebuilt_from_chunks_refuses_new_cursors() {
     let mut writer = machine.start(&FLAGS).await;
     let info = writer.info("a").await;
     assert_eq!((info.cursor_count, info.has_lost_cursors), (0, true));
-    let refusal = append_with_cursor(&mut writer, &["0"], "", "1").await.unwrap_err();
+    let refusal = append_with_cursor(&mut writer, &["0"], "", "1")
+        .await
+        .unwrap_err();
     assert_eq!(refusal.reason(), Reason::CursorsLost);
-    assert!(refusal.message.contains("`pyramid stream cursor set a "), "{refusal:?}");
+    assert!(
+        refusal.message.contains("`pyramid stream cursor set a "),
+        "{refusal:?}"
+    );
     let change = Some(Change::AllowNew(true));
-    let request = pb::ChangeCursorsRequest { stream: "a".to_owned(), change };
+    let request = pb::ChangeCursorsRequest {
+        stream: "a".to_owned(),
+        change,
+    };
     writer.calls.change_cursors(request).await.unwrap();
-    append_with_cursor(&mut writer, &["1"], "", "2").await.unwrap();
+    append_with_cursor(&mut writer, &["1"], "", "2")
+        .await
+        .unwrap();
     assert_eq!(writer.values("a", 0).await, values(&["0", "1"]));
     writer.stop().await;
 }

@@ -30,9 +30,24 @@ struct OldStore(Arc<MemoryStore>);
 /// Returns the old objects with this number. The log of epoch 1 starts far beyond them.
 fn old_keys(index: u64) -> [ObjectKey; 3] {
     let (names, stream_id) = (names(), StreamId::new(1).unwrap());
-    let chunk = ChunkName { stream_id, base_offset: Offset::new(index), intent: 1, r: 1 };
-    let object = ArchiveName { epoch: 1, first: index, last: index, term: 1, r: 1 };
-    [names.chunk(&chunk), names.archive(&object), names.snapshot(1, index, 1, 1)]
+    let chunk = ChunkName {
+        stream_id,
+        base_offset: Offset::new(index),
+        intent: 1,
+        r: 1,
+    };
+    let object = ArchiveName {
+        epoch: 1,
+        first: index,
+        last: index,
+        term: 1,
+        r: 1,
+    };
+    [
+        names.chunk(&chunk),
+        names.archive(&object),
+        names.snapshot(1, index, 1, 1),
+    ]
 }
 
 #[tonic::async_trait]
@@ -56,10 +71,17 @@ impl ObjectStore for OldStore {
             while low < high {
                 let middle = low.midpoint(high);
                 let is_after = Some(&key(middle)) > after;
-                (low, high) = if is_after { (low, middle) } else { (middle + 1, high) };
+                (low, high) = if is_after {
+                    (low, middle)
+                } else {
+                    (middle + 1, high)
+                };
             }
             let page = (low..OLD_OBJECTS).take(LISTING_LEN_MAX + 1);
-            objects.extend(page.map(|index| ListedObject { key: key(index), len: 1 }));
+            objects.extend(page.map(|index| ListedObject {
+                key: key(index),
+                len: 1,
+            }));
         }
         objects.sort_by(|a, b| a.key.cmp(&b.key));
         let more = more || objects.len() > LISTING_LEN_MAX;
@@ -112,6 +134,9 @@ async fn ten_million_objects_are_recovered_in_two_minutes() {
         // The stream `a` has four records.
         let records: u64 = report.streams.iter().map(|it| it.next_offset.get()).sum();
         assert_eq!(records, 4 + 1_800 + count);
-        assert!(time < Duration::from_secs(120), "{count} streams took {time:?}");
+        assert!(
+            time < Duration::from_secs(120),
+            "{count} streams took {time:?}"
+        );
     }
 }

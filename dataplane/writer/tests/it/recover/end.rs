@@ -26,11 +26,17 @@ use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, names};
 
 pub(super) fn until(time_ms: u64) -> Options {
-    Options { until_ms: Some(time_ms), ..TAKE_OVER }
+    Options {
+        until_ms: Some(time_ms),
+        ..TAKE_OVER
+    }
 }
 
 pub(super) async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
-    Ok(open(machine, Arc::clone(&machine.store) as _, options).await?.report().clone())
+    Ok(open(machine, Arc::clone(&machine.store) as _, options)
+        .await?
+        .report()
+        .clone())
 }
 
 /// Returns the base offsets of the exported batches.
@@ -101,7 +107,12 @@ async fn late_chunk_ends_the_recovery_before_it() {
         lost.kill(writer).await;
         let machine = with_copy_of_store(&lost);
         let key = all_chunks(&machine.store).remove(0);
-        let late = machine.store.objects().into_iter().find(|it| it.0 == key).unwrap();
+        let late = machine
+            .store
+            .objects()
+            .into_iter()
+            .find(|it| it.0 == key)
+            .unwrap();
         machine.store.lose(&key);
         if needs_flag {
             let losses = refused(&machine, TAKE_OVER).await;
@@ -135,7 +146,10 @@ async fn rewritten_chunk_is_late_however_old_its_records_are() {
         sources.sort_by_key(|key| names().parse_chunk(key).unwrap().intent);
         sources[..16].iter().for_each(|key| machine.store.lose(key));
         writer.trim("a", 5).await.unwrap();
-        wait_until("the rewrite", async || chunk_bases(&machine.store) == [0, 5]).await;
+        wait_until("the rewrite", async || {
+            chunk_bases(&machine.store) == [0, 5]
+        })
+        .await;
         sleep(Duration::from_secs(seconds)).await;
         writer.put_stream("b").await;
         archived(&writer, &machine.store).await;
@@ -144,7 +158,10 @@ async fn rewritten_chunk_is_late_however_old_its_records_are() {
         machine.store.lose(&key);
         let report = plan(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.streams[0].missing.is_empty(), is_late, "{report:?}");
-        assert_eq!(report.tail, Vec::from_iter(is_late.then_some(Loss::MissingObject { key })));
+        assert_eq!(
+            report.tail,
+            Vec::from_iter(is_late.then_some(Loss::MissingObject { key }))
+        );
     }
 }
 
@@ -180,15 +197,31 @@ async fn until_starts_from_a_snapshot_before_that_time() {
     for (time_ms, next) in [(times[1] - 1, 1), (second, 2), (third, 3), (u64::MAX, 3)] {
         let report = plan(&lost, until(time_ms)).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, next, vec![])]);
-        let is_whole = report.losses.iter().all(|it| matches!(it, Loss::GoesBack { .. }));
-        assert!(is_whole && report.tail.is_empty() && report.warnings.is_empty(), "{report:?}");
+        let is_whole = report
+            .losses
+            .iter()
+            .all(|it| matches!(it, Loss::GoesBack { .. }));
+        assert!(
+            is_whole && report.tail.is_empty() && report.warnings.is_empty(),
+            "{report:?}"
+        );
     }
     let refusal = plan(&lost, until(1)).await;
-    let Err(Error::BeforeWindow { earliest_ms }) = refusal else { panic!("{refusal:?}") };
+    let Err(Error::BeforeWindow { earliest_ms }) = refusal else {
+        panic!("{refusal:?}")
+    };
     plan(&lost, until(earliest_ms)).await.unwrap();
     plan(&lost, until(earliest_ms - 1)).await.unwrap_err();
     let machine = replacement_machine(&lost);
-    recover(&machine, Options { allow_loss: true, ..until(second) }).await.unwrap();
+    recover(
+        &machine,
+        Options {
+            allow_loss: true,
+            ..until(second)
+        },
+    )
+    .await
+    .unwrap();
     assert_serves(&machine, &["0", "1"]).await;
 }
 
@@ -206,7 +239,9 @@ async fn until_reaches_back_exactly_to_the_oldest_snapshot() {
     let report = plan(&machine, until(base_ms)).await.unwrap();
     assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
     let refusal = plan(&base, until(base_ms - 1)).await;
-    let Err(Error::BeforeWindow { earliest_ms }) = refusal else { panic!("{refusal:?}") };
+    let Err(Error::BeforeWindow { earliest_ms }) = refusal else {
+        panic!("{refusal:?}")
+    };
     assert_eq!(earliest_ms, base_ms);
 }
 
@@ -227,7 +262,15 @@ async fn until_needs_a_flag_after_a_minute_except_in_an_export() {
             let losses = refused(&machine, options).await;
             assert!(matches!(losses[..], [Loss::GoesBack { .. }]), "{losses:?}");
         }
-        recover(&machine, Options { allow_loss: needs_flag, ..options }).await.unwrap();
+        recover(
+            &machine,
+            Options {
+                allow_loss: needs_flag,
+                ..options
+            },
+        )
+        .await
+        .unwrap();
         assert_serves(&machine, &["0"]).await;
     }
 }
@@ -245,7 +288,9 @@ async fn export_is_stopped_only_by_chunks_of_its_own_stream() {
     machine.store.lose(&key);
     assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), [0, 1]);
     let refusal = export(&machine, "b", TAKE_OVER).await;
-    let Err(Error::IncompleteExport(report)) = refusal else { panic!("{refusal:?}") };
+    let Err(Error::IncompleteExport(report)) = refusal else {
+        panic!("{refusal:?}")
+    };
     assert_eq!(report.losses, [Loss::MissingObject { key }]);
 }
 
@@ -264,15 +309,26 @@ async fn export_names_a_gap_in_the_archive() {
     for machine in [&without_snapshot, &machine] {
         machine.store.lose(&late);
         let refusal = export(machine, "a", until(time_ms)).await;
-        let Err(Error::IncompleteExport(report)) = refusal else { panic!("{refusal:?}") };
-        assert!(matches!(report.losses[..], [Loss::ArchiveGap { .. }]), "{report:?}");
-        let options = Options { allow_loss: true, ..until(time_ms) };
+        let Err(Error::IncompleteExport(report)) = refusal else {
+            panic!("{refusal:?}")
+        };
+        assert!(
+            matches!(report.losses[..], [Loss::ArchiveGap { .. }]),
+            "{report:?}"
+        );
+        let options = Options {
+            allow_loss: true,
+            ..until(time_ms)
+        };
         assert_eq!(export(machine, "a", options).await.unwrap(), [0]);
     }
 }
 
 fn undone(stream: Option<&str>, message: &str) -> UndoneChange {
-    UndoneChange { stream: stream.map(str::to_owned), message: message.to_owned() }
+    UndoneChange {
+        stream: stream.map(str::to_owned),
+        message: message.to_owned(),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -285,7 +341,10 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
     sleep(Duration::from_secs(10)).await;
     writer.delete_stream("a").await;
     writer.stop().await;
-    assert_eq!(export(&machine, "a", until(time_ms)).await.unwrap(), [1, 2, 3]);
+    assert_eq!(
+        export(&machine, "a", until(time_ms)).await.unwrap(),
+        [1, 2, 3]
+    );
     let message =
         "the deletion of stream a is undone, and any records from offset 4 on are left out";
     assert_eq!(
@@ -293,21 +352,40 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
         [undone(Some("a"), message)]
     );
     let refusal = export(&machine, "a", TAKE_OVER).await;
-    assert!(matches!(refusal, Err(Error::NoStream { .. })), "{refusal:?}");
+    assert!(
+        matches!(refusal, Err(Error::NoStream { .. })),
+        "{refusal:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn until_warns_of_an_undone_rotation_and_revocation() {
     let (machine, mut writer) = Machine::with_stream_a(&[Archiver, KeyRotation], &[]).await;
     let readers = vec!["spiffe://td/ns/n/sa/s".to_owned()];
-    writer.put_permissions("a", pb::StreamPermissions { readers, ..Default::default() }).await;
+    writer
+        .put_permissions(
+            "a",
+            pb::StreamPermissions {
+                readers,
+                ..Default::default()
+            },
+        )
+        .await;
     let time_ms = archive_record(&machine, &mut writer, "0").await + 5_000;
     sleep(Duration::from_secs(10)).await;
-    writer.put_permissions("a", pb::StreamPermissions::default()).await;
-    let (path, new) = (machine.dir.path().join("kek"), Keks::generate("kek-2", &SystemEntropy));
+    writer
+        .put_permissions("a", pb::StreamPermissions::default())
+        .await;
+    let (path, new) = (
+        machine.dir.path().join("kek"),
+        Keks::generate("kek-2", &SystemEntropy),
+    );
     let old = std::fs::read_to_string(&path).unwrap();
     std::fs::write(&path, format!("{old}\n{}", *new)).unwrap();
-    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
+    wait_until("the rotation", async || {
+        writer.streams_per_kek().await == [0, 1]
+    })
+    .await;
     writer.stop().await;
     assert_eq!(
         plan(&machine, until(time_ms)).await.unwrap().warnings,
@@ -365,8 +443,14 @@ async fn chunk_is_never_rebuilt_from_what_a_recovery_left_out() {
     let key = all_chunks(&machine.store).pop().unwrap();
     machine.store.lose(&key);
     let report = plan(&machine, TAKE_OVER).await.unwrap();
-    assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![]), ("b", 0, 0, vec![])]);
-    assert_eq!((report.rebuilt_objects, report.tail), (vec![], vec![Loss::MissingObject { key }]));
+    assert_eq!(
+        stream_summaries(&report),
+        [("a", 0, 1, vec![]), ("b", 0, 0, vec![])]
+    );
+    assert_eq!(
+        (report.rebuilt_objects, report.tail),
+        (vec![], vec![Loss::MissingObject { key }])
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,9 +468,24 @@ async fn objects_that_were_never_deleted_are_not_listed() {
     // These would fill 300 pages. The log of epoch 1 starts far beyond them.
     let (names, stream_id) = (names(), StreamId::new(1).unwrap());
     for index in 1..=100_000 {
-        let chunk = ChunkName { stream_id, base_offset: Offset::new(index), intent: 1, r: 1 };
-        let object = ArchiveName { epoch: 1, first: index, last: index, term: 1, r: 1 };
-        for key in [names.chunk(&chunk), names.archive(&object), names.snapshot(1, index, 1, 1)] {
+        let chunk = ChunkName {
+            stream_id,
+            base_offset: Offset::new(index),
+            intent: 1,
+            r: 1,
+        };
+        let object = ArchiveName {
+            epoch: 1,
+            first: index,
+            last: index,
+            term: 1,
+            r: 1,
+        };
+        for key in [
+            names.chunk(&chunk),
+            names.archive(&object),
+            names.snapshot(1, index, 1, 1),
+        ] {
             machine.store.tamper(&key, Bytes::new());
         }
     }

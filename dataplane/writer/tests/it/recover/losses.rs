@@ -30,7 +30,10 @@ const SHORT_HOLD: [&str; 4] = ["--chunk-age", "3s", "--orphan-age", "24s"];
 /// Returns the losses for which the drill and the recovery both stop, without changing anything.
 pub(super) async fn refused(machine: &Machine, options: Options) -> Vec<Loss> {
     let changes = machine.store.changes();
-    let drill = open(machine, Arc::clone(&machine.store) as _, options).await.unwrap().check();
+    let drill = open(machine, Arc::clone(&machine.store) as _, options)
+        .await
+        .unwrap()
+        .check();
     let (Err(Error::Loss(drill)), Err(Error::Loss(real))) =
         (drill, recover(machine, options).await)
     else {
@@ -41,17 +44,28 @@ pub(super) async fn refused(machine: &Machine, options: Options) -> Vec<Loss> {
 }
 
 fn missing(from: u64, to: u64) -> Loss {
-    Loss::MissingRecords { stream: "a".to_owned(), offsets: Offset::new(from)..Offset::new(to) }
+    Loss::MissingRecords {
+        stream: "a".to_owned(),
+        offsets: Offset::new(from)..Offset::new(to),
+    }
 }
 
 fn left_out(stream: &str, from: u64) -> Loss {
-    Loss::LeftOut { stream: stream.to_owned(), from: Offset::new(from) }
+    Loss::LeftOut {
+        stream: stream.to_owned(),
+        from: Offset::new(from),
+    }
 }
 
 /// Flips a bit of an object, counting from its start or from its end.
 pub(super) fn damage(machine: &Machine, key: &ObjectKey, at: isize) {
     let objects = machine.store.objects();
-    let mut bytes = objects.iter().find(|(found, _)| found == key).unwrap().1.to_vec();
+    let mut bytes = objects
+        .iter()
+        .find(|(found, _)| found == key)
+        .unwrap()
+        .1
+        .to_vec();
     let at = at.rem_euclid(bytes.len().cast_signed()).cast_unsigned();
     bytes[at] ^= 1;
     machine.store.tamper(key, bytes.into());
@@ -64,11 +78,16 @@ async fn older_snapshot_replaces_one_that_is_damaged_or_lost() {
     snapshot(&writer, &lost.store).await;
     lost.kill(writer).await;
     let stored = snapshots(&lost.store);
-    let [.., (older, _), (newest, _)] = &stored[..] else { panic!("{stored:?}") };
+    let [.., (older, _), (newest, _)] = &stored[..] else {
+        panic!("{stored:?}")
+    };
     // A damaged header looks like a wrong key.
     for at in [Some(110), Some(-1), None] {
         let machine = with_copy_of_store(&lost);
-        at.map_or_else(|| machine.store.lose(newest), |at| damage(&machine, newest, at));
+        at.map_or_else(
+            || machine.store.lose(newest),
+            |at| damage(&machine, newest, at),
+        );
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.snapshot.as_ref(), Some(older));
         assert_eq!(report.ignored_objects.len(), usize::from(at.is_some()));
@@ -89,25 +108,51 @@ async fn old_missing_chunk_needs_a_flag_and_can_be_restored() {
     archived(&writer, &lost.store).await;
     lost.kill(writer).await;
     keep_only_newest_snapshot(&lost.store);
-    for (at, options) in [(0, TAKE_OVER), (2, TAKE_OVER), (0, FROM_CHUNKS), (1, FROM_CHUNKS)] {
+    for (at, options) in [
+        (0, TAKE_OVER),
+        (2, TAKE_OVER),
+        (0, FROM_CHUNKS),
+        (1, FROM_CHUNKS),
+    ] {
         let mut machine = with_copy_of_store(&lost);
         let key = all_chunks(&machine.store).remove(at);
-        let object = machine.store.objects().into_iter().find(|it| it.0 == key).unwrap();
+        let object = machine
+            .store
+            .objects()
+            .into_iter()
+            .find(|it| it.0 == key)
+            .unwrap();
         machine.store.lose(&key);
         let at = u64::try_from(at).unwrap();
         let unshipped = options.from_chunks.then(|| left_out("a", 3));
         let expected: Vec<_> = [missing(at, at + 1)].into_iter().chain(unshipped).collect();
         assert_eq!(refused(&machine, options).await, expected);
 
-        recover(&machine, Options { allow_loss: true, ..options }).await.unwrap();
+        recover(
+            &machine,
+            Options {
+                allow_loss: true,
+                ..options
+            },
+        )
+        .await
+        .unwrap();
         machine.tasks = Task::ALL;
         let mut writer = machine.start(&SHORT_HOLD).await;
         let items = writer.read(read("a", at)).await;
-        let [.., Item::Refused(refusal)] = &items[..] else { panic!("{items:?}") };
+        let [.., Item::Refused(refusal)] = &items[..] else {
+            panic!("{items:?}")
+        };
         assert_eq!(refusal.reason(), Reason::Damaged);
-        assert_eq!(refusal.detail, Some(Detail::NextOffset(at + 1)), "the loss is known");
+        assert_eq!(
+            refusal.detail,
+            Some(Detail::NextOffset(at + 1)),
+            "the loss is known"
+        );
         machine.store.tamper(&key, object.1);
-        let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+        let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+            .await
+            .unwrap();
         assert_eq!(drill.report().losses, []);
         writer.append("a", &["new"]).await;
         sleep(Duration::from_secs(90)).await;
@@ -125,7 +170,10 @@ async fn overtaken_chunk_is_a_gap_only_without_the_log() {
         writer.append("a", &[value]).await;
         writer.seal_only("a").await;
     }
-    wait_until("the later chunk", async || chunk_bases(&lost.store) == [0, 2]).await;
+    wait_until("the later chunk", async || {
+        chunk_bases(&lost.store) == [0, 2]
+    })
+    .await;
     writer.stop().await;
     lost.tasks = &[Archiver];
     let mut writer = lost.start(&[]).await;
@@ -134,7 +182,10 @@ async fn overtaken_chunk_is_a_gap_only_without_the_log() {
     lost.kill(writer).await;
 
     let machine = replacement_machine(&lost);
-    assert_eq!(refused(&machine, FROM_CHUNKS).await, [missing(1, 2), left_out("a", 3)]);
+    assert_eq!(
+        refused(&machine, FROM_CHUNKS).await,
+        [missing(1, 2), left_out("a", 3)]
+    );
     recover(&machine, TAKE_OVER).await.unwrap();
     assert_serves(&machine, &["0", "1", "2", "3"]).await;
 }
@@ -155,35 +206,56 @@ async fn damaged_newest_chunk_stops_a_rebuild_from_chunks() {
 async fn recovery_ends_before_a_gap_in_the_archive() {
     let lost = killed_after_snapshot().await;
     let objects = archive(&lost.store);
-    let [.., middle, newest] = &objects[..] else { panic!("{objects:?}") };
+    let [.., middle, newest] = &objects[..] else {
+        panic!("{objects:?}")
+    };
 
     let machine = with_copy_of_store(&lost);
     machine.store.lose(middle);
     let name = names().parse_archive(middle).unwrap();
-    let gap = Loss::ArchiveGap { entries: name.first..name.last + 1, next: newest.clone() };
-    assert_eq!(recover(&machine, TAKE_OVER).await.unwrap().tail, [gap, left_out("a", 2)]);
+    let gap = Loss::ArchiveGap {
+        entries: name.first..name.last + 1,
+        next: newest.clone(),
+    };
+    assert_eq!(
+        recover(&machine, TAKE_OVER).await.unwrap().tail,
+        [gap, left_out("a", 2)]
+    );
     assert_serves(&machine, &["0", "1"]).await;
     // What was left out is no second history.
-    recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
+    recover(&replacement_machine(&machine), TAKE_OVER)
+        .await
+        .unwrap();
 
     let machine = with_copy_of_store(&lost);
     damage(&machine, newest, -1);
     let losses = refused(&machine, TAKE_OVER).await;
-    assert!(matches!(&losses[..], [Loss::Unusable(it)] if it.key == *newest), "{losses:?}");
+    assert!(
+        matches!(&losses[..], [Loss::Unusable(it)] if it.key == *newest),
+        "{losses:?}"
+    );
 
     // An object that is present leaves no gap.
     let machine = with_copy_of_store(&lost);
     damage(&machine, middle, -1);
-    let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap();
     assert!(matches!(&drill.report().losses[0], Loss::Unusable(it) if it.key == *middle));
     assert_eq!(drill.report().tail, [left_out("a", 2)]);
 
     let machine = with_copy_of_store(&lost);
     objects.iter().for_each(|key| machine.store.lose(key));
-    assert_eq!(refused(&machine, TAKE_OVER).await, [Loss::ArchiveEndsEarly, left_out("a", 1)]);
+    assert_eq!(
+        refused(&machine, TAKE_OVER).await,
+        [Loss::ArchiveEndsEarly, left_out("a", 1)]
+    );
     lose_snapshots_if(&machine.store, |_, _| true);
     let without_log = recover(&machine, ALLOW_LOSS).await;
-    assert!(matches!(without_log, Err(Error::NoLog { .. })), "{without_log:?}");
+    assert!(
+        matches!(without_log, Err(Error::NoLog { .. })),
+        "{without_log:?}"
+    );
     recover(&machine, FROM_CHUNKS).await.unwrap();
     assert_serves(&machine, &["0", "1", "2"]).await;
 }
@@ -206,7 +278,10 @@ async fn chunks_may_continue_only_briefly_after_the_archive() {
         let machine = replacement_machine(&machine);
         if is_normal {
             let report = recover(&machine, TAKE_OVER).await.unwrap();
-            assert_eq!((report.later_chunks, report.streams[0].known_offset), (2, Offset::new(2)));
+            assert_eq!(
+                (report.later_chunks, report.streams[0].known_offset),
+                (2, Offset::new(2))
+            );
         } else {
             assert_eq!(
                 refused(&machine, TAKE_OVER).await,
@@ -223,8 +298,12 @@ async fn trial_recovery_in_a_backup_hides_no_later_records() {
         let mut writer = ship_past_snapshot(&machine).await;
         let backup = with_copy_of_store(&machine);
         recover(&backup, TAKE_OVER).await.unwrap();
-        let file =
-            backup.store.objects().into_iter().find(|it| it.0 == names().cluster_file()).unwrap();
+        let file = backup
+            .store
+            .objects()
+            .into_iter()
+            .find(|it| it.0 == names().cluster_file())
+            .unwrap();
         for stream in ["a", "b"] {
             writer.put_stream(stream).await;
             writer.append(stream, &["later"]).await;
@@ -243,16 +322,25 @@ async fn trial_recovery_in_a_backup_hides_no_later_records() {
         }
         let backup = replacement_machine(&backup);
         let losses = refused(&backup, TAKE_OVER).await;
-        assert!(matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }), "{losses:?}");
+        assert!(
+            matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }),
+            "{losses:?}"
+        );
         assert!(
             losses.contains(&left_out("a", 4)) && losses.contains(&left_out("b", 0)),
             "{losses:?}"
         );
         lose_snapshots_if(&backup.store, |_, name| name.epoch == 1);
         let is_trial = |key: &ObjectKey| names().parse_archive(key).unwrap().epoch == 1;
-        archive(&backup.store).into_iter().filter(is_trial).for_each(|key| backup.store.lose(&key));
+        archive(&backup.store)
+            .into_iter()
+            .filter(is_trial)
+            .for_each(|key| backup.store.lose(&key));
         let report = recover(&backup, TAKE_OVER).await.unwrap();
-        assert_eq!(stream_summaries(&report), [("a", 0, 5, vec![]), ("b", 0, 1, vec![])]);
+        assert_eq!(
+            stream_summaries(&report),
+            [("a", 0, 5, vec![]), ("b", 0, 1, vec![])]
+        );
     }
 }
 
@@ -270,7 +358,10 @@ async fn two_recoveries_of_one_epoch_are_two_histories() {
         let merged = with_copy_of_store(&copies[1]);
         copy_objects(&copies[0].store, &merged.store);
         let losses = refused(&merged, TAKE_OVER).await;
-        assert!(matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }), "{losses:?}");
+        assert!(
+            matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }),
+            "{losses:?}"
+        );
         // Then the snapshots of one history are beyond the end of the other.
         let mut writer = copies[1].start(&FLAGS).await;
         for _ in 0..3 {
@@ -294,9 +385,14 @@ async fn archive_of_another_recovery_is_never_applied() {
     // These objects start right after the snapshot, and no digest links them to their own.
     let mut objects = other.store.objects();
     objects.retain(|(key, _)| names().parse_archive(key).is_some());
-    objects.into_iter().for_each(|(key, bytes)| own.store.tamper(&key, bytes));
+    objects
+        .into_iter()
+        .for_each(|(key, bytes)| own.store.tamper(&key, bytes));
     let report = plan(&own, TAKE_OVER).await.unwrap();
-    assert!(matches!(report.losses[0], Loss::OtherHistory { epoch: 1, .. }), "{report:?}");
+    assert!(
+        matches!(report.losses[0], Loss::OtherHistory { epoch: 1, .. }),
+        "{report:?}"
+    );
     assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
 }
 
@@ -318,12 +414,17 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
     writer.append("b", &["new"]).await;
     let mut backlog = machine.store.objects();
     backlog.retain(|(key, _)| *key != names().cluster_file());
-    backlog.iter().for_each(|(key, bytes)| next.store.tamper(key, bytes.clone()));
+    backlog
+        .iter()
+        .for_each(|(key, bytes)| next.store.tamper(key, bytes.clone()));
     snapshot(&writer, &next.store).await;
 
     let again = with_copy_of_store(&next);
     let report = recover(&again, TAKE_OVER).await.unwrap();
-    assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]);
+    assert_eq!(
+        stream_summaries(&report),
+        [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]
+    );
     assert!(report.late_objects >= 4, "{report:?}");
     assert_serves(&again, &ARCHIVED).await;
     writer.stop().await;
@@ -335,10 +436,17 @@ async fn epoch_without_objects_is_a_loss() {
     let behind = with_copy_of_store(&machine);
     recover(&machine, TAKE_OVER).await.unwrap();
     machine.start(&FLAGS).await.stop().await;
-    let file =
-        machine.store.objects().into_iter().find(|it| it.0 == names().cluster_file()).unwrap();
+    let file = machine
+        .store
+        .objects()
+        .into_iter()
+        .find(|it| it.0 == names().cluster_file())
+        .unwrap();
     behind.store.tamper(&file.0, file.1);
-    assert_eq!(refused(&behind, TAKE_OVER).await, [Loss::MissingEpoch { epoch: 1 }]);
+    assert_eq!(
+        refused(&behind, TAKE_OVER).await,
+        [Loss::MissingEpoch { epoch: 1 }]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -352,7 +460,9 @@ async fn newer_epoch_after_a_gap_is_a_loss_however_short() {
     // Only the archive of the new epoch has arrived.
     let mut objects = machine.store.objects();
     objects.retain(|(key, _)| names().parse_archive(key).is_some());
-    objects.into_iter().for_each(|(key, bytes)| behind.store.tamper(&key, bytes));
+    objects
+        .into_iter()
+        .for_each(|(key, bytes)| behind.store.tamper(&key, bytes));
     let losses = refused(&behind, TAKE_OVER).await;
     assert!(matches!(losses[0], Loss::ArchiveGap { .. }), "{losses:?}");
 }
@@ -366,16 +476,37 @@ async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
     writer.put_stream("b").await;
     writer.ship("b", "0").await;
     writer
-        .put_stream_with("a", StreamSettings { retention_ms: 60_000, ..Default::default() })
+        .put_stream_with(
+            "a",
+            StreamSettings {
+                retention_ms: 60_000,
+                ..Default::default()
+            },
+        )
         .await;
     archived(&writer, &machine.store).await;
     machine.kill(writer).await;
     let mut machine = replacement_machine(&machine);
     recover(&machine, TAKE_OVER).await.unwrap();
-    let mut kept: Vec<ObjectKey> =
-        machine.store.objects().into_iter().map(|(key, _)| key).collect();
-    kept.retain(|key| names().parse_snapshot(key).is_none_or(|name| name.epoch == 0));
-    let remaining = || machine.store.objects().iter().filter(|(key, _)| kept.contains(key)).count();
+    let mut kept: Vec<ObjectKey> = machine
+        .store
+        .objects()
+        .into_iter()
+        .map(|(key, _)| key)
+        .collect();
+    kept.retain(|key| {
+        names()
+            .parse_snapshot(key)
+            .is_none_or(|name| name.epoch == 0)
+    });
+    let remaining = || {
+        machine
+            .store
+            .objects()
+            .iter()
+            .filter(|(key, _)| kept.contains(key))
+            .count()
+    };
 
     machine.tasks = Task::ALL;
     let mut writer = machine.start(&flags).await;
@@ -384,7 +515,10 @@ async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
         writer.append("a", &["new"]).await;
         sleep(Duration::from_secs(10)).await;
     }
-    assert_eq!((writer.info("a").await.first_offset, remaining()), (0, kept.len()));
+    assert_eq!(
+        (writer.info("a").await.first_offset, remaining()),
+        (0, kept.len())
+    );
     // Only cluster.json and the key object of `a` are still needed.
     wait_until("the end of the hold", async || remaining() == 2).await;
     writer.stop().await;
@@ -407,17 +541,39 @@ async fn left_out_stream_is_deleted_unless_a_key_is_missing() {
     for is_key_missing in [false, true] {
         let mut machine = with_copy_of_store(&lost);
         machine.store = Arc::default();
-        before.iter().for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
+        before
+            .iter()
+            .for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
         // The chunk of `b` is there without its key object, or both arrive after the recovery.
-        for (key, bytes) in later.iter().filter(|it| is_key_missing && !is_key_object(&it.0)) {
+        for (key, bytes) in later
+            .iter()
+            .filter(|it| is_key_missing && !is_key_object(&it.0))
+        {
             machine.store.tamper(key, bytes.clone());
         }
-        recover(&machine, Options { from_chunks: is_key_missing, ..ALLOW_LOSS }).await.unwrap();
-        later.iter().for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
+        recover(
+            &machine,
+            Options {
+                from_chunks: is_key_missing,
+                ..ALLOW_LOSS
+            },
+        )
+        .await
+        .unwrap();
+        later
+            .iter()
+            .for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
         machine.tasks = Task::ALL;
         let mut writer = machine.start(&SHORT_HOLD).await;
         writer.append("a", &["1"]).await;
-        let remaining = || machine.store.objects().iter().filter(|it| later.contains(it)).count();
+        let remaining = || {
+            machine
+                .store
+                .objects()
+                .iter()
+                .filter(|it| later.contains(it))
+                .count()
+        };
         sleep(Duration::from_secs(20)).await;
         assert_eq!(remaining(), 2);
         sleep(Duration::from_secs(100)).await;

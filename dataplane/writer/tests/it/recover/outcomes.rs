@@ -26,7 +26,10 @@ use crate::store::names;
 /// Appends to the stream `a` at an offset that it has not reached, which only the log refuses.
 async fn append_refused(writer: &mut Writer) {
     let expected_next = Some(writer.position("a", 9).await);
-    let request = pb::AppendRequest { expected_next, ..append("a", &["refused"]) };
+    let request = pb::AppendRequest {
+        expected_next,
+        ..append("a", &["refused"])
+    };
     let refusal = writer.session().await.append(request).await.unwrap_err();
     assert_eq!(refusal.reason(), Reason::WrongOffset);
 }
@@ -49,21 +52,27 @@ pub(super) fn open_index(
 fn flip_refusal(machine: &Machine) -> (ObjectKey, u64) {
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     let (cluster_id, no_effect) = (names().cluster_id(), i32::from(ArchivedOutcome::NoEffect));
-    let flipped = machine.store.objects().into_iter().find_map(|(key, bytes)| {
-        let name = names().parse_archive(&key)?;
-        let (mut index, rest) = open_index(machine, &name, &bytes);
-        let (log_index, entry) = (name.first..)
-            .zip(&mut index.entries)
-            .find(|(_, it)| it.stream_ids.len() == 1 && it.outcomes == [no_effect])?;
-        entry.outcomes = vec![ArchivedOutcome::TookEffect.into()];
-        let (mut sections, index) = (Sections::default(), index.encode_to_vec());
-        sections.write(&u32::try_from(index.len()).unwrap().to_le_bytes());
-        sections.write(&index);
-        sections.write(&rest);
-        let sealed = sections.seal(cluster_id, &name, &keks, &SystemEntropy).unwrap();
-        machine.store.tamper(&key, sealed);
-        Some((key, log_index))
-    });
+    let flipped = machine
+        .store
+        .objects()
+        .into_iter()
+        .find_map(|(key, bytes)| {
+            let name = names().parse_archive(&key)?;
+            let (mut index, rest) = open_index(machine, &name, &bytes);
+            let (log_index, entry) = (name.first..)
+                .zip(&mut index.entries)
+                .find(|(_, it)| it.stream_ids.len() == 1 && it.outcomes == [no_effect])?;
+            entry.outcomes = vec![ArchivedOutcome::TookEffect.into()];
+            let (mut sections, index) = (Sections::default(), index.encode_to_vec());
+            sections.write(&u32::try_from(index.len()).unwrap().to_le_bytes());
+            sections.write(&index);
+            sections.write(&rest);
+            let sealed = sections
+                .seal(cluster_id, &name, &keks, &SystemEntropy)
+                .unwrap();
+            machine.store.tamper(&key, sealed);
+            Some((key, log_index))
+        });
     flipped.expect("the archive has the refusal")
 }
 
@@ -71,10 +80,26 @@ fn flip_refusal(machine: &Machine) -> (ObjectKey, u64) {
 async fn outcomes_from_before_a_restart_are_archived() {
     let (mut machine, mut writer) = Machine::with_stream_a(&[Checkpointer], &[]).await;
     let session = writer.init_producer("a", "p", None).await.unwrap();
-    let producer = Some(pb::Producer { id: session.id, epoch: session.epoch, sequence: 0 });
+    let producer = Some(pb::Producer {
+        id: session.id,
+        epoch: session.epoch,
+        sequence: 0,
+    });
     for duplicate in [false, true] {
-        let request = pb::AppendRequest { producer, ..append("a", &["0"]) };
-        assert_eq!(writer.session().await.append(request).await.unwrap().duplicate, duplicate);
+        let request = pb::AppendRequest {
+            producer,
+            ..append("a", &["0"])
+        };
+        assert_eq!(
+            writer
+                .session()
+                .await
+                .append(request)
+                .await
+                .unwrap()
+                .duplicate,
+            duplicate
+        );
     }
     append_refused(&mut writer).await;
     writer.append("a", &["1"]).await;
@@ -122,34 +147,60 @@ async fn killed_with_mismatch() -> Mismatch {
         "append 0 to stream a at log index {index} took effect according to the archive, but this \
          version refuses it (WrongOffset"
     );
-    Mismatch { machine, key, text, time_ms }
+    Mismatch {
+        machine,
+        key,
+        text,
+        time_ms,
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn recovery_ends_before_an_object_with_another_outcome() {
-    let Mismatch { machine, key, text, time_ms } = killed_with_mismatch().await;
+    let Mismatch {
+        machine,
+        key,
+        text,
+        time_ms,
+    } = killed_with_mismatch().await;
     let next = replacement_machine(&machine);
     let losses = refused(&next, TAKE_OVER).await;
-    let [Loss::OutcomeMismatch { key: found, reason }] = &losses[..] else { panic!("{losses:?}") };
+    let [Loss::OutcomeMismatch { key: found, reason }] = &losses[..] else {
+        panic!("{losses:?}")
+    };
     assert!(*found == key && reason.starts_with(&text), "{losses:?}");
     assert_eq!(refused(&next, until(time_ms + 500)).await, losses);
     assert_eq!(refused(&next, FROM_CHUNKS).await[0], losses[0]);
     let refusal = export(&next, "a", TAKE_OVER).await;
-    assert!(matches!(refusal, Err(Error::IncompleteExport(_))), "{refusal:?}");
+    assert!(
+        matches!(refusal, Err(Error::IncompleteExport(_))),
+        "{refusal:?}"
+    );
 
     let earlier = plan(&next, until(time_ms - 1)).await.unwrap();
     assert_eq!(stream_summaries(&earlier), [("a", 0, 2, vec![])]);
     assert_eq!((earlier.losses, earlier.tail), (vec![], vec![]));
-    assert_eq!(export(&next, "a", until(time_ms - 1)).await.unwrap(), [0, 1]);
+    assert_eq!(
+        export(&next, "a", until(time_ms - 1)).await.unwrap(),
+        [0, 1]
+    );
 
     let report = recover(&next, ALLOW_LOSS).await.unwrap();
-    assert!(matches!(report.tail[..], [Loss::LeftOut { .. }]), "{report:?}");
+    assert!(
+        matches!(report.tail[..], [Loss::LeftOut { .. }]),
+        "{report:?}"
+    );
     assert_serves(&next, &["0", "1"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn other_outcome_before_the_snapshot_moves_no_end() {
-    let Mismatch { mut machine, text, time_ms, .. } = killed_with_mismatch().await;
+    let Mismatch {
+        mut machine,
+        text,
+        time_ms,
+        ..
+    } = killed_with_mismatch().await;
     machine.tasks = TASKS;
     let mut writer = machine.start(&LONG_WINDOW_FLAGS).await;
     writer.ship("a", "3").await;
@@ -157,13 +208,22 @@ async fn other_outcome_before_the_snapshot_moves_no_end() {
     machine.kill(writer).await;
     // Only `--until` needs that object.
     let findings = verify(&machine, SAMPLE).await.findings;
-    assert!(matches!(&findings[..], [it] if it.message.contains(&text)), "{findings:?}");
+    assert!(
+        matches!(&findings[..], [it] if it.message.contains(&text)),
+        "{findings:?}"
+    );
     let losses = plan(&machine, until(time_ms + 500)).await.unwrap().losses;
-    assert!(matches!(losses[..], [Loss::OutcomeMismatch { .. }, ..]), "{losses:?}");
+    assert!(
+        matches!(losses[..], [Loss::OutcomeMismatch { .. }, ..]),
+        "{losses:?}"
+    );
 
     // The search for the records of this chunk gives up there.
     machine.store.lose(&all_chunks(&machine.store)[1]);
     let report = plan(&machine, TAKE_OVER).await.unwrap();
-    assert!(matches!(report.losses[..], [Loss::MissingRecords { .. }]), "{report:?}");
+    assert!(
+        matches!(report.losses[..], [Loss::MissingRecords { .. }]),
+        "{report:?}"
+    );
     assert_eq!(report.streams[0].next_offset.get(), 4);
 }

@@ -20,14 +20,24 @@ use crate::store::{STORE_DOWN, names};
 const TASKS: &[Task] = &[StoreMonitor, Archiver, Shipper];
 
 fn request(allow_loss: bool) -> pb::ContinueFromSurvivorRequest {
-    pb::ContinueFromSurvivorRequest { cluster_id: CLUSTER.to_vec().into(), epoch: 0, allow_loss }
+    pb::ContinueFromSurvivorRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        epoch: 0,
+        allow_loss,
+    }
 }
 
 async fn continue_from(writer: &Writer, allow_loss: bool) -> pb::Recovery {
-    writer.admin.clone().continue_from_survivor(request(allow_loss)).await.unwrap();
+    writer
+        .admin
+        .clone()
+        .continue_from_survivor(request(allow_loss))
+        .await
+        .unwrap();
     eventually("the result", async || {
         let info = writer.get_info().await;
-        info.recovery.filter(|it| it.step.is_empty() && !info.starting)
+        info.recovery
+            .filter(|it| it.step.is_empty() && !info.starting)
     })
     .await
 }
@@ -67,7 +77,9 @@ async fn assert_continues(machine: &Machine, expected: &[&str], safe: u64) {
     // This includes the objects that were uploaded before the log had the new epoch.
     let ids = [0, state(&next).epoch_starts()[0].history_id];
     for (key, object) in machine.store.objects() {
-        let Some(name) = names().parse_archive(&key) else { continue };
+        let Some(name) = names().parse_archive(&key) else {
+            continue;
+        };
         let (index, _) = open_index(machine, &name, &object);
         assert_eq!(index.history_id, ids[name.epoch as usize], "{key}");
     }
@@ -80,7 +92,11 @@ async fn single_replica_that_was_not_refused_keeps_its_epoch() {
     writer.stop().await;
     for flags in [&[][..], &["--read-only"][..]] {
         let mut writer = machine.start(flags).await;
-        let refused = writer.admin.continue_from_survivor(request(true)).await.unwrap_err();
+        let refused = writer
+            .admin
+            .continue_from_survivor(request(true))
+            .await
+            .unwrap_err();
         assert_eq!(refusal(refused).reason(), Reason::Invalid);
         writer.stop().await;
     }
@@ -142,15 +158,25 @@ async fn other_history_is_given_up_only_on_request() {
         let writer = start_refused(&machine).await;
         let objects = machine.store.objects();
         let error = continue_from(&writer, false).await.error;
-        assert!(error.starts_with("the object store holds changes that this volume"), "{error}");
+        assert!(
+            error.starts_with("the object store holds changes that this volume"),
+            "{error}"
+        );
         assert_eq!(machine.store.objects(), objects);
 
-        machine.store.tamper(&snapshot, Bytes::from_static(b"a snapshot of the copy"));
+        machine
+            .store
+            .tamper(&snapshot, Bytes::from_static(b"a snapshot of the copy"));
         assert_eq!(continue_from(&writer, true).await.error, "");
         let left = machine.store.objects();
         assert!(left.iter().all(|(key, _)| *key != snapshot));
-        let mut archive = objects.iter().filter(|(key, _)| names().parse_archive(key).is_some());
-        assert!(archive.all(|object| left.contains(object)), "no record is deleted");
+        let mut archive = objects
+            .iter()
+            .filter(|(key, _)| names().parse_archive(key).is_some());
+        assert!(
+            archive.all(|object| left.contains(object)),
+            "no record is deleted"
+        );
         writer.stop().await;
         assert_continues(&machine, &["0", "own"], 1).await;
     }
@@ -182,7 +208,10 @@ async fn refused_copy_does_not_stop_the_running_original() {
     let copy = machine.copy();
     let writer = start_refused(&copy).await;
     let error = continue_from(&writer, true).await.error;
-    assert!(error.starts_with("another replica still leads this Writer"), "{error}");
+    assert!(
+        error.starts_with("another replica still leads this Writer"),
+        "{error}"
+    );
     original.ship("a", "1").await;
     writer.stop().await;
     original.stop().await;

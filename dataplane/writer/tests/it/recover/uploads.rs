@@ -61,10 +61,17 @@ impl StoreLayer for Link {
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
         let is_upload = request.operation == StoreOperation::Put && request.key.ends_with(".pya");
-        let len = if is_upload { u32::try_from(request.len).unwrap() } else { 0 };
+        let len = if is_upload {
+            u32::try_from(request.len).unwrap()
+        } else {
+            0
+        };
         if is_upload {
             let (number, mut held) = (self.start_upload(), self.held.subscribe());
-            held.wait_for(|held| !held.contains(&number)).await.map(drop).unwrap();
+            held.wait_for(|held| !held.contains(&number))
+                .await
+                .map(drop)
+                .unwrap();
         }
         sleep(self.latency + self.byte_time * len).await;
         self.uploads.lock().running -= usize::from(is_upload);
@@ -87,8 +94,10 @@ pub(super) fn record(number: u64) -> String {
 }
 
 async fn wait_until_drained(writer: &Writer) {
-    wait_until("the drain", async || writer.get_info().await.drain_state() == DrainState::Drained)
-        .await;
+    wait_until("the drain", async || {
+        writer.get_info().await.drain_state() == DrainState::Drained
+    })
+    .await;
 }
 
 /// Returns a Writer with the archived, empty stream `a`. Its next round waits for a drain.
@@ -106,7 +115,9 @@ async fn start_with(
     let mut config = machine.dir.config(&[&LONG_INTERVAL[..], flags].concat());
     config.chunks.archive_bytes_max = memory_bytes;
     let store = Arc::clone(&link);
-    let mut writer = machine.start_with(config, |environment| environment.store = store).await;
+    let mut writer = machine
+        .start_with(config, |environment| environment.store = store)
+        .await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
     start_interval(&mut writer, &link).await;
@@ -144,18 +155,27 @@ pub(super) async fn with_gap() -> (Machine, Writer) {
 #[tokio::test(start_paused = true)]
 async fn archive_takes_250_mb_per_second_on_a_slow_store() {
     let (latency, byte_time) = (Duration::from_millis(30), Duration::from_secs(1) / 900_000);
-    let link = Link { latency, byte_time, ..Link::default() };
+    let link = Link {
+        latency,
+        byte_time,
+        ..Link::default()
+    };
     let (_machine, mut writer, link) = start(link, (30 << 20) / 100).await;
     // These 8 MB compress to about half.
     for _ in 0..800 {
-        let value: String = (0..625).map(|_| format!("{:016x}", SystemEntropy.u64())).collect();
+        let value: String = (0..625)
+            .map(|_| format!("{:016x}", SystemEntropy.u64()))
+            .collect();
         writer.append("a", &[&value]).await;
     }
     let started = Instant::now();
     set_drained(&mut writer, true).await;
     while writer.get_info().await.drain_state() != DrainState::Drained {
         let time = started.elapsed();
-        assert!(time < Duration::from_millis(3_200), "below 2.5 MB/s after {time:?}");
+        assert!(
+            time < Duration::from_millis(3_200),
+            "below 2.5 MB/s after {time:?}"
+        );
         sleep(POLL_INTERVAL).await;
     }
     assert_eq!(link.uploads.lock().running_max, 4);
@@ -165,14 +185,21 @@ async fn archive_takes_250_mb_per_second_on_a_slow_store() {
 #[tokio::test(start_paused = true)]
 async fn large_entries_reduce_the_number_of_concurrent_uploads() {
     for (value_bytes, expected) in [(1_900, 4), (2_900, 3), (4_000, 2), (20_000, 1)] {
-        let link = Link { latency: Duration::from_millis(30), ..Link::default() };
+        let link = Link {
+            latency: Duration::from_millis(30),
+            ..Link::default()
+        };
         let (_machine, mut writer, link) = start(link, MEMORY_BYTES).await;
         for _ in 0..12 {
             writer.append("a", &[&"x".repeat(value_bytes)]).await;
         }
         set_drained(&mut writer, true).await;
         wait_until_drained(&writer).await;
-        assert_eq!(link.uploads.lock().running_max, expected, "{value_bytes} bytes");
+        assert_eq!(
+            link.uploads.lock().running_max,
+            expected,
+            "{value_bytes} bytes"
+        );
         writer.stop().await;
     }
 }
@@ -207,7 +234,10 @@ async fn only_the_archive_before_a_gap_counts() {
     assert_eq!(writer.get_info().await.drain_state(), DrainState::Draining);
     let report = plan(&machine, TAKE_OVER).await.unwrap();
     let point_ms = writer.info("a").await.recovery_point_ms;
-    assert!((report.time_ms..report.newest_ms).contains(&point_ms), "{point_ms}: {report:?}");
+    assert!(
+        (report.time_ms..report.newest_ms).contains(&point_ms),
+        "{point_ms}: {report:?}"
+    );
 
     link.held.send_replace(Vec::new());
     wait_until_drained(&writer).await;
@@ -219,7 +249,10 @@ async fn only_the_archive_before_a_gap_counts() {
 /// Returns whether the log is purged up to `index`.
 async fn is_purged(writer: &Writer, index: u64) -> bool {
     let index = f64::from(u32::try_from(index).unwrap());
-    scrape(writer).await.get("purged_index").is_some_and(|purged| *purged >= index)
+    scrape(writer)
+        .await
+        .get("purged_index")
+        .is_some_and(|purged| *purged >= index)
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,17 +274,27 @@ async fn no_snapshot_and_no_purge_passes_a_gap() {
     }
     set_drained(&mut writer, true).await;
     sleep(Duration::from_secs(5)).await;
-    let newest = names().parse_archive(&archive(&machine.store).pop().unwrap()).unwrap();
-    assert!(newest.last > shipped_at, "the objects after the gap are stored");
+    let newest = names()
+        .parse_archive(&archive(&machine.store).pop().unwrap())
+        .unwrap();
+    assert!(
+        newest.last > shipped_at,
+        "the objects after the gap are stored"
+    );
     let published = snapshots(&machine.store);
-    assert!(published.iter().all(|(_, it)| it.index < gap), "{published:?}");
+    assert!(
+        published.iter().all(|(_, it)| it.index < gap),
+        "{published:?}"
+    );
     assert!(!is_purged(&writer, gap).await);
 
     link.held.send_replace(Vec::new());
     wait_until_drained(&writer).await;
     set_drained(&mut writer, false).await;
     wait_until("a snapshot after the gap", async || {
-        snapshots(&machine.store).iter().any(|(_, it)| it.index >= gap)
+        snapshots(&machine.store)
+            .iter()
+            .any(|(_, it)| it.index >= gap)
     })
     .await;
     // A purge needs two checkpoints that know the snapshot, and each needs a change.
@@ -269,11 +312,18 @@ async fn unfinished_upload_is_no_missing_object() {
     machine.kill(writer).await;
     let verified = verify(&machine, SAMPLE).await;
     assert_eq!((verified.findings, verified.notes.len()), (vec![], 2));
-    assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), [0, 1, 2, 3]);
-    let report = recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
+    assert_eq!(
+        export(&machine, "a", TAKE_OVER).await.unwrap(),
+        [0, 1, 2, 3]
+    );
+    let report = recover(&replacement_machine(&machine), TAKE_OVER)
+        .await
+        .unwrap();
     assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
-    let is_reported =
-        matches!(report.tail[..], [Loss::UnfinishedUpload { .. }, Loss::LeftOut { .. }]);
+    let is_reported = matches!(
+        report.tail[..],
+        [Loss::UnfinishedUpload { .. }, Loss::LeftOut { .. }]
+    );
     assert!(is_reported, "{report:?}");
 }
 
@@ -281,13 +331,19 @@ async fn unfinished_upload_is_no_missing_object() {
 async fn export_reports_an_unfinished_upload() {
     let (mut machine, writer) = with_gap().await;
     machine.kill(writer).await;
-    let left_out = Loss::LeftOut { stream: "a".to_owned(), from: Offset::new(4) };
+    let left_out = Loss::LeftOut {
+        stream: "a".to_owned(),
+        from: Offset::new(4),
+    };
     for (name, expected) in [("a", vec![left_out]), ("other", vec![])] {
         let source = super::source(&machine, Arc::clone(&machine.store) as _);
         let opening =
             Recovery::open_stream(source, TAKE_OVER, Some(name), watch::Sender::default());
         let report = Box::pin(opening).await.unwrap().report().clone();
-        assert!(matches!(report.tail[0], Loss::UnfinishedUpload { .. }), "{report:?}");
+        assert!(
+            matches!(report.tail[0], Loss::UnfinishedUpload { .. }),
+            "{report:?}"
+        );
         assert_eq!(report.tail[1..], expected);
         assert_eq!(report.losses, []);
     }
@@ -313,7 +369,10 @@ async fn unfinished_upload_needs_a_flag_after_a_minute() {
         sleep(Duration::from_secs(2)).await;
         machine.kill(writer).await;
         let report = plan(&machine, TAKE_OVER).await.unwrap();
-        assert!(matches!(report.tail[0], Loss::UnfinishedUpload { .. }), "{report:?}");
+        assert!(
+            matches!(report.tail[0], Loss::UnfinishedUpload { .. }),
+            "{report:?}"
+        );
         assert_eq!(report.is_complete(), !needs_flag, "{report:?}");
     }
 }
@@ -324,23 +383,37 @@ async fn gap_in_a_finished_round_is_a_missing_object() {
     assert_eq!(writer.get_info().await.drain_state(), DrainState::Drained);
     lost.kill(writer).await;
     let objects = archive(&lost.store);
-    let [.., middle, newest] = &objects[..] else { panic!("{objects:?}") };
+    let [.., middle, newest] = &objects[..] else {
+        panic!("{objects:?}")
+    };
     let machine = with_copy_of_store(&lost);
     machine.store.lose(middle);
     let name = names().parse_archive(middle).unwrap();
-    let gap = Loss::ArchiveGap { entries: name.first..name.last + 1, next: newest.clone() };
-    assert_eq!(verify(&machine, SAMPLE).await.findings[0].message, gap.to_string());
+    let gap = Loss::ArchiveGap {
+        entries: name.first..name.last + 1,
+        next: newest.clone(),
+    };
+    assert_eq!(
+        verify(&machine, SAMPLE).await.findings[0].message,
+        gap.to_string()
+    );
 
     // The first four listings find the snapshots and the archive. An object arrives after them, which
     // fills the gap only if it has its first entry.
-    let unfinished = Loss::UnfinishedUpload { entries: name.first..name.last + 1 };
+    let unfinished = Loss::UnfinishedUpload {
+        entries: name.first..name.last + 1,
+    };
     let before = name.first - 1;
     for (first, last, expected) in [
         (name.first, name.last, &unfinished),
         (before, name.first, &unfinished),
         (before, before, &gap),
     ] {
-        let late = names().archive(&ArchiveName { first, last, ..name });
+        let late = names().archive(&ArchiveName {
+            first,
+            last,
+            ..name
+        });
         machine.store.tamper(&late, Bytes::new());
         let store = RecoveryFaults {
             store: Arc::clone(&machine.store),
@@ -364,7 +437,10 @@ async fn next_leader_closes_the_gap() {
     archived(&writer, &machine.store).await;
     machine.kill(writer).await;
     assert_eq!(verify(&machine, SAMPLE).await.findings, []);
-    assert_eq!(export(&machine, "a", TAKE_OVER).await.unwrap(), Vec::from_iter(0..40_u64));
+    assert_eq!(
+        export(&machine, "a", TAKE_OVER).await.unwrap(),
+        Vec::from_iter(0..40_u64)
+    );
     assert_eq!(plan(&machine, TAKE_OVER).await.unwrap().tail, []);
 }
 
@@ -378,11 +454,17 @@ async fn late_objects_are_a_second_history_only_if_one_is_confirmed() {
         let mut late = machine.store.objects();
         late.retain(|(key, _)| keys[keys.len() - 15..].contains(key));
         late.iter().for_each(|(key, _)| machine.store.lose(key));
-        recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
-        late.into_iter().for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
+        recover(&replacement_machine(&machine), TAKE_OVER)
+            .await
+            .unwrap();
+        late.into_iter()
+            .for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
         let report = plan(&machine, TAKE_OVER).await.unwrap();
         if is_confirmed {
-            assert!(matches!(report.losses[0], Loss::OtherHistory { .. }), "{report:?}");
+            assert!(
+                matches!(report.losses[0], Loss::OtherHistory { .. }),
+                "{report:?}"
+            );
         } else {
             assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
             assert_eq!((report.losses, report.late_objects), (vec![], 15));

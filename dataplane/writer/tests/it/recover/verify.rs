@@ -19,10 +19,15 @@ use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::names;
 
-pub(super) const SAMPLE: VerifyOptions = VerifyOptions { reads_all: false, end_ms_min: None };
+pub(super) const SAMPLE: VerifyOptions = VerifyOptions {
+    reads_all: false,
+    end_ms_min: None,
+};
 
 pub(super) async fn verify(machine: &Machine, options: VerifyOptions) -> Verification {
-    let recovery = open(machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let recovery = open(machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap();
     recovery.verify(options).await.unwrap()
 }
 
@@ -40,21 +45,40 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
     lost.kill(writer).await;
     assert_eq!(objects(verify(&lost, SAMPLE).await), []);
     let mut keys = lost.store.objects().into_iter().map(|(key, _)| key);
-    let key_object = keys.find(|key| names().parse_key_object(key).is_some()).unwrap();
+    let key_object = keys
+        .find(|key| names().parse_key_object(key).is_some())
+        .unwrap();
     // A recovery reads none of these bytes.
     let older_snapshot = snapshots(&lost.store).remove(0).0;
-    let (chunk, older_archive) =
-        (all_chunks(&lost.store).remove(0), archive(&lost.store).remove(0));
+    let (chunk, older_archive) = (
+        all_chunks(&lost.store).remove(0),
+        archive(&lost.store).remove(0),
+    );
     let base = names().parse_snapshot(&older_snapshot).unwrap().index;
     let mut later = archive(&lost.store).into_iter();
-    let after_base = later.find(|key| names().parse_archive(key).unwrap().first > base).unwrap();
-    for (key, text) in [(&older_snapshot, "the snapshot of"), (&after_base, "the archive lacks")] {
+    let after_base = later
+        .find(|key| names().parse_archive(key).unwrap().first > base)
+        .unwrap();
+    for (key, text) in [
+        (&older_snapshot, "the snapshot of"),
+        (&after_base, "the archive lacks"),
+    ] {
         let machine = with_copy_of_store(&lost);
         machine.store.lose(key);
         let findings = verify(&machine, SAMPLE).await.findings;
-        assert!(matches!(&findings[..], [it] if it.message.starts_with(text)), "{findings:?}");
+        assert!(
+            matches!(&findings[..], [it] if it.message.starts_with(text)),
+            "{findings:?}"
+        );
         // A lagging copy may still get the object, or the rest of a deletion.
-        let lagging = verify(&machine, VerifyOptions { end_ms_min: Some(0), ..SAMPLE }).await;
+        let lagging = verify(
+            &machine,
+            VerifyOptions {
+                end_ms_min: Some(0),
+                ..SAMPLE
+            },
+        )
+        .await;
         assert_eq!((lagging.findings, lagging.notes), (vec![], findings));
     }
     for key in [key_object, older_snapshot, chunk, older_archive] {
@@ -63,7 +87,10 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
         assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
     }
     lost.store.lose(&names().cluster_file());
-    assert_eq!(objects(verify(&lost, SAMPLE).await), [Some(names().cluster_file())]);
+    assert_eq!(
+        objects(verify(&lost, SAMPLE).await),
+        [Some(names().cluster_file())]
+    );
 }
 
 /// Adds the field 1,000 to the message in `content`. That of an archive object has a length prefix.
@@ -73,7 +100,12 @@ fn with_unknown_field(content: &[u8], is_archive: bool) -> Vec<u8> {
         return [content, FIELD].concat();
     }
     let (len, rest) = content.split_first_chunk::<4>().unwrap();
-    [(u32::from_le_bytes(*len) + 3).to_le_bytes().as_slice(), FIELD, rest].concat()
+    [
+        (u32::from_le_bytes(*len) + 3).to_le_bytes().as_slice(),
+        FIELD,
+        rest,
+    ]
+    .concat()
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +118,9 @@ async fn only_an_unauthenticated_object_may_be_moved_away() {
     lost.kill(writer).await;
     let keks = Keks::load(&lost.dir.path().join("kek")).unwrap();
     let stored = lost.store.objects();
-    let key_object = stored.iter().find(|(key, _)| names().parse_key_object(key).is_some());
+    let key_object = stored
+        .iter()
+        .find(|(key, _)| names().parse_key_object(key).is_some());
     for (key, is_archive) in [
         (key_object.unwrap().0.clone(), false),
         (snapshots(&lost.store).pop().unwrap().0, false),
@@ -101,7 +135,11 @@ async fn only_an_unauthenticated_object_may_be_moved_away() {
         unknown[224] ^= 1;
         for (object, verb, advice) in [
             (authentic, "read", "; recover with a newer version"),
-            (unknown.into(), "authenticate", "the object is damaged: move it away"),
+            (
+                unknown.into(),
+                "authenticate",
+                "the object is damaged: move it away",
+            ),
         ] {
             let machine = with_copy_of_store(&lost);
             machine.store.tamper(&key, object);
@@ -110,7 +148,10 @@ async fn only_an_unauthenticated_object_may_be_moved_away() {
                 Err(error) => error.to_string(),
             };
             let start = format!("this version cannot {verb} {key}: ");
-            assert!(error.starts_with(&start) && error.ends_with(advice), "{error}");
+            assert!(
+                error.starts_with(&start) && error.ends_with(advice),
+                "{error}"
+            );
         }
     }
 }
@@ -129,7 +170,9 @@ async fn window_is_what_the_log_retains() {
             sleep(Duration::from_secs(pause_seconds)).await;
         }
         machine.kill(writer).await;
-        let recovery = open(&copy, Arc::clone(&copy.store) as _, TAKE_OVER).await.unwrap();
+        let recovery = open(&copy, Arc::clone(&copy.store) as _, TAKE_OVER)
+            .await
+            .unwrap();
         let retained = &recovery.state().recovery_window().snapshots;
         let first = snapshots(&copy.store).remove(0);
         assert_eq!(retained[0].index == first.1.index, is_retained);
@@ -166,7 +209,10 @@ async fn window_that_the_writer_has_not_shortened_is_a_finding() {
     }
     let findings = verify(&expired, SAMPLE).await.findings;
     let gap = "the archive lacks the log entries 0 to";
-    assert!(findings.iter().any(|it| it.message.starts_with(gap)), "{findings:?}");
+    assert!(
+        findings.iter().any(|it| it.message.starts_with(gap)),
+        "{findings:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -191,14 +237,29 @@ async fn chunk_that_only_until_needs_is_a_finding() {
     let intact = verify(&lost, SAMPLE).await;
     assert_eq!((intact.findings, chunks.len()), (vec![], 17));
     for (before_ms, is_reached) in [(0, true), (1, false)] {
-        let until = Options { until_ms: Some(intact.earliest_ms - before_ms), ..TAKE_OVER };
-        assert_eq!(open(&lost, Arc::clone(&lost.store) as _, until).await.is_ok(), is_reached);
+        let until = Options {
+            until_ms: Some(intact.earliest_ms - before_ms),
+            ..TAKE_OVER
+        };
+        assert_eq!(
+            open(&lost, Arc::clone(&lost.store) as _, until)
+                .await
+                .is_ok(),
+            is_reached
+        );
     }
     for key in chunks {
         let machine = with_copy_of_store(&lost);
         machine.store.lose(&key);
         // A lagging copy may get a deletion early.
-        let lagging = verify(&machine, VerifyOptions { end_ms_min: Some(0), ..SAMPLE }).await;
+        let lagging = verify(
+            &machine,
+            VerifyOptions {
+                end_ms_min: Some(0),
+                ..SAMPLE
+            },
+        )
+        .await;
         assert_eq!((lagging.findings, lagging.notes.len()), (vec![], 1));
         assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
     }
@@ -214,7 +275,9 @@ async fn erasure_by_a_running_writer_is_no_finding() {
     archived(&writer, &machine.store).await;
     writer.delete_stream("a").await;
     archived(&writer, &machine.store).await;
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap();
     wait_until("the erasure", async || {
         assert_eq!(recovery.verify(SAMPLE).await.unwrap().findings, []);
         assert_eq!(verify(&machine, SAMPLE).await.findings, []);
@@ -236,10 +299,15 @@ async fn max_age_tolerates_late_objects_but_no_stale_copy() {
     machine.store.lose(&key);
     assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
 
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap();
     let end_ms = recovery.report().time_ms;
     for (end_ms_min, findings) in [(end_ms, vec![]), (end_ms + 1, vec![None])] {
-        let options = VerifyOptions { end_ms_min: Some(end_ms_min), ..SAMPLE };
+        let options = VerifyOptions {
+            end_ms_min: Some(end_ms_min),
+            ..SAMPLE
+        };
         let verified = recovery.verify(options).await.unwrap();
         assert_eq!((verified.notes.len(), objects(verified)), (1, findings));
     }
@@ -260,10 +328,24 @@ async fn older_chunks_are_sampled_unless_all_are_requested() {
     archived(&writer, &machine.store).await;
     machine.kill(writer).await;
     let sampled = verify(&machine, SAMPLE).await;
-    assert_eq!((sampled.chunks_read, sampled.chunks_skipped, sampled.findings), (101, 101, vec![]));
+    assert_eq!(
+        (
+            sampled.chunks_read,
+            sampled.chunks_skipped,
+            sampled.findings
+        ),
+        (101, 101, vec![])
+    );
     let key = all_chunks(&machine.store).remove(7);
     machine.store.lose(&key);
-    let all = verify(&machine, VerifyOptions { reads_all: true, ..SAMPLE }).await;
+    let all = verify(
+        &machine,
+        VerifyOptions {
+            reads_all: true,
+            ..SAMPLE
+        },
+    )
+    .await;
     assert_eq!((all.chunks_read, all.chunks_skipped), (202, 0));
     assert_eq!(objects(all), [Some(key)]);
 }
@@ -275,10 +357,15 @@ async fn chunk_that_is_trimmed_during_the_check_is_no_finding() {
         writer.ship("a", value).await;
     }
     archived(&writer, &machine.store).await;
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
+        .await
+        .unwrap();
     writer.trim("a", 1).await.unwrap();
     writer.stop().await;
     let chunks = all_chunks(&machine.store);
     chunks.iter().for_each(|key| machine.store.lose(key));
-    assert_eq!(objects(recovery.verify(SAMPLE).await.unwrap()), [Some(chunks[1].clone())]);
+    assert_eq!(
+        objects(recovery.verify(SAMPLE).await.unwrap()),
+        [Some(chunks[1].clone())]
+    );
 }

@@ -32,7 +32,11 @@ const ERASURE_TIME_MAX: Duration = Duration::from_secs(320);
 /// Returns flags with which only the window delays a deletion.
 fn flags(chunk_age: &'static str) -> Vec<&'static str> {
     let waits = ["--chunk-url-lifetime", "1s", "--orphan-age", "1s"];
-    [&waits[..], &["--recovery-window", "100s", "--chunk-age", chunk_age]].concat()
+    [
+        &waits[..],
+        &["--recovery-window", "100s", "--chunk-age", chunk_age],
+    ]
+    .concat()
 }
 
 fn keys(store: &MemoryStore) -> BTreeSet<ObjectKey> {
@@ -41,7 +45,10 @@ fn keys(store: &MemoryStore) -> BTreeSet<ObjectKey> {
 
 /// Returns the ids of the KEKs that the stored objects need.
 fn needed_keks(store: &MemoryStore) -> Vec<String> {
-    let ids = store.objects().into_iter().filter_map(|(_, bytes)| sealing_kek_id(&bytes));
+    let ids = store
+        .objects()
+        .into_iter()
+        .filter_map(|(_, bytes)| sealing_kek_id(&bytes));
     ids.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
@@ -49,10 +56,15 @@ fn needed_keks(store: &MemoryStore) -> Vec<String> {
 async fn rotate(machine: &Machine, writer: &Writer, id: &str) {
     let path = machine.dir.path().join("kek");
     let new = Keks::generate(id, &SystemEntropy);
-    fs::write(&path, format!("{}\n{}", fs::read_to_string(&path).unwrap(), *new)).unwrap();
+    fs::write(
+        &path,
+        format!("{}\n{}", fs::read_to_string(&path).unwrap(), *new),
+    )
+    .unwrap();
     wait_until("the rotation", async || {
         let keks = writer.get_info().await.keks;
-        keks.iter().all(|kek| (kek.id == id) == (kek.stream_count > 0))
+        keks.iter()
+            .all(|kek| (kek.id == id) == (kek.stream_count > 0))
     })
     .await;
 }
@@ -68,7 +80,9 @@ async fn keep_busy(writer: &mut Writer, stream: &str, time: Duration) {
 #[tokio::test(start_paused = true)]
 async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
     let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1s")).await;
-    writer.put_streams(&["busy".to_owned(), "trimmed".to_owned()]).await;
+    writer
+        .put_streams(&["busy".to_owned(), "trimmed".to_owned()])
+        .await;
     writer.ship("a", "0").await;
     writer.ship("trimmed", "0").await;
     keep_busy(&mut writer, "busy", 2 * WINDOW).await;
@@ -87,9 +101,20 @@ async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
     let count = snapshots(&machine.store).len();
     assert!((10..=24).contains(&count), "{count} snapshots");
 
-    let deleted: Vec<_> = keys(&copy.store).difference(&keys(&machine.store)).cloned().collect();
-    assert!(deleted.iter().any(|key| names().parse_archive(key).is_some()));
-    assert!(deleted.iter().all(|key| names().parse_key_object(key).is_none()));
+    let deleted: Vec<_> = keys(&copy.store)
+        .difference(&keys(&machine.store))
+        .cloned()
+        .collect();
+    assert!(
+        deleted
+            .iter()
+            .any(|key| names().parse_archive(key).is_some())
+    );
+    assert!(
+        deleted
+            .iter()
+            .all(|key| names().parse_key_object(key).is_none())
+    );
     deleted.iter().for_each(|key| copy.store.lose(key));
     // The copy has only the old key.
     recover(&copy, TAKE_OVER).await.unwrap();
@@ -99,7 +124,9 @@ async fn copy_that_gets_only_the_deletions_of_a_window_recovers() {
 #[tokio::test(start_paused = true)]
 async fn longer_window_keeps_what_the_old_one_still_had() {
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("1s")).await;
-    writer.put_streams(&["busy".to_owned(), "trimmed".to_owned()]).await;
+    writer
+        .put_streams(&["busy".to_owned(), "trimmed".to_owned()])
+        .await;
     writer.ship("a", "0").await;
     writer.ship("trimmed", "0").await;
     let mut kept = keys(&machine.store);
@@ -114,7 +141,9 @@ async fn longer_window_keeps_what_the_old_one_still_had() {
     kept.extend(archive(&machine.store));
     kept.insert(snapshots(&machine.store).remove(0).0);
 
-    let longer = flags("1s").into_iter().map(|it| if it == "100s" { "1h" } else { it });
+    let longer = flags("1s")
+        .into_iter()
+        .map(|it| if it == "100s" { "1h" } else { it });
     let mut writer = machine.start(&longer.collect::<Vec<_>>()).await;
     keep_busy(&mut writer, "busy", WINDOW).await;
     assert_eq!(kept.difference(&keys(&machine.store)).next(), None);
@@ -125,7 +154,10 @@ async fn longer_window_keeps_what_the_old_one_still_had() {
 async fn erasure_and_retirement_are_bounded_whatever_the_chunk_age() {
     for (chunk_age, is_busy) in [("1d", true), ("1d", false), ("1s", true)] {
         let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags(chunk_age)).await;
-        let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
+        let settings = pb::StreamSettings {
+            chunk_age_ms: 86_400_000,
+            ..Default::default()
+        };
         writer.put_stream_with("slow", settings).await;
         writer.ship("slow", "0").await;
         writer.ship("a", "0").await;
@@ -180,7 +212,10 @@ async fn deletion_during_a_retirement_starts_its_wait_again() {
 #[tokio::test(start_paused = true)]
 async fn trimmed_chunk_does_not_wait_for_a_slow_stream() {
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &flags("50s")).await;
-    let settings = pb::StreamSettings { chunk_age_ms: 86_400_000, ..Default::default() };
+    let settings = pb::StreamSettings {
+        chunk_age_ms: 86_400_000,
+        ..Default::default()
+    };
     writer.put_stream_with("slow", settings).await;
     writer.ship("a", "0").await;
     writer.ship("a", "1").await;
@@ -206,7 +241,11 @@ async fn ending_the_window_retires_a_key_at_once_and_only_once() {
         cluster_id: CLUSTER.to_vec().into(),
         expected_ended_index: Some(0),
     };
-    writer.admin.end_recovery_window(request.clone()).await.unwrap();
+    writer
+        .admin
+        .end_recovery_window(request.clone())
+        .await
+        .unwrap();
     assert_ne!(writer.get_info().await.window_ended_index, 0);
     sleep(15 * SECOND).await;
     assert!(writer.get_info().await.keks[0].unused);
@@ -243,9 +282,14 @@ async fn ended_window_keeps_a_key_only_until_the_end_of_the_hold() {
         expected_ended_index: None,
     };
     writer.admin.end_recovery_window(request).await.unwrap();
-    let until_ms = writer.get_info().await.keks[0].needed_until_ms.expect("the hold keeps it");
+    let until_ms = writer.get_info().await.keks[0]
+        .needed_until_ms
+        .expect("the hold keeps it");
     let needed = Duration::from_millis(until_ms - start_ms);
-    assert!((150 * SECOND..=201 * SECOND).contains(&needed), "{needed:?}");
+    assert!(
+        (150 * SECOND..=201 * SECOND).contains(&needed),
+        "{needed:?}"
+    );
     sleep(needed + 30 * SECOND).await;
     assert!(writer.get_info().await.keks[0].unused);
     writer.stop().await;
@@ -282,7 +326,15 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
     }
     writer.stop().await;
     // A bucket without deletions has collected 30 pages of old objects.
-    let old = |r| names().archive(&ArchiveName { epoch: 0, first: 0, last: 0, term: 1, r });
+    let old = |r| {
+        names().archive(&ArchiveName {
+            epoch: 0,
+            first: 0,
+            last: 0,
+            term: 1,
+            r,
+        })
+    };
     (0..30_000).for_each(|r| machine.store.tamper(&old(r), Bytes::new()));
 
     machine.tasks = &[Archiver];
@@ -291,7 +343,10 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
     let calls = machine.store.calls();
     writer.stop().await;
     let calls = machine.store.calls() - calls;
-    assert!((1..30).contains(&calls), "the last upload took {calls} requests");
+    assert!(
+        (1..30).contains(&calls),
+        "the last upload took {calls} requests"
+    );
 
     machine.tasks = tasks;
     machine.store.lock(&old(0));
@@ -299,7 +354,10 @@ async fn old_archive_that_cannot_be_deleted_delays_nothing() {
     keep_busy(&mut writer, "a", 40 * SECOND).await;
     let newest = snapshots(&machine.store).pop().unwrap().1.index;
     let applied = writer.get_info().await.applied_index;
-    assert!(applied - newest < 40, "the newest snapshot is at {newest} of {applied}");
+    assert!(
+        applied - newest < 40,
+        "the newest snapshot is at {newest} of {applied}"
+    );
     let overdue = r#"deletions_overdue{kind="archive"}"#;
     sleep(29 * 60 * SECOND).await;
     assert_eq!(scrape(&writer).await[overdue], 0.0);
@@ -325,6 +383,9 @@ async fn thinned_snapshot_that_cannot_be_deleted_delays_nothing() {
     let oldest = archive(&machine.store).remove(0);
     keep_busy(&mut writer, "a", 70 * SECOND).await;
     let stored = keys(&machine.store);
-    assert_eq!([&locked, &oldest].map(|key| stored.contains(key)), [true, false]);
+    assert_eq!(
+        [&locked, &oldest].map(|key| stored.contains(key)),
+        [true, false]
+    );
     writer.stop().await;
 }

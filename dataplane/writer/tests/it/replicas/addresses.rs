@@ -21,13 +21,21 @@ impl Cluster {
 
     /// Refuses new connections to the Writer address of a replica, and returns its listener.
     fn close_writer_address(&self, replica: usize) -> SimListener {
-        self.network.listeners.lock().remove(&writer_address(replica)).unwrap()
+        self.network
+            .listeners
+            .lock()
+            .remove(&writer_address(replica))
+            .unwrap()
     }
 
     /// Refuses all new connections to a replica, and returns the listener of its Raft address.
     fn close_addresses(&self, replica: usize) -> SimListener {
         self.close_writer_address(replica);
-        self.network.listeners.lock().remove(&raft_address(replica)).unwrap()
+        self.network
+            .listeners
+            .lock()
+            .remove(&raft_address(replica))
+            .unwrap()
     }
 
     /// Checks that the term stays for a minute, and that all replicas then are ready, and have the
@@ -37,8 +45,15 @@ impl Cluster {
         sleep(Duration::from_secs(60)).await;
         for replica in ALL_REPLICAS {
             let info = self[replica].get_info().await;
-            let is_found = info.faults.iter().any(|it| it.kind() == FaultKind::WriterAddress);
-            assert_eq!((info.term, is_found), (term, has_fault), "replica {replica}");
+            let is_found = info
+                .faults
+                .iter()
+                .any(|it| it.kind() == FaultKind::WriterAddress);
+            assert_eq!(
+                (info.term, is_found),
+                (term, has_fault),
+                "replica {replica}"
+            );
         }
         assert_eq!(self.readiness().await, [true; 3]);
     }
@@ -53,11 +68,20 @@ async fn unreachable_leader_hands_over_and_is_not_ready() {
     assert!((8..12).contains(&seconds), "{seconds}");
     assert_eq!(cluster.readiness().await, [false, true, true]);
     wait_for_metric(&cluster[0], "fault{kind=\"writer_address\"}", 1.0).await;
-    cluster.wait_for_report(new, "clients cannot reach it at replica-0:7400").await;
+    cluster
+        .wait_for_report(new, "clients cannot reach it at replica-0:7400")
+        .await;
     cluster.transfer(new, 1).await.unwrap_err();
 
-    cluster.network.listeners.lock().insert(writer_address(0), listener);
-    wait_until("the readiness", async || cluster.readiness().await == [true; 3]).await;
+    cluster
+        .network
+        .listeners
+        .lock()
+        .insert(writer_address(0), listener);
+    wait_until("the readiness", async || {
+        cluster.readiness().await == [true; 3]
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,8 +90,12 @@ async fn address_that_leads_to_another_replica_is_a_fault() {
     // The new process has never reached its address, but knows that the leader has reached its own.
     cluster.stop(2).await;
     cluster.start(2).await;
-    cluster.network.misroute(&writer_address(2), &writer_address(1));
-    cluster.wait_for_report(0, "replica-2:7400 (it leads to another replica)").await;
+    cluster
+        .network
+        .misroute(&writer_address(2), &writer_address(1));
+    cluster
+        .wait_for_report(0, "replica-2:7400 (it leads to another replica)")
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,10 +118,22 @@ async fn leader_stays_until_its_successor_reaches_a_majority() {
     cluster.start(2).await;
     sleep(Duration::from_secs(60)).await;
     let refusal = cluster.transfer(0, node_id(2)).await.unwrap_err();
-    assert!(refusal.message().contains("has caught up and reaches a majority"), "{refusal}");
-    assert_eq!((cluster.leader().await, cluster[0].get_info().await.term), (0, term));
+    assert!(
+        refusal
+            .message()
+            .contains("has caught up and reaches a majority"),
+        "{refusal}"
+    );
+    assert_eq!(
+        (cluster.leader().await, cluster[0].get_info().await.term),
+        (0, term)
+    );
 
-    cluster.network.listeners.lock().insert(raft_address(1), listener);
+    cluster
+        .network
+        .listeners
+        .lock()
+        .insert(raft_address(1), listener);
     cluster.leader_among(&[2]).await;
 }
 

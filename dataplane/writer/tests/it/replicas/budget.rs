@@ -50,7 +50,12 @@ impl Cluster {
             }
         };
         assert_eq!(reason, Reason::WalFull);
-        let refusal = self[0].session().await.append(append("a", &["x"])).await.unwrap_err();
+        let refusal = self[0]
+            .session()
+            .await
+            .append(append("a", &["x"]))
+            .await
+            .unwrap_err();
         let expected = "on replica 3, the write-ahead log uses";
         assert!(refusal.message.starts_with(expected), "{refusal:?}");
     }
@@ -64,7 +69,15 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn log_stays_within_the_smallest_voter() {
     let mut cluster = Cluster::with_third_budget(32 * MIB).await;
-    cluster.wait_for_budget(0, Some(WalBudget { node_id: 3, bytes: 30 * MIB })).await;
+    cluster
+        .wait_for_budget(
+            0,
+            Some(WalBudget {
+                node_id: 3,
+                bytes: 30 * MIB,
+            }),
+        )
+        .await;
     cluster[0].put_stream("quiet").await;
     for _ in 0..40 {
         cluster[0].append("quiet", &["x"]).await;
@@ -83,7 +96,15 @@ async fn budget_of_an_absent_voter_outlasts_a_rolling_restart() {
         cluster.stop(replica).await;
         cluster.start(replica).await;
         cluster.make_leader(replica).await;
-        cluster.wait_for_budget(replica, Some(WalBudget { node_id: 3, bytes: 14 * MIB })).await;
+        cluster
+            .wait_for_budget(
+                replica,
+                Some(WalBudget {
+                    node_id: 3,
+                    bytes: 14 * MIB,
+                }),
+            )
+            .await;
     }
     assert_eq!(cluster.change(&[], &[3]).await.unwrap(), [1, 2]);
     cluster.wait_for_budget(1, None).await;
@@ -118,7 +139,15 @@ async fn lowered_budget_forces_a_purge_and_refuses_no_append() {
     // The outage holds off the purge, so that the log overflows replica 2.
     cluster.store().fail_at_random(STORE_DOWN, 1);
     cluster.restart_with_budget(2, 16 * MIB).await;
-    cluster.wait_for_budget(0, Some(WalBudget { node_id: 3, bytes: 14 * MIB })).await;
+    cluster
+        .wait_for_budget(
+            0,
+            Some(WalBudget {
+                node_id: 3,
+                bytes: 14 * MIB,
+            }),
+        )
+        .await;
     cluster.append_bytes(8 * MIB).await;
 
     cluster.store().clear_faults();
@@ -135,7 +164,10 @@ async fn leader_with_a_lowered_budget_hands_over() {
     cluster.append_bytes(10 * MIB).await;
     cluster.store().fail_at_random(STORE_DOWN, 1);
     cluster.restart_with_budget(2, 16 * MIB).await;
-    wait_until("the transfer", async || cluster.transfer(0, 3).await.is_ok()).await;
+    wait_until("the transfer", async || {
+        cluster.transfer(0, 3).await.is_ok()
+    })
+    .await;
     let new = cluster.leader_among(&[0, 1]).await;
     let term = cluster[new].get_info().await.term;
     sleep(Duration::from_secs(30)).await;
@@ -152,8 +184,17 @@ async fn learner_that_is_too_small_for_the_log_does_not_vote() {
                    --max-wal-bytes or the size of its volume (--max-wal-bytes 268435456 is enough)";
     let error = cluster.change(&[0, 1], &[]).await.unwrap_err();
     assert_eq!(error, format!("replica 2 cannot join: {problem}"));
-    let refusal = cluster.step(Step::ChangeVoters(vec![1, 2])).await.unwrap_err();
-    assert_eq!(refusal, (Reason::Unavailable, format!("replica 2 cannot vote yet: {problem}")));
+    let refusal = cluster
+        .step(Step::ChangeVoters(vec![1, 2]))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        refusal,
+        (
+            Reason::Unavailable,
+            format!("replica 2 cannot vote yet: {problem}")
+        )
+    );
     assert_eq!(cluster[0].get_info().await.smallest_wal_budget, None);
 
     cluster.restart_with_budget(1, 32 * MIB).await;

@@ -43,12 +43,18 @@ const CLIENT_DELAY_MAX: Duration = Duration::from_millis(100);
 fn client_of(cluster: &Cluster, replicas: &[usize]) -> Client {
     let addresses = replicas.iter().copied().map(writer_address).collect();
     let connect = cluster.client_connector();
-    Client::new(connection::Options { connect, ..connection::Options::tcp(addresses) }).unwrap()
+    Client::new(connection::Options {
+        connect,
+        ..connection::Options::tcp(addresses)
+    })
+    .unwrap()
 }
 
 async fn producer(client: &Client) -> Producer {
     let options = session::Options::default();
-    Producer::open(client, "a".parse().unwrap(), "p", ResumeState::New, options).await.unwrap()
+    Producer::open(client, "a".parse().unwrap(), "p", ResumeState::New, options)
+        .await
+        .unwrap()
 }
 
 /// Appends one record and returns its offset.
@@ -58,13 +64,21 @@ async fn produce(producer: &mut Producer, value: &str) -> u64 {
 
 fn follow(client: &Client) -> Reader {
     let options = reader::Options::new("a".parse().unwrap(), reader::Start::Offset(Offset::START));
-    Reader::new(client.clone(), reader::Options { follow: true, ..options })
+    Reader::new(
+        client.clone(),
+        reader::Options {
+            follow: true,
+            ..options
+        },
+    )
 }
 
 /// Reads up to the offset `end`. The reader itself verifies that there are no gaps.
 async fn read_to(reader: &mut Reader, end: u64) {
     loop {
-        let event = timeout(DEADLINE, reader.next()).await.expect("the reader makes progress");
+        let event = timeout(DEADLINE, reader.next())
+            .await
+            .expect("the reader makes progress");
         if let ReadEvent::Batches(read) = event.unwrap().unwrap()
             && read.batches.last().unwrap().next_offset().get() == end
         {
@@ -74,13 +88,22 @@ async fn read_to(reader: &mut Reader, end: u64) {
 }
 
 fn get(stream: &str) -> pb::GetStreamRequest {
-    pb::GetStreamRequest { stream: stream.to_owned() }
+    pb::GetStreamRequest {
+        stream: stream.to_owned(),
+    }
 }
 
 #[track_caller]
 fn assert_redirects(refusal: &Refusal, leader: usize) {
-    assert_eq!(kind_of(refusal), (Reason::NotLeader, Effect::NoEffect, true), "{refusal:?}");
-    assert_eq!(refusal.detail, Some(Detail::LeaderAddress(writer_address(leader))));
+    assert_eq!(
+        kind_of(refusal),
+        (Reason::NotLeader, Effect::NoEffect, true),
+        "{refusal:?}"
+    );
+    assert_eq!(
+        refusal.detail,
+        Some(Detail::LeaderAddress(writer_address(leader)))
+    );
 }
 
 /// Asserts that the message names exactly the replicas other than `survivor`.
@@ -96,7 +119,10 @@ fn assert_names_missing(message: &str, survivor: usize) {
 /// Skips the remaining messages of a call and returns the refusal in its status.
 async fn final_refusal<T>(messages: &mut Streaming<T>) -> Refusal {
     loop {
-        match timeout(DEADLINE, messages.message()).await.expect("the call ends") {
+        match timeout(DEADLINE, messages.message())
+            .await
+            .expect("the call ends")
+        {
             Ok(message) => assert!(message.is_some(), "the call ended without a refusal"),
             Err(status) => return refusal(status),
         }
@@ -104,7 +130,9 @@ async fn final_refusal<T>(messages: &mut Streaming<T>) -> Refusal {
 }
 
 fn refusal_of(items: &[Item]) -> &Refusal {
-    let Some(Item::Refused(refusal)) = items.last() else { panic!("no refusal in {items:?}") };
+    let Some(Item::Refused(refusal)) = items.last() else {
+        panic!("no refusal in {items:?}")
+    };
     refusal
 }
 
@@ -117,18 +145,28 @@ struct Pusher {
 impl Pusher {
     async fn put_exclusive_subscription(leader: &mut Writer) {
         let mode = pb::DeliveryMode::Exclusive.into();
-        let put = pb::PutSubscription { mode, ..subscription("s", 1, &["a"]) };
+        let put = pb::PutSubscription {
+            mode,
+            ..subscription("s", 1, &["a"])
+        };
         leader.put_subscription(put).await.unwrap();
     }
 
     async fn attach(writer: &mut Writer, pod: &str) -> Result<Self, Refusal> {
         let (requests, received) = mpsc::channel(16);
         let (subscription, pod) = ("s".to_owned(), pod.to_owned());
-        let hello = pb::AttachHello { subscription, pod, ..Default::default() };
+        let hello = pb::AttachHello {
+            subscription,
+            pod,
+            ..Default::default()
+        };
         let message = Some(attach_request::Message::Hello(hello));
         requests.send(pb::AttachRequest { message }).await.unwrap();
         let responses = writer.calls.attach(ReceiverStream::new(received)).await;
-        Ok(Self { requests, responses: responses.map_err(refusal)?.into_inner() })
+        Ok(Self {
+            requests,
+            responses: responses.map_err(refusal)?.into_inner(),
+        })
     }
 
     /// Responds to the next assignment, and returns the expiry of its lease if it has one.
@@ -140,7 +178,9 @@ impl Pusher {
         };
         let message = Some(attach_request::Message::Report(pb::AttachReport::default()));
         self.requests.send(pb::AttachRequest { message }).await.ok();
-        let pb::AssignedStream { leased, lease_ms, .. } = assignment.streams[0];
+        let pb::AssignedStream {
+            leased, lease_ms, ..
+        } = assignment.streams[0];
         Ok(leased.then(|| Instant::now() + Duration::from_millis(lease_ms.into())))
     }
 
@@ -175,9 +215,14 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
     let leader = &mut cluster[old];
     Pusher::put_exclusive_subscription(leader).await;
     let mut idle = leader.session().await;
-    let request = pb::ReadRequest { follow: true, ..read("a", 0) };
+    let request = pb::ReadRequest {
+        follow: true,
+        ..read("a", 0)
+    };
     let following = leader.calls.read(request).await.unwrap().into_inner();
-    let request = pb::WatchRequest { streams: vec!["a".to_owned()] };
+    let request = pb::WatchRequest {
+        streams: vec!["a".to_owned()],
+    };
     let mut watch = leader.calls.watch(request).await.unwrap().into_inner();
     let mut pusher = Pusher::attach(leader, "pod").await.unwrap();
     pusher.renew().await.unwrap();
@@ -187,7 +232,9 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
     assert_redirects(&final_refusal(&mut idle.responses).await, new);
     assert_redirects(&final_refusal(&mut watch).await, new);
     assert_redirects(&pusher.hold().await.1, new);
-    let items = following.map(|response| response.unwrap().item.unwrap()).collect::<Vec<_>>();
+    let items = following
+        .map(|response| response.unwrap().item.unwrap())
+        .collect::<Vec<_>>();
     assert_redirects(refusal_of(&timeout(DEADLINE, items).await.unwrap()), new);
 }
 
@@ -202,22 +249,46 @@ async fn follower_redirects_and_does_not_respond_from_its_state() {
     let follower = &mut cluster[number];
     let (cluster_id, name) = (CLUSTER.to_vec().into(), "unknown".to_owned());
     let config = pb::GetStreamConfigRequest { name: name.clone() };
-    let close =
-        pb::SetClosedRequest { cluster_id, name, stream_id: 1, closed: true, for_good: false };
+    let close = pb::SetClosedRequest {
+        cluster_id,
+        name,
+        stream_id: 1,
+        closed: true,
+        for_good: false,
+    };
     let statuses = [
         transferred.unwrap_err(),
-        follower.calls.append(tokio_stream::empty()).await.unwrap_err(),
-        follower.calls.watch(pb::WatchRequest::default()).await.unwrap_err(),
+        follower
+            .calls
+            .append(tokio_stream::empty())
+            .await
+            .unwrap_err(),
+        follower
+            .calls
+            .watch(pb::WatchRequest::default())
+            .await
+            .unwrap_err(),
         follower.calls.get_stream(get("unknown")).await.unwrap_err(),
-        follower.calls.check_leader(pb::CheckLeaderRequest {}).await.unwrap_err(),
+        follower
+            .calls
+            .check_leader(pb::CheckLeaderRequest {})
+            .await
+            .unwrap_err(),
         follower.admin.get_stream_config(config).await.unwrap_err(),
-        follower.admin.list_config(pb::ListConfigRequest::default()).await.unwrap_err(),
+        follower
+            .admin
+            .list_config(pb::ListConfigRequest::default())
+            .await
+            .unwrap_err(),
         follower.admin.set_closed(close).await.unwrap_err(),
     ];
     for status in statuses {
         assert_redirects(&refusal(status), leader);
     }
-    assert_redirects(&Pusher::attach(follower, "pod").await.err().unwrap(), leader);
+    assert_redirects(
+        &Pusher::attach(follower, "pod").await.err().unwrap(),
+        leader,
+    );
     let items = follower.read(read("a", 0)).await;
     assert_eq!(items.len(), 1);
     assert_redirects(refusal_of(&items), leader);
@@ -251,10 +322,15 @@ async fn cut_off_leader_does_not_deny_that_a_stream_exists() {
     cluster.network.isolate(old);
     let mut calls = cluster[old].calls.clone();
     let started = Instant::now();
-    let (appended, got) =
-        tokio::join!(session.append(append("new", &["x"])), calls.get_stream(get("new")));
+    let (appended, got) = tokio::join!(
+        session.append(append("new", &["x"])),
+        calls.get_stream(get("new"))
+    );
     for refusal in [appended.unwrap_err(), refusal(got.unwrap_err())] {
-        assert_eq!(kind_of(&refusal), (Reason::NotLeader, Effect::NoEffect, true));
+        assert_eq!(
+            kind_of(&refusal),
+            (Reason::NotLeader, Effect::NoEffect, true)
+        );
     }
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
 }
@@ -264,16 +340,28 @@ async fn lost_majority_refuses_appends_within_two_seconds() {
     let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
     let ready = cluster[leader].init_producer("a", "p", None).await.unwrap();
-    let producer = Some(pb::Producer { id: ready.id, epoch: ready.epoch, sequence: 0 });
+    let producer = Some(pb::Producer {
+        id: ready.id,
+        epoch: ready.epoch,
+        sequence: 0,
+    });
     let mut session = cluster[leader].session().await;
     for follower in other_replicas(leader) {
         cluster.kill(follower).await;
     }
     let started = Instant::now();
-    let in_flight = session.append(pb::AppendRequest { producer, ..append("a", &["x"]) }).await;
+    let in_flight = session
+        .append(pb::AppendRequest {
+            producer,
+            ..append("a", &["x"])
+        })
+        .await;
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
     let in_flight = in_flight.unwrap_err();
-    assert_eq!(kind_of(&in_flight), (Reason::NotLeader, Effect::Unknown, true));
+    assert_eq!(
+        kind_of(&in_flight),
+        (Reason::NotLeader, Effect::Unknown, true)
+    );
     assert_names_missing(&in_flight.message, leader);
     for _ in 0..4 {
         let started = Instant::now();
@@ -303,16 +391,28 @@ async fn cluster_without_majority() -> (Cluster, usize) {
 async fn history_is_readable_without_a_majority() {
     let (mut cluster, survivor) = cluster_without_majority().await;
     let items = cluster[survivor].read(read("a", 0)).await;
-    assert!(matches!(items[0], Item::Start(pb::ReadStart { stale: true, .. })), "{items:?}");
+    assert!(
+        matches!(items[0], Item::Start(pb::ReadStart { stale: true, .. })),
+        "{items:?}"
+    );
     let all: Vec<_> = items.iter().flat_map(values).collect();
     assert_eq!(all, [(0, "shipped".to_owned()), (1, "live".to_owned())]);
-    assert!(!items.iter().any(|item| matches!(item, Item::CaughtUp(_))), "{items:?}");
+    assert!(
+        !items.iter().any(|item| matches!(item, Item::CaughtUp(_))),
+        "{items:?}"
+    );
     assert_names_missing(&refusal_of(&items).message, survivor);
 
-    let located = pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) };
+    let located = pb::ReadRequest {
+        chunk_versions: READABLE_VERSIONS.to_vec(),
+        ..read("a", 0)
+    };
     let items = cluster[survivor].read(located).await;
     assert!(matches!(items[1], Item::Chunk(_)), "{items:?}");
-    let tail = pb::ReadRequest { start: Some(Start::LastRecords(1)), ..read("a", 0) };
+    let tail = pb::ReadRequest {
+        start: Some(Start::LastRecords(1)),
+        ..read("a", 0)
+    };
     let items = cluster[survivor].read(tail).await;
     assert_eq!(values(&items[1]), [(1, "live".to_owned())]);
     assert_eq!(refusal_of(&items).reason(), Reason::NotLeader);
@@ -325,14 +425,31 @@ async fn replica_without_a_leader_never_claims_an_end() {
         read("a", 2),
         read("a", 3),
         read("unknown", 0),
-        pb::ReadRequest { stream_id: Some(1), ..read("a", 0) },
-        pb::ReadRequest { epoch: Some(1), ..read("a", 0) },
-        pb::ReadRequest { start: Some(Start::TimeMs(u64::MAX)), ..read("a", 0) },
-        pb::ReadRequest { start: Some(Start::LastRecords(1)), max_records: 1, ..read("a", 0) },
+        pb::ReadRequest {
+            stream_id: Some(1),
+            ..read("a", 0)
+        },
+        pb::ReadRequest {
+            epoch: Some(1),
+            ..read("a", 0)
+        },
+        pb::ReadRequest {
+            start: Some(Start::TimeMs(u64::MAX)),
+            ..read("a", 0)
+        },
+        pb::ReadRequest {
+            start: Some(Start::LastRecords(1)),
+            max_records: 1,
+            ..read("a", 0)
+        },
     ] {
         let items = cluster[survivor].read(request.clone()).await;
         let refusal = refusal_of(&items);
-        assert_eq!((items.len(), refusal.reason()), (1, Reason::NotLeader), "{request:?}");
+        assert_eq!(
+            (items.len(), refusal.reason()),
+            (1, Reason::NotLeader),
+            "{request:?}"
+        );
     }
     let got = cluster[survivor].calls.get_stream(get("a")).await;
     assert_names_missing(&refusal(got.unwrap_err()).message, survivor);
@@ -342,7 +459,10 @@ async fn replica_without_a_leader_never_claims_an_end() {
 async fn client_errors_name_the_missing_replicas() {
     let (cluster, survivor) = cluster_without_majority().await;
     let client = client_of(&cluster, &ALL_REPLICAS);
-    assert_names_missing(&client.get_stream(get("a")).await.unwrap_err().to_string(), survivor);
+    assert_names_missing(
+        &client.get_stream(get("a")).await.unwrap_err().to_string(),
+        survivor,
+    );
     let session = AppendSession::new(client.clone(), session::Options::default());
     let refused = session.append(append("a", &["x"])).await.await.unwrap_err();
     assert_eq!((refused.effect(), refused.retry), (Effect::NoEffect, true));
@@ -350,7 +470,9 @@ async fn client_errors_name_the_missing_replicas() {
     let mut reader = follow(&client);
     read_to(&mut reader, 2).await;
     let event = reader.next().await;
-    let Some(Ok(ReadEvent::Interrupted(message))) = event else { panic!("{event:?}") };
+    let Some(Ok(ReadEvent::Interrupted(message))) = event else {
+        panic!("{event:?}")
+    };
     assert_names_missing(&message, survivor);
 }
 
@@ -369,17 +491,31 @@ async fn producer_continues_as_soon_as_a_leader_is_elected() {
         let acknowledged = async { (produce(&mut producer, "next").await, Instant::now()) };
         let elected = async {
             let has_leader = async |replica: usize| cluster[replica].get_info().await.leader;
-            while !join_all(other_replicas(old).map(has_leader)).await.contains(&true) {
+            while !join_all(other_replicas(old).map(has_leader))
+                .await
+                .contains(&true)
+            {
                 sleep(Duration::from_millis(5)).await;
             }
             Instant::now()
         };
         let both = timeout(DEADLINE, async { tokio::join!(acknowledged, elected) });
         let ((offset, acknowledged), elected) = both.await.unwrap();
-        assert_eq!((offsets(in_flight.await).0, offset), (2 * round, 2 * round + 1));
+        assert_eq!(
+            (offsets(in_flight.await).0, offset),
+            (2 * round, 2 * round + 1)
+        );
         // After a rare series of split votes, the replicas stop holding calls and clients back off.
-        let delay_max = if elected < killed + 3 * SECOND { CLIENT_DELAY_MAX } else { 3 * SECOND };
-        assert!(acknowledged < elected + delay_max, "{:?}", acknowledged - elected);
+        let delay_max = if elected < killed + 3 * SECOND {
+            CLIENT_DELAY_MAX
+        } else {
+            3 * SECOND
+        };
+        assert!(
+            acknowledged < elected + delay_max,
+            "{:?}",
+            acknowledged - elected
+        );
         read_to(&mut reader, offset + 1).await;
         cluster.start(old).await;
         cluster.wait_until_caught_up(old).await;
@@ -398,15 +534,25 @@ async fn transfers_fail_no_append_even_without_a_producer() {
             let started = Instant::now();
             let one = session.append(append("a", &["x"])).await;
             let other = session.append(append("a", &["y"])).await;
-            assert_eq!((offsets(one.await).0, offsets(other.await).0), (offset, offset + 1));
-            assert!(started.elapsed() < CLIENT_DELAY_MAX, "{:?}", started.elapsed());
+            assert_eq!(
+                (offsets(one.await).0, offsets(other.await).0),
+                (offset, offset + 1)
+            );
+            assert!(
+                started.elapsed() < CLIENT_DELAY_MAX,
+                "{:?}",
+                started.elapsed()
+            );
             sleep(Duration::from_millis(1)).await;
         }
     };
     let transferring = async {
         for leader in (first..first + 4).map(|turn| turn % 3) {
             sleep(Duration::from_millis(30)).await;
-            cluster.transfer(leader, node_id(other_replicas(leader)[0])).await.unwrap();
+            cluster
+                .transfer(leader, node_id(other_replicas(leader)[0]))
+                .await
+                .unwrap();
         }
     };
     tokio::join!(appending, transferring);
@@ -421,7 +567,9 @@ async fn longest_pause(client: &Client, event: impl Future<Output = ()>) -> Dura
         let mut longest = Duration::ZERO;
         while !is_over.get() {
             let started = Instant::now();
-            timeout(DEADLINE, produce(&mut producer, "x")).await.unwrap();
+            timeout(DEADLINE, produce(&mut producer, "x"))
+                .await
+                .unwrap();
             longest = longest.max(started.elapsed());
             sleep(Duration::from_millis(20)).await;
         }
@@ -440,15 +588,23 @@ async fn handover_after_a_followers_restart_is_no_election() {
     // Attempts to reach the old Pod are still open at the handover, or have timed out by then.
     for (downtime_ms, uptime_ms) in [(1_000, 0), (1_000, 4_000), (4_000, 0), (4_000, 4_000)] {
         let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
-        let (client, term) = (client_of(&cluster, &ALL_REPLICAS), cluster[0].get_info().await.term);
+        let (client, term) = (
+            client_of(&cluster, &ALL_REPLICAS),
+            cluster[0].get_info().await.term,
+        );
         let restarts = Box::pin(async {
-            cluster.replace_pod(2, Duration::from_millis(downtime_ms)).await;
+            cluster
+                .replace_pod(2, Duration::from_millis(downtime_ms))
+                .await;
             cluster.wait_until_caught_up(2).await;
             sleep(Duration::from_millis(uptime_ms)).await;
             cluster.stop(0).await;
         });
         let pause = longest_pause(&client, restarts).await;
-        assert!(pause < CLIENT_DELAY_MAX, "{pause:?} after {downtime_ms} and {uptime_ms} ms");
+        assert!(
+            pause < CLIENT_DELAY_MAX,
+            "{pause:?} after {downtime_ms} and {uptime_ms} ms"
+        );
         assert_eq!(cluster[1].get_info().await.term, term + 1);
     }
 }
@@ -496,16 +652,25 @@ async fn paused_leader_is_left_before_the_keep_alive_expires() {
     let mut producer = producer(&client_of(&cluster, &ALL_REPLICAS)).await;
     let mut reader = follow(&client_of(&cluster, &ALL_REPLICAS));
     let streams = ["a".parse().unwrap()];
-    let mut watch =
-        pin!(pyramid_client::watch::watch(client_of(&cluster, &ALL_REPLICAS), &streams));
+    let mut watch = pin!(pyramid_client::watch::watch(
+        client_of(&cluster, &ALL_REPLICAS),
+        &streams
+    ));
     let mut watch_to = async |end| {
         while watch.next().await.unwrap().unwrap()[0].next.unwrap().offset < end {}
     };
-    tokio::join!(produce(&mut producer, "before"), read_to(&mut reader, 1), watch_to(1));
+    tokio::join!(
+        produce(&mut producer, "before"),
+        read_to(&mut reader, 1),
+        watch_to(1)
+    );
     pause(&cluster, old);
     let started = Instant::now();
-    let (offset, (), ()) =
-        tokio::join!(produce(&mut producer, "after"), read_to(&mut reader, 2), watch_to(2));
+    let (offset, (), ()) = tokio::join!(
+        produce(&mut producer, "after"),
+        read_to(&mut reader, 2),
+        watch_to(2)
+    );
     assert_eq!(offset, 1);
     assert!(started.elapsed() < 5 * SECOND, "{:?}", started.elapsed());
 }
@@ -528,9 +693,14 @@ async fn leader_without_followers_is_left_by_its_clients() {
 async fn slow_leader_is_not_abandoned() {
     let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let leader = cluster.leader().await;
-    let session =
-        AppendSession::new(client_of(&cluster, &ALL_REPLICAS), session::Options::default());
-    assert_eq!(offsets(session.append(append("a", &["x"])).await.await), (0, 1));
+    let session = AppendSession::new(
+        client_of(&cluster, &ALL_REPLICAS),
+        session::Options::default(),
+    );
+    assert_eq!(
+        offsets(session.append(append("a", &["x"])).await.await),
+        (0, 1)
+    );
     cluster.network.cut(leader, CLIENT);
     // This append has no producer, so it fails if its call is abandoned.
     let delayed = session.append(append("a", &["y"])).await;
@@ -546,8 +716,15 @@ async fn hanging_first_address_does_not_starve_the_others() {
     let [hanging, follower] = other_replicas(leader);
     pause(&cluster, hanging);
     let started = Instant::now();
-    client_of(&cluster, &[hanging, follower]).get_stream(get("a")).await.unwrap();
-    assert!(started.elapsed() < SECOND + CLIENT_DELAY_MAX, "{:?}", started.elapsed());
+    client_of(&cluster, &[hanging, follower])
+        .get_stream(get("a"))
+        .await
+        .unwrap();
+    assert!(
+        started.elapsed() < SECOND + CLIENT_DELAY_MAX,
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -560,7 +737,11 @@ async fn history_is_found_when_the_majority_hangs() {
     pause(&cluster, leader);
     pause(&cluster, hanging);
     let started = Instant::now();
-    read_to(&mut follow(&client_of(&cluster, &[leader, hanging, survivor])), 1).await;
+    read_to(
+        &mut follow(&client_of(&cluster, &[leader, hanging, survivor])),
+        1,
+    )
+    .await;
     // Leaving the first replica and searching for a leader take 3 s each.
     assert!(started.elapsed() < 8 * SECOND, "{:?}", started.elapsed());
 }
@@ -581,7 +762,10 @@ async fn reader_prefers_the_leader_to_a_cut_off_replica() {
         sleep(5 * SECOND).await;
         for known in [&[cut_off, follower, leader][..], &[cut_off, follower]] {
             let event = follow(&client_of(&cluster, known)).next().await;
-            let Some(Ok(ReadEvent::Started { position, is_stale, .. })) = event else {
+            let Some(Ok(ReadEvent::Started {
+                position, is_stale, ..
+            })) = event
+            else {
                 panic!("{event:?}")
             };
             assert_eq!((position.stream_id.get(), is_stale), (stream_id, false));
@@ -600,13 +784,24 @@ async fn leases_of_a_cut_off_leader_expire_before_new_ones() {
     let taking_over = async {
         let new = cluster.leader_among(&other_replicas(old)).await;
         let elected = Instant::now();
-        Pusher::attach(&mut cluster[new], "second").await.unwrap().acquire().await;
+        Pusher::attach(&mut cluster[new], "second")
+            .await
+            .unwrap()
+            .acquire()
+            .await;
         (elected, Instant::now())
     };
     let ((renewed, refusal), (elected, granted)) = tokio::join!(first.hold(), taking_over);
     assert_eq!(refusal.reason(), Reason::NotLeader);
-    assert!(renewed.unwrap_or(expiry) <= granted, "two pushers held the lease");
-    assert!(granted < elected + LEASE_DURATION + CLIENT_DELAY_MAX, "{:?}", granted - elected);
+    assert!(
+        renewed.unwrap_or(expiry) <= granted,
+        "two pushers held the lease"
+    );
+    assert!(
+        granted < elected + LEASE_DURATION + CLIENT_DELAY_MAX,
+        "{:?}",
+        granted - elected
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -615,11 +810,23 @@ async fn returning_leader_waits_for_the_leases_of_its_successor() {
     let one = cluster.leader().await;
     let [other, _] = other_replicas(one);
     Pusher::put_exclusive_subscription(&mut cluster[one]).await;
-    Pusher::attach(&mut cluster[one], "first").await.unwrap().acquire().await;
+    Pusher::attach(&mut cluster[one], "first")
+        .await
+        .unwrap()
+        .acquire()
+        .await;
     cluster.transfer(one, node_id(other)).await.unwrap();
-    let expiry = Pusher::attach(&mut cluster[other], "second").await.unwrap().acquire().await;
+    let expiry = Pusher::attach(&mut cluster[other], "second")
+        .await
+        .unwrap()
+        .acquire()
+        .await;
     cluster.transfer(other, node_id(one)).await.unwrap();
-    Pusher::attach(&mut cluster[one], "first").await.unwrap().acquire().await;
+    Pusher::attach(&mut cluster[one], "first")
+        .await
+        .unwrap()
+        .acquire()
+        .await;
     assert!(expiry <= Instant::now(), "two pushers held the lease");
 }
 

@@ -90,7 +90,10 @@ impl Cluster {
         assert_eq!(self[leader].values("a", 0).await.len(), 77);
         for replica in [0, 1] {
             let info = self[replica].get_info().await;
-            assert_eq!((info.data_state(), &*info.fence, info.epoch), (DataState::Member, "", 0));
+            assert_eq!(
+                (info.data_state(), &*info.fence, info.epoch),
+                (DataState::Member, "", 0)
+            );
         }
     }
 }
@@ -135,7 +138,10 @@ async fn moved_replica_leads_once_its_address_is_set() {
     wait_for_metric(&cluster[2], "fault{kind=\"address\"}", 1.0).await;
     cluster.transfer(0, 3).await.unwrap_err();
     let old = plan::members(&cluster[0].get_info().await).remove(2);
-    let moved = pb::Replica { raft_address: "moved:7401".to_owned(), ..old };
+    let moved = pb::Replica {
+        raft_address: "moved:7401".to_owned(),
+        ..old
+    };
     cluster.step(Step::SetAddress(moved)).await.unwrap();
     cluster.make_leader(2).await;
     cluster[2].append("a", &["0"]).await;
@@ -159,8 +165,13 @@ async fn replica_on_an_outdated_store_cannot_continue() {
     cluster.kill(0).await;
     cluster.kill(1).await;
     let error = cluster.survive(2).await.error;
-    assert!(error.starts_with("the object store lacks") && error.contains(".pyc"), "{error}");
-    cluster.restart_with_store(2, Arc::clone(&cluster.machines[0].store)).await;
+    assert!(
+        error.starts_with("the object store lacks") && error.contains(".pyc"),
+        "{error}"
+    );
+    cluster
+        .restart_with_store(2, Arc::clone(&cluster.machines[0].store))
+        .await;
     assert_eq!(cluster.survive(2).await.error, "");
     assert_eq!(cluster.texts().await, ["0", "1"]);
 }
@@ -187,14 +198,21 @@ async fn follower_on_a_recovered_copy_of_the_store_fences_only_itself() {
 #[tokio::test(start_paused = true)]
 async fn fenced_voter_gets_no_transfer_and_makes_no_majority() {
     let mut cluster = Cluster::idle().await;
-    cluster.restart_with_store(2, cluster.rehearse_recovery().await.store).await;
+    cluster
+        .restart_with_store(2, cluster.rehearse_recovery().await.store)
+        .await;
     assert_eq!(cluster.failure_of(2).await.0, ExitCode::Fenced as u8);
     // An empty store neither confirms nor refutes the fence.
     cluster.machines[2].store = Arc::default();
     cluster.start(2).await;
     cluster.wait_for_report(0, "it is fenced").await;
     let refused = cluster.transfer(0, 3).await.unwrap_err();
-    assert!(refused.message().contains("replica 3 cannot lead, because it is fenced"), "{refused}");
+    assert!(
+        refused
+            .message()
+            .contains("replica 3 cannot lead, because it is fenced"),
+        "{refused}"
+    );
 
     cluster.kill(1).await;
     sleep(Duration::from_secs(2)).await;
@@ -212,7 +230,9 @@ async fn restore_drill_at_a_members_address_stops_nothing() {
     let mut cluster = Cluster::idle().await;
     let drill = cluster.rehearse_recovery().await;
     cluster.start_stranger(&drill).await;
-    cluster.assert_majority_ignores_stranger(DataState::Member).await;
+    cluster
+        .assert_majority_ignores_stranger(DataState::Member)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -222,7 +242,9 @@ async fn survivor_on_a_copy_of_the_store_stops_nothing() {
     cluster.restart_with_store(2, cluster.copy_store()).await;
     assert_eq!(cluster.survive(2).await.error, "");
     cluster.network.heal();
-    cluster.assert_majority_ignores_stranger(DataState::Member).await;
+    cluster
+        .assert_majority_ignores_stranger(DataState::Member)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,7 +260,9 @@ async fn removal_in_a_copy_of_the_writer_stops_nothing() {
     assert_eq!(copy.change(&[], &[1, 2]).await.unwrap(), [3]);
     copy.stop(2).await;
     cluster.start_stranger(&copy.machines[2]).await;
-    cluster.assert_majority_ignores_stranger(DataState::Removed).await;
+    cluster
+        .assert_majority_ignores_stranger(DataState::Removed)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,5 +278,7 @@ async fn removal_is_accepted_only_from_the_replica_that_was_called() {
     sleep(Duration::from_secs(10)).await;
     assert_eq!(cluster[2].get_info().await.data_state(), DataState::Member);
     cluster.network.misroute(&raft_address(0), "swap:7401");
-    cluster.wait_for_report(2, "was removed from its Writer, according to replica 1").await;
+    cluster
+        .wait_for_report(2, "was removed from its Writer, according to replica 1")
+        .await;
 }

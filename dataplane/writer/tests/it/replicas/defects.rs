@@ -33,10 +33,16 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn bootstrap_names_a_replica_with_other_keys_or_another_store() {
     let mut cluster = Cluster::new(BASE_TASKS, &[]);
-    let (key_file, store) =
-        (cluster.configs[1].kek_file.clone(), Arc::clone(&cluster.machines[2].store));
+    let (key_file, store) = (
+        cluster.configs[1].kek_file.clone(),
+        Arc::clone(&cluster.machines[2].store),
+    );
     let keys = std::fs::read(&key_file).unwrap();
-    std::fs::write(&key_file, Keks::generate("kek-1", &SystemEntropy).as_bytes()).unwrap();
+    std::fs::write(
+        &key_file,
+        Keks::generate("kek-1", &SystemEntropy).as_bytes(),
+    )
+    .unwrap();
     cluster.machines[2].store = Arc::default();
     for replica in ALL_REPLICAS {
         cluster.start(replica).await;
@@ -50,7 +56,9 @@ async fn bootstrap_names_a_replica_with_other_keys_or_another_store() {
     std::fs::write(&key_file, keys).unwrap();
     let error = cluster.bootstrap().await.unwrap_err();
     assert!(
-        error.message().starts_with("replica 3 cannot join: the object store has no cluster.json"),
+        error
+            .message()
+            .starts_with("replica 3 cannot join: the object store has no cluster.json"),
         "{error}"
     );
     cluster.stop(2).await;
@@ -65,11 +73,20 @@ async fn key_with_the_same_id_and_other_material_blocks_the_rotation() {
     for replica in ALL_REPLICAS {
         cluster.add_kek(&[replica]);
     }
-    cluster.wait_for_report(0, "replica 2 has a different key under this id").await;
+    cluster
+        .wait_for_report(0, "replica 2 has a different key under this id")
+        .await;
     cluster.ship_and_publish(0, "0").await;
     let keks = cluster[0].get_info().await.keks;
-    assert_eq!(keks.iter().map(|it| it.active).collect::<Vec<_>>(), [true, false]);
-    assert_eq!(cluster.readiness().await, [true; 3], "an extra key is no difference");
+    assert_eq!(
+        keks.iter().map(|it| it.active).collect::<Vec<_>>(),
+        [true, false]
+    );
+    assert_eq!(
+        cluster.readiness().await,
+        [true; 3],
+        "an extra key is no difference"
+    );
     cluster.kill(0).await;
     assert_eq!(cluster.texts().await, ["0"]);
 }
@@ -80,10 +97,18 @@ async fn replica_that_missed_a_rotation_votes_but_does_not_lead() {
     cluster.ship_and_publish(0, "0").await;
     cluster.stop(2).await;
     cluster.add_kek(&[0, 1]);
-    wait_until("the rotation", async || cluster[0].get_info().await.keks[0].unused).await;
+    wait_until("the rotation", async || {
+        cluster[0].get_info().await.keks[0].unused
+    })
+    .await;
     cluster.start(2).await;
-    wait_until("the readiness", async || cluster.readiness().await == [true, true, false]).await;
-    cluster.wait_for_report(0, "copy the key file of another replica").await;
+    wait_until("the readiness", async || {
+        cluster.readiness().await == [true, true, false]
+    })
+    .await;
+    cluster
+        .wait_for_report(0, "copy the key file of another replica")
+        .await;
     cluster.stop(0).await;
     assert_eq!(cluster.leader().await, 1);
     cluster[1].put_stream("b").await;
@@ -158,8 +183,10 @@ async fn leader_hands_over_if_its_disk_is_throttled_but_not_after_one_stall() {
     };
     let mut session = cluster[0].session().await;
 
-    let (appended, ()) =
-        tokio::join!(session.append(append("a", &["x"])), stall(Duration::from_secs(2)));
+    let (appended, ()) = tokio::join!(
+        session.append(append("a", &["x"])),
+        stall(Duration::from_secs(2))
+    );
     appended.unwrap();
     sleep(Duration::from_secs(7)).await;
     let mut append_while_leading = pin!(async {
@@ -190,7 +217,10 @@ async fn different_settings_are_named() {
     cluster.configs[2].chunks.chunk_bytes = 1_000;
     cluster.start_with_stream_a().await;
     let peers = cluster[0].get_info().await.peers;
-    let different: Vec<_> = peers.iter().map(|peer| peer.different_settings.join(" ")).collect();
+    let different: Vec<_> = peers
+        .iter()
+        .map(|peer| peer.different_settings.join(" "))
+        .collect();
     assert_eq!(different, ["", "--chunk-bytes=1000"]);
 }
 
@@ -211,7 +241,10 @@ async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() 
     for replica in ALL_REPLICAS {
         let (code, text) = cluster.failure_of(replica).await;
         assert_eq!(code, ExitCode::Fenced as u8);
-        assert!(text.contains("a recovery has assigned these objects"), "{text}");
+        assert!(
+            text.contains("a recovery has assigned these objects"),
+            "{text}"
+        );
     }
     wait_until("the recovery", async || recovered.get_info().await.leader).await;
 
@@ -230,11 +263,24 @@ async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() 
     sleep(Duration::from_millis(100)).await;
     let before = terms(&cluster).await;
     sleep(Duration::from_secs(30)).await;
-    assert_eq!(terms(&cluster).await, before, "a fenced replica does not campaign");
+    assert_eq!(
+        terms(&cluster).await,
+        before,
+        "a fenced replica does not campaign"
+    );
     assert_eq!(cluster.readiness().await, [false; 3]);
     for replica in ALL_REPLICAS {
-        assert_eq!(cluster[replica].session_refusal().await, Reason::Unavailable);
-        assert!(cluster.read_refusal(replica).await.unwrap().starts_with("this Writer is fenced"));
+        assert_eq!(
+            cluster[replica].session_refusal().await,
+            Reason::Unavailable
+        );
+        assert!(
+            cluster
+                .read_refusal(replica)
+                .await
+                .unwrap()
+                .starts_with("this Writer is fenced")
+        );
         cluster.kill(replica).await;
     }
 
@@ -244,7 +290,10 @@ async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() 
     cluster.configs[1].read_only = true;
     cluster.start(1).await;
     let values = cluster[1].values("a", 0).await;
-    assert_eq!(values, [(0, "shipped".to_owned()), (1, "unshipped".to_owned())]);
+    assert_eq!(
+        values,
+        [(0, "shipped".to_owned()), (1, "unshipped".to_owned())]
+    );
     assert_eq!(cluster[1].session_refusal().await, Reason::Invalid);
     cluster.stop(1).await;
     assert_eq!(cluster.store().changes(), changes);

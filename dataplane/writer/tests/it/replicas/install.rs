@@ -91,7 +91,10 @@ async fn staged_snapshot_never_contradicts_the_log_after_a_crash() {
     let disk = cluster.machines[2].disk.clone();
     disk.set_stalled(true);
     cluster.network.heal();
-    wait_until("the staged snapshot", async || disk.contents(STAGED_PATH).is_ok()).await;
+    wait_until("the staged snapshot", async || {
+        disk.contents(STAGED_PATH).is_ok()
+    })
+    .await;
     cluster.power_off(2).await;
     cluster.start(2).await;
     cluster.wait_until_caught_up(2).await;
@@ -102,7 +105,11 @@ async fn replica_says_what_it_lacks_for_a_snapshot() {
     let mut cluster = with_replica_behind().await;
     let key_file = cluster.configs[2].kek_file.clone();
     let keys = std::fs::read(&key_file).unwrap();
-    std::fs::write(&key_file, Keks::generate("other", &SystemEntropy).as_bytes()).unwrap();
+    std::fs::write(
+        &key_file,
+        Keks::generate("other", &SystemEntropy).as_bytes(),
+    )
+    .unwrap();
     cluster.store().fail_at_random(STORE_DOWN, 1);
     cluster.start(2).await;
     let expect_error = async |cluster: &Cluster, text: &str| {
@@ -122,12 +129,22 @@ async fn replica_says_what_it_lacks_for_a_snapshot() {
     // The two that respond are no majority.
     cluster.kill(1).await;
     sleep(Duration::from_secs(2)).await;
-    let refused = cluster[0].calls.check_leader(CheckLeaderRequest {}).await.unwrap_err();
+    let refused = cluster[0]
+        .calls
+        .check_leader(CheckLeaderRequest {})
+        .await
+        .unwrap_err();
     assert!(
-        refused.message().contains("replica 3 (replica-2:7400) must first install a snapshot"),
+        refused
+            .message()
+            .contains("replica 3 (replica-2:7400) must first install a snapshot"),
         "{refused}"
     );
-    assert_eq!(cluster.read_refusal(0).await, None, "history stays readable");
+    assert_eq!(
+        cluster.read_refusal(0).await,
+        None,
+        "history stays readable"
+    );
 
     cluster.machines[2].disk.set_capacity(None);
     cluster.wait_until_caught_up(2).await;
@@ -135,14 +152,19 @@ async fn replica_says_what_it_lacks_for_a_snapshot() {
 
 fn newest_snapshot(cluster: &Cluster) -> (ObjectKey, Bytes) {
     let mut objects = cluster.store().objects().into_iter();
-    objects.rfind(|(key, _)| names().parse_snapshot(key).is_some()).unwrap()
+    objects
+        .rfind(|(key, _)| names().parse_snapshot(key).is_some())
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_or_damaged_snapshot_is_replaced_at_once() {
     type Damage = fn(&[u8]) -> Option<Vec<u8>>;
-    let damages: [Damage; 3] =
-        [|_| None, |bytes| Some(vec![0; bytes.len()]), |bytes| Some(bytes[1..].to_vec())];
+    let damages: [Damage; 3] = [
+        |_| None,
+        |bytes| Some(vec![0; bytes.len()]),
+        |bytes| Some(bytes[1..].to_vec()),
+    ];
     for damage in damages {
         let mut cluster = with_replica_behind().await;
         let (key, bytes) = newest_snapshot(&cluster);
@@ -153,7 +175,11 @@ async fn missing_or_damaged_snapshot_is_replaced_at_once() {
         let started = Instant::now();
         cluster.start(2).await;
         cluster.wait_until_caught_up(2).await;
-        assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(10),
+            "{:?}",
+            started.elapsed()
+        );
     }
 }
 
@@ -166,7 +192,9 @@ async fn replacement_snapshot_does_not_wait_for_a_quiet_stream() {
     sleep(Duration::from_secs(10)).await;
     cluster[0].append("a", &["unsealed"]).await;
     let (key, bytes) = newest_snapshot(&cluster);
-    cluster.store().tamper(&key, Bytes::from(vec![0; bytes.len()]));
+    cluster
+        .store()
+        .tamper(&key, Bytes::from(vec![0; bytes.len()]));
     cluster.wipe(2).await;
     assert_eq!(cluster.change(&[2], &[]).await.unwrap(), [1, 2, 4]);
 }
@@ -176,9 +204,13 @@ async fn replica_with_a_damaged_copy_forces_no_snapshot() {
     let mut cluster = with_replica_behind().await;
     let (key, bytes) = newest_snapshot(&cluster);
     cluster.machines[2].store = cluster.copy_store();
-    cluster.machines[2].store.tamper(&key, Bytes::from(vec![0; bytes.len()]));
+    cluster.machines[2]
+        .store
+        .tamper(&key, Bytes::from(vec![0; bytes.len()]));
     cluster.start(2).await;
-    cluster.wait_for_report(0, "differs from the snapshot").await;
+    cluster
+        .wait_for_report(0, "differs from the snapshot")
+        .await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!(newest_snapshot(&cluster).0, key);
 }
@@ -189,7 +221,9 @@ async fn error_of_an_installation_does_not_flap_during_appends() {
     let other_keys = Keks::generate("other", &SystemEntropy);
     std::fs::write(&cluster.configs[2].kek_file, other_keys.as_bytes()).unwrap();
     cluster.start(2).await;
-    cluster.wait_for_report(0, "add that key to the key file").await;
+    cluster
+        .wait_for_report(0, "add that key to the key file")
+        .await;
     for _ in 0..200 {
         cluster[0].append("a", &["x"]).await;
         sleep(Duration::from_millis(50)).await;

@@ -28,8 +28,14 @@ pub(super) const MIB: u64 = 1 << 20;
 const FAST_CLAIM_MAX: Duration = Duration::from_secs(10);
 
 /// Flags with which records are shipped, and garbage is deleted, within seconds.
-pub(super) const SHORT_AGES: [&str; 6] =
-    ["--chunk-age", "1s", "--chunk-url-lifetime", "1s", "--orphan-age", "1s"];
+pub(super) const SHORT_AGES: [&str; 6] = [
+    "--chunk-age",
+    "1s",
+    "--chunk-url-lifetime",
+    "1s",
+    "--orphan-age",
+    "1s",
+];
 
 /// Flags for a log of which appends may use 14 MiB.
 pub(super) const SMALL_LOG: [&str; 4] = ["--max-wal-bytes", "16777216", "--chunk-age", "1s"];
@@ -43,13 +49,20 @@ impl Cluster {
     }
 
     pub(super) fn object_keys(&self) -> BTreeSet<ObjectKey> {
-        self.store().objects().into_iter().map(|(key, _)| key).collect()
+        self.store()
+            .objects()
+            .into_iter()
+            .map(|(key, _)| key)
+            .collect()
     }
 
     /// Returns the terms of the stored snapshots, oldest first.
     fn snapshot_terms(&self) -> Vec<u64> {
         let keys = self.object_keys();
-        keys.iter().filter_map(|key| names().parse_snapshot(key)).map(|name| name.term).collect()
+        keys.iter()
+            .filter_map(|key| names().parse_snapshot(key))
+            .map(|name| name.term)
+            .collect()
     }
 
     async fn cluster_file(&self) -> ClusterFile {
@@ -58,7 +71,9 @@ impl Cluster {
 
     pub(super) async fn make_leader(&mut self, replica: usize) {
         wait_until("the transfer", async || {
-            self.transfer(self.leader().await, node_id(replica)).await.is_ok()
+            self.transfer(self.leader().await, node_id(replica))
+                .await
+                .is_ok()
         })
         .await;
         self.leader_among(&[replica]).await;
@@ -68,7 +83,10 @@ impl Cluster {
     pub(super) async fn ship_and_publish(&mut self, leader: usize, value: &str) {
         self[leader].ship("a", value).await;
         let term = self[leader].get_info().await.term;
-        wait_until("a snapshot", async || self.snapshot_terms().last() == Some(&term)).await;
+        wait_until("a snapshot", async || {
+            self.snapshot_terms().last() == Some(&term)
+        })
+        .await;
     }
 
     /// Appends one large record. Returns the reason if it is refused.
@@ -94,13 +112,20 @@ impl Cluster {
 
     /// Waits until any replica exits, and returns its exit code and message.
     pub(super) async fn first_failure(&mut self) -> (u8, String) {
-        let exited = async || ALL_REPLICAS.into_iter().find(|it| self[*it].running.is_finished());
+        let exited = async || {
+            ALL_REPLICAS
+                .into_iter()
+                .find(|it| self[*it].running.is_finished())
+        };
         let replica = eventually("an exit", exited).await;
         self.failure_of(replica).await
     }
 
     pub(super) fn assert_running(&self) {
-        assert_eq!(ALL_REPLICAS.map(|replica| self[replica].running.is_finished()), [false; 3]);
+        assert_eq!(
+            ALL_REPLICAS.map(|replica| self[replica].running.is_finished()),
+            [false; 3]
+        );
     }
 
     /// Adds a new KEK to the key files of `replicas`. Returns its line in the file.
@@ -122,9 +147,16 @@ async fn each_new_leader_ships_and_publishes_at_once() {
     for round in 0..6 {
         let (leader, started) = (cluster.leader().await, Instant::now());
         cluster.ship_and_publish(leader, "x").await;
-        assert!(started.elapsed() < FAST_CLAIM_MAX, "round {round}: {:?}", started.elapsed());
+        assert!(
+            started.elapsed() < FAST_CLAIM_MAX,
+            "round {round}: {:?}",
+            started.elapsed()
+        );
         let file = cluster.cluster_file().await;
-        assert_eq!(file.holder.term, Some(cluster[leader].get_info().await.term));
+        assert_eq!(
+            file.holder.term,
+            Some(cluster[leader].get_info().await.term)
+        );
         assert!(incarnations.insert(file.incarnation));
         if round % 2 == 0 {
             cluster.kill(leader).await;
@@ -160,19 +192,30 @@ async fn next_leader_uploads_open_seals_and_sweeps_duplicates() {
     let old = cluster.leader().await;
     cluster[old].ship("a", "0").await;
     // The chunk reaches the store only after the leader has lost its majority.
-    cluster.store().slow_down_puts(".pyc", Duration::from_millis(500));
+    cluster
+        .store()
+        .slow_down_puts(".pyc", Duration::from_millis(500));
     cluster[old].append("a", &["1"]).await;
     cluster[old].seal_only("a").await;
     cluster.network.isolate(old);
-    wait_until("the upload", async || chunk_bases(cluster.store()) == [0, 1]).await;
-    let abandoned = cluster.object_keys().into_iter().rfind(|it| names().parse_chunk(it).is_some());
+    wait_until("the upload", async || {
+        chunk_bases(cluster.store()) == [0, 1]
+    })
+    .await;
+    let abandoned = cluster
+        .object_keys()
+        .into_iter()
+        .rfind(|it| names().parse_chunk(it).is_some());
 
     let new = cluster.leader_among(&other_replicas(old)).await;
     cluster[new].wait_until_shipped("a").await;
     cluster.network.heal();
     wait_until("the sweep", async || chunk_bases(cluster.store()) == [0, 1]).await;
     assert!(!cluster.object_keys().contains(&abandoned.unwrap()));
-    assert_eq!(cluster[new].values("a", 0).await, [(0, "0".to_owned()), (1, "1".to_owned())]);
+    assert_eq!(
+        cluster[new].values("a", 0).await,
+        [(0, "0".to_owned()), (1, "1".to_owned())]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,7 +223,10 @@ async fn paused_leader_neither_exits_nor_changes_objects() {
     // Like a process that was paused, replica 0 believes that it leads long after it was deposed.
     let mut cluster = Cluster::new(Task::ALL, &SHORT_AGES);
     let election_max = Duration::from_secs(600);
-    cluster.configs[0].timing = RaftTiming { election_max, ..cluster.configs[0].timing };
+    cluster.configs[0].timing = RaftTiming {
+        election_max,
+        ..cluster.configs[0].timing
+    };
     cluster.start_with_stream_a().await;
     cluster.make_leader(0).await;
     cluster.ship_and_publish(0, "0").await;
@@ -189,7 +235,10 @@ async fn paused_leader_neither_exits_nor_changes_objects() {
     let new = cluster.leader_among(&other_replicas(0)).await;
     cluster.add_kek(&ALL_REPLICAS);
     cluster.ship_and_publish(new, "1").await;
-    wait_until("the rotation", async || cluster[new].get_info().await.keks[0].unused).await;
+    wait_until("the rotation", async || {
+        cluster[new].get_info().await.keks[0].unused
+    })
+    .await;
     sleep(Duration::from_secs(5)).await;
     let objects = cluster.store().objects();
     sleep(Duration::from_secs(20)).await;
@@ -197,8 +246,10 @@ async fn paused_leader_neither_exits_nor_changes_objects() {
     cluster.assert_running();
 
     cluster.network.heal();
-    wait_until("stepping down", async || cluster[0].get_info().await.leader_id == node_id(new))
-        .await;
+    wait_until("stepping down", async || {
+        cluster[0].get_info().await.leader_id == node_id(new)
+    })
+    .await;
     cluster.stop(0).await;
     assert_eq!(cluster.store().objects(), objects);
     cluster.start(0).await;
@@ -214,9 +265,18 @@ async fn make_garbage(cluster: &mut Cluster) -> BTreeSet<ObjectKey> {
     cluster[leader].put_stream("b").await;
     cluster[leader].ship("b", "deleted").await;
     cluster.ship_and_publish(leader, "trimmed").await;
-    for chunk in cluster.object_keys().iter().filter_map(|key| names().parse_chunk(key)) {
-        let orphan = names().chunk(&ChunkName { r: !chunk.r, ..chunk });
-        cluster.store().tamper(&orphan, Bytes::from_static(b"a failed upload"));
+    for chunk in cluster
+        .object_keys()
+        .iter()
+        .filter_map(|key| names().parse_chunk(key))
+    {
+        let orphan = names().chunk(&ChunkName {
+            r: !chunk.r,
+            ..chunk
+        });
+        cluster
+            .store()
+            .tamper(&orphan, Bytes::from_static(b"a failed upload"));
     }
     let mut garbage = cluster.object_keys();
     garbage.remove(&names().cluster_file());
@@ -234,7 +294,9 @@ async fn leader_without_a_majority_deletes_nothing() {
         let mut cluster = Cluster::with_stream_a(Task::ALL, &SHORT_AGES).await;
         let garbage = make_garbage(&mut cluster).await;
         sleep(Duration::from_millis(700) * step).await;
-        ALL_REPLICAS.into_iter().for_each(|replica| cluster.network.isolate(replica));
+        ALL_REPLICAS
+            .into_iter()
+            .for_each(|replica| cluster.network.isolate(replica));
         sleep(Duration::from_millis(10)).await;
         let before = cluster.object_keys();
         sleep(Duration::from_secs(2)).await;
@@ -269,7 +331,10 @@ async fn copy_of_all_volumes_is_refused() {
     copy.make_leader(other_replicas(first)[0]).await;
 
     let (code, text) = copy.first_failure().await;
-    assert!(code == 83 && text.contains("another Writer uses these objects"), "{code}: {text}");
+    assert!(
+        code == 83 && text.contains("another Writer uses these objects"),
+        "{code}: {text}"
+    );
     sleep(Duration::from_secs(60)).await;
     // The last replica has no leader, and finds the refusal in its log.
     for replica in ALL_REPLICAS {
@@ -307,9 +372,16 @@ async fn restart_of_all_replicas_delays_only_shipping() {
     }
     let new = cluster.leader().await;
     cluster[new].append("a", &["1"]).await;
-    assert!(started.elapsed() < FAST_CLAIM_MAX, "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < FAST_CLAIM_MAX,
+        "{:?}",
+        started.elapsed()
+    );
     cluster[new].seal("a").await;
-    assert!(started.elapsed() >= Duration::from_secs(20), "the last leader may be running");
+    assert!(
+        started.elapsed() >= Duration::from_secs(20),
+        "the last leader may be running"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -317,7 +389,10 @@ async fn failover_does_not_hide_a_rollback_of_all_volumes() {
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "0").await;
-    let backups = cluster.machines.each_ref().map(|machine| machine.disk.after_kill());
+    let backups = cluster
+        .machines
+        .each_ref()
+        .map(|machine| machine.disk.after_kill());
     cluster[leader].ship("a", "lost").await;
     sleep(Duration::from_secs(5)).await;
     for (replica, backup) in ALL_REPLICAS.into_iter().zip(backups) {
@@ -337,7 +412,10 @@ async fn failover_does_not_hide_a_rollback_of_all_volumes() {
     cluster.make_leader(other_replicas(first)[0]).await;
     cluster.store().clear_faults();
     let (code, text) = cluster.first_failure().await;
-    assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
+    assert!(
+        code == 83 && text.contains("the volume was rolled back"),
+        "{code}: {text}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -352,9 +430,18 @@ async fn absent_replica_catches_up_from_a_followers_log() {
         assert!(cluster.wal_bytes(replica).await > 4 * MIB);
     }
     // Retaining the log for the absent replica causes no extra work.
-    let idle = (cluster.store().changes(), cluster.machines[follower].disk.operations());
+    let idle = (
+        cluster.store().changes(),
+        cluster.machines[follower].disk.operations(),
+    );
     sleep(Duration::from_secs(10)).await;
-    assert_eq!((cluster.store().changes(), cluster.machines[follower].disk.operations()), idle);
+    assert_eq!(
+        (
+            cluster.store().changes(),
+            cluster.machines[follower].disk.operations()
+        ),
+        idle
+    );
 
     cluster.kill(old).await;
     cluster.start(absent).await;
@@ -376,7 +463,10 @@ async fn long_recovery_window_delays_no_purge() {
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &flags).await;
     cluster.fill(0, 24 * MIB).await;
     for replica in ALL_REPLICAS {
-        assert!(cluster.wal_bytes(replica).await < 14 * MIB, "replica {replica}");
+        assert!(
+            cluster.wal_bytes(replica).await < 14 * MIB,
+            "replica {replica}"
+        );
     }
 }
 
@@ -391,7 +481,9 @@ async fn slow_follower_is_left_behind_before_the_log_fills() {
     }
     let operations = cluster.machines[slow].disk.trace();
     assert!(
-        operations.iter().any(|it| it.path == "checkpoint/snapshot.tmp"),
+        operations
+            .iter()
+            .any(|it| it.path == "checkpoint/snapshot.tmp"),
         "no snapshot was installed"
     );
 }
@@ -412,7 +504,10 @@ async fn follower_with_a_full_disk_catches_up_later() {
     cluster.machines[full].disk.set_capacity(None);
     cluster.wait_until_caught_up(full).await;
     cluster.make_leader(full).await;
-    assert_eq!(cluster[full].seal("a").await.next_offset, 8 * MIB / RECORD_BYTES);
+    assert_eq!(
+        cluster[full].seal("a").await.next_offset,
+        8 * MIB / RECORD_BYTES
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -431,7 +526,10 @@ async fn full_disk_of_a_follower_is_reported_until_it_has_space() {
     let mut session = cluster[0].session().await;
     session.send(append("a", &["refused"])).await;
     let refused = session.response().await.unwrap_err().message;
-    assert!(refused.contains("on replica 3, the disk of the write-ahead log"), "{refused}");
+    assert!(
+        refused.contains("on replica 3, the disk of the write-ahead log"),
+        "{refused}"
+    );
 
     cluster.machines[2].disk.set_capacity(None);
     wait_until("the end of the fault", async || !has_fault(&cluster).await).await;
@@ -449,7 +547,9 @@ async fn absent_replica_catches_up_after_a_followers_disk_was_full() {
     // The disk turns out to be full when the log has filled a segment and needs another spare.
     let mut session = cluster[old].session().await;
     for _ in 0..2 * MIB / RECORD_BYTES {
-        session.send(append("a", &[&"x".repeat(RECORD_BYTES as usize)])).await;
+        session
+            .send(append("a", &[&"x".repeat(RECORD_BYTES as usize)]))
+            .await;
     }
     sleep(Duration::from_secs(10)).await;
     cluster.machines[full].disk.set_capacity(None);
@@ -468,7 +568,10 @@ async fn without_cache() -> Cluster {
         &[StoreMonitor, KeyRotation, Shipper, Checkpointer],
         &["--max-wal-bytes", "268435456", "--chunk-bytes", "33554432"],
     );
-    cluster.configs.iter_mut().for_each(|config| config.cache_bytes_max = 0);
+    cluster
+        .configs
+        .iter_mut()
+        .for_each(|config| config.cache_bytes_max = 0);
     cluster.start_with_stream_a().await;
     cluster
 }
@@ -479,10 +582,16 @@ fn damage_log(machine: &Machine, offset: usize) -> String {
     let mut lsn = 0;
     let flip = |bytes: &mut Vec<u8>| {
         let is_block = |at: usize| bytes[at..].starts_with(b"PWB1");
-        lsn = (1 << 20..).step_by(4096).find(|at| is_block(*at) && !is_block(at + 4096)).unwrap();
+        lsn = (1 << 20..)
+            .step_by(4096)
+            .find(|at| is_block(*at) && !is_block(at + 4096))
+            .unwrap();
         bytes[lsn + offset] ^= 1;
     };
-    machine.disk.damage("wal/0000000000000000.wal", flip).unwrap();
+    machine
+        .disk
+        .damage("wal/0000000000000000.wal", flip)
+        .unwrap();
     format!("acknowledged data is damaged at byte {lsn} of the log")
 }
 
@@ -524,7 +633,10 @@ async fn next_leader_ships_records_that_are_damaged_on_the_last() {
     let (code, text) = cluster.failure_of(damaged).await;
     assert!(code == 81 && text.starts_with(&expected), "{code}: {text}");
     let next = cluster.leader().await;
-    assert_eq!(cluster[next].wait_until_shipped("a").await.next_offset, 2 * MIB / RECORD_BYTES);
+    assert_eq!(
+        cluster[next].wait_until_shipped("a").await.next_offset,
+        2 * MIB / RECORD_BYTES
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -566,7 +678,10 @@ async fn leader_makes_room_on_followers_that_are_fuller() {
     // No further append gives the followers the entry that a second checkpoint needs.
     cluster.store().clear_faults();
     for follower in other_replicas(0) {
-        wait_until("the purge", async || cluster.wal_bytes(follower).await < 4 * MIB).await;
+        wait_until("the purge", async || {
+            cluster.wal_bytes(follower).await < 4 * MIB
+        })
+        .await;
     }
     for _ in 0..8 * MIB / RECORD_BYTES {
         wait_until("an append", async || cluster.append_large(0).await.is_ok()).await;
@@ -586,7 +701,10 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
     cluster[old].put_stream("b").await;
     // `pyramid keys install` waits for this order and these flags.
     let keks = cluster[old].get_info().await.keks;
-    let keks: Vec<_> = keks.iter().map(|kek| (&*kek.id, kek.stream_count, kek.unused)).collect();
+    let keks: Vec<_> = keks
+        .iter()
+        .map(|kek| (&*kek.id, kek.stream_count, kek.unused))
+        .collect();
     assert_eq!(keks, [("kek-1", 2, false), ("second", 0, false)]);
 
     let add_key = |cluster: &Cluster, replica: usize| {
@@ -594,14 +712,22 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
         std::fs::write(path, std::fs::read_to_string(path).unwrap() + &new_key).unwrap();
     };
     add_key(&cluster, late);
-    wait_until("the rotation", async || cluster[old].streams_per_kek().await == [0, 2]).await;
+    wait_until("the rotation", async || {
+        cluster[old].streams_per_kek().await == [0, 2]
+    })
+    .await;
 
     cluster.start(absent).await;
-    cluster.wait_for_report(old, "the key file has no key \\\"second\\\"").await;
+    cluster
+        .wait_for_report(old, "the key file has no key \\\"second\\\"")
+        .await;
     cluster.transfer(old, node_id(absent)).await.unwrap_err();
     add_key(&cluster, absent);
     wait_for_metric(&cluster[absent], "fault{kind=\"keys\"}", 0.0).await;
-    wait_until("the transfer", async || cluster.transfer(old, node_id(absent)).await.is_ok()).await;
+    wait_until("the transfer", async || {
+        cluster.transfer(old, node_id(absent)).await.is_ok()
+    })
+    .await;
     cluster[absent].ship("a", "1").await;
 }
 
@@ -622,7 +748,10 @@ async fn replica_that_missed_a_rotation_starts_with_the_new_kek() {
     // This replica's checkpoint still needs the key that is gone.
     std::fs::write(&cluster.configs[absent].kek_file, &new_key).unwrap();
     cluster.start(absent).await;
-    wait_until("the transfer", async || cluster.transfer(old, node_id(absent)).await.is_ok()).await;
+    wait_until("the transfer", async || {
+        cluster.transfer(old, node_id(absent)).await.is_ok()
+    })
+    .await;
     cluster[absent].ship("a", "1").await;
     assert_eq!(cluster[absent].values("a", 0).await.len(), 2);
 }

@@ -26,7 +26,10 @@ async fn append_takes_one_sync_on_each_slow_replica() {
     // Let the background tasks write their first entries.
     sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let leader = cluster.leader().await;
-    let disks = cluster.machines.each_ref().map(|machine| machine.disk.clone());
+    let disks = cluster
+        .machines
+        .each_ref()
+        .map(|machine| machine.disk.clone());
     assert_one_sync_per_append(cluster[leader].session().await, &disks).await;
 }
 
@@ -63,8 +66,14 @@ async fn isolated_leader_acknowledges_nothing_and_rejoins() {
         cluster[old].get_info().await.leader_id == node_id(new)
     })
     .await;
-    assert_eq!(cluster.transfer(new, node_id(old)).await.unwrap(), node_id(old));
-    assert_eq!(texts(cluster[old].values("a", 0).await), ["before", "after"]);
+    assert_eq!(
+        cluster.transfer(new, node_id(old)).await.unwrap(),
+        node_id(old)
+    );
+    assert_eq!(
+        texts(cluster[old].values("a", 0).await),
+        ["before", "after"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,12 +85,18 @@ async fn leader_resumes_its_term_when_the_majority_returns() {
     for replica in ALL_REPLICAS {
         cluster.network.isolate(replica);
     }
-    session.append(append("a", &["undecided"])).await.unwrap_err();
+    session
+        .append(append("a", &["undecided"]))
+        .await
+        .unwrap_err();
     cluster.network.heal();
     assert_eq!(cluster.leader().await, leader);
     cluster[leader].append("a", &["next"]).await;
     assert_eq!(cluster[leader].get_info().await.term, term);
-    assert_eq!(texts(cluster[leader].values("a", 0).await), ["undecided", "next"]);
+    assert_eq!(
+        texts(cluster[leader].values("a", 0).await),
+        ["undecided", "next"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -94,7 +109,11 @@ async fn shutdown_hands_over_without_an_election_timeout() {
     shutdown.cancel();
     let new = cluster.leader_among(&other_replicas(old)).await;
     cluster[new].append("a", &["two"]).await;
-    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_millis(100),
+        "{:?}",
+        started.elapsed()
+    );
     cluster.stop(old).await;
 }
 
@@ -109,7 +128,11 @@ async fn shutdown_skips_a_follower_that_would_refuse_to_lead() {
     let started = Instant::now();
     cluster[0].shutdown.cancel();
     assert_eq!(cluster.leader_among(&[1, 2]).await, 1);
-    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_millis(100),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,9 +143,18 @@ async fn failed_transfer_continues_with_another_follower() {
     cluster.machines[1].disk.set_stalled(true);
     let started = Instant::now();
     let refused = cluster.transfer(0, node_id(1)).await.unwrap_err();
-    assert!(refused.message().contains("replica 2 did not win the election"), "{refused}");
+    assert!(
+        refused
+            .message()
+            .contains("replica 2 did not win the election"),
+        "{refused}"
+    );
     cluster[2].append("a", &["one"]).await;
-    assert!((500..600).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    assert!(
+        (500..600).contains(&started.elapsed().as_millis()),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,16 +179,41 @@ async fn transfer_needs_a_reachable_voter() {
 async fn adopted_replica_never_founds_a_cluster() {
     let mut cluster = Cluster::new(BASE_TASKS, &[]);
     cluster.start(1).await;
-    let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 2 };
-    let adopted = cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner();
+    let request = pb::AdoptRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        node_id: 2,
+    };
+    let adopted = cluster[1]
+        .admin
+        .adopt(request.clone())
+        .await
+        .unwrap()
+        .into_inner();
     cluster.kill(1).await;
     cluster.start(1).await;
     cluster[1].bootstrap(CLUSTER).await.unwrap();
     sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let info = cluster[1].get_info().await;
-    assert_eq!((info.node_id, info.term, info.leader_id, info.applied_index), (2, 0, 0, 0));
-    assert_eq!(cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner(), adopted);
-    let other = cluster[1].admin.adopt(pb::AdoptRequest { node_id: 3, ..request }).await;
+    assert_eq!(
+        (info.node_id, info.term, info.leader_id, info.applied_index),
+        (2, 0, 0, 0)
+    );
+    assert_eq!(
+        cluster[1]
+            .admin
+            .adopt(request.clone())
+            .await
+            .unwrap()
+            .into_inner(),
+        adopted
+    );
+    let other = cluster[1]
+        .admin
+        .adopt(pb::AdoptRequest {
+            node_id: 3,
+            ..request
+        })
+        .await;
     assert_eq!(refusal(other.unwrap_err()).reason(), Reason::WrongCluster);
 }
 
@@ -177,7 +234,11 @@ async fn bootstrap_continues_after_a_crash_at_any_point() {
         cluster.start(0).await;
         cluster.bootstrap().await.unwrap();
         let leader = cluster.leader().await;
-        assert_eq!(cluster[leader].get_info().await.peers.len(), 2, "crash at {crash_at}");
+        assert_eq!(
+            cluster[leader].get_info().await.peers.len(),
+            2,
+            "crash at {crash_at}"
+        );
         if is_bootstrapped {
             return;
         }
@@ -191,9 +252,15 @@ async fn empty_disk_does_not_return_under_its_old_id() {
         cluster.kill(lost).await;
         cluster.machines[lost].disk = SimDisk::new();
         cluster.start(lost).await;
-        let repeated = cluster.bootstrap().await.map_err(|status| refusal(status).reason());
+        let repeated = cluster
+            .bootstrap()
+            .await
+            .map_err(|status| refusal(status).reason());
         assert_eq!(repeated, Err(Reason::WrongCluster));
-        assert_eq!(cluster[lost].get_info().await.data_state(), DataState::Empty);
+        assert_eq!(
+            cluster[lost].get_info().await.data_state(),
+            DataState::Empty
+        );
     }
 }
 
@@ -214,20 +281,39 @@ async fn leader_reports_why_a_replica_is_missing() {
     expect_error(&mut cluster, silent).await;
     cluster.network.heal();
     cluster.kill(2).await;
-    expect_error(&mut cluster, "connection refused; the replica is not running").await;
+    expect_error(
+        &mut cluster,
+        "connection refused; the replica is not running",
+    )
+    .await;
     cluster.start(2).await;
     expect_error(&mut cluster, "").await;
     cluster.kill(2).await;
     cluster.start(2).await;
     sleep(SEVERAL_ELECTION_TIMEOUTS).await;
-    assert_eq!(cluster[0].get_info().await.peers[1].error, "", "an idle leader keeps an old error");
+    assert_eq!(
+        cluster[0].get_info().await.peers[1].error,
+        "",
+        "an idle leader keeps an old error"
+    );
     cluster.kill(2).await;
     cluster.machines[2].disk = SimDisk::new();
     cluster.start(2).await;
-    expect_error(&mut cluster, "the replica has an empty volume, and is not a member").await;
-    let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 3 };
+    expect_error(
+        &mut cluster,
+        "the replica has an empty volume, and is not a member",
+    )
+    .await;
+    let request = pb::AdoptRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        node_id: 3,
+    };
     cluster[2].admin.adopt(request).await.unwrap();
-    expect_error(&mut cluster, "replica 3 has another volume than the one it joined with").await;
+    expect_error(
+        &mut cluster,
+        "replica 3 has another volume than the one it joined with",
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,12 +323,18 @@ async fn replaced_disk_is_not_counted_as_a_voter() {
     cluster.kill(2).await;
     cluster.machines[2].disk = SimDisk::new();
     cluster.start(2).await;
-    let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 3 };
+    let request = pb::AdoptRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        node_id: 3,
+    };
     cluster[2].admin.adopt(request).await.unwrap();
     cluster[0].append("a", &["one"]).await;
     sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let error = cluster[0].get_info().await.peers.remove(1).error;
-    assert_eq!(error, "replica 3 has another volume than the one it joined with");
+    assert_eq!(
+        error,
+        "replica 3 has another volume than the one it joined with"
+    );
     let mut session = cluster[0].session().await;
     cluster.kill(1).await;
     session.append(append("a", &["two"])).await.unwrap_err();
@@ -257,7 +349,10 @@ async fn one_replica_behind_two_addresses_counts_once() {
     cluster[0].append("a", &["one"]).await;
     sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let info = cluster[0].get_info().await;
-    assert_eq!(info.peers[1].error, "the address belongs to replica 2, not to replica 3");
+    assert_eq!(
+        info.peers[1].error,
+        "the address belongs to replica 2, not to replica 3"
+    );
     assert!(info.peers[1].matched_index < Some(info.applied_index));
 }
 
@@ -265,21 +360,52 @@ async fn one_replica_behind_two_addresses_counts_once() {
 async fn votes_from_another_cluster_or_volume_are_refused() {
     let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let term = cluster[1].get_info().await.term;
-    let adopt = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 2 };
-    let disk_id = cluster[1].admin.clone().adopt(adopt).await.unwrap().into_inner().disk_id;
-    let receiver = Some(pb::ReplicaId { node_id: 2, disk_id });
+    let adopt = pb::AdoptRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        node_id: 2,
+    };
+    let disk_id = cluster[1]
+        .admin
+        .clone()
+        .adopt(adopt)
+        .await
+        .unwrap()
+        .into_inner()
+        .disk_id;
+    let receiver = Some(pb::ReplicaId {
+        node_id: 2,
+        disk_id,
+    });
     let mut raft = RaftClient::new(channel(cluster.client_connector(), &raft_address(1)).unwrap());
     for (cluster_id, node_id) in [([8; 16], 1), (CLUSTER, 1)] {
-        let sender = Some(pb::ReplicaId { node_id, disk_id: vec![9; 16].into() });
+        let sender = Some(pb::ReplicaId {
+            node_id,
+            disk_id: vec![9; 16].into(),
+        });
         let (cluster_id, receiver) = (cluster_id.to_vec().into(), receiver.clone());
         let request = pb::VoteRequest {
-            header: Some(pb::RaftHeader { cluster_id, sender, receiver, ..Default::default() }),
-            vote: Some(pb::RaftVote { term: 99, node_id, committed: false }),
-            last_log: Some(pb::LogId { term: 98, index: 999 }),
+            header: Some(pb::RaftHeader {
+                cluster_id,
+                sender,
+                receiver,
+                ..Default::default()
+            }),
+            vote: Some(pb::RaftVote {
+                term: 99,
+                node_id,
+                committed: false,
+            }),
+            last_log: Some(pb::LogId {
+                term: 98,
+                index: 999,
+            }),
             leadership_transfer: true,
             ..Default::default()
         };
-        assert_eq!(raft.vote(request).await.unwrap_err().code(), Code::PermissionDenied);
+        assert_eq!(
+            raft.vote(request).await.unwrap_err().code(),
+            Code::PermissionDenied
+        );
     }
     assert_eq!(cluster[1].get_info().await.term, term);
 }
@@ -288,8 +414,15 @@ async fn votes_from_another_cluster_or_volume_are_refused() {
 async fn replica_with_peers_needs_its_raft_port() {
     let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.stop(1).await;
-    let error = cluster.machines[1].try_start(cluster.configs[1].clone()).await.err().unwrap();
-    assert_eq!((error.exit_code(), error.to_string()), (78, "--raft-listen".to_owned()));
+    let error = cluster.machines[1]
+        .try_start(cluster.configs[1].clone())
+        .await
+        .err()
+        .unwrap();
+    assert_eq!(
+        (error.exit_code(), error.to_string()),
+        (78, "--raft-listen".to_owned())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,7 +434,10 @@ async fn log_time_ignores_a_leader_whose_clock_is_fast() {
     cluster.machines[fast].set_clock_ahead(Duration::from_secs(23 * 3_600));
     cluster.transfer(leader, node_id(fast)).await.unwrap();
     let time_ms = cluster[fast].append("a", &["two"]).await.append_time_ms;
-    assert!((right_ms..right_ms + 2_000).contains(&time_ms), "{right_ms} and {time_ms}");
+    assert!(
+        (right_ms..right_ms + 2_000).contains(&time_ms),
+        "{right_ms} and {time_ms}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,7 +43,10 @@ impl Cluster {
         let mut cluster = Self::with_stream_a(SNAPSHOT_TASKS, &[]).await;
         cluster[0].ship("a", "old").await;
         sleep(5 * SECOND).await;
-        let backups = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
+        let backups = cluster
+            .machines
+            .each_ref()
+            .map(|machine| machine.disk.copy(1));
         if leader != 0 {
             cluster.make_leader(leader).await;
         }
@@ -71,7 +74,10 @@ impl Cluster {
     async fn hiccup_until(&self, is_done: impl Fn() -> bool) {
         let (started, term) = (Instant::now(), self[1].get_info().await.term);
         while !is_done() {
-            assert!(started.elapsed() < DEADLINE, "the work starts over after each hiccup");
+            assert!(
+                started.elapsed() < DEADLINE,
+                "the work starts over after each hiccup"
+            );
             self.network.cut(1, 2);
             sleep(HICCUP).await;
             assert!(!self[1].get_info().await.leader);
@@ -85,21 +91,36 @@ impl Cluster {
     /// Returns whether a replica, which may have exited, opens an append session or starts a read.
     async fn serves(&self, replica: usize) -> bool {
         let mut calls = self[replica].calls.clone();
-        if calls.append(tokio_stream::empty::<pb::AppendRequest>()).await.is_ok() {
+        if calls
+            .append(tokio_stream::empty::<pb::AppendRequest>())
+            .await
+            .is_ok()
+        {
             return true;
         }
-        let request =
-            pb::ReadRequest { chunk_versions: READABLE_VERSIONS.to_vec(), ..read("a", 0) };
-        let Ok(items) = calls.read(request).await else { return false };
+        let request = pb::ReadRequest {
+            chunk_versions: READABLE_VERSIONS.to_vec(),
+            ..read("a", 0)
+        };
+        let Ok(items) = calls.read(request).await else {
+            return false;
+        };
         let first = items.into_inner().next().await.and_then(Result::ok);
-        matches!(first.and_then(|response| response.item), Some(Item::Start(_)))
+        matches!(
+            first.and_then(|response| response.item),
+            Some(Item::Start(_))
+        )
     }
 
     async fn assert_silent(&self, replicas: &[usize], time: Duration) {
         let started = Instant::now();
         while started.elapsed() < time {
             for &replica in replicas {
-                assert!(!self.serves(replica).await, "{replica} after {:?}", started.elapsed());
+                assert!(
+                    !self.serves(replica).await,
+                    "{replica} after {:?}",
+                    started.elapsed()
+                );
             }
             sleep(SECOND / 10).await;
         }
@@ -113,7 +134,9 @@ async fn hiccups_do_not_restart_the_wait_for_the_claim() {
     cluster[1].append("a", &["1"]).await;
     let is_archived = || {
         let keys = cluster.object_keys();
-        keys.iter().filter_map(|key| names().parse_archive(key)).any(|name| name.term == term)
+        keys.iter()
+            .filter_map(|key| names().parse_archive(key))
+            .any(|name| name.term == term)
     };
     cluster.hiccup_until(is_archived).await;
     let took = started.elapsed().as_secs();
@@ -126,10 +149,14 @@ async fn hiccups_neither_cancel_nor_repeat_an_upload() {
     cluster[1].ship("a", "1").await;
     // The put ends just before the lease lapses, while it has lapsed, and after several lapses.
     for (base, put_ms) in (2..).zip([500, 1_200, 15_000]) {
-        cluster.store().slow_down_puts(".pyc", Duration::from_millis(put_ms));
+        cluster
+            .store()
+            .slow_down_puts(".pyc", Duration::from_millis(put_ms));
         cluster[1].append("a", &["x"]).await;
         cluster[1].seal_only("a").await;
-        cluster.hiccup_until(|| chunk_bases(cluster.store()).contains(&base)).await;
+        cluster
+            .hiccup_until(|| chunk_bases(cluster.store()).contains(&base))
+            .await;
         cluster[1].wait_until_shipped("a").await;
     }
     assert_eq!(chunk_bases(cluster.store()), [0, 1, 2, 3, 4]);
@@ -142,7 +169,10 @@ async fn hiccups_do_not_drop_the_snapshot_candidate() {
     cluster.ship_and_publish(1, "1").await;
     sleep(10 * SECOND).await;
     let newest = |cluster: &Cluster| {
-        cluster.object_keys().into_iter().rfind(|key| names().parse_snapshot(key).is_some())
+        cluster
+            .object_keys()
+            .into_iter()
+            .rfind(|key| names().parse_snapshot(key).is_some())
     };
     let before = newest(&cluster);
     cluster.store().slow_down_puts(".pys", 15 * SECOND);
@@ -155,10 +185,21 @@ async fn hiccups_do_not_restart_the_orphan_age() {
     let flags = ["--chunk-age", "1s", "--orphan-age", "20s"];
     let mut cluster = Box::pin(Cluster::without_last_leader(CLEANUP_TASKS, &flags)).await;
     cluster.ship_and_publish(1, "1").await;
-    let chunk = cluster.object_keys().iter().find_map(|key| names().parse_chunk(key)).unwrap();
-    let orphan = names().chunk(&ChunkName { r: !chunk.r, ..chunk });
-    cluster.store().tamper(&orphan, Bytes::from_static(b"a failed upload"));
-    cluster.hiccup_until(|| !cluster.object_keys().contains(&orphan)).await;
+    let chunk = cluster
+        .object_keys()
+        .iter()
+        .find_map(|key| names().parse_chunk(key))
+        .unwrap();
+    let orphan = names().chunk(&ChunkName {
+        r: !chunk.r,
+        ..chunk
+    });
+    cluster
+        .store()
+        .tamper(&orphan, Bytes::from_static(b"a failed upload"));
+    cluster
+        .hiccup_until(|| !cluster.object_keys().contains(&orphan))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,7 +209,9 @@ async fn hiccups_do_not_turn_back_the_running_time() {
     cluster[1].ship("a", "1").await;
     // The Writer logs nothing, and so no time, while the chunks wait for their readers.
     cluster[1].delete_stream("a").await;
-    cluster.hiccup_until(|| chunk_bases(cluster.store()).is_empty()).await;
+    cluster
+        .hiccup_until(|| chunk_bases(cluster.store()).is_empty())
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,7 +230,11 @@ async fn wait_for_the_claim_survives_changes_of_leader() {
         is_shipped.push(chunk_bases(cluster.store()).contains(&1));
         cluster.make_leader((first + round) % 3).await;
     }
-    assert_eq!((is_shipped[1], is_shipped[4]), (false, true), "{is_shipped:?}");
+    assert_eq!(
+        (is_shipped[1], is_shipped[4]),
+        (false, true),
+        "{is_shipped:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +250,10 @@ async fn last_leader_is_challenged_unless_it_follows_in_its_place() {
         }
         let (leader, started) = (cluster.leader_among(&[1, 2]).await, Instant::now());
         cluster[leader].ship("a", "1").await;
-        let (took, expected) = (started.elapsed().as_secs(), if is_moved { 19..40 } else { 0..5 });
+        let (took, expected) = (
+            started.elapsed().as_secs(),
+            if is_moved { 19..40 } else { 0..5 },
+        );
         assert!(expected.contains(&took), "{took} s");
     }
 }
@@ -220,7 +270,9 @@ async fn restored_volumes_serve_nothing_and_stay_refused() {
         let mut cluster = Cluster::rolled_back(leader).await;
         let objects = cluster.store().objects();
         for replica in ALL_REPLICAS {
-            cluster.store().fail_next(StoreOperation::List, Fault::Delay(listing_time));
+            cluster
+                .store()
+                .fail_next(StoreOperation::List, Fault::Delay(listing_time));
             cluster.start(replica).await;
         }
         cluster.assert_silent(&ALL_REPLICAS, 30 * SECOND).await;
@@ -263,7 +315,9 @@ async fn intact_replica_refuses_the_log_of_a_restored_majority() {
     }
     let leader = cluster.leader().await;
     cluster.start(0).await;
-    cluster.wait_for_report(leader, "log lacks entries that replica 1 has committed").await;
+    cluster
+        .wait_for_report(leader, "log lacks entries that replica 1 has committed")
+        .await;
     assert!(!cluster[0].running.is_finished());
 }
 
@@ -284,7 +338,10 @@ async fn restored_volumes_without_cluster_file_are_refused() {
         assert!(exited.len() >= 2, "{exited:?}");
         for replica in exited {
             let (code, text) = cluster.failure_of(replica).await;
-            assert!(code == 83 && text.contains("the volume was rolled back"), "{code}: {text}");
+            assert!(
+                code == 83 && text.contains("the volume was rolled back"),
+                "{code}: {text}"
+            );
         }
     }
 }
@@ -292,7 +349,10 @@ async fn restored_volumes_without_cluster_file_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn volumes_of_another_history_do_not_restore_the_file() {
     let mut cluster = Cluster::killed(SNAPSHOT_TASKS, &[]).await;
-    let mut others = cluster.machines.each_ref().map(|machine| machine.disk.copy(1));
+    let mut others = cluster
+        .machines
+        .each_ref()
+        .map(|machine| machine.disk.copy(1));
     // Both sets of volumes lead the next term. The first grows longer, and the second archives.
     cluster.store().fail_at_random(STORE_DOWN, 1);
     for appends in [50, 1] {
@@ -375,7 +435,9 @@ async fn follower_behind_the_archive_catches_up_and_leads_at_once() {
     cluster.network.heal();
     cluster.wait_until_caught_up(2).await;
     for _ in 0..10 {
-        cluster.store().fail_next(StoreOperation::List, Fault::Delay(DEADLINE));
+        cluster
+            .store()
+            .fail_next(StoreOperation::List, Fault::Delay(DEADLINE));
     }
     let started = Instant::now();
     cluster.make_leader(2).await;

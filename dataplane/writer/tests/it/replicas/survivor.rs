@@ -22,19 +22,28 @@ impl Cluster {
             cluster_id: CLUSTER.to_vec().into(),
             ..Default::default()
         };
-        self[replica].admin.continue_from_survivor(request).await.map(drop).map_err(refusal)
+        self[replica]
+            .admin
+            .continue_from_survivor(request)
+            .await
+            .map(drop)
+            .map_err(refusal)
     }
 
     /// Continues from `replica` once it has noticed that it has no leader, and returns the summary.
     pub(crate) async fn survive(&mut self, replica: usize) -> pb::Recovery {
-        wait_until("the request", async || self.request_survival(replica).await.is_ok()).await;
+        wait_until("the request", async || {
+            self.request_survival(replica).await.is_ok()
+        })
+        .await;
         self.survival_result(replica).await
     }
 
     async fn survival_result(&self, replica: usize) -> pb::Recovery {
         eventually("the result", async || {
             let info = self[replica].get_info().await;
-            info.recovery.filter(|it| it.step.is_empty() && !info.starting)
+            info.recovery
+                .filter(|it| it.step.is_empty() && !info.starting)
         })
         .await
     }
@@ -46,25 +55,44 @@ async fn survivor_keeps_its_whole_log_and_marks_what_is_uncertain() {
     cluster[0].ship("a", "shipped").await;
     let mut session = cluster[0].session().await;
     session.append(append("a", &["committed"])).await.unwrap();
-    assert_eq!(cluster.request_survival(2).await.unwrap_err().reason(), Reason::Invalid);
+    assert_eq!(
+        cluster.request_survival(2).await.unwrap_err().reason(),
+        Reason::Invalid
+    );
     cluster.kill(1).await;
     cluster.kill(2).await;
-    session.append(append("a", &["uncertain"])).await.unwrap_err();
+    session
+        .append(append("a", &["uncertain"]))
+        .await
+        .unwrap_err();
 
     let summary = cluster.survive(0).await;
     let loss = "offsets 2 to 3 (exclusive) are kept, but may never have been acknowledged";
     assert_eq!((&*summary.error, &*summary.streams[0].loss), ("", loss));
     assert_eq!(cluster.texts().await, ["shipped", "committed", "uncertain"]);
-    let expected_next = Some(pb::Position { epoch: 0, ..cluster[0].position("a", 3).await });
-    let stale = pb::AppendRequest { expected_next, ..append("a", &["x"]) };
+    let expected_next = Some(pb::Position {
+        epoch: 0,
+        ..cluster[0].position("a", 3).await
+    });
+    let stale = pb::AppendRequest {
+        expected_next,
+        ..append("a", &["x"])
+    };
     let refused = cluster[0].session().await.append(stale).await.unwrap_err();
     assert_eq!(refused.detail, Some(pb::refusal::Detail::SafeOffset(2)));
 
     cluster.request_survival(0).await.unwrap();
-    assert_eq!(cluster[0].get_info().await.epoch, 1, "the request works once");
+    assert_eq!(
+        cluster[0].get_info().await.epoch,
+        1,
+        "the request works once"
+    );
     cluster.wipe(1).await;
     cluster.wipe(2).await;
-    assert_eq!(cluster.change(&[1, 2], &[]).await.unwrap(), [1, 1_001, 1_002]);
+    assert_eq!(
+        cluster.change(&[1, 2], &[]).await.unwrap(),
+        [1, 1_001, 1_002]
+    );
     cluster.kill(0).await;
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "next").await;
@@ -100,16 +128,26 @@ async fn survivor_is_refused_while_the_others_run_or_have_shipped_more() {
     sleep(Duration::from_secs(10)).await;
     cluster.network.isolate(2);
     let error = cluster.survive(2).await.error;
-    assert!(error.starts_with("another replica still leads this Writer"), "{error}");
+    assert!(
+        error.starts_with("another replica still leads this Writer"),
+        "{error}"
+    );
 
     cluster[0].ship("a", "1").await;
     cluster.kill(0).await;
     cluster.kill(1).await;
     let error = cluster.survive(2).await.error;
-    assert!(error.contains("which is later than this replica's log"), "{error}");
+    assert!(
+        error.contains("which is later than this replica's log"),
+        "{error}"
+    );
     cluster.network.heal();
     cluster.start(1).await;
-    assert_eq!(cluster.texts().await, ["0", "1"], "a refused attempt fences nothing");
+    assert_eq!(
+        cluster.texts().await,
+        ["0", "1"],
+        "a refused attempt fences nothing"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -119,7 +157,10 @@ async fn survivor_is_refused_if_the_majority_returns_during_its_wait() {
     cluster.wait_until_caught_up(2).await;
     cluster.kill(0).await;
     cluster.kill(1).await;
-    wait_until("the request", async || cluster.request_survival(2).await.is_ok()).await;
+    wait_until("the request", async || {
+        cluster.request_survival(2).await.is_ok()
+    })
+    .await;
     sleep(Duration::from_secs(5)).await;
     // In its old place, the last leader would spare the next one the challenge.
     cluster.machines[0].disk = cluster.machines[0].disk.copy(1);
@@ -131,7 +172,10 @@ async fn survivor_is_refused_if_the_majority_returns_during_its_wait() {
     cluster.network.isolate(2);
     // The second attempt finds the challenge of the new leader.
     for summary in [cluster.survival_result(2).await, cluster.survive(2).await] {
-        assert!(summary.error.starts_with("another replica still leads"), "{summary:?}");
+        assert!(
+            summary.error.starts_with("another replica still leads"),
+            "{summary:?}"
+        );
     }
     cluster[1].ship("a", "2").await;
     assert_eq!(cluster.texts().await, ["0", "1", "2"]);
@@ -150,10 +194,16 @@ async fn old_replica_is_advised_to_read_its_volume() {
     cluster.start(0).await;
     let (code, text) = cluster.failure_of(0).await;
     assert_eq!(code, ExitCode::Fenced as u8);
-    assert!(text.contains("--read-only") && !text.contains("delete"), "{text}");
+    assert!(
+        text.contains("--read-only") && !text.contains("delete"),
+        "{text}"
+    );
     cluster.configs[0].read_only = true;
     cluster.start(0).await;
-    assert_eq!(cluster[0].values("a", 0).await, [(0, "only here".to_owned())]);
+    assert_eq!(
+        cluster[0].values("a", 0).await,
+        [(0, "only here".to_owned())]
+    );
     let refused = cluster.request_survival(0).await.unwrap_err().message;
     assert!(refused.contains("has several replicas") && refused.contains("`pyramid recover`"));
 }
@@ -165,8 +215,13 @@ async fn attempt_that_crashes_after_its_fence_can_be_repeated() {
     cluster.wait_until_caught_up(2).await;
     cluster.kill(0).await;
     cluster.kill(1).await;
-    wait_until("the request", async || cluster.request_survival(2).await.is_ok()).await;
-    cluster.wait_for_report(2, "fencing the other replicas").await;
+    wait_until("the request", async || {
+        cluster.request_survival(2).await.is_ok()
+    })
+    .await;
+    cluster
+        .wait_for_report(2, "fencing the other replicas")
+        .await;
     cluster.machines[2].disk.set_stalled(true);
     cluster.wait_for_report(2, "starting the new epoch").await;
     cluster.power_off(2).await;

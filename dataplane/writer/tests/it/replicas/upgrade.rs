@@ -53,10 +53,19 @@ async fn level_rises_only_when_every_member_has_just_announced_it() {
     );
     cluster.run_version(2, TEST_FEATURE_LEVEL).await;
     cluster.stop(2).await;
-    assert!(cluster.raise_level().await.unwrap_err().starts_with("replica 3 does not respond"));
+    assert!(
+        cluster
+            .raise_level()
+            .await
+            .unwrap_err()
+            .starts_with("replica 3 does not respond")
+    );
     cluster.start(2).await;
     cluster.wait_until_caught_up(2).await;
-    wait_until("the new level", async || cluster.raise_level().await.is_ok()).await;
+    wait_until("the new level", async || {
+        cluster.raise_level().await.is_ok()
+    })
+    .await;
     cluster.configs[2].feature_level_max = FEATURE_LEVEL_MAX;
     cluster.wipe(2).await;
     assert!(
@@ -71,7 +80,10 @@ async fn level_rises_only_when_every_member_has_just_announced_it() {
 #[tokio::test(start_paused = true)]
 async fn older_version_refuses_a_newer_log_and_a_newer_checkpoint() {
     let mut cluster = Cluster::new(&[StoreMonitor, KeyRotation, Checkpointer], &[]);
-    cluster.configs.iter_mut().for_each(|config| config.feature_level_max = TEST_FEATURE_LEVEL);
+    cluster
+        .configs
+        .iter_mut()
+        .for_each(|config| config.feature_level_max = TEST_FEATURE_LEVEL);
     cluster.start_with_stream_a().await;
     cluster.raise_level().await.unwrap();
     cluster[0].append("a", &["0"]).await;
@@ -97,7 +109,10 @@ async fn older_version_refuses_a_newer_log_and_a_newer_checkpoint() {
 #[tokio::test(start_paused = true)]
 async fn replica_with_another_state_is_reported_and_blocks_the_level() {
     let mut cluster = Cluster::new(SNAPSHOT_TASKS, &SHORT_AGES);
-    cluster.configs.iter_mut().for_each(|config| config.feature_level_max = TEST_FEATURE_LEVEL);
+    cluster
+        .configs
+        .iter_mut()
+        .for_each(|config| config.feature_level_max = TEST_FEATURE_LEVEL);
     cluster.start_with_stream_a().await;
     cluster.ship_and_publish(0, "0").await;
     cluster.stop(2).await;
@@ -110,5 +125,11 @@ async fn replica_with_another_state_is_reported_and_blocks_the_level() {
     cluster.start(2).await;
     cluster[0].ship("a", "1").await;
     wait_for_metric(&cluster[0], "replicas_diverged", 1.0).await;
-    assert!(cluster.raise_level().await.unwrap_err().starts_with("the state of replica 3 differs"));
+    assert!(
+        cluster
+            .raise_level()
+            .await
+            .unwrap_err()
+            .starts_with("the state of replica 3 differs")
+    );
 }

@@ -89,7 +89,10 @@ struct WorkloadState {
 
 impl Workload {
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), state: Mutex::default() }
+        Self {
+            started: Instant::now(),
+            state: Mutex::default(),
+        }
     }
 
     pub(super) async fn wait_for_burst(&self) {
@@ -149,7 +152,11 @@ impl Workload {
 
     fn start_attempt(&self, index: usize) {
         let sent_at = self.next_number();
-        let attempt = Attempt { sent_at, ended_at: u64::MAX, outcome: Outcome::Unknown };
+        let attempt = Attempt {
+            sent_at,
+            ended_at: u64::MAX,
+            outcome: Outcome::Unknown,
+        };
         self.state.lock().appends[index].attempts.push(attempt);
     }
 
@@ -160,7 +167,11 @@ impl Workload {
             Some(AppendResult::Appended(appended)) => {
                 let (stream_id, epoch) = (appended.stream_id, appended.epoch);
                 let offset = appended.next_offset.context("no next offset")?;
-                self.add_position(Position { stream_id, epoch, offset });
+                self.add_position(Position {
+                    stream_id,
+                    epoch,
+                    offset,
+                });
                 Outcome::Appended(appended.first_offset.context("no first offset")?)
             }
             Some(AppendResult::Refused(refusal)) => match (refusal.reason(), &refusal.detail) {
@@ -182,7 +193,10 @@ impl Workload {
         };
         let ended_at = self.next_number();
         let mut state = self.state.lock();
-        let attempt = state.appends[index].attempts.last_mut().context("no attempt")?;
+        let attempt = state.appends[index]
+            .attempts
+            .last_mut()
+            .context("no attempt")?;
         (attempt.ended_at, attempt.outcome) = (ended_at, outcome.clone());
         Ok(outcome)
     }
@@ -205,9 +219,16 @@ impl SimClient {
     ) -> anyhow::Result<Self> {
         let mut replicas = Vec::new();
         for address in addresses {
-            replicas.push(WriterClient::new(channel(network.connector(Host::Clients), address)?));
+            replicas.push(WriterClient::new(channel(
+                network.connector(Host::Clients),
+                address,
+            )?));
         }
-        Ok(Self { workload: Arc::clone(workload), replicas, rng: StdRng::seed_from_u64(seed) })
+        Ok(Self {
+            workload: Arc::clone(workload),
+            replicas,
+            rng: StdRng::seed_from_u64(seed),
+        })
     }
 
     /// Sends appends until the task is dropped, or a response is unexpected.
@@ -218,7 +239,11 @@ impl SimClient {
                 Role::Conditional => self.append_conditionally().await?,
                 Role::Unconditional => {
                     let records = self.records();
-                    self.send(Append { records, ..Append::default() }).await?;
+                    self.send(Append {
+                        records,
+                        ..Append::default()
+                    })
+                    .await?;
                 }
                 Role::CursorMove => self.update_cursor(true).await?,
                 Role::CursorCheck => self.update_cursor(false).await?,
@@ -231,7 +256,14 @@ impl SimClient {
         let position = self.workload.newest_position();
         loop {
             let records = vec![self.workload.new_record(PROBE_KEY)];
-            if self.send(Append { records, ..Append::default() }).await? != Outcome::Unknown {
+            if self
+                .send(Append {
+                    records,
+                    ..Append::default()
+                })
+                .await?
+                != Outcome::Unknown
+            {
                 return Ok(position);
             }
         }
@@ -240,52 +272,115 @@ impl SimClient {
     /// Appends a record with that key if it is unchanged since `position`.
     pub(super) async fn try_probe_key(&mut self, position: Position) -> anyhow::Result<Outcome> {
         let records = vec![self.workload.new_record(PROBE_KEY)];
-        self.send(Append { records, unchanged_since: Some(position), ..Append::default() }).await
+        self.send(Append {
+            records,
+            unchanged_since: Some(position),
+            ..Append::default()
+        })
+        .await
     }
 
     /// Returns one or two new records.
     fn records(&mut self) -> Vec<u64> {
-        let keys = if self.rng.random_ratio(1, 2) { HOT_KEYS } else { COLD_KEYS };
+        let keys = if self.rng.random_ratio(1, 2) {
+            HOT_KEYS
+        } else {
+            COLD_KEYS
+        };
         let count = self.rng.random_range(1..=2_u32);
-        (0..count).map(|_| self.workload.new_record(self.rng.random_range(keys.clone()))).collect()
+        (0..count)
+            .map(|_| {
+                self.workload
+                    .new_record(self.rng.random_range(keys.clone()))
+            })
+            .collect()
     }
 
     async fn append_conditionally(&mut self) -> anyhow::Result<()> {
         let is_stale = self.rng.random_ratio(1, 4);
-        let age = if is_stale { self.rng.random_range(1..STALE_POSITIONS) } else { 0 };
+        let age = if is_stale {
+            self.rng.random_range(1..STALE_POSITIONS)
+        } else {
+            0
+        };
         let (since, records) = (self.workload.older_position(age), self.records());
-        let append = Append { records, unchanged_since: Some(since), ..Append::default() };
+        let append = Append {
+            records,
+            unchanged_since: Some(since),
+            ..Append::default()
+        };
         let started = Instant::now();
         let outcome = self.send(append).await?;
         let has_passed = matches!(outcome, Outcome::Appended(offset) if offset > since.offset);
         self.workload.count(ConditionEvent::Passed, has_passed);
         let is_concurrent = !is_stale && started.elapsed() < BURST_INTERVAL;
         let is_refused = matches!(outcome, Outcome::KeyChanged(_));
-        self.workload.count(ConditionEvent::ConcurrentConflict, is_concurrent && is_refused);
+        self.workload.count(
+            ConditionEvent::ConcurrentConflict,
+            is_concurrent && is_refused,
+        );
         Ok(())
     }
 
     /// Checks a cursor, or moves it: with records, without any, or with a split.
     async fn update_cursor(&mut self, is_move: bool) -> anyhow::Result<()> {
         let name = CURSORS[self.rng.random_range(0..CURSORS.len())].to_owned();
-        let base = self.workload.state.lock().cursors.get(&name).cloned().unwrap_or_default();
-        let next = if is_move { format!("v{}", self.workload.next_number()) } else { base.clone() };
+        let base = self
+            .workload
+            .state
+            .lock()
+            .cursors
+            .get(&name)
+            .cloned()
+            .unwrap_or_default();
+        let next = if is_move {
+            format!("v{}", self.workload.next_number())
+        } else {
+            base.clone()
+        };
         let has_records = is_move && self.rng.random_ratio(2, 3);
         let is_split = is_move && !has_records && self.rng.random_ratio(1, 2);
-        let shards = if is_split { 1_u32 << self.rng.random_range(1..=3_u32) } else { 0 };
-        let others =
-            (0..shards).map(|it| (format!("{name}#{it}/{shards}"), next.clone())).collect();
-        let cursor = Some(CursorUpdate { name: name.clone(), base, next: next.clone(), others });
-        let records = if has_records { self.records() } else { Vec::new() };
-        let outcome = self.send(Append { records, cursor, ..Append::default() }).await?;
+        let shards = if is_split {
+            1_u32 << self.rng.random_range(1..=3_u32)
+        } else {
+            0
+        };
+        let others = (0..shards)
+            .map(|it| (format!("{name}#{it}/{shards}"), next.clone()))
+            .collect();
+        let cursor = Some(CursorUpdate {
+            name: name.clone(),
+            base,
+            next: next.clone(),
+            others,
+        });
+        let records = if has_records {
+            self.records()
+        } else {
+            Vec::new()
+        };
+        let outcome = self
+            .send(Append {
+                records,
+                cursor,
+                ..Append::default()
+            })
+            .await?;
 
         let has_passed = matches!(outcome, Outcome::Appended(_));
         let workload = &self.workload;
         workload.count(ConditionEvent::PassedCheck, has_passed && !is_move);
-        workload.count(ConditionEvent::MoveWithoutRecords, has_passed && is_move && !has_records);
+        workload.count(
+            ConditionEvent::MoveWithoutRecords,
+            has_passed && is_move && !has_records,
+        );
         workload.count(ConditionEvent::Split, has_passed && is_split);
         workload.count(ConditionEvent::RefusedMove, !has_passed && is_move);
-        let value = if let Outcome::WrongCursor(value) = outcome { value } else { next };
+        let value = if let Outcome::WrongCursor(value) = outcome {
+            value
+        } else {
+            next
+        };
         workload.state.lock().cursors.insert(name, value);
         Ok(())
     }
@@ -313,8 +408,12 @@ impl SimClient {
             let outcome = self.workload.end_attempt(index, result)?;
             if !matches!(outcome, Outcome::Refused | Outcome::Unknown) {
                 let is_refused = !matches!(outcome, Outcome::Appended(_));
-                self.workload.count(ConditionEvent::RefusedResend, is_resent && is_refused);
-                self.workload.count(ConditionEvent::LostPosition, outcome == Outcome::EpochChanged);
+                self.workload
+                    .count(ConditionEvent::RefusedResend, is_resent && is_refused);
+                self.workload.count(
+                    ConditionEvent::LostPosition,
+                    outcome == Outcome::EpochChanged,
+                );
                 return Ok(outcome);
             }
             self.replicas.rotate_left(1);
@@ -329,6 +428,10 @@ impl SimClient {
 
 /// Sends one append in a session of its own. Returns `None` if the call fails.
 async fn call(mut writer: WriterClient<Channel>, request: AppendRequest) -> Option<AppendResult> {
-    let mut responses = writer.append(tokio_stream::iter([request])).await.ok()?.into_inner();
+    let mut responses = writer
+        .append(tokio_stream::iter([request]))
+        .await
+        .ok()?
+        .into_inner();
     responses.message().await.ok()??.result
 }

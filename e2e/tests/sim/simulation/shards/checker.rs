@@ -71,9 +71,14 @@ impl ShardChecker {
     pub(super) fn append(&mut self, numbers: Range<u64>) -> u64 {
         for number in numbers {
             let offset = self.next_offset();
-            if let Some(index) = self.skips.iter().position(|skip| covers(skip, offset, number)) {
+            if let Some(index) = self
+                .skips
+                .iter()
+                .position(|skip| covers(skip, offset, number))
+            {
                 self.covered.insert(number, kind_of(&self.skips[index]));
-                self.forbidden.extend((index < self.known_skips).then_some(number));
+                self.forbidden
+                    .extend((index < self.known_skips).then_some(number));
             }
             self.push(number);
         }
@@ -110,18 +115,26 @@ impl ShardChecker {
 
     /// Returns the kind of skip of each record of the current log that must be left out.
     pub(super) fn binding_skips(&self) -> Vec<ShardEvent> {
-        let forbidden = self.log.iter().filter(|number| self.forbidden.contains(*number));
+        let forbidden = self
+            .log
+            .iter()
+            .filter(|number| self.forbidden.contains(*number));
         forbidden.map(|number| self.covered[number]).collect()
     }
 
     fn push(&mut self, number: u64) {
         self.log.push(number);
-        self.current.entry(record_key(number)).or_default().push(number);
+        self.current
+            .entry(record_key(number))
+            .or_default()
+            .push(number);
     }
 
     /// Ends an epoch, of which only the records before `safe_offset` have survived.
     pub(super) fn end_epoch(&mut self, epoch: u32, safe_offset: u64) {
-        self.safe_offsets.values_mut().for_each(|safe| *safe = safe_offset.min(*safe));
+        self.safe_offsets
+            .values_mut()
+            .for_each(|safe| *safe = safe_offset.min(*safe));
         self.safe_offsets.insert(epoch, safe_offset);
         // No skip covers a record that replaces a lost one.
         (self.skips, self.known_skips) = (Vec::new(), 0);
@@ -133,7 +146,9 @@ impl ShardChecker {
     /// Returns the positions that are past the safe offset of their epoch.
     pub(super) fn unsafe_positions(&self, tables: &Tables) -> Vec<Position> {
         let is_past = |position: &Position| {
-            self.safe_offsets.get(&position.epoch).is_some_and(|safe| position.offset > *safe)
+            self.safe_offsets
+                .get(&position.epoch)
+                .is_some_and(|safe| position.offset > *safe)
         };
         tables.open_positions().filter(is_past).collect()
     }
@@ -149,14 +164,18 @@ impl ShardChecker {
             let mut stored = cursors.filter_map(|cursor| tables.positions.get(cursor));
             stored.any(|position| !is_seal(*position) && offset < position.offset)
         };
-        let mut skipped = (0_u64..).zip(&self.log).filter(|(_, it)| self.covered.contains_key(*it));
+        let mut skipped = (0_u64..)
+            .zip(&self.log)
+            .filter(|(_, it)| self.covered.contains_key(*it));
         RECORD_KEYS.into_iter().all(has_records) && skipped.all(is_passed)
     }
 
     /// Returns the part of `log` after `numbers`, if they are a prefix of it apart from skips.
     fn remaining<'a>(&self, mut log: &'a [u64], numbers: &[u64]) -> Option<&'a [u64]> {
         for number in numbers {
-            let next = log.iter().position(|it| it == number || !self.covered.contains_key(it))?;
+            let next = log
+                .iter()
+                .position(|it| it == number || !self.covered.contains_key(it))?;
             log = log[next..].strip_prefix(&[*number])?;
         }
         Some(log)
@@ -164,10 +183,17 @@ impl ShardChecker {
 
     pub(super) fn check(&self, tables: &Tables) -> anyhow::Result<()> {
         for (&key, cursors) in &self.cursors {
-            let stored = cursors.iter().filter_map(|cursor| tables.positions.get(cursor));
+            let stored = cursors
+                .iter()
+                .filter_map(|cursor| tables.positions.get(cursor));
             let open: Vec<_> = stored.filter(|position| !is_seal(**position)).collect();
-            let [position] = open[..] else { bail!("key {key:?} has the positions {open:?}") };
-            let last = tables.rows.get(ORDERS).and_then(|rows| rows.get(key)?.offsets.last());
+            let [position] = open[..] else {
+                bail!("key {key:?} has the positions {open:?}")
+            };
+            let last = tables
+                .rows
+                .get(ORDERS)
+                .and_then(|rows| rows.get(key)?.offsets.last());
             ensure!(
                 last.is_none_or(|last| *last < position.offset),
                 "key {key:?} has a record at {last:?}, but the position {position:?}"
@@ -186,13 +212,17 @@ impl ShardChecker {
         }
         let mut past = self.unsafe_positions(tables);
         past.retain(|position| position.epoch < tables.applied_epoch);
-        ensure!(past.is_empty(), "a record of a new epoch is applied beside {past:?}");
+        ensure!(
+            past.is_empty(),
+            "a record of a new epoch is applied beside {past:?}"
+        );
         Ok(())
     }
 }
 
 fn covers(skip: &Skip, offset: u64, number: u64) -> bool {
-    skip.at.is_some_and(|at| (at.offset..skip.end_offset()).contains(&offset))
+    skip.at
+        .is_some_and(|at| (at.offset..skip.end_offset()).contains(&offset))
         && (skip.key.is_empty() || skip.key == record_key(number).as_bytes())
 }
 
@@ -225,11 +255,18 @@ mod tests {
     const SECOND: &str = "orders#1/2";
 
     fn at(epoch: u32, offset: u64) -> Position {
-        Position { stream_id: 1, epoch, offset }
+        Position {
+            stream_id: 1,
+            epoch,
+            offset,
+        }
     }
 
     fn seal() -> Position {
-        ShardCount::new(2).unwrap().seal(at(0, 0).try_into().unwrap()).into()
+        ShardCount::new(2)
+            .unwrap()
+            .seal(at(0, 0).try_into().unwrap())
+            .into()
     }
 
     /// Checks a database with these positions and record numbers. The log had the records 0 to 39,
@@ -255,8 +292,14 @@ mod tests {
             cursor: ORDERS.to_owned(),
             base: None,
             next: at(epoch, 0),
-            positions: positions.iter().map(|&(cursor, it)| (cursor.to_owned(), it)).collect(),
-            records: numbers.iter().map(|&number| (offset_of(number), number)).collect(),
+            positions: positions
+                .iter()
+                .map(|&(cursor, it)| (cursor.to_owned(), it))
+                .collect(),
+            records: numbers
+                .iter()
+                .map(|&number| (offset_of(number), number))
+                .collect(),
         };
         tables.commit(&push).unwrap();
         checker.check(&tables).map_err(|error| error.to_string())
@@ -273,7 +316,11 @@ mod tests {
         assert!(behind.unwrap_err().contains("but the position"));
         let unsealed = [(ORDERS, at(0, 2)), (FIRST, at(0, 2)), (SECOND, at(0, 2))];
         for positions in [&unsealed[..], &[(ORDERS, seal()), (FIRST, at(0, 2))]] {
-            assert!(check(positions, &[], 0).unwrap_err().contains("has the positions"));
+            assert!(
+                check(positions, &[], 0)
+                    .unwrap_err()
+                    .contains("has the positions")
+            );
         }
     }
 
@@ -285,7 +332,11 @@ mod tests {
         }
         let wrong: [&[u64]; 4] = [&[18], &[1, 1], &[18, 1], &[1, 18, 35, 52]];
         for numbers in wrong {
-            assert!(check(&positions, numbers, 1).unwrap_err().contains("instead of"));
+            assert!(
+                check(&positions, numbers, 1)
+                    .unwrap_err()
+                    .contains("instead of")
+            );
         }
     }
 
@@ -295,7 +346,12 @@ mod tests {
             let mut checker = ShardChecker::new();
             checker.append(0..10);
             let (at_start, key) = (Some(at(0, 0)), "a".into());
-            checker.add_skip(Skip { at: at_start, to_offset: 40, key, ..Skip::default() });
+            checker.add_skip(Skip {
+                at: at_start,
+                to_offset: 40,
+                key,
+                ..Skip::default()
+            });
             checker.confirm_skips();
             check_after(checker, &[(ORDERS, at(1, 40))], numbers, 1)
         };
@@ -311,6 +367,10 @@ mod tests {
     fn new_epoch_waits_for_shards_past_the_safe_offset() {
         assert_eq!(check(&split(at(1, 2), at(0, 30)), &[1], 1), Ok(()));
         assert_eq!(check(&split(at(0, 2), at(0, 31)), &[1], 0), Ok(()));
-        assert!(check(&split(at(1, 2), at(0, 31)), &[1], 1).unwrap_err().contains("new epoch"));
+        assert!(
+            check(&split(at(1, 2), at(0, 31)), &[1], 1)
+                .unwrap_err()
+                .contains("new epoch")
+        );
     }
 }

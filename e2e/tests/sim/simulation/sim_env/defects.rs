@@ -71,20 +71,26 @@ impl SimEnv {
         minority.push(leader);
         let (network, changes) = (self.network.clone(), self.leader_changes());
         let defect = *Fault::DEFECTS.choose(&mut self.rng).unwrap();
-        minority.iter().try_for_each(|index| self.set_defect(*index, Some(defect)))?;
+        minority
+            .iter()
+            .try_for_each(|index| self.set_defect(*index, Some(defect)))?;
         let end = Instant::now() + OBSERVATION_PERIOD;
         while Instant::now() < end {
             let acknowledged = async {
                 while !probe(&network).await {}
                 Ok(())
             };
-            let appended = self.run_until(PAUSE_MAX, "an append succeeds", acknowledged).await;
+            let appended = self
+                .run_until(PAUSE_MAX, "an append succeeds", acknowledged)
+                .await;
             appended
                 .with_context(|| format!("{defect:?} on {minority:?}{}", self.writer.describe()))?;
         }
         let recorder = Arc::clone(&self.recorder);
         let shipping = admin::ship(&network, ORDERS, &recorder);
-        let shipped = self.run_until(SHIPPING_DELAY_MAX, "a stream is shipped", shipping).await;
+        let shipped = self
+            .run_until(SHIPPING_DELAY_MAX, "a stream is shipped", shipping)
+            .await;
         let (leader, changes) = (self.writer.leader(), self.leader_changes() - changes);
         let may_lead = [Fault::OtherSettings, Fault::UnsharedKey].contains(&defect);
         ensure!(
@@ -94,7 +100,9 @@ impl SimEnv {
             "{defect:?} on {minority:?}: {shipped:?}, {changes} leader changes, leader {leader:?}{}",
             self.writer.describe()
         );
-        minority.iter().try_for_each(|index| self.set_defect(*index, None))?;
+        minority
+            .iter()
+            .try_for_each(|index| self.set_defect(*index, None))?;
         self.converge().await
     }
 
@@ -104,13 +112,19 @@ impl SimEnv {
         self.readers.abort_all();
         self.readers.detach_all();
         let disk = self.writer[0].disk.copy(1);
-        let options = recover::Options { take_over: true, ..recover::Options::default() };
+        let options = recover::Options {
+            take_over: true,
+            ..recover::Options::default()
+        };
         let recovering = self.writer[0].second_writer(disk)?.recover(options)?;
         let network = self.network.clone();
         let refused = async |time: Duration| {
             let end = Instant::now() + time;
             while Instant::now() < end {
-                ensure!(!probe(&network).await, "a fenced Writer has acknowledged an append");
+                ensure!(
+                    !probe(&network).await,
+                    "a fenced Writer has acknowledged an append"
+                );
             }
             Ok(())
         };

@@ -95,16 +95,26 @@ impl Disasters {
     }
 
     pub(super) fn remove_lost_records(&self, lines: Vec<HistoryLine>) -> Vec<HistoryLine> {
-        self.losses.iter().fold(lines, |lines, loss| loss.remove_lost_records(&lines))
+        self.losses
+            .iter()
+            .fold(lines, |lines, loss| loss.remove_lost_records(&lines))
     }
 }
 
 impl SimEnv {
     /// Waits until a recovery would find the streams and the subscription.
     pub(super) async fn wait_for_first_archive(&mut self) -> anyhow::Result<()> {
-        let index = self.writer.committed_state()?.context("no log")?.next_index() - 1;
+        let index = self
+            .writer
+            .committed_state()?
+            .context("no log")?
+            .next_index()
+            - 1;
         self.wait_for("the streams are archived", |env| {
-            let leader = env.writer.leader().and_then(|index| env.writer[index].member());
+            let leader = env
+                .writer
+                .leader()
+                .and_then(|index| env.writer[index].member());
             leader.is_some_and(|it| {
                 it.shipper.is_archived(index) || it.shipper.cached_recovery_point_ms().is_none()
             })
@@ -117,7 +127,9 @@ impl SimEnv {
         if !self.rng.random_ratio(1, FAULTS_PER_DISASTER) {
             return Ok(());
         }
-        self.load.record_permits.add_permits(self.plan.records_per_step);
+        self.load
+            .record_permits
+            .add_permits(self.plan.records_per_step);
         let time = self.random_duration(self.plan.pause_max);
         self.advance(time).await?;
         if self.rng.random_ratio(1, 2) {
@@ -144,25 +156,41 @@ impl SimEnv {
     /// archive shows the rollback. Then follows the documented remedy.
     pub(super) async fn roll_back_volumes(&mut self) -> anyhow::Result<()> {
         self.archive_next_entry().await?;
-        let backups: Vec<_> = self.writer.iter().map(|machine| machine.disk.copy(1)).collect();
+        let backups: Vec<_> = self
+            .writer
+            .iter()
+            .map(|machine| machine.disk.copy(1))
+            .collect();
         self.advance_under_load(BACKUP_AGE_MIN).await?;
         self.archive_next_entry().await?;
         self.destroy()?;
-        self.writer.observer.as_ref().context("no observer")?.suspend();
+        self.writer
+            .observer
+            .as_ref()
+            .context("no observer")?
+            .suspend();
         for _ in 0..SLOW_LISTINGS {
-            self.writer.store.fail_next(StoreOperation::List, StoreFault::Delay(SLOW_LISTING_TIME));
+            self.writer
+                .store
+                .fail_next(StoreOperation::List, StoreFault::Delay(SLOW_LISTING_TIME));
         }
         for (machine, backup) in self.writer.iter_mut().zip(backups) {
             machine.disk = backup;
             machine.start();
         }
         self.disasters.is_rolled_back = true;
-        self.expect_no_service().await.context("on the restored volumes")?;
+        self.expect_no_service()
+            .await
+            .context("on the restored volumes")?;
         self.disasters.is_rolled_back = false;
         self.destroy()?;
         Box::pin(self.resume_from_bucket()).await?;
         self.archive_next_entry().await?;
-        if self.plan.replicas > 1 { self.converge().await } else { Ok(()) }
+        if self.plan.replicas > 1 {
+            self.converge().await
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that replicas on restored volumes exit, and acknowledge nothing before or after their
@@ -178,23 +206,38 @@ impl SimEnv {
         }
         let source = self.source(ORDERS);
         self.readers.spawn(source.follow());
-        self.load.record_permits.add_permits(self.plan.records_per_step);
+        self.load
+            .record_permits
+            .add_permits(self.plan.records_per_step);
         let end = Instant::now() + REFUSAL_TIMEOUT;
         while self.incidents.refused_volumes == 0 && Instant::now() < end {
             self.advance_under_load(POLL_INTERVAL).await?;
         }
         self.advance_under_load(RESTART_PERIOD).await?;
         self.check_contents()?;
-        ensure!(*self.load.acknowledged.borrow() == acknowledged, "an append was acknowledged");
-        ensure!(self.incidents.refused_volumes > 0, "no replica exited{}", self.writer.describe());
+        ensure!(
+            *self.load.acknowledged.borrow() == acknowledged,
+            "an append was acknowledged"
+        );
+        ensure!(
+            self.incidents.refused_volumes > 0,
+            "no replica exited{}",
+            self.writer.describe()
+        );
         Ok(())
     }
 
     /// Recovers the Writer after [`Self::destroy`], and starts its replicas and new clients.
     async fn resume_from_bucket(&mut self) -> anyhow::Result<()> {
         let report = self.recover().await.context("a recovery")?;
-        let ends = report.streams.iter().map(|it| (it.name.clone(), it.next_offset.get()));
-        let mut loss = AllowedLoss { truncation_offsets: ends.collect(), lines: 0 };
+        let ends = report
+            .streams
+            .iter()
+            .map(|it| (it.name.clone(), it.next_offset.get()));
+        let mut loss = AllowedLoss {
+            truncation_offsets: ends.collect(),
+            lines: 0,
+        };
         self.advance(DELIVERY_TIME).await?;
         (0..self.plan.replicas).for_each(|index| self.writer[index].start());
         self.roll_back_application(&loss).await?;
@@ -219,7 +262,10 @@ impl SimEnv {
         (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
         (self.reconciler, self.lost_node_id) = (JoinSet::new(), None);
         let concerns_process = |action: &ScheduledAction| {
-            matches!(action, ScheduledAction::Crash(..) | ScheduledAction::StartWriter(_))
+            matches!(
+                action,
+                ScheduledAction::Crash(..) | ScheduledAction::StartWriter(_)
+            )
         };
         for (_, action) in std::mem::take(&mut self.scheduled) {
             if !concerns_process(&action) {
@@ -240,14 +286,24 @@ impl SimEnv {
     /// Recovers the first machine, with a failing store if the run has that fault.
     async fn recover(&mut self) -> anyhow::Result<RecoveryReport> {
         let store = Arc::clone(&self.writer.store);
-        let planned = self.writer[0].open_recovery(Arc::clone(&store), OPTIONS)?.await?;
+        let planned = self.writer[0]
+            .open_recovery(Arc::clone(&store), OPTIONS)?
+            .await?;
         self.check_prefix(&planned)?;
         // Log time jumps with the clocks, and an upload may hang for longer than chunks may go on.
         let is_explained =
             |loss: &Loss| matches!(loss, Loss::ArchiveEndsEarly | Loss::LeftOut { .. });
-        let RecoveryReport { losses, tail, index, .. } = planned.report();
+        let RecoveryReport {
+            losses,
+            tail,
+            index,
+            ..
+        } = planned.report();
         let is_unfinished = matches!(tail.first(), Some(Loss::UnfinishedUpload { .. }));
-        ensure!(is_unfinished || tail.is_empty(), "the object store lacks an object: {tail:?}");
+        ensure!(
+            is_unfinished || tail.is_empty(),
+            "the object store lacks an object: {tail:?}"
+        );
         self.disasters.unfinished_uploads += usize::from(is_unfinished);
         let mut losses = losses.clone();
         losses.retain(|it| !(is_unfinished && matches!(it, Loss::EndsEarly { .. })));
@@ -272,10 +328,15 @@ impl SimEnv {
             store.fail_at_random(rates, self.rng.random());
         }
         let recovering = self.writer[0].recover(OPTIONS)?;
-        let report =
-            self.run_until(RECOVERY_TIMEOUT, "the Writer is recovered", recovering).await?;
+        let report = self
+            .run_until(RECOVERY_TIMEOUT, "the Writer is recovered", recovering)
+            .await?;
         store.clear_faults();
-        ensure!(report == *planned.report(), "the drill reported {:?}", planned.report());
+        ensure!(
+            report == *planned.report(),
+            "the drill reported {:?}",
+            planned.report()
+        );
         let found = checkpoint::find(&self.writer[0].disk.copy(1), &CLUSTER_ID)?.newest;
         let observer = self.writer.observer.as_ref().context("no observer")?;
         observer.continue_from(found.context("no checkpoint")?.image.state);
@@ -284,25 +345,52 @@ impl SimEnv {
 
     /// Checks that a recovery has the State of the lost Writer at its index.
     fn check_prefix(&self, recovery: &Recovery) -> anyhow::Result<()> {
-        let (state, index) = (recovery.state(), recovery.report().index.context("no index")?);
+        let (state, index) = (
+            recovery.state(),
+            recovery.report().index.context("no index")?,
+        );
         let observer = self.writer.observer.as_ref().context("no observer")?;
-        let expected = observer.state_at(index).context("the index was never committed")?;
+        let expected = observer
+            .state_at(index)
+            .context("the index was never committed")?;
         ensure!(*state == expected, "{state:?} differs from {expected:?}");
         Ok(())
     }
 
     async fn check_copy(&mut self) -> anyhow::Result<()> {
-        let earlier = self.disasters.earlier.choose(&mut self.rng).cloned().unwrap_or_default();
+        let earlier = self
+            .disasters
+            .earlier
+            .choose(&mut self.rng)
+            .cloned()
+            .unwrap_or_default();
         // Of the objects in the earlier and in the current bucket, these percentages are copied.
-        let shares = *[[100, 0], [0, 90], [100, 50], [70, 70]].choose(&mut self.rng).unwrap();
+        let shares = *[[100, 0], [0, 90], [100, 50], [70, 70]]
+            .choose(&mut self.rng)
+            .unwrap();
         let mut objects = BTreeMap::new();
-        for (contents, share) in [earlier, self.writer.store.objects()].into_iter().zip(shares) {
-            objects.extend(contents.into_iter().filter(|_| self.rng.random_ratio(share, 100)));
+        for (contents, share) in [earlier, self.writer.store.objects()]
+            .into_iter()
+            .zip(shares)
+        {
+            objects.extend(
+                contents
+                    .into_iter()
+                    .filter(|_| self.rng.random_ratio(share, 100)),
+            );
         }
         let (copy, names) = (Arc::new(MemoryStore::new()), objects::names()?);
-        objects.into_iter().for_each(|(key, bytes)| copy.tamper(&key, bytes));
-        let options = Options { take_over: true, ..OPTIONS };
-        let recovery = match self.writer[0].open_recovery(Arc::clone(&copy), options)?.await {
+        objects
+            .into_iter()
+            .for_each(|(key, bytes)| copy.tamper(&key, bytes));
+        let options = Options {
+            take_over: true,
+            ..OPTIONS
+        };
+        let recovery = match self.writer[0]
+            .open_recovery(Arc::clone(&copy), options)?
+            .await
+        {
             Ok(recovery) => recovery,
             Err(Error::NoLog { .. } | Error::Empty { .. }) => return Ok(()),
             Err(error) => bail!(error),
@@ -312,20 +400,34 @@ impl SimEnv {
         self.disasters.copies[usize::from(!report.is_complete())] += 1;
         let is_reported = !report.is_complete() || !report.tail.is_empty();
         let is_whole = is_reported || report.index >= last_archived(&copy)?;
-        ensure!(is_whole, "an archive object is left out without a report: {report:?}");
+        ensure!(
+            is_whole,
+            "an archive object is left out without a report: {report:?}"
+        );
 
         let mut machine = self.writer[0].second_writer(SimDisk::new())?;
         machine.store = Arc::clone(&copy);
         machine.recover(options)?.await?;
         // Now every record must be in a chunk, except for those that were reported as missing.
         let recovered = machine.open_recovery(Arc::clone(&copy), options)?.await?;
-        let options = VerifyOptions { reads_all: true, end_ms_min: None };
+        let options = VerifyOptions {
+            reads_all: true,
+            end_ms_min: None,
+        };
         let mut findings = recovered.verify(options).await?.findings;
         findings.retain(|it| {
-            it.object.as_ref().is_none_or(|key| names.parse_key_object(key).is_none())
+            it.object
+                .as_ref()
+                .is_none_or(|key| names.parse_key_object(key).is_none())
         });
-        let has_gaps = report.streams.iter().any(|stream| !stream.missing.is_empty());
-        let reported = report.streams.iter().flat_map(|stream| &stream.missing_objects);
+        let has_gaps = report
+            .streams
+            .iter()
+            .any(|stream| !stream.missing.is_empty());
+        let reported = report
+            .streams
+            .iter()
+            .flat_map(|stream| &stream.missing_objects);
         // A chunk before the recovery window was not checked.
         findings.retain(|it| match it.object {
             Some(_) => {
@@ -365,5 +467,9 @@ impl SimEnv {
 /// Returns the index of the last entry in any archive object.
 fn last_archived(store: &MemoryStore) -> anyhow::Result<Option<u64>> {
     let names = objects::names()?;
-    Ok(store.objects().iter().filter_map(|(key, _)| Some(names.parse_archive(key)?.last)).max())
+    Ok(store
+        .objects()
+        .iter()
+        .filter_map(|(key, _)| Some(names.parse_archive(key)?.last))
+        .max())
 }

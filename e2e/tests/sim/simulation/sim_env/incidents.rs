@@ -77,10 +77,20 @@ impl SimEnv {
     /// Returns a check of whether the bucket has an entry that is not committed yet. The check
     /// fails after [`ARCHIVE_TIMEOUT`].
     fn next_entry_check(&self) -> anyhow::Result<impl Fn() -> anyhow::Result<bool> + use<>> {
-        let index = self.writer.committed_state()?.context("no log")?.next_index();
-        let (store, end) = (Arc::clone(&self.writer.store), Instant::now() + ARCHIVE_TIMEOUT);
+        let index = self
+            .writer
+            .committed_state()?
+            .context("no log")?
+            .next_index();
+        let (store, end) = (
+            Arc::clone(&self.writer.store),
+            Instant::now() + ARCHIVE_TIMEOUT,
+        );
         Ok(move || -> anyhow::Result<bool> {
-            ensure!(Instant::now() < end, "entry {index} is not archived in time");
+            ensure!(
+                Instant::now() < end,
+                "entry {index} is not archived in time"
+            );
             Ok(archive_end(&store)? > index)
         })
     }
@@ -101,9 +111,16 @@ impl SimEnv {
         self.converge().await?;
         let leader = self.writer.leader().context("the Writer has no leader")?;
         // The former leader stays down, because it would not have to wait for the claim.
-        self.writer.iter_mut().for_each(|machine| machine.crash(CrashKind::PowerCut));
-        self.writer.others(leader).into_iter().for_each(|index| self.writer[index].start());
-        self.pause_until_archived().await.context("after a restart of all replicas")?;
+        self.writer
+            .iter_mut()
+            .for_each(|machine| machine.crash(CrashKind::PowerCut));
+        self.writer
+            .others(leader)
+            .into_iter()
+            .for_each(|index| self.writer[index].start());
+        self.pause_until_archived()
+            .await
+            .context("after a restart of all replicas")?;
         self.writer[leader].start();
         self.converge().await
     }
@@ -114,12 +131,21 @@ impl SimEnv {
         while !is_archived()? {
             let gap = self.rng.random_range(PAUSE_GAP_MIN..PAUSE_GAP_MAX);
             self.advance(gap).await?;
-            let Some(leader) = self.writer.leader() else { continue };
-            let paused =
-                if self.rng.random_ratio(1, 3) { vec![leader] } else { self.writer.others(leader) };
-            paused.iter().for_each(|index| self.writer[*index].set_paused(true));
+            let Some(leader) = self.writer.leader() else {
+                continue;
+            };
+            let paused = if self.rng.random_ratio(1, 3) {
+                vec![leader]
+            } else {
+                self.writer.others(leader)
+            };
+            paused
+                .iter()
+                .for_each(|index| self.writer[*index].set_paused(true));
             self.advance(SHORT_PAUSE).await?;
-            paused.iter().for_each(|index| self.writer[*index].set_paused(false));
+            paused
+                .iter()
+                .for_each(|index| self.writer[*index].set_paused(false));
             self.incidents.short_pauses += 1;
         }
         Ok(())
@@ -136,7 +162,9 @@ impl SimEnv {
         self.writer[small].crash(CrashKind::Kill);
         self.writer[small].set_wal_budget(budget);
         self.writer[small].start();
-        self.append_bulk(budget).await.context("after a budget was lowered")?;
+        self.append_bulk(budget)
+            .await
+            .context("after a budget was lowered")?;
         let leader = if self.rng.random_ratio(1, 2) {
             self.restart_without(small, budget).await?
         } else {
@@ -148,9 +176,15 @@ impl SimEnv {
         let mut absent = self.writer.others(small);
         absent.retain(|index| *index != leader);
         absent.truncate(self.plan.replicas / 2);
-        absent.iter().for_each(|index| self.writer[*index].crash(CrashKind::Kill));
-        self.append_bulk(budget).await.context("while the majority needs the smallest replica")?;
-        let member = self.writer[small].member().context("the smallest replica is down")?;
+        absent
+            .iter()
+            .for_each(|index| self.writer[*index].crash(CrashKind::Kill));
+        self.append_bulk(budget)
+            .await
+            .context("while the majority needs the smallest replica")?;
+        let member = self.writer[small]
+            .member()
+            .context("the smallest replica is down")?;
         self.incidents.small_log_purges += u64::from(member.wal.log_state().purged.is_some());
         absent.iter().for_each(|index| self.writer[*index].start());
         self.converge().await
@@ -161,8 +195,13 @@ impl SimEnv {
     async fn restart_without(&mut self, small: usize, budget: u64) -> anyhow::Result<usize> {
         self.converge().await?;
         (0..self.plan.replicas).for_each(|index| self.writer[index].crash(CrashKind::Kill));
-        self.writer.others(small).into_iter().for_each(|index| self.writer[index].start());
-        self.append_bulk(2 * budget).await.context("while the smallest replica is down")?;
+        self.writer
+            .others(small)
+            .into_iter()
+            .for_each(|index| self.writer[index].start());
+        self.append_bulk(2 * budget)
+            .await
+            .context("while the smallest replica is down")?;
         let leader = self.writer.leader().context("the Writer has no leader")?;
         self.writer[small].start();
         Ok(leader)
@@ -181,12 +220,17 @@ impl SimEnv {
     async fn expect_append(&mut self, value_bytes: usize) -> anyhow::Result<()> {
         let network = self.network.clone();
         let acknowledged = async {
-            while admin::append(&network, RETENTION_STREAM, 0..1, value_bytes).await.is_err() {
+            while admin::append(&network, RETENTION_STREAM, 0..1, value_bytes)
+                .await
+                .is_err()
+            {
                 sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        let appended = self.run_until(PAUSE_MAX, "an append succeeds", acknowledged).await;
+        let appended = self
+            .run_until(PAUSE_MAX, "an append succeeds", acknowledged)
+            .await;
         appended.with_context(|| self.writer.describe())
     }
 
@@ -195,13 +239,22 @@ impl SimEnv {
     pub(super) async fn outlast_restore_drill(&mut self) -> anyhow::Result<()> {
         self.archive_next_entry().await?;
         let copy = Arc::new(MemoryStore::new());
-        self.writer.store.objects().into_iter().for_each(|(key, bytes)| copy.tamper(&key, bytes));
+        self.writer
+            .store
+            .objects()
+            .into_iter()
+            .for_each(|(key, bytes)| copy.tamper(&key, bytes));
         // Clients do not know this machine. Otherwise they would append to the wrong Writer.
         let (spare, absent) = (self.plan.replicas, self.pick_replica());
         let mut drill = self.writer[0].stranger(spare, copy)?;
-        let options = recover::Options { take_over: true, allow_loss: true, ..Default::default() };
+        let options = recover::Options {
+            take_over: true,
+            allow_loss: true,
+            ..Default::default()
+        };
         let recovering = drill.recover(options)?;
-        self.run_until(RECOVERY_TIMEOUT, "the copy is recovered", recovering).await?;
+        self.run_until(RECOVERY_TIMEOUT, "the copy is recovered", recovering)
+            .await?;
 
         self.writer[absent].crash(CrashKind::Kill);
         self.writer.route_raft(absent, spare);

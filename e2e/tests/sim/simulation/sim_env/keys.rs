@@ -12,7 +12,9 @@ impl SimEnv {
         let state = self.writer.committed_state()?.unwrap_or_default();
         self.leaked.leak(&state, &self.writer[0].key_file.keks()?);
         let seed = self.rng.random();
-        self.writer.iter_mut().try_for_each(|machine| machine.key_file.rotate(seed))
+        self.writer
+            .iter_mut()
+            .try_for_each(|machine| machine.key_file.rotate(seed))
     }
 
     /// Removes the older KEKs once the Writer reports them as unused, and restarts it without them.
@@ -23,8 +25,11 @@ impl SimEnv {
         }
         let network = self.network.clone();
         let rotated = admin::wait_rotated(&network, keks.newest_id());
-        self.run_until(SHIPPING_TIMEOUT, "the older keys are unused", rotated).await?;
-        self.writer.iter_mut().try_for_each(|machine| machine.key_file.remove_old_keys())?;
+        self.run_until(SHIPPING_TIMEOUT, "the older keys are unused", rotated)
+            .await?;
+        self.writer
+            .iter_mut()
+            .try_for_each(|machine| machine.key_file.remove_old_keys())?;
         self.writer[0].crash(CrashKind::Kill);
         self.writer[0].start();
         Ok(())

@@ -10,7 +10,8 @@ use crate::simulation::reconciler::reconcile;
 impl SimEnv {
     pub(super) fn start_reconciler(&mut self) {
         let (network, wanted) = (self.network.clone(), self.wanted.subscribe());
-        self.reconciler.spawn(reconcile(network, self.plan.replicas, wanted));
+        self.reconciler
+            .spawn(reconcile(network, self.plan.replicas, wanted));
     }
 
     /// Picks other voters, even in the middle of a change. Returns `false` while a lost disk has not
@@ -34,7 +35,9 @@ impl SimEnv {
         let state = self.writer.committed_state()?.unwrap_or_default();
         let wanted = self.wanted.borrow().clone();
         let is_settled = |machine: &SimMachine| {
-            let Some(member) = machine.member() else { return false };
+            let Some(member) = machine.member() else {
+                return false;
+            };
             let members = member.consensus.members();
             members.id == state.membership().map(|(id, _)| id)
                 && members.voters.len() == wanted.len()

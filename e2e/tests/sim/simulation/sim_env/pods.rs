@@ -25,7 +25,11 @@ pub(in crate::simulation) struct PodFaults {
 
 impl PodFaults {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: StdRng::seed_from_u64(!seed), reader: None, has_dead_application: false }
+        Self {
+            rng: StdRng::seed_from_u64(!seed),
+            reader: None,
+            has_dead_application: false,
+        }
     }
 
     pub(in crate::simulation) fn reader_stalls(&self) -> usize {
@@ -53,7 +57,9 @@ impl SimEnv {
     /// Checks that the local reader gets the application's records once and in order. The checker
     /// compares those with the log.
     pub(super) async fn check_local_reader(&mut self) -> anyhow::Result<()> {
-        let Some(reader) = self.pod_faults.reader.clone() else { return Ok(()) };
+        let Some(reader) = self.pod_faults.reader.clone() else {
+            return Ok(());
+        };
         let expected = self.application.database().records(ORDERS)?;
         let reading = async {
             while reader.record_count() < expected.len() {
@@ -61,11 +67,19 @@ impl SimEnv {
             }
             Ok(())
         };
-        self.run_until(HEALED_REQUEST_TIMEOUT, "the local reader catches up", reading).await?;
+        self.run_until(
+            HEALED_REQUEST_TIMEOUT,
+            "the local reader catches up",
+            reading,
+        )
+        .await?;
         // An abandoned append may have arrived since.
         let records = reader.records();
         let name = reader.name();
-        ensure!(records.starts_with(&expected), "{name} has {records:?} instead of {expected:?}");
+        ensure!(
+            records.starts_with(&expected),
+            "{name} has {records:?} instead of {expected:?}"
+        );
         Ok(())
     }
 
@@ -77,7 +91,9 @@ impl SimEnv {
         }
         let dead = self.application.pushes().last(ORDERS).unwrap_or(0);
         self.application.kill_pod(dead);
-        self.wait_for_takeover(dead).await.context("the holder's application is dead")?;
+        self.wait_for_takeover(dead)
+            .await
+            .context("the holder's application is dead")?;
         self.application.start_pod(dead);
         self.pod_faults.has_dead_application = true;
         Ok(())

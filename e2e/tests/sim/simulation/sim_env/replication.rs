@@ -35,7 +35,8 @@ impl SimEnv {
         })?;
         let producer = Arc::new(SteadyProducer::new(STEADY_INTERVAL, timeout));
         let (load, seed) = (Arc::clone(&self.load), self.rng.random());
-        self.appenders.spawn(producer.run(client, ORDERS, load, seed));
+        self.appenders
+            .spawn(producer.run(client, ORDERS, load, seed));
         Ok(())
     }
 
@@ -45,7 +46,10 @@ impl SimEnv {
             return 0;
         }
         let any = self.rng.random_range(0..self.plan.replicas);
-        self.writer.leader().filter(|_| self.rng.random()).unwrap_or(any)
+        self.writer
+            .leader()
+            .filter(|_| self.rng.random())
+            .unwrap_or(any)
     }
 
     /// Returns between 1 and `count_max` of the other replicas.
@@ -82,8 +86,10 @@ impl SimEnv {
         let is_complete = self.rng.random();
         let near = (0..replicas).filter(|one| *one == index || is_complete && !far.contains(one));
         for near in near {
-            far.iter()
-                .for_each(|far| self.network.partition(Host::Writer(near), Host::Writer(*far)));
+            far.iter().for_each(|far| {
+                self.network
+                    .partition(Host::Writer(near), Host::Writer(*far))
+            });
         }
         if self.rng.random() {
             for client in (0..self.plan.pods).map(Host::Pusher).chain([Host::Clients]) {
@@ -96,7 +102,11 @@ impl SimEnv {
     pub(super) fn drop_one_way(&mut self, index: usize) {
         let is_outgoing = self.rng.random();
         for other in self.pick_others(index, self.plan.replicas - 1) {
-            let (from, to) = if is_outgoing { (index, other) } else { (other, index) };
+            let (from, to) = if is_outgoing {
+                (index, other)
+            } else {
+                (other, index)
+            };
             self.network.block(Host::Writer(from), Host::Writer(to));
         }
         self.schedule(FAULT_DURATION_MAX, ScheduledAction::HealNetwork);
@@ -112,9 +122,12 @@ impl SimEnv {
     /// Requests a leadership transfer to a random replica, even to one that is down. Returns
     /// `false` if the Writer has no leader.
     pub(super) fn transfer(&mut self) -> bool {
-        let Some(from) = self.writer.leader() else { return false };
+        let Some(from) = self.writer.leader() else {
+            return false;
+        };
         let (network, to) = (self.network.clone(), self.pick_others(from, 1)[0]);
-        self.transfers.spawn(async move { admin::transfer(&network, from, to).await });
+        self.transfers
+            .spawn(async move { admin::transfer(&network, from, to).await });
         true
     }
 
@@ -127,11 +140,14 @@ impl SimEnv {
             return Ok(());
         }
         let leader = self.writer.leader().context("the Writer has no leader")?;
-        self.load.record_permits.add_permits(self.plan.records_per_step);
+        self.load
+            .record_permits
+            .add_permits(self.plan.records_per_step);
         let time = self.random_duration(POLL_INTERVAL / 10);
         self.advance(time).await?;
         self.writer[leader].crash(CrashKind::PowerCut);
-        self.wait_for("another replica leads", |env| env.leader_changes() > 0).await?;
+        self.wait_for("another replica leads", |env| env.leader_changes() > 0)
+            .await?;
         self.writer[leader].start();
         self.converge().await
     }
@@ -149,7 +165,11 @@ impl SimEnv {
     ) -> anyhow::Result<()> {
         let end = Instant::now() + HEALED_REQUEST_TIMEOUT;
         while !is_met(self) {
-            ensure!(Instant::now() < end, "{what}: timed out{}", self.writer.describe());
+            ensure!(
+                Instant::now() < end,
+                "{what}: timed out{}",
+                self.writer.describe()
+            );
             self.advance(POLL_INTERVAL / 3).await?;
         }
         Ok(())

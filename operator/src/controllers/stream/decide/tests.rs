@@ -83,7 +83,11 @@ fn writer_target() -> WriterTarget {
 }
 
 fn object(uid: &str, generation: u64) -> pb::ObjectRef {
-    pb::ObjectRef { uid: uid.into(), generation, namespace_uid: "namespace".into() }
+    pb::ObjectRef {
+        uid: uid.into(),
+        generation,
+        namespace_uid: "namespace".into(),
+    }
 }
 
 fn declaration() -> pb::PutStream {
@@ -103,10 +107,18 @@ fn declaration() -> pb::PutStream {
 
 fn declared_lookup(uid: &str, generation: u64, closed: bool) -> DeclarationLookup {
     let wanted = DesiredState::stream(&declaration());
-    let info = Some(StreamStats { closed, ..StreamStats::default() });
-    let declared =
-        Declaration { object: object(uid, generation), ..wanted.to_declaration(7, info) };
-    DeclarationLookup::Done(DeclarationState { declared: Some(declared), last_sent: None })
+    let info = Some(StreamStats {
+        closed,
+        ..StreamStats::default()
+    });
+    let declared = Declaration {
+        object: object(uid, generation),
+        ..wanted.to_declaration(7, info)
+    };
+    DeclarationLookup::Done(DeclarationState {
+        declared: Some(declared),
+        last_sent: None,
+    })
 }
 
 fn empty_lookup() -> DeclarationLookup {
@@ -122,7 +134,11 @@ fn failed_lookup() -> DeclarationLookup {
 
 /// Returns the type, status and reason of each condition.
 fn summary(decision: &StreamDecision) -> Vec<(&'static str, &'static str, &'static str)> {
-    decision.desired.iter().map(|c| (c.r#type, c.status.as_str(), c.reason)).collect()
+    decision
+        .desired
+        .iter()
+        .map(|c| (c.r#type, c.status.as_str(), c.reason))
+        .collect()
 }
 
 #[test]
@@ -133,21 +149,43 @@ fn new_stream_is_bound_declared_and_ready() {
         "pyramid-system, annotations: {pyramid.dev/is-default-writer: 'true'}}\nspec",
     );
     fixture.writers = vec![writer(&default)];
-    let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
+    let name = WriterName {
+        namespace: "pyramid-system".into(),
+        name: "w".into(),
+    };
     let bare = fixture.decide(&stream("", "", ""));
-    assert_eq!(bare.step, StreamAction::Bind { writer: name, ignored: Vec::new() });
+    assert_eq!(
+        bare.step,
+        StreamAction::Bind {
+            writer: name,
+            ignored: Vec::new()
+        }
+    );
     let unknown = |r#type| (r#type, "Unknown", "Pending");
-    assert_eq!(summary(&bare), [unknown("Ready"), unknown("Accepted"), unknown("Programmed")]);
+    assert_eq!(
+        summary(&bare),
+        [unknown("Ready"), unknown("Accepted"), unknown("Programmed")]
+    );
 
     let bound = stream("", BOUND_SPEC, "");
     let accepted = ("Accepted", "True", "Accepted");
     let looking_up = fixture.decide(&bound);
     assert_eq!(looking_up.step, StreamAction::LookUp(writer_target()));
-    assert_eq!(summary(&looking_up), [unknown("Ready"), accepted, unknown("Programmed")]);
+    assert_eq!(
+        summary(&looking_up),
+        [unknown("Ready"), accepted, unknown("Programmed")]
+    );
 
     let absent = Fixture::new(empty_lookup()).decide(&bound);
     let put = declaration();
-    assert_eq!(absent.step, StreamAction::Put { writer: writer_target(), put, is_drift: false });
+    assert_eq!(
+        absent.step,
+        StreamAction::Put {
+            writer: writer_target(),
+            put,
+            is_drift: false
+        }
+    );
 
     let done = Fixture::new(declared_lookup("mine", 2, false)).decide(&bound);
     let text = "Stored as stream 7 in Writer pyramid-system/w";
@@ -194,7 +232,11 @@ fn writer_outage_affects_ready_but_not_programmed() {
         let mut fixture = Fixture::new(lookup);
         fixture.availability = availability;
         let decision = fixture.decide(&bound);
-        let summary: Vec<_> = decision.desired.iter().map(|c| (c.status, c.reason)).collect();
+        let summary: Vec<_> = decision
+            .desired
+            .iter()
+            .map(|c| (c.status, c.reason))
+            .collect();
         (decision.desired[0].message.clone(), summary)
     };
     let down = || WriterAvailability::Down("Writer a/w is down".to_owned());
@@ -204,31 +246,60 @@ fn writer_outage_affects_ready_but_not_programmed() {
     let declared = || declared_lookup("mine", 2, false);
     assert_eq!(
         ready_of(down(), declared()),
-        ("Writer a/w is down".to_owned(), vec![not_ready, accepted, programmed])
+        (
+            "Writer a/w is down".to_owned(),
+            vec![not_ready, accepted, programmed]
+        )
     );
-    let restarting = ready_of(WriterAvailability::Restarting(Duration::from_secs(1)), declared());
+    let restarting = ready_of(
+        WriterAvailability::Restarting(Duration::from_secs(1)),
+        declared(),
+    );
     assert_eq!(restarting.1, [(True, "Ready"), accepted, programmed]);
     let no_response = (Unknown, "AdminUnreachable");
-    assert_eq!(ready_of(down(), failed_lookup()).1, [not_ready, accepted, no_response]);
-    let refused = DeclarationLookup::Failed(AdminError::Invalid { message: "no".into() });
+    assert_eq!(
+        ready_of(down(), failed_lookup()).1,
+        [not_ready, accepted, no_response]
+    );
+    let refused = DeclarationLookup::Failed(AdminError::Invalid {
+        message: "no".into(),
+    });
     assert_eq!(ready_of(down(), refused).1[0], (False, "RefusedByWriter"));
 }
 
 #[test]
 fn mismatch_is_redeclared_and_drift_is_detected() {
     let bound = stream("", BOUND_SPEC, "");
-    for lookup in
-        [declared_lookup("mine", 1, false), declared_lookup("other", 2, false), empty_lookup()]
-    {
+    for lookup in [
+        declared_lookup("mine", 1, false),
+        declared_lookup("other", 2, false),
+        empty_lookup(),
+    ] {
         let step = Fixture::new(lookup.clone()).decide(&bound).step;
-        assert!(matches!(step, StreamAction::Put { is_drift: false, .. }), "{step:?}");
-        let DeclarationLookup::Done(known) = lookup else { panic!("expected a completed lookup") };
+        assert!(
+            matches!(
+                step,
+                StreamAction::Put {
+                    is_drift: false,
+                    ..
+                }
+            ),
+            "{step:?}"
+        );
+        let DeclarationLookup::Done(known) = lookup else {
+            panic!("expected a completed lookup")
+        };
         let put = Some(DesiredState::stream(&declaration()));
-        let step =
-            Fixture::new(DeclarationLookup::Done(DeclarationState { last_sent: put, ..known }))
-                .decide(&bound)
-                .step;
-        assert!(matches!(step, StreamAction::Put { is_drift: true, .. }), "{step:?}");
+        let step = Fixture::new(DeclarationLookup::Done(DeclarationState {
+            last_sent: put,
+            ..known
+        }))
+        .decide(&bound)
+        .step;
+        assert!(
+            matches!(step, StreamAction::Put { is_drift: true, .. }),
+            "{step:?}"
+        );
     }
 }
 
@@ -236,10 +307,19 @@ fn mismatch_is_redeclared_and_drift_is_detected() {
 fn recreated_stream_is_reopened_and_reattached() {
     let bound = stream("", BOUND_SPEC, "");
     let closed = Fixture::new(declared_lookup("mine", 2, true)).decide(&bound);
-    assert_eq!(closed.step, StreamAction::Open { writer: writer_target(), stream_id: 7 });
+    assert_eq!(
+        closed.step,
+        StreamAction::Open {
+            writer: writer_target(),
+            stream_id: 7
+        }
+    );
     let mut fixture = Fixture::new(declared_lookup("mine", 2, false));
     fixture.is_reattached = true;
-    assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Reattached"));
+    assert_eq!(
+        summary(&fixture.decide(&bound))[2],
+        ("Programmed", "True", "Reattached")
+    );
     let later = stream(
         "",
         BOUND_SPEC,
@@ -247,27 +327,47 @@ fn recreated_stream_is_reopened_and_reattached() {
             lastTransitionTime: '2030-01-01T00:00:00Z'}]",
     );
     let fixture = Fixture::new(declared_lookup("mine", 2, false));
-    assert_eq!(summary(&fixture.decide(&later))[2], ("Programmed", "True", "Reattached"));
-    assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Programmed"));
+    assert_eq!(
+        summary(&fixture.decide(&later))[2],
+        ("Programmed", "True", "Reattached")
+    );
+    assert_eq!(
+        summary(&fixture.decide(&bound))[2],
+        ("Programmed", "True", "Programmed")
+    );
 }
 
 fn writer_name(name: &str) -> WriterName {
-    WriterName { namespace: "pyramid-system".into(), name: name.into() }
+    WriterName {
+        namespace: "pyramid-system".into(),
+        name: name.into(),
+    }
 }
 
 /// Returns a fixture with the empty default Writer `w` and these results of the search.
 fn searched(results: &[(&str, StreamPresence)]) -> Fixture {
     let annotated = "pyramid-system, annotations: {pyramid.dev/is-default-writer: 'true'}}\nspec";
     Fixture {
-        writers: vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", annotated))],
-        search_results: Some(results.iter().map(|(name, it)| (writer_name(name), *it)).collect()),
+        writers: vec![writer(
+            &WRITER_YAML.replace("pyramid-system}\nspec", annotated),
+        )],
+        search_results: Some(
+            results
+                .iter()
+                .map(|(name, it)| (writer_name(name), *it))
+                .collect(),
+        ),
         ..Fixture::new(empty_lookup())
     }
 }
 
 #[test]
 fn undecodable_writer_is_not_reported_as_missing() {
-    let fixture = Fixture { writers: Vec::new(), is_writer_undecodable: true, ..searched(&[]) };
+    let fixture = Fixture {
+        writers: Vec::new(),
+        is_writer_undecodable: true,
+        ..searched(&[])
+    };
     let decision = fixture.decide(&stream("", BOUND_SPEC, ""));
     assert_eq!(decision.step, StreamAction::Idle);
     assert_eq!(decision.desired[0].reason, reasons::WRITER_NOT_READY);
@@ -275,12 +375,21 @@ fn undecodable_writer_is_not_reported_as_missing() {
 
 #[test]
 fn writers_are_searched_only_before_binding_or_creating() {
-    let mut fixture = Fixture { search_results: None, ..searched(&[]) };
+    let mut fixture = Fixture {
+        search_results: None,
+        ..searched(&[])
+    };
     for spec in ["", BOUND_SPEC] {
-        assert_eq!(fixture.decide(&stream("", spec, "")).step, StreamAction::Search);
+        assert_eq!(
+            fixture.decide(&stream("", spec, "")).step,
+            StreamAction::Search
+        );
     }
     fixture.lookup = declared_lookup("other", 2, true);
-    assert!(matches!(fixture.decide(&stream("", BOUND_SPEC, "")).step, StreamAction::Put { .. }));
+    assert!(matches!(
+        fixture.decide(&stream("", BOUND_SPEC, "")).step,
+        StreamAction::Put { .. }
+    ));
 }
 
 #[test]
@@ -288,7 +397,10 @@ fn recreated_stream_is_bound_to_the_writer_of_its_records() {
     let decision = searched(&[("old", StreamPresence::Stored)]).decide(&stream("", "", ""));
     assert_eq!(
         decision.step,
-        StreamAction::Bind { writer: writer_name("old"), ignored: Vec::new() }
+        StreamAction::Bind {
+            writer: writer_name("old"),
+            ignored: Vec::new()
+        }
     );
 }
 
@@ -303,22 +415,43 @@ fn stream_that_cannot_follow_its_records_stalls() {
     ] {
         let decision = searched(&results).decide(&stream("", spec, ""));
         assert_eq!(decision.step, StreamAction::Idle);
-        assert_eq!(summary(&decision)[3], ("Stalled", "True", "RecordsOnOtherWriter"));
-        assert!(decision.desired[3].message.contains("Writer pyramid-system/old"));
+        assert_eq!(
+            summary(&decision)[3],
+            ("Stalled", "True", "RecordsOnOtherWriter")
+        );
+        assert!(
+            decision.desired[3]
+                .message
+                .contains("Writer pyramid-system/old")
+        );
     }
 }
 
 #[test]
 fn unavailable_writer_delays_only_unbound_streams() {
     let step = |name: &str, presence: StreamPresence, spec: &str| {
-        searched(&[(name, presence)]).decide(&stream("", spec, "")).step
+        searched(&[(name, presence)])
+            .decide(&stream("", spec, ""))
+            .step
     };
-    assert_eq!(step("old", StreamPresence::Unknown, ""), StreamAction::Requeue);
-    assert!(matches!(step("old", StreamPresence::Unknown, BOUND_SPEC), StreamAction::Put { .. }));
+    assert_eq!(
+        step("old", StreamPresence::Unknown, ""),
+        StreamAction::Requeue
+    );
+    assert!(matches!(
+        step("old", StreamPresence::Unknown, BOUND_SPEC),
+        StreamAction::Put { .. }
+    ));
     // The default Writer is right whether or not it has the records.
-    assert!(matches!(step("w", StreamPresence::Unknown, ""), StreamAction::Bind { .. }));
+    assert!(matches!(
+        step("w", StreamPresence::Unknown, ""),
+        StreamAction::Bind { .. }
+    ));
     for spec in ["", BOUND_SPEC] {
-        assert_eq!(step("old", StreamPresence::Listing, spec), StreamAction::Requeue);
+        assert_eq!(
+            step("old", StreamPresence::Listing, spec),
+            StreamAction::Requeue
+        );
     }
 }
 
@@ -330,25 +463,42 @@ fn unusable_writers_have_distinct_reasons() {
         fixture.writers = writers;
         let decision = fixture.decide(&bound);
         let all = summary(&decision);
-        let (_, status, reason) =
-            *all[1..].iter().find(|(_, status, _)| *status != "True").unwrap();
+        let (_, status, reason) = *all[1..]
+            .iter()
+            .find(|(_, status, _)| *status != "True")
+            .unwrap();
         assert_eq!(all[0], ("Ready", status, reason));
         let stalled = all.iter().any(|(r#type, ..)| *r#type == "Stalled");
         (all[0].2, stalled, decision.step)
     };
-    assert_eq!(with(Vec::new()), ("WriterNotFound", false, StreamAction::Idle));
+    assert_eq!(
+        with(Vec::new()),
+        ("WriterNotFound", false, StreamAction::Idle)
+    );
     let closed = WRITER_YAML.replace("from: All", "from: Same");
     let looking_up = StreamAction::LookUp(writer_target());
-    assert_eq!(with(vec![writer(&closed)]), ("NotAllowedByWriter", true, looking_up));
+    assert_eq!(
+        with(vec![writer(&closed)]),
+        ("NotAllowedByWriter", true, looking_up)
+    );
     let empty = WRITER_YAML.replace("[{name: w-writer-0, id: '1'}]", "[]");
-    assert_eq!(with(vec![writer(&empty)]), ("WriterNotReady", false, StreamAction::Idle));
+    assert_eq!(
+        with(vec![writer(&empty)]),
+        ("WriterNotReady", false, StreamAction::Idle)
+    );
     let deleting = WRITER_YAML.replace(
         "pyramid-system}\nspec",
         "pyramid-system, deletionTimestamp: '2030-01-01T00:00:00Z'}\nspec",
     );
-    assert_eq!(with(vec![writer(&deleting)]), ("WriterNotReady", false, StreamAction::Idle));
+    assert_eq!(
+        with(vec![writer(&deleting)]),
+        ("WriterNotReady", false, StreamAction::Idle)
+    );
     let pending = with(vec![writer(WRITER_YAML)]);
-    assert_eq!(pending, ("Pending", false, StreamAction::LookUp(writer_target())));
+    assert_eq!(
+        pending,
+        ("Pending", false, StreamAction::LookUp(writer_target()))
+    );
 }
 
 #[test]
@@ -358,15 +508,23 @@ fn disallowed_stream_is_closed() {
         let mut fixture = Fixture::new(lookup);
         fixture.writers = vec![writer(&WRITER_YAML.replace("from: All", "from: Same"))];
         let decision = fixture.decide(&bound);
-        assert_eq!(summary(&decision)[1], ("Accepted", "False", "NotAllowedByWriter"));
+        assert_eq!(
+            summary(&decision)[1],
+            ("Accepted", "False", "NotAllowedByWriter")
+        );
         decision.step
     };
-    let close = StreamAction::Close { writer: writer_target(), stream_id: 7 };
+    let close = StreamAction::Close {
+        writer: writer_target(),
+        stream_id: 7,
+    };
     assert_eq!(step(declared_lookup("mine", 2, false)), close);
     assert_eq!(step(declared_lookup(RECOVERED_UID, 0, false)), close);
-    for idle in
-        [declared_lookup("mine", 2, true), declared_lookup("other", 2, false), empty_lookup()]
-    {
+    for idle in [
+        declared_lookup("mine", 2, true),
+        declared_lookup("other", 2, false),
+        empty_lookup(),
+    ] {
         assert_eq!(step(idle), StreamAction::Idle);
     }
     assert_eq!(step(failed_lookup()), StreamAction::Retry);
@@ -392,13 +550,18 @@ fn missing_default_writer_message_has_advice() {
     );
     let other = "Writer pyramid-system/other not found; create it";
     assert_eq!(text("name: other, namespace: pyramid-system"), other);
-    assert_eq!(text("name: default"), "Writer shop/default not found; create it");
+    assert_eq!(
+        text("name: default"),
+        "Writer shop/default not found; create it"
+    );
 }
 
 #[test]
 fn stream_of_a_full_tenant_names_the_limit() {
     let text = "tenant shop has used up its share of the Writer's pool metadata";
-    let full = DeclarationLookup::Failed(AdminError::ShareExhausted { message: text.into() });
+    let full = DeclarationLookup::Failed(AdminError::ShareExhausted {
+        message: text.into(),
+    });
     let decision = Fixture::new(full).decide(&stream("", BOUND_SPEC, ""));
     assert_eq!(decision.step, StreamAction::Retry);
     assert_eq!(summary(&decision)[0], ("Ready", "False", "RefusedByWriter"));
@@ -418,7 +581,9 @@ fn rejection_stalls_and_timeout_is_unknown() {
             ("Programmed", "Unknown", "AdminUnreachable")
         ]
     );
-    let refused = DeclarationLookup::Failed(AdminError::Invalid { message: "no".into() });
+    let refused = DeclarationLookup::Failed(AdminError::Invalid {
+        message: "no".into(),
+    });
     let refused = Fixture::new(refused).decide(&bound);
     assert_eq!(refused.step, StreamAction::Retry);
     assert_eq!(
@@ -455,13 +620,19 @@ fn finalizer_follows_the_deletion_policy() {
     let fixture = Fixture::new(empty_lookup());
     let finalizer = ", finalizers: [pyramid.dev/delete-records]";
     let delete = "deletionPolicy: Delete";
-    assert_eq!(fixture.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
+    assert_eq!(
+        fixture.decide(&stream("", delete, "")).step,
+        StreamAction::AddFinalizer
+    );
     assert_eq!(
         fixture.decide(&stream(finalizer, BOUND_SPEC, "")).step,
         StreamAction::RemoveFinalizer
     );
     let both = stream(finalizer, &format!("{delete}, {BOUND_SPEC}"), "");
-    assert!(matches!(fixture.decide(&both).step, StreamAction::Put { .. }));
+    assert!(matches!(
+        fixture.decide(&both).step,
+        StreamAction::Put { .. }
+    ));
 }
 
 const DELETION_METADATA: &str =
@@ -479,16 +650,28 @@ fn terminating_stream(more: &str, status: &str) -> Stream {
 fn deleted_stream_is_released_once_it_is_purged() {
     let mut fixture = Fixture::new(DeclarationLookup::Pending);
     let stream = terminating_stream("", "streamID: 7");
-    assert_eq!(fixture.decide(&stream).step, StreamAction::LookUp(writer_target()));
+    assert_eq!(
+        fixture.decide(&stream).step,
+        StreamAction::LookUp(writer_target())
+    );
     fixture.lookup = declared_lookup("mine", 1, false);
     let purge = fixture.decide(&stream);
-    assert_eq!(purge.step, StreamAction::Purge { writer: writer_target(), stream_id: 7 });
+    assert_eq!(
+        purge.step,
+        StreamAction::Purge {
+            writer: writer_target(),
+            stream_id: 7
+        }
+    );
     assert!(summary(&purge).contains(&("Deleting", "True", "Deleting")));
     // The Writer has dropped the stream, but the response was lost.
     fixture.lookup = empty_lookup();
     assert_eq!(
         fixture.decide(&stream).step,
-        StreamAction::Purge { writer: writer_target(), stream_id: 7 }
+        StreamAction::Purge {
+            writer: writer_target(),
+            stream_id: 7
+        }
     );
     fixture.lookup = failed_lookup();
     let no_response = fixture.decide(&stream);
@@ -507,24 +690,42 @@ fn deletion_skips_an_impossible_or_forced_purge() {
         fixture.decide(stream).step
     };
     let keep = |_: &mut Fixture| {};
-    assert!(matches!(step(&keep, &terminating_stream("", "")), StreamAction::Purge { .. }));
+    assert!(matches!(
+        step(&keep, &terminating_stream("", "")),
+        StreamAction::Purge { .. }
+    ));
     let forced = terminating_stream(", annotations: {pyramid.dev/force-delete: 'true'}", "");
     assert_eq!(step(&keep, &forced), StreamAction::RemoveFinalizer);
     let not_forced = terminating_stream(", annotations: {pyramid.dev/force-delete: 'false'}", "");
-    assert!(matches!(step(&keep, &not_forced), StreamAction::Purge { .. }));
-    let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
-    let gone = step(&|fixture| fixture.writers.clear(), &terminating_stream("", ""));
+    assert!(matches!(
+        step(&keep, &not_forced),
+        StreamAction::Purge { .. }
+    ));
+    let name = WriterName {
+        namespace: "pyramid-system".into(),
+        name: "w".into(),
+    };
+    let gone = step(
+        &|fixture| fixture.writers.clear(),
+        &terminating_stream("", ""),
+    );
     assert_eq!(gone, StreamAction::ReleaseIfWriterDeleted(name));
     assert_eq!(
         step(&keep, &stream(DELETION_METADATA, BOUND_SPEC, "")),
         StreamAction::RemoveFinalizer
     );
     assert_eq!(
-        step(&keep, &stream(DELETION_METADATA, "deletionPolicy: Delete", "")),
+        step(
+            &keep,
+            &stream(DELETION_METADATA, "deletionPolicy: Delete", "")
+        ),
         StreamAction::RemoveFinalizer
     );
     let no_finalizer = ", deletionTimestamp: '2030-01-01T00:00:00Z'";
-    assert_eq!(step(&keep, &stream(no_finalizer, BOUND_SPEC, "")), StreamAction::Idle);
+    assert_eq!(
+        step(&keep, &stream(no_finalizer, BOUND_SPEC, "")),
+        StreamAction::Idle
+    );
 }
 
 #[test]
@@ -536,16 +737,35 @@ fn adoption_across_namespaces_needs_approval() {
     fixture.namespace_uid = Some("new");
     assert_eq!(
         fixture.decide(&bound).step,
-        StreamAction::Close { writer: writer_target(), stream_id: 7 }
+        StreamAction::Close {
+            writer: writer_target(),
+            stream_id: 7
+        }
     );
     fixture.lookup = declared_lookup("other", 2, true);
     let refused = fixture.decide(&bound);
-    assert_eq!((refused.step.clone(), refused.stream_id), (StreamAction::Idle, None));
-    assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceRecreated"));
-    assert_eq!(summary(&refused)[3], ("Stalled", "True", "NamespaceRecreated"));
+    assert_eq!(
+        (refused.step.clone(), refused.stream_id),
+        (StreamAction::Idle, None)
+    );
+    assert_eq!(
+        summary(&refused)[1],
+        ("Accepted", "False", "NamespaceRecreated")
+    );
+    assert_eq!(
+        summary(&refused)[3],
+        ("Stalled", "True", "NamespaceRecreated")
+    );
     let text = &refused.desired[1].message;
-    let commands = ["w -n pyramid-system", "approved-namespaces=new", "purge-streams=7"];
-    assert!(commands.iter().all(|command| text.contains(command)), "{text}");
+    let commands = [
+        "w -n pyramid-system",
+        "approved-namespaces=new",
+        "purge-streams=7",
+    ];
+    assert!(
+        commands.iter().all(|command| text.contains(command)),
+        "{text}"
+    );
 
     let approving = WRITER_YAML.replace(
         "pyramid-system}\nspec",
@@ -576,15 +796,23 @@ fn stream_whose_id_would_change_stalls() {
         );
     }
     let recovered = Fixture::new(declared_lookup(RECOVERED_UID, 0, false)).decide(&had(7));
-    assert!(matches!(recovered.step, StreamAction::Put { .. }), "{recovered:?}");
+    assert!(
+        matches!(recovered.step, StreamAction::Put { .. }),
+        "{recovered:?}"
+    );
 }
 
 #[test]
 fn stream_that_is_being_purged_is_not_adopted() {
     let annotated = "pyramid-system, annotations: {pyramid.dev/purge-streams: '7'}}\nspec";
     let mut fixture = Fixture::new(declared_lookup("other", 2, true));
-    fixture.writers = vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", annotated))];
-    assert_eq!(fixture.decide(&stream("", BOUND_SPEC, "")).step, StreamAction::Idle);
+    fixture.writers = vec![writer(
+        &WRITER_YAML.replace("pyramid-system}\nspec", annotated),
+    )];
+    assert_eq!(
+        fixture.decide(&stream("", BOUND_SPEC, "")).step,
+        StreamAction::Idle
+    );
 }
 
 #[test]
@@ -592,7 +820,9 @@ fn purge_annotation_spares_recovered_streams() {
     let annotated = "pyramid-system, annotations: {pyramid.dev/purge-streams: '7'}}\nspec";
     for uid in [RECOVERED_UID, UNKNOWN_UID] {
         let mut fixture = Fixture::new(declared_lookup(uid, 0, true));
-        fixture.writers = vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", annotated))];
+        fixture.writers = vec![writer(
+            &WRITER_YAML.replace("pyramid-system}\nspec", annotated),
+        )];
         let own = fixture.decide(&stream("", BOUND_SPEC, "streamID: 7"));
         assert!(matches!(own.step, StreamAction::Put { .. }), "{own:?}");
     }
@@ -620,18 +850,28 @@ fn rescued_records_are_never_offered_for_purging() {
     assert_eq!(waiting.step, StreamAction::Idle);
     assert_eq!(summary(&waiting)[3], ("Stalled", "True", "OwnerUnknown"));
     let text = &waiting.desired[3].message;
-    assert!(text.ends_with("approved-namespaces=new") && !text.contains("purge"), "{text}");
+    assert!(
+        text.ends_with("approved-namespaces=new") && !text.contains("purge"),
+        "{text}"
+    );
 
     let approving = "pyramid-system, annotations: {pyramid.dev/approved-namespaces: new}}\nspec";
-    fixture.writers = vec![writer(&WRITER_YAML.replace("pyramid-system}\nspec", approving))];
-    assert!(matches!(fixture.decide(&without_status).step, StreamAction::Put { .. }));
+    fixture.writers = vec![writer(
+        &WRITER_YAML.replace("pyramid-system}\nspec", approving),
+    )];
+    assert!(matches!(
+        fixture.decide(&without_status).step,
+        StreamAction::Put { .. }
+    ));
 }
 
 #[test]
 fn records_of_another_stream_are_never_purged() {
     let stream = terminating_stream("", "streamID: 7");
     assert!(matches!(
-        Fixture::new(declared_lookup("mine", 2, false)).decide(&stream).step,
+        Fixture::new(declared_lookup("mine", 2, false))
+            .decide(&stream)
+            .step,
         StreamAction::Purge { .. }
     ));
     let others = Fixture::new(declared_lookup("other", 2, false)).decide(&stream);

@@ -28,13 +28,19 @@ const NO_MESH_LABELS: &[(&str, &str)] = &[
     ("sidecar.istio.io/inject", "false"),
 ];
 /// The annotations that keep other meshes out.
-const NO_MESH_ANNOTATIONS: &[(&str, &str)] =
-    &[("consul.hashicorp.com/connect-inject", "false"), ("linkerd.io/inject", "disabled")];
+const NO_MESH_ANNOTATIONS: &[(&str, &str)] = &[
+    ("consul.hashicorp.com/connect-inject", "false"),
+    ("linkerd.io/inject", "disabled"),
+];
 
 /// Returns the metadata of the Pods. The operator's `own_labels` take precedence.
 pub(super) fn metadata(spec: &WriterSpec, own_labels: BTreeMap<String, String>) -> ObjectMeta {
-    let PodSettings { labels, annotations, service_account_annotations, .. } =
-        spec.pod.clone().unwrap_or_default();
+    let PodSettings {
+        labels,
+        annotations,
+        service_account_annotations,
+        ..
+    } = spec.pod.clone().unwrap_or_default();
     let mut annotations = with_defaults(annotations, NO_MESH_ANNOTATIONS);
     let mut labels = with_defaults(labels, NO_MESH_LABELS);
     labels.extend(own_labels);
@@ -46,14 +52,20 @@ pub(super) fn metadata(spec: &WriterSpec, own_labels: BTreeMap<String, String>) 
         let checksum = hex::encode(Sha256::digest(json!(of_account).to_string()));
         annotations.insert(ACCOUNT_CHECKSUM.to_owned(), checksum);
     }
-    ObjectMeta { labels: Some(labels), annotations: Some(annotations), ..ObjectMeta::default() }
+    ObjectMeta {
+        labels: Some(labels),
+        annotations: Some(annotations),
+        ..ObjectMeta::default()
+    }
 }
 
 fn with_defaults(
     entries: Option<BTreeMap<String, String>>,
     defaults: &[(&str, &str)],
 ) -> BTreeMap<String, String> {
-    let defaults = defaults.iter().map(|&(key, value)| (key.to_owned(), value.to_owned()));
+    let defaults = defaults
+        .iter()
+        .map(|&(key, value)| (key.to_owned(), value.to_owned()));
     defaults.chain(entries.unwrap_or_default()).collect()
 }
 
@@ -61,7 +73,12 @@ fn with_defaults(
 pub(super) fn apply(parent: ParentWriter<'_>, pod: &mut PodSpec) {
     let settings = parent.writer.spec.pod.clone().unwrap_or_default();
     apply_scheduling(parent.name, &settings, pod);
-    let PodSettings { service_account_name, env, security_context, .. } = settings;
+    let PodSettings {
+        service_account_name,
+        env,
+        security_context,
+        ..
+    } = settings;
     if service_account_name.is_some() {
         pod.service_account_name = service_account_name;
     }
@@ -70,18 +87,26 @@ pub(super) fn apply(parent: ParentWriter<'_>, pod: &mut PodSpec) {
     }
     // These come last, so that `$(NAME)` in a value of the operator cannot expand to one of them.
     if let Some(container) = pod.containers.first_mut() {
-        container.env.get_or_insert_default().extend(env.into_iter().map(variable));
+        container
+            .env
+            .get_or_insert_default()
+            .extend(env.into_iter().map(variable));
     }
 }
 
 fn apply_scheduling(writer: &str, settings: &PodSettings, pod: &mut PodSpec) {
     pod.node_selector.clone_from(&settings.node_selector);
     pod.tolerations.clone_from(&settings.tolerations);
-    pod.priority_class_name.clone_from(&settings.priority_class_name);
-    let affinity = pod.affinity.insert(settings.affinity.clone().unwrap_or_default());
+    pod.priority_class_name
+        .clone_from(&settings.priority_class_name);
+    let affinity = pod
+        .affinity
+        .insert(settings.affinity.clone().unwrap_or_default());
     let terms = affinity.pod_anti_affinity.get_or_insert_default();
     let preferred = &mut terms.preferred_during_scheduling_ignored_during_execution;
-    preferred.get_or_insert_default().push(anti_affinity(writer));
+    preferred
+        .get_or_insert_default()
+        .push(anti_affinity(writer));
     if let Some(mut constraints) = settings.topology_spread_constraints.clone() {
         for constraint in &mut constraints {
             if constraint.label_selector.is_none() {
@@ -100,7 +125,12 @@ fn apply_scheduling(writer: &str, settings: &PodSettings, pod: &mut PodSpec) {
 }
 
 fn apply_security(settings: SecuritySettings, context: &mut PodSecurityContext) {
-    let SecuritySettings { run_as_user, run_as_group, fs_group, supplemental_groups } = settings;
+    let SecuritySettings {
+        run_as_user,
+        run_as_group,
+        fs_group,
+        supplemental_groups,
+    } = settings;
     context.run_as_user = run_as_user.map(i64::from).or(context.run_as_user);
     context.run_as_group = run_as_group.map(i64::from).or(context.run_as_group);
     context.fs_group = fs_group.map(i64::from).or(context.fs_group);
@@ -109,13 +139,30 @@ fn apply_security(settings: SecuritySettings, context: &mut PodSecurityContext) 
     }
 }
 
-fn variable(Variable { name, value, value_from }: Variable) -> EnvVar {
+fn variable(
+    Variable {
+        name,
+        value,
+        value_from,
+    }: Variable,
+) -> EnvVar {
     let value_from = value_from.map(|source| {
         let (name, key) = (source.secret_key_ref.name, source.secret_key_ref.key);
-        let secret_key_ref = Some(SecretKeySelector { name, key, optional: None });
-        EnvVarSource { secret_key_ref, ..EnvVarSource::default() }
+        let secret_key_ref = Some(SecretKeySelector {
+            name,
+            key,
+            optional: None,
+        });
+        EnvVarSource {
+            secret_key_ref,
+            ..EnvVarSource::default()
+        }
     });
-    EnvVar { name, value, value_from }
+    EnvVar {
+        name,
+        value,
+        value_from,
+    }
 }
 
 #[cfg(test)]
@@ -130,7 +177,11 @@ mod tests {
     fn template(changes: &Value) -> Value {
         let mut writer = json!(writer());
         json_patch::merge(&mut writer["spec"], changes);
-        let volume = VolumeSize { claim_size: "10Gi", claim_class: None, bytes: 10 << 30 };
+        let volume = VolumeSize {
+            claim_size: "10Gi",
+            claim_class: None,
+            bytes: 10 << 30,
+        };
         let set = stateful_set(parent(&from(writer)), &settings(), volume, 1, None);
         json!(set.spec.unwrap().template)
     }
@@ -150,7 +201,10 @@ mod tests {
     #[test]
     fn writer_can_opt_into_a_mesh() {
         let template = template(&json!({"pod": {"annotations": {"linkerd.io/inject": "enabled"}}}));
-        assert_eq!(template["metadata"]["annotations"]["linkerd.io/inject"], "enabled");
+        assert_eq!(
+            template["metadata"]["annotations"]["linkerd.io/inject"],
+            "enabled"
+        );
     }
 
     #[test]
@@ -172,8 +226,14 @@ mod tests {
         ] {
             let template = template(&json!({"objectStore": storage}));
             let env = template["spec"]["containers"][0]["env"].as_array().unwrap();
-            assert!(env.contains(&json!({"name": "PYRAMID_OBJECT_STORE", "value": url})), "{url}");
-            assert_eq!(template["metadata"]["labels"][AZURE_IDENTITY_LABEL].as_str(), label);
+            assert!(
+                env.contains(&json!({"name": "PYRAMID_OBJECT_STORE", "value": url})),
+                "{url}"
+            );
+            assert_eq!(
+                template["metadata"]["labels"][AZURE_IDENTITY_LABEL].as_str(),
+                label
+            );
         }
     }
 
@@ -219,7 +279,9 @@ mod tests {
             },
         });
         json_patch::merge(&mut expected, &additions);
-        let variables = expected["spec"]["containers"][0]["env"].as_array_mut().unwrap();
+        let variables = expected["spec"]["containers"][0]["env"]
+            .as_array_mut()
+            .unwrap();
         variables.extend(from::<Vec<Value>>(env));
         assert_eq!(actual, expected);
     }

@@ -51,7 +51,10 @@ impl LiveSlot {
         is_class_missing: bool,
         now: Timestamp,
     ) -> Slot {
-        let mut claim = self.claim.as_ref().map(|claim| self.observe_claim(claim, parent, now));
+        let mut claim = self
+            .claim
+            .as_ref()
+            .map(|claim| self.observe_claim(claim, parent, now));
         if let Some(claim) = claim.as_mut().filter(|_| !is_class_missing) {
             claim.is_replacement_approved |= self.is_replaced_by_spec(claim, parent.writer);
         }
@@ -69,7 +72,10 @@ impl LiveSlot {
     /// Returns whether a change of `spec.storage` asks for another claim. That covers the Writer's own
     /// volumes, and claims that have never had a volume.
     fn is_replaced_by_spec(&self, claim: &ObservedClaim, writer: &Writer) -> bool {
-        let cluster_id = writer.status.as_ref().and_then(|status| status.cluster_id.as_ref());
+        let cluster_id = writer
+            .status
+            .as_ref()
+            .and_then(|status| status.cluster_id.as_ref());
         let is_outdated = match &claim.cluster_id_annotation {
             Some(stamp) => Some(stamp) == cluster_id && self.has_other_class(writer),
             None => {
@@ -91,7 +97,9 @@ impl LiveSlot {
 
     fn observe_pod(&self, pod: &Pod, set: Option<&StatefulSet>, now: Timestamp) -> ObservedPod {
         let owner = controller_owner(&pod.metadata).map(|owner| &owner.uid);
-        let ready = self.pod_condition("Ready").filter(|ready| ready.status == "True");
+        let ready = self
+            .pod_condition("Ready")
+            .filter(|ready| ready.status == "True");
         let ready_since = ready.and_then(|ready| ready.last_transition_time.as_ref());
         ObservedPod {
             uid: pod.uid().unwrap_or_default(),
@@ -108,17 +116,25 @@ impl LiveSlot {
     }
 
     fn failure(&self, pod: &Pod, now: Timestamp) -> Option<PodFailure> {
-        let is = |r#type, status| self.pod_condition(r#type).is_some_and(|it| it.status == status);
+        let is = |r#type, status| {
+            self.pod_condition(r#type)
+                .is_some_and(|it| it.status == status)
+        };
         let deadline = pod.metadata.deletion_timestamp.as_ref();
         // The scheduler has no reason code for this, but names the volume in all its messages.
-        let unscheduled = self.pod_condition("PodScheduled").filter(|it| it.status == "False");
+        let unscheduled = self
+            .pod_condition("PodScheduled")
+            .filter(|it| it.status == "False");
         let is_pinned = unscheduled
             .and_then(|it| it.message.as_ref())
             .is_some_and(|it| it.to_lowercase().contains("volume"));
         // Only the node controller marks a Pod as unready without its containers.
         if (is("Ready", "False")
             && is("ContainersReady", "True")
-            && pod.spec.as_ref().is_none_or(|it| it.readiness_gates.is_none()))
+            && pod
+                .spec
+                .as_ref()
+                .is_none_or(|it| it.readiness_gates.is_none()))
             || (is_pinned && self.is_bound())
             || deadline.is_some_and(|deadline| elapsed(deadline, now) > TERMINATION_DELAY_MAX)
         {
@@ -138,26 +154,42 @@ impl LiveSlot {
 
     pub(crate) fn pod_condition(&self, r#type: &str) -> Option<&PodCondition> {
         let conditions = self.pod.as_ref()?.status.as_ref()?.conditions.as_ref()?;
-        conditions.iter().find(|condition| condition.type_ == r#type)
+        conditions
+            .iter()
+            .find(|condition| condition.type_ == r#type)
     }
 
     /// Returns the status of the Writer's container. A service mesh may have added others.
     pub(crate) fn container(&self) -> Option<&ContainerStatus> {
-        let containers = self.pod.as_ref()?.status.as_ref()?.container_statuses.as_ref()?;
-        containers.iter().find(|container| container.name == "writer")
+        let containers = self
+            .pod
+            .as_ref()?
+            .status
+            .as_ref()?
+            .container_statuses
+            .as_ref()?;
+        containers
+            .iter()
+            .find(|container| container.name == "writer")
     }
 
     /// Returns the latest exit of the container, if it was a failure.
     pub(crate) fn last_exit(&self) -> Option<&ContainerStateTerminated> {
         let container = self.container()?;
-        let mut states = [&container.state, &container.last_state].into_iter().flatten();
-        states.find_map(|state| state.terminated.as_ref()).filter(|exit| exit.exit_code != 0)
+        let mut states = [&container.state, &container.last_state]
+            .into_iter()
+            .flatten();
+        states
+            .find_map(|state| state.terminated.as_ref())
+            .filter(|exit| exit.exit_code != 0)
     }
 
     /// Returns the Pod if it can be queried. A premature DNS lookup would be cached as a failure.
     pub(super) fn running_pod(&self) -> Option<&Pod> {
         self.container()?.state.as_ref()?.running.as_ref()?;
-        self.pod.as_ref().filter(|pod| pod.status.as_ref().is_some_and(|it| it.pod_ip.is_some()))
+        self.pod
+            .as_ref()
+            .filter(|pod| pod.status.as_ref().is_some_and(|it| it.pod_ip.is_some()))
     }
 
     fn observe_claim(
@@ -193,13 +225,23 @@ impl LiveSlot {
     }
 
     fn is_bound(&self) -> bool {
-        self.claim.as_ref().and_then(|claim| claim.status.as_ref()?.phase.as_deref())
+        self.claim
+            .as_ref()
+            .and_then(|claim| claim.status.as_ref()?.phase.as_deref())
             == Some("Bound")
     }
 
     /// Returns the size that the claim requests, in bytes.
     fn requested(&self) -> Option<u64> {
-        let requests = self.claim.as_ref()?.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
+        let requests = self
+            .claim
+            .as_ref()?
+            .spec
+            .as_ref()?
+            .resources
+            .as_ref()?
+            .requests
+            .as_ref()?;
         quantity::bytes(&requests.get("storage")?.0)
     }
 
@@ -218,13 +260,18 @@ impl LiveSlot {
     /// [`ONLINE_RESIZE_TIMEOUT`] to finish, and a Pod that has already restarted is not restarted
     /// again.
     fn needs_restart(&self, claim: &PersistentVolumeClaim, now: Timestamp) -> bool {
-        let conditions = claim.status.as_ref().and_then(|status| status.conditions.as_ref());
+        let conditions = claim
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.as_ref());
         let pending = conditions.into_iter().flatten().find(|condition| {
             condition.type_ == "FileSystemResizePending" && condition.status == "True"
         });
         let since = pending.and_then(|pending| pending.last_transition_time.as_ref());
         let started = self.pod.as_ref().and_then(ResourceExt::creation_timestamp);
-        let (Some(since), Some(started)) = (since, started) else { return false };
+        let (Some(since), Some(started)) = (since, started) else {
+            return false;
+        };
         started < *since && elapsed(since, now) >= ONLINE_RESIZE_TIMEOUT
     }
 }

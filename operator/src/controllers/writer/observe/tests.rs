@@ -12,7 +12,8 @@ fn live_objects() -> LiveObjects {
 }
 
 fn observe_fixture(live: &LiveObjects) -> ObservedState {
-    live.observe(parent(&writer()), &PassProgress::default()).unwrap()
+    live.observe(parent(&writer()), &PassProgress::default())
+        .unwrap()
 }
 
 #[test]
@@ -49,8 +50,14 @@ fn foreign_child_is_reported_with_its_owner() {
     });
     for (service, expected) in [
         (of(Some(fixture::owner("w1")), json!({})), None),
-        (of(Some(fixture::owner("w0")), ours.clone()), foreign("Writer billing", true)),
-        (of(Some(deployment), ours.clone()), foreign("Deployment web", false)),
+        (
+            of(Some(fixture::owner("w0")), ours.clone()),
+            foreign("Writer billing", true),
+        ),
+        (
+            of(Some(deployment), ours.clone()),
+            foreign("Deployment web", false),
+        ),
         (of(None, json!({})), foreign("an unknown owner", false)),
         (of(None, ours), None),
     ] {
@@ -63,7 +70,13 @@ fn foreign_child_is_reported_with_its_owner() {
 fn pod_of_previous_set_is_not_owned() {
     let mut live = live_objects();
     live.stateful_set.as_mut().unwrap().metadata.uid = Some("s2".to_owned());
-    assert!(!observe_fixture(&live).slots[0].pod.as_ref().unwrap().is_owned_by_set);
+    assert!(
+        !observe_fixture(&live).slots[0]
+            .pod
+            .as_ref()
+            .unwrap()
+            .is_owned_by_set
+    );
 }
 
 #[test]
@@ -74,32 +87,75 @@ fn claim_size_is_compared_with_the_spec() {
         writer.spec.storage.size = wanted.to_owned();
         let mut claim = fixture::claim(0);
         let requests = [("storage".to_owned(), from(json!(requested)))].into();
-        claim.spec.as_mut().unwrap().resources.as_mut().unwrap().requests = Some(requests);
+        claim
+            .spec
+            .as_mut()
+            .unwrap()
+            .resources
+            .as_mut()
+            .unwrap()
+            .requests = Some(requests);
         let capacity = [("storage".to_owned(), from(json!(capacity)))].into();
         claim.status.as_mut().unwrap().capacity = Some(capacity);
         live.slots[0].claim = Some(claim);
         live.slots[0].is_expandable = is_expandable;
-        let observed = live.observe(parent(&writer), &PassProgress::default()).unwrap();
-        (observed.slots[0].claim.as_ref().unwrap().size, live.volume(&writer).unwrap().bytes >> 30)
+        let observed = live
+            .observe(parent(&writer), &PassProgress::default())
+            .unwrap();
+        (
+            observed.slots[0].claim.as_ref().unwrap().size,
+            live.volume(&writer).unwrap().bytes >> 30,
+        )
     };
-    assert_eq!(size("10Gi", "10Gi", "10Gi", false), (SizeState::Sufficient, 10));
+    assert_eq!(
+        size("10Gi", "10Gi", "10Gi", false),
+        (SizeState::Sufficient, 10)
+    );
     // A local volume reports the size of the whole disk.
-    assert_eq!(size("10Gi", "10Gi", "900Gi", false), (SizeState::Sufficient, 10));
-    assert_eq!(size("20Gi", "10Gi", "10Gi", true), (SizeState::Expandable, 10));
-    assert_eq!(size("20Gi", "10Gi", "10Gi", false), (SizeState::NotExpandable, 10));
-    assert_eq!(size("20Gi", "20Gi", "10Gi", true), (SizeState::Expanding, 10));
-    assert_eq!(size("20Gi", "20Gi", "20Gi", true), (SizeState::Sufficient, 20));
+    assert_eq!(
+        size("10Gi", "10Gi", "900Gi", false),
+        (SizeState::Sufficient, 10)
+    );
+    assert_eq!(
+        size("20Gi", "10Gi", "10Gi", true),
+        (SizeState::Expandable, 10)
+    );
+    assert_eq!(
+        size("20Gi", "10Gi", "10Gi", false),
+        (SizeState::NotExpandable, 10)
+    );
+    assert_eq!(
+        size("20Gi", "20Gi", "10Gi", true),
+        (SizeState::Expanding, 10)
+    );
+    assert_eq!(
+        size("20Gi", "20Gi", "20Gi", true),
+        (SizeState::Sufficient, 20)
+    );
     // An expansion that never ends is taken back, wholly or in part.
-    assert_eq!(size("10Gi", "99Gi", "10Gi", true), (SizeState::Sufficient, 10));
-    assert_eq!(size("20Gi", "99Gi", "10Gi", true), (SizeState::Expandable, 10));
+    assert_eq!(
+        size("10Gi", "99Gi", "10Gi", true),
+        (SizeState::Sufficient, 10)
+    );
+    assert_eq!(
+        size("20Gi", "99Gi", "10Gi", true),
+        (SizeState::Expandable, 10)
+    );
 }
 
 #[test]
 fn offline_expansion_needs_one_restart() {
     let size = |started: &str, now: &str| {
-        let mut live = LiveObjects { read_at: now.parse().unwrap(), ..live_objects() };
-        live.slots[0].pod.as_mut().unwrap().metadata.creation_timestamp =
-            Some(from(json!(started)));
+        let mut live = LiveObjects {
+            read_at: now.parse().unwrap(),
+            ..live_objects()
+        };
+        live.slots[0]
+            .pod
+            .as_mut()
+            .unwrap()
+            .metadata
+            .creation_timestamp = Some(from(json!(started)));
         let mut claim = serde_json::to_value(fixture::claim(0)).unwrap();
         claim["spec"]["resources"]["requests"]["storage"] = json!("20Gi");
         claim["status"]["conditions"] = json!([{
@@ -107,13 +163,19 @@ fn offline_expansion_needs_one_restart() {
             "lastTransitionTime": "2030-01-01T12:00:00Z",
         }]);
         live.slots[0].claim = Some(from(claim));
-        let mut one = Deployment { writer: writer(), live };
+        let mut one = Deployment {
+            writer: writer(),
+            live,
+        };
         one.writer.spec.storage.size = "20Gi".to_owned();
         one.observe().slots[0].claim.as_ref().unwrap().size
     };
     let (before, after) = ("2030-01-01T11:00:00Z", "2030-01-01T12:00:01Z");
     assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeState::Expanding);
-    assert_eq!(size(before, "2030-01-01T12:10:00Z"), SizeState::NeedsRestart);
+    assert_eq!(
+        size(before, "2030-01-01T12:10:00Z"),
+        SizeState::NeedsRestart
+    );
     assert_eq!(size(after, "2030-01-01T13:00:00Z"), SizeState::Expanding);
 }
 
@@ -121,13 +183,27 @@ fn offline_expansion_needs_one_restart() {
 fn missing_user_key_is_detected() {
     let mut writer = writer();
     writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "acme-key"}})));
-    let kek =
-        |live: &LiveObjects| live.observe(parent(&writer), &PassProgress::default()).unwrap().kek;
+    let kek = |live: &LiveObjects| {
+        live.observe(parent(&writer), &PassProgress::default())
+            .unwrap()
+            .kek
+    };
     assert_eq!(kek(&live_objects()), KekState::UserProvided);
-    let missing = |input| vec![MissingInput { input, text: "Secret shop/acme-key".to_owned() }];
-    let gone = LiveObjects { missing_inputs: missing(InputKind::Key), ..live_objects() };
+    let missing = |input| {
+        vec![MissingInput {
+            input,
+            text: "Secret shop/acme-key".to_owned(),
+        }]
+    };
+    let gone = LiveObjects {
+        missing_inputs: missing(InputKind::Key),
+        ..live_objects()
+    };
     assert_eq!(kek(&gone), KekState::UserProvidedMissing);
-    let other = LiveObjects { missing_inputs: missing(InputKind::Credentials), ..live_objects() };
+    let other = LiveObjects {
+        missing_inputs: missing(InputKind::Credentials),
+        ..live_objects()
+    };
     assert_eq!(kek(&other), KekState::UserProvided);
 }
 
@@ -136,8 +212,15 @@ fn unparsable_size_yields_no_volume() {
     let mut writer = writer();
     let mut readable = |size: &str| {
         writer.spec.storage.size = size.to_owned();
-        let observed = live_objects().observe(parent(&writer), &PassProgress::default()).unwrap();
-        (observed.is_size_readable, live_objects().volume(&writer).map(|volume| volume.bytes >> 30))
+        let observed = live_objects()
+            .observe(parent(&writer), &PassProgress::default())
+            .unwrap();
+        (
+            observed.is_size_readable,
+            live_objects()
+                .volume(&writer)
+                .map(|volume| volume.bytes >> 30),
+        )
     };
     assert_eq!(readable("15Ei"), (true, Some(10)));
     for size in ["16Ei", "99999999Ei", "1073741824000m", "0"] {
@@ -150,7 +233,14 @@ fn zero_capacity_falls_back_to_requested_size() {
     let mut live = live_objects();
     let mut bytes = |capacity: &str| {
         let capacity = [("storage".to_owned(), from(json!(capacity)))].into();
-        live.slots[0].claim.as_mut().unwrap().status.as_mut().unwrap().capacity = Some(capacity);
+        live.slots[0]
+            .claim
+            .as_mut()
+            .unwrap()
+            .status
+            .as_mut()
+            .unwrap()
+            .capacity = Some(capacity);
         live.volume(&writer()).unwrap().bytes
     };
     assert_eq!((bytes("0"), bytes("1")), (10 << 30, 1));
@@ -163,8 +253,16 @@ fn existing_claim_template_is_preserved() {
     assert_eq!(live_objects().volume(&writer).unwrap().claim_size, "10Gi");
     writer.spec.storage.storage_class_name = Some("slow".to_owned());
     assert_eq!(live_objects().volume(&writer).unwrap().claim_class, None);
-    let new = LiveObjects { stateful_set: None, slots: Vec::new(), ..live_objects() };
-    let volume = VolumeSize { claim_size: "20Gi", claim_class: Some("slow"), bytes: 20 << 30 };
+    let new = LiveObjects {
+        stateful_set: None,
+        slots: Vec::new(),
+        ..live_objects()
+    };
+    let volume = VolumeSize {
+        claim_size: "20Gi",
+        claim_class: Some("slow"),
+        bytes: 20 << 30,
+    };
     assert_eq!(new.volume(&writer), Some(volume));
 }
 
@@ -173,9 +271,18 @@ fn smallest_volume_limits_the_log() {
     let mut three = Deployment::new(3);
     three.writer.spec.storage.size = "20Gi".to_owned();
     for (ordinal, expected) in [(0, 10), (1, 10), (2, 20)] {
-        let status = three.live.slots[ordinal].claim.as_mut().unwrap().status.as_mut().unwrap();
+        let status = three.live.slots[ordinal]
+            .claim
+            .as_mut()
+            .unwrap()
+            .status
+            .as_mut()
+            .unwrap();
         status.capacity = Some([("storage".to_owned(), from(json!("20Gi")))].into());
-        assert_eq!(three.live.volume(&three.writer).unwrap().bytes >> 30, expected);
+        assert_eq!(
+            three.live.volume(&three.writer).unwrap().bytes >> 30,
+            expected
+        );
     }
 }
 
@@ -206,15 +313,27 @@ fn replica_info_maps_to_data_status() {
             ..Default::default()
         })
     };
-    assert_eq!(data(recovery("reads", "no response")), DataStatus::Recovering);
-    assert_eq!(data(recovery("", "another key")), DataStatus::RecoveryFailed);
+    assert_eq!(
+        data(recovery("reads", "no response")),
+        DataStatus::Recovering
+    );
+    assert_eq!(
+        data(recovery("", "another key")),
+        DataStatus::RecoveryFailed
+    );
     assert_eq!(data(info(DataState::Unspecified, &[])), DataStatus::Unknown);
     assert_eq!(data(info(DataState::Member, &[1; 15])), DataStatus::Unknown);
     for state in [DataState::Member, DataState::Removed] {
-        assert_eq!(data(info(state, &[1; 16])), DataStatus::Used(ClusterId([1; 16])));
+        assert_eq!(
+            data(info(state, &[1; 16])),
+            DataStatus::Used(ClusterId([1; 16]))
+        );
     }
     let message = "starts".to_owned();
-    let later = AdminError::Unavailable { message, retry_after: Duration::ZERO };
+    let later = AdminError::Unavailable {
+        message,
+        retry_after: Duration::ZERO,
+    };
     assert_eq!(data(Err(later)), DataStatus::Unknown);
 }
 
@@ -223,14 +342,30 @@ fn deletion_includes_stream_count_and_force() {
     let mut writer = writer();
     writer.metadata.deletion_timestamp = Some(from(json!("2026-01-01T00:00:00Z")));
     writer.metadata.finalizers = Some(vec!["pyramid.dev/protect-volumes".to_owned()]);
-    let observation =
-        |writer: &Writer| live_objects().observe(parent(writer), &PassProgress::default()).unwrap();
-    let deletion = DeletionState { is_namespace_terminating: false, is_forced: false, streams: 2 };
+    let observation = |writer: &Writer| {
+        live_objects()
+            .observe(parent(writer), &PassProgress::default())
+            .unwrap()
+    };
+    let deletion = DeletionState {
+        is_namespace_terminating: false,
+        is_forced: false,
+        streams: 2,
+    };
     let observed = observation(&writer);
-    assert_eq!((observed.deletion, observed.has_finalizer), (Some(deletion), true));
+    assert_eq!(
+        (observed.deletion, observed.has_finalizer),
+        (Some(deletion), true)
+    );
     let forced = [("pyramid.dev/force-delete".to_owned(), "true".to_owned())];
     writer.metadata.annotations = Some(forced.into());
-    assert_eq!(observation(&writer).deletion, Some(DeletionState { is_forced: true, ..deletion }));
+    assert_eq!(
+        observation(&writer).deletion,
+        Some(DeletionState {
+            is_forced: true,
+            ..deletion
+        })
+    );
 }
 
 #[test]
@@ -252,7 +387,9 @@ fn disallowed_stream_does_not_block_deletion() {
     let streams = [own, elsewhere, foreign, taken_before];
     let mut keep = |allowed| {
         writer.spec.allowed_streams.from = allowed;
-        streams.each_ref().map(|stream| blocks_volume_deletion(stream, &writer))
+        streams
+            .each_ref()
+            .map(|stream| blocks_volume_deletion(stream, &writer))
     };
     assert_eq!(keep(AllowedFrom::Same), [true, false, false, true]);
     assert_eq!(keep(AllowedFrom::All), [true, false, true, true]);
@@ -262,7 +399,9 @@ fn disallowed_stream_does_not_block_deletion() {
 fn malformed_cluster_id_is_an_error() {
     let mut writer = writer();
     writer.status.as_mut().unwrap().cluster_id = Some("mine".to_owned());
-    let error = live_objects().observe(parent(&writer), &PassProgress::default()).unwrap_err();
+    let error = live_objects()
+        .observe(parent(&writer), &PassProgress::default())
+        .unwrap_err();
     assert!(matches!(error, Error::ClusterId { .. }), "{error:?}");
 }
 
@@ -272,10 +411,20 @@ fn secret_is_judged_by_the_rules_of_the_writer() {
         let entry = |id: String, bytes: usize| (id, k8s_openapi::ByteString(vec![1; bytes]));
         let valid = (1..=count).map(|id| entry(id.to_string(), 32));
         let data = Some(valid.chain([entry(name.to_owned(), len)]).collect());
-        keys::defect(Some(&Secret { data, ..Secret::default() })).is_some()
+        keys::defect(Some(&Secret {
+            data,
+            ..Secret::default()
+        }))
+        .is_some()
     };
-    for (name, len) in [("2", 31), ("2", 33), ("0", 32), ("02", 32), ("4294967296", 32), ("a", 32)]
-    {
+    for (name, len) in [
+        ("2", 31),
+        ("2", 33),
+        ("0", 32),
+        ("02", 32),
+        ("4294967296", 32),
+        ("a", 32),
+    ] {
         assert!(is_refused(1, name, len), "{name} {len}");
     }
     assert!(!is_refused(1, "2", 32) && !is_refused(1, ".note", 1));
@@ -286,10 +435,17 @@ fn secret_is_judged_by_the_rules_of_the_writer() {
 fn user_keys_must_be_numbered_and_have_32_bytes() {
     let count = |id: &str, len: usize| {
         let data = Some([(id.to_owned(), k8s_openapi::ByteString(vec![1; len]))].into());
-        keys::in_secret(Some(&Secret { data, ..Secret::default() })).len()
+        keys::in_secret(Some(&Secret {
+            data,
+            ..Secret::default()
+        }))
+        .len()
     };
     assert_eq!([count("1", 32), count("17", 32)], [1, 1]);
-    assert_eq!([count("key", 32), count("1", 31), count("1", 33)], [0, 0, 0]);
+    assert_eq!(
+        [count("key", 32), count("1", 31), count("1", 33)],
+        [0, 0, 0]
+    );
     assert_eq!(keys::in_secret(Some(&Secret::default())), []);
 }
 
@@ -305,7 +461,11 @@ fn approval_needs_the_token_of_the_outage() {
     };
     for (key, value, approved) in [
         (annotation::RECOVER, "7", Approval::Recover),
-        (annotation::CONTINUE_FROM, "billing-writer-2@7", Approval::ContinueFrom { ordinal: 2 }),
+        (
+            annotation::CONTINUE_FROM,
+            "billing-writer-2@7",
+            Approval::ContinueFrom { ordinal: 2 },
+        ),
         (
             annotation::CONTINUE_FROM,
             "billing-writer-0@7,allow-loss",
@@ -313,7 +473,10 @@ fn approval_needs_the_token_of_the_outage() {
         ),
     ] {
         assert_eq!(approval(key, value, Some("7")), Some(approved));
-        assert_eq!((approval(key, value, Some("8")), approval(key, value, None)), (None, None));
+        assert_eq!(
+            (approval(key, value, Some("8")), approval(key, value, None)),
+            (None, None)
+        );
         for wrong in ["", "true", "billing-writer-2", "other@7"] {
             assert_eq!(approval(key, wrong, Some("7")), None, "{wrong}");
         }
@@ -332,10 +495,16 @@ fn prefix_approval_needs_the_token_and_prefers_a_recovery() {
     };
     assert_eq!(approval("w0.7", "w1.70"), None);
     assert_eq!(approval("w1.6", "w1.7"), Some(PrefixApproval::StartEmpty));
-    let plain = PrefixApproval::Recover { cluster_id: None, allows_loss: false };
+    let plain = PrefixApproval::Recover {
+        cluster_id: None,
+        allows_loss: false,
+    };
     assert_eq!(approval("w1.7,take-over", "w1.7"), Some(plain));
     let id = ClusterId([8; 16]);
-    let chosen = PrefixApproval::Recover { cluster_id: Some(id), allows_loss: true };
+    let chosen = PrefixApproval::Recover {
+        cluster_id: Some(id),
+        allows_loss: true,
+    };
     assert_eq!(approval(&format!("w1.7,allow-loss,{id}"), ""), Some(chosen));
 }
 
@@ -344,7 +513,10 @@ fn outage_is_long_after_thirty_seconds() {
     let mut three = Deployment::new(3);
     let outage = json!({"startTime": "2030-01-01T00:00:00Z", "token": "7"});
     three.writer.status.as_mut().unwrap().outage = Some(from(outage));
-    for (now, is_long) in [("2030-01-01T00:00:29Z", false), ("2030-01-01T00:00:30Z", true)] {
+    for (now, is_long) in [
+        ("2030-01-01T00:00:29Z", false),
+        ("2030-01-01T00:00:30Z", true),
+    ] {
         three.live.read_at = now.parse().unwrap();
         assert_eq!(three.observe().is_outage_long, is_long);
     }
@@ -353,9 +525,15 @@ fn outage_is_long_after_thirty_seconds() {
 #[test]
 fn pod_is_settled_after_ten_seconds() {
     let mut one = Deployment::new(1);
-    for (now, is_settled) in [("1960-01-01T00:00:09Z", false), ("1960-01-01T00:00:10Z", true)] {
+    for (now, is_settled) in [
+        ("1960-01-01T00:00:09Z", false),
+        ("1960-01-01T00:00:10Z", true),
+    ] {
         one.live.read_at = now.parse().unwrap();
-        assert_eq!(one.observe().slots[0].pod.as_ref().unwrap().is_settled, is_settled);
+        assert_eq!(
+            one.observe().slots[0].pod.as_ref().unwrap().is_settled,
+            is_settled
+        );
     }
 }
 
@@ -388,17 +566,26 @@ fn only_some_failures_are_blamed_on_the_volume() {
     };
     let pinned = "2 node(s) didn't match PersistentVolume's node affinity";
     assert_eq!(failure(&|one| unschedulable(one, pinned)), stranded);
-    assert_eq!(failure(&|one| unschedulable(one, "3 Insufficient cpu")), None);
+    assert_eq!(
+        failure(&|one| unschedulable(one, "3 Insufficient cpu")),
+        None
+    );
     let unbound = |one: &mut Deployment| {
         unschedulable(one, pinned);
         one.live.slots[0].claim.as_mut().unwrap().status = None;
     };
     assert_eq!(failure(&unbound), None);
-    for (deadline, expected) in [("1969-12-31T23:59:30Z", None), ("1969-12-31T23:59:29Z", stranded)]
-    {
+    for (deadline, expected) in [
+        ("1969-12-31T23:59:30Z", None),
+        ("1969-12-31T23:59:29Z", stranded),
+    ] {
         let terminate = |one: &mut Deployment| {
-            one.live.slots[0].pod.as_mut().unwrap().metadata.deletion_timestamp =
-                Some(from(json!(deadline)));
+            one.live.slots[0]
+                .pod
+                .as_mut()
+                .unwrap()
+                .metadata
+                .deletion_timestamp = Some(from(json!(deadline)));
         };
         assert_eq!(failure(&terminate), expected, "{deadline}");
     }
@@ -409,7 +596,12 @@ fn only_running_pod_with_an_ip_is_queried() {
     let is_queried = |ip: Option<&str>, state: &str| {
         let status = json!({"podIP": ip, "containerStatuses": [container(&json!({state: {}}))]});
         let pod = Some(from::<Pod>(json!({"metadata": {}, "status": status})));
-        LiveSlot { pod, ..LiveSlot::default() }.running_pod().is_some()
+        LiveSlot {
+            pod,
+            ..LiveSlot::default()
+        }
+        .running_pod()
+        .is_some()
     };
     assert!(is_queried(Some("10.0.0.1"), "running"));
     assert!(!is_queried(None, "running") && !is_queried(Some("10.0.0.1"), "waiting"));
@@ -425,5 +617,9 @@ fn account_must_opt_in_and_not_be_the_operators() {
     assert_eq!(refusal("shop", "pyramid-operator", "true"), "");
     assert!(refusal("shop", "events", "false").contains("does not allow Writers"));
     assert!(refusal("system", "pyramid-operator", "true").contains("belongs to the operator"));
-    assert!(account_refusal("shop", "events", None, "system").unwrap().contains("does not exist"));
+    assert!(
+        account_refusal("shop", "events", None, "system")
+            .unwrap()
+            .contains("does not exist")
+    );
 }

@@ -29,23 +29,40 @@ pub(crate) struct Zones {
 /// Zones are only displayed, so a failure does not stop the reconciliation.
 pub(super) async fn read(client: &Client, slots: &[LiveSlot]) -> Zones {
     try_read(client, slots).await.unwrap_or_else(|error| {
-        tracing::warn!(error = error_chain(&error), "failed to read the zones of a Writer");
-        Zones { is_unknown: true, ..Zones::default() }
+        tracing::warn!(
+            error = error_chain(&error),
+            "failed to read the zones of a Writer"
+        );
+        Zones {
+            is_unknown: true,
+            ..Zones::default()
+        }
     })
 }
 
 async fn try_read(client: &Client, slots: &[LiveSlot]) -> Result<Zones, Error> {
-    let pods: Vec<&PodSpec> =
-        slots.iter().filter_map(|it| it.pod.as_ref()?.spec.as_ref()).collect();
+    let pods: Vec<&PodSpec> = slots
+        .iter()
+        .filter_map(|it| it.pod.as_ref()?.spec.as_ref())
+        .collect();
     let mut zones = Zones::default();
-    let [first, _, _, ..] = pods[..] else { return Ok(zones) };
+    let [first, _, _, ..] = pods[..] else {
+        return Ok(zones);
+    };
     let api = Api::<Node>::all(client.clone());
     let mut counts = BTreeMap::<String, usize>::new();
     for pod in &pods {
         let Some(node) = &pod.node_name else { continue };
         let params = ListParams::default().fields(&format!("metadata.name={node}"));
-        let found = api.list_metadata(&params).await.map_err(Error::kube("read the node"))?;
-        if let Some(zone) = found.items.first().and_then(|it| it.labels().get(ZONE_LABEL)) {
+        let found = api
+            .list_metadata(&params)
+            .await
+            .map_err(Error::kube("read the node"))?;
+        if let Some(zone) = found
+            .items
+            .first()
+            .and_then(|it| it.labels().get(ZONE_LABEL))
+        {
             *counts.entry(zone.clone()).or_default() += 1;
             zones.by_node.insert(node.clone(), zone.clone());
         }
@@ -77,15 +94,23 @@ fn accepts(node: &Node, pod: &PodSpec) -> bool {
     let Some(spec) = &node.spec else { return true };
     let is_harmless = |taint: &Taint| {
         taint.effect == "PreferNoSchedule"
-            || pod.tolerations.iter().flatten().any(|it| tolerates(it, taint))
+            || pod
+                .tolerations
+                .iter()
+                .flatten()
+                .any(|it| tolerates(it, taint))
     };
     spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_harmless)
 }
 
 fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let [key, effect, value, tainted] =
-        [&toleration.key, &toleration.effect, &toleration.value, &taint.value]
-            .map(|text| text.as_deref().unwrap_or_default());
+    let [key, effect, value, tainted] = [
+        &toleration.key,
+        &toleration.effect,
+        &toleration.value,
+        &taint.value,
+    ]
+    .map(|text| text.as_deref().unwrap_or_default());
     (key.is_empty() || key == taint.key)
         && (effect.is_empty() || effect == taint.effect)
         && (toleration.operator.as_deref() == Some("Exists") || value == tainted)
@@ -93,8 +118,16 @@ fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
 
 /// Selects the nodes that `pod` may run on, in other zones than the `used` ones.
 fn unused_zone_selector(pod: &PodSpec, used: &[&str]) -> String {
-    let mut terms = vec![ZONE_LABEL.to_owned(), format!("{ZONE_LABEL} notin ({})", used.join(","))];
-    terms.extend(pod.node_selector.iter().flatten().map(|(key, value)| format!("{key}={value}")));
+    let mut terms = vec![
+        ZONE_LABEL.to_owned(),
+        format!("{ZONE_LABEL} notin ({})", used.join(",")),
+    ];
+    terms.extend(
+        pod.node_selector
+            .iter()
+            .flatten()
+            .map(|(key, value)| format!("{key}={value}")),
+    );
     terms.join(",")
 }
 
@@ -111,7 +144,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failed_node_list_makes_the_zones_unknown() {
         let server = tower::service_fn(|_: http::Request<Body>| {
-            let response = http::Response::builder().status(403).body(Body::empty()).unwrap();
+            let response = http::Response::builder()
+                .status(403)
+                .body(Body::empty())
+                .unwrap();
             std::future::ready(Ok::<_, Infallible>(response))
         });
         let (client, slots) = (Client::new(server, "shop"), Deployment::new(3).live.slots);
@@ -127,27 +163,58 @@ mod tests {
             (json!({"unschedulable": true}), None, false),
             (tainted("PreferNoSchedule"), None, true),
             (tainted("NoSchedule"), None, false),
-            (tainted("NoSchedule"), Some(json!({"operator": "Exists"})), true),
-            (tainted("NoSchedule"), Some(json!({"key": "a", "value": "b"})), true),
-            (tainted("NoSchedule"), Some(json!({"key": "a", "value": "c"})), false),
-            (tainted("NoSchedule"), Some(json!({"key": "c", "operator": "Exists"})), false),
+            (
+                tainted("NoSchedule"),
+                Some(json!({"operator": "Exists"})),
+                true,
+            ),
+            (
+                tainted("NoSchedule"),
+                Some(json!({"key": "a", "value": "b"})),
+                true,
+            ),
+            (
+                tainted("NoSchedule"),
+                Some(json!({"key": "a", "value": "c"})),
+                false,
+            ),
+            (
+                tainted("NoSchedule"),
+                Some(json!({"key": "c", "operator": "Exists"})),
+                false,
+            ),
             (
                 tainted("NoExecute"),
                 Some(json!({"operator": "Exists", "effect": "NoSchedule"})),
                 false,
             ),
         ] {
-            let node = Node { spec: Some(from(spec)), ..Node::default() };
+            let node = Node {
+                spec: Some(from(spec)),
+                ..Node::default()
+            };
             let tolerations = toleration.map(|it| vec![from(it)]);
-            let pod = PodSpec { tolerations, ..PodSpec::default() };
-            assert_eq!(accepts(&node, &pod), expected, "{:?} {:?}", node.spec, pod.tolerations);
+            let pod = PodSpec {
+                tolerations,
+                ..PodSpec::default()
+            };
+            assert_eq!(
+                accepts(&node, &pod),
+                expected,
+                "{:?} {:?}",
+                node.spec,
+                pod.tolerations
+            );
         }
     }
 
     #[test]
     fn unused_zone_must_match_the_node_selector() {
         let node_selector = Some([("disk".to_owned(), "nvme".to_owned())].into());
-        let pod = PodSpec { node_selector, ..PodSpec::default() };
+        let pod = PodSpec {
+            node_selector,
+            ..PodSpec::default()
+        };
         assert_eq!(
             unused_zone_selector(&pod, &["a", "b"]),
             "topology.kubernetes.io/zone,topology.kubernetes.io/zone notin (a,b),disk=nvme"

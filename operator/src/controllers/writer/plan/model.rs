@@ -36,10 +36,20 @@ fn harmless_events() -> Vec<ModelEvent> {
 
 fn all_events() -> Vec<ModelEvent> {
     use ModelEvent as E;
-    let losses = (0..5)
-        .flat_map(|at| [E::Wipe(at), E::Damage(at), E::DeleteClaim(at), E::ApproveReplacement(at)]);
+    let losses = (0..5).flat_map(|at| {
+        [
+            E::Wipe(at),
+            E::Damage(at),
+            E::DeleteClaim(at),
+            E::ApproveReplacement(at),
+        ]
+    });
     let others = [E::LoseKek, E::ApproveRecovery, E::ApproveSurvivor];
-    harmless_events().into_iter().chain(losses).chain(others).collect()
+    harmless_events()
+        .into_iter()
+        .chain(losses)
+        .chain(others)
+        .collect()
 }
 
 /// Generates events, each with an optional second one that occurs between planning and execution.
@@ -107,11 +117,19 @@ proptest! {
 /// Returns the steps after which the Writer is stable, other than applies and waits.
 fn steps_until_stable(model: &mut ClusterModel) -> Vec<String> {
     model.executed_steps.clear();
-    assert_eq!(model.run_until_idle(), Some(WriterAction::Stable), "{model:#?}");
-    let steps = model.executed_steps.iter().filter(|step| !step.is_final()).map(|step| {
-        let text = format!("{step:?}").replace("ChangeMembers(", "");
-        text.split([' ', '(']).next().unwrap_or_default().to_owned()
-    });
+    assert_eq!(
+        model.run_until_idle(),
+        Some(WriterAction::Stable),
+        "{model:#?}"
+    );
+    let steps = model
+        .executed_steps
+        .iter()
+        .filter(|step| !step.is_final())
+        .map(|step| {
+            let text = format!("{step:?}").replace("ChangeMembers(", "");
+            text.split([' ', '(']).next().unwrap_or_default().to_owned()
+        });
     steps.filter(|step| step != "ApplyChildren").collect()
 }
 
@@ -144,23 +162,38 @@ fn bad_image_stops_at_one_pod_until_it_is_corrected() {
     steps_until_stable(&mut model);
     model.executed_steps.clear();
     model.apply_event(ModelEvent::BreakTemplate);
-    assert_eq!(model.run_until_idle(), Some(WriterAction::Wait(WaitReason::Update)));
-    let evictions =
-        model.executed_steps.iter().filter(|step| matches!(step, WriterAction::EvictPod { .. }));
+    assert_eq!(
+        model.run_until_idle(),
+        Some(WriterAction::Wait(WaitReason::Update))
+    );
+    let evictions = model
+        .executed_steps
+        .iter()
+        .filter(|step| matches!(step, WriterAction::EvictPod { .. }));
     assert_eq!(evictions.count(), 1);
     model.apply_event(ModelEvent::ChangeTemplate);
-    assert_eq!(steps_until_stable(&mut model).join(" "), "EvictPod EvictPod Transfer EvictPod");
+    assert_eq!(
+        steps_until_stable(&mut model).join(" "),
+        "EvictPod EvictPod Transfer EvictPod"
+    );
 }
 
 #[test]
 fn shrinking_needs_neither_leaver() {
     let mut model = ClusterModel::new(5);
     steps_until_stable(&mut model);
-    for event in [ModelEvent::StopNode(3), ModelEvent::StopNode(4), ModelEvent::Scale(3)] {
+    for event in [
+        ModelEvent::StopNode(3),
+        ModelEvent::StopNode(4),
+        ModelEvent::Scale(3),
+    ] {
         model.apply_event(event);
     }
     let steps = steps_until_stable(&mut model).join(" ");
-    assert_eq!(steps, "ChangeVoters DeleteClaim EvictPod DeleteClaim EvictPod");
+    assert_eq!(
+        steps,
+        "ChangeVoters DeleteClaim EvictPod DeleteClaim EvictPod"
+    );
 }
 
 #[test]
@@ -168,10 +201,16 @@ fn damaged_only_volume_is_deleted_after_the_recovery() {
     let mut model = ClusterModel::new(1);
     steps_until_stable(&mut model);
     model.apply_event(ModelEvent::Damage(0));
-    assert_eq!(model.run_until_idle(), Some(WriterAction::Stall(StallReason::QuorumLost)));
+    assert_eq!(
+        model.run_until_idle(),
+        Some(WriterAction::Stall(StallReason::QuorumLost))
+    );
     model.apply_event(ModelEvent::ApproveRecovery);
     let steps = steps_until_stable(&mut model).join(" ");
-    assert!(steps.starts_with("Recover AnnotateClaim RecordEpoch DeleteClaim "), "{steps}");
+    assert!(
+        steps.starts_with("Recover AnnotateClaim RecordEpoch DeleteClaim "),
+        "{steps}"
+    );
 }
 
 /// The loss of the key is detected even if the Writer is deleted immediately after bootstrap.
@@ -182,10 +221,17 @@ fn lost_key_of_retained_volume_is_not_replaced() {
         model.run_operator_step(None);
         model.apply_event(ModelEvent::ControllerStep);
     }
-    for event in [ModelEvent::DeleteWriter, ModelEvent::LoseKek, ModelEvent::CreateWriter] {
+    for event in [
+        ModelEvent::DeleteWriter,
+        ModelEvent::LoseKek,
+        ModelEvent::CreateWriter,
+    ] {
         model.apply_event(event);
     }
-    assert_eq!(model.run_until_idle(), Some(WriterAction::Stall(StallReason::KekLost)));
+    assert_eq!(
+        model.run_until_idle(),
+        Some(WriterAction::Stall(StallReason::KekLost))
+    );
 }
 
 #[test]
@@ -196,10 +242,20 @@ fn model_detects_unsafe_steps() {
     let state = model.observe().expect("the Writer exists");
     let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
     for step in [
-        WriterAction::Bootstrap { cluster_id, ignore_other_clusters: false },
-        WriterAction::Recover { cluster_id, ordinal: 2, is_in_place: true },
+        WriterAction::Bootstrap {
+            cluster_id,
+            ignore_other_clusters: false,
+        },
+        WriterAction::Recover {
+            cluster_id,
+            ordinal: 2,
+            is_in_place: true,
+        },
         WriterAction::DeleteClaim { ordinal: 2 },
-        WriterAction::EvictPod { ordinal: 1, purpose: Eviction::Update },
+        WriterAction::EvictPod {
+            ordinal: 1,
+            purpose: Eviction::Update,
+        },
         WriterAction::ApplyChildren(Scale { pods: 1, voters: 1 }),
     ] {
         let check = std::panic::AssertUnwindSafe(|| model.check(&state, &step));

@@ -25,7 +25,10 @@ pub(super) fn scale(state: &ObservedState) -> Scale {
     let covering = |ordinal: Option<usize>| ordinal.map_or(0, |it| it + 1).max(state.replicas);
     if let Some(leader) = state.confirmed_leader().filter(is_membership_known) {
         let pods = covering(leader.members.iter().filter_map(Member::ordinal).max());
-        return Scale { pods, voters: leader.voters().count() };
+        return Scale {
+            pods,
+            voters: leader.voters().count(),
+        };
     }
     // Any volume with data may be needed for a quorum.
     let stamped = state.slots.iter().rposition(|slot| state.is_stamped(slot));
@@ -36,7 +39,10 @@ pub(super) fn scale(state: &ObservedState) -> Scale {
     let needs_spare = state.approval == Some(Approval::Recover)
         && state.is_quorum_lost()
         && state.slots.iter().take(pods).all(is_taken);
-    Scale { pods: (pods + usize::from(needs_spare)).min(SLOTS), voters: state.known_voters().len() }
+    Scale {
+        pods: (pods + usize::from(needs_spare)).min(SLOTS),
+        voters: state.known_voters().len(),
+    }
 }
 
 /// Returns whether the members are committed, and the slot of each one is known.
@@ -54,22 +60,44 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
         return plan_without_quorum(state, cluster_id);
     };
     if state.wants_drain == (leader.info.drain_state() == pb::DrainState::Unspecified) {
-        return WriterAction::SetDrained { cluster_id, drained: state.wants_drain };
+        return WriterAction::SetDrained {
+            cluster_id,
+            drained: state.wants_drain,
+        };
     }
     if state.window_request == Some(state.recovery_window_token(&leader)) {
-        return WriterAction::EndWindow { cluster_id, ended_index: leader.info.window_ended_index };
+        return WriterAction::EndWindow {
+            cluster_id,
+            ended_index: leader.info.window_ended_index,
+        };
     }
     if let Some(fingerprint) = key_to_confirm(state, &leader) {
-        return WriterAction::ConfirmKek { cluster_id, fingerprint };
+        return WriterAction::ConfirmKek {
+            cluster_id,
+            fingerprint,
+        };
     }
     // The only replica is never replaced, so its volume has to be replaced before the others leave.
-    let is_replacement_due = state.wanted_slots().iter().any(Slot::is_marked_for_replacement);
+    let is_replacement_due = state
+        .wanted_slots()
+        .iter()
+        .any(Slot::is_marked_for_replacement);
     if state.replicas == 1 && is_replacement_due && leader.voters().count() > 2 {
-        return plan(&ObservedState { replicas: 3, ..state.clone() }, cluster_id, revision);
+        return plan(
+            &ObservedState {
+                replicas: 3,
+                ..state.clone()
+            },
+            cluster_id,
+            revision,
+        );
     }
     if let Some(pod) = &state.requested_leader {
         let is_requested = |voter: &&Member<'_>| voter.slot.is_some_and(|it| it.pod_name == *pod);
-        let node_id = leader.voters().find(is_requested).map(|voter| voter.node_id);
+        let node_id = leader
+            .voters()
+            .find(is_requested)
+            .map(|voter| voter.node_id);
         return WriterAction::TransferOnRequest { node_id };
     }
     let change = next_change(state, &leader);
@@ -114,14 +142,27 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
 
 /// Returns the fingerprint of the key that waits for a confirmation, if the user has given it.
 fn key_to_confirm(state: &ObservedState, leader: &Leader<'_>) -> Option<Vec<u8>> {
-    let fingerprint = &leader.info.keks.iter().find(|kek| kek.unconfirmed)?.fingerprint;
-    state.backed_up_keys.contains(&hex::encode(fingerprint)).then(|| fingerprint.to_vec())
+    let fingerprint = &leader
+        .info
+        .keks
+        .iter()
+        .find(|kek| kek.unconfirmed)?
+        .fingerprint;
+    state
+        .backed_up_keys
+        .contains(&hex::encode(fingerprint))
+        .then(|| fingerprint.to_vec())
 }
 
 fn is_outdated(slot: &Slot, revision: &str) -> bool {
-    let needs_restart = slot.live_claim().is_some_and(|it| it.size == SizeState::NeedsRestart);
+    let needs_restart = slot
+        .live_claim()
+        .is_some_and(|it| it.size == SizeState::NeedsRestart);
     // Evicting the Pod of a deleted claim would destroy its data.
-    let keeps_volume = slot.claim.as_ref().is_none_or(|claim| !claim.is_terminating);
+    let keeps_volume = slot
+        .claim
+        .as_ref()
+        .is_none_or(|claim| !claim.is_terminating);
     let pod = slot.live_pod().filter(|_| keeps_volume);
     pod.is_some_and(|pod| pod.revision.as_deref() != Some(revision) || needs_restart)
 }
@@ -131,26 +172,42 @@ fn is_outdated(slot: &Slot, revision: &str) -> bool {
 fn update_stuck_pod(state: &ObservedState, revision: &str) -> Option<WriterAction> {
     let is_stuck = |slot: &&Slot| match (&slot.info, slot.data()) {
         _ if slot.is_pod_ready() => false,
-        (Some(info), DataStatus::Recovering) => {
-            info.recovery.as_ref().is_some_and(|recovery| !recovery.error.is_empty())
-        }
+        (Some(info), DataStatus::Recovering) => info
+            .recovery
+            .as_ref()
+            .is_some_and(|recovery| !recovery.error.is_empty()),
         (Some(_), _) => slot.is_empty() || state.known_voters().len() == 1,
         (None, _) => slot.pod.as_ref().is_some_and(|pod| !pod.is_running),
     };
-    let slot = state.slots.iter().filter(is_stuck).find(|slot| is_outdated(slot, revision))?;
-    Some(WriterAction::EvictPod { ordinal: slot.ordinal, purpose: Eviction::Update })
+    let slot = state
+        .slots
+        .iter()
+        .filter(is_stuck)
+        .find(|slot| is_outdated(slot, revision))?;
+    Some(WriterAction::EvictPod {
+        ordinal: slot.ordinal,
+        purpose: Eviction::Update,
+    })
 }
 
 /// Lets go of a deleted or replaced claim that holds nothing. A bootstrap or a recovery could not use
 /// it.
 fn release_empty_volume(state: &ObservedState) -> Option<WriterAction> {
-    let is_deleted = |slot: &Slot| slot.claim.as_ref().is_some_and(|claim| claim.is_terminating);
+    let is_deleted = |slot: &Slot| {
+        slot.claim
+            .as_ref()
+            .is_some_and(|claim| claim.is_terminating)
+    };
     let was_never_bound = |slot: &Slot| {
         let claim = slot.claim.as_ref().filter(|_| slot.stamp().is_none());
         claim.is_some_and(|claim| claim.is_replacement_approved && !claim.is_bound)
     };
     let is_released = |slot: &&Slot| (slot.is_empty() && is_deleted(slot)) || was_never_bound(slot);
-    state.slots.iter().filter(is_released).find_map(delete_volume)
+    state
+        .slots
+        .iter()
+        .filter(is_released)
+        .find_map(delete_volume)
 }
 
 /// Expands one volume at a time, the leader's last. This needs no quorum, because full volumes may
@@ -158,12 +215,19 @@ fn release_empty_volume(state: &ObservedState) -> Option<WriterAction> {
 fn expand_volume(state: &ObservedState) -> Option<WriterAction> {
     let has_size = |slot: &Slot, size| slot.live_claim().is_some_and(|claim| claim.size == size);
     let slots = state.wanted_slots().iter();
-    if slots.clone().any(|slot| slot.info.is_some() && has_size(slot, SizeState::Expanding)) {
+    if slots
+        .clone()
+        .any(|slot| slot.info.is_some() && has_size(slot, SizeState::Expanding))
+    {
         return None;
     }
     let leads = |slot: &&Slot| slot.info.as_ref().is_some_and(|info| info.leader);
-    let slot = slots.filter(|slot| has_size(slot, SizeState::Expandable)).min_by_key(leads)?;
-    Some(WriterAction::ExpandClaim { ordinal: slot.ordinal })
+    let slot = slots
+        .filter(|slot| has_size(slot, SizeState::Expandable))
+        .min_by_key(leads)?;
+    Some(WriterAction::ExpandClaim {
+        ordinal: slot.ordinal,
+    })
 }
 
 /// Founds the Writer, waits for an election, or takes the way out that the user has approved.
@@ -179,26 +243,39 @@ fn plan_without_quorum(state: &ObservedState, cluster_id: ClusterId) -> WriterAc
             None => WriterAction::Wait(WaitReason::Replicas),
         };
     }
-    let failed = state.slots.iter().find(|slot| slot.data() == DataStatus::RecoveryFailed);
-    let failed = failed.map(|slot| StallReason::RecoveryFailed { ordinal: slot.ordinal });
+    let failed = state
+        .slots
+        .iter()
+        .find(|slot| slot.data() == DataStatus::RecoveryFailed);
+    let failed = failed.map(|slot| StallReason::RecoveryFailed {
+        ordinal: slot.ordinal,
+    });
     if !state.is_quorum_lost() {
         return WriterAction::Wait(WaitReason::Replicas);
     }
     let approved = match state.approval {
         None => None,
         Some(Approval::Recover) => Some(match state.slots.iter().find(is_fresh) {
-            Some(slot) => {
-                WriterAction::Recover { cluster_id, ordinal: slot.ordinal, is_in_place: true }
-            }
+            Some(slot) => WriterAction::Recover {
+                cluster_id,
+                ordinal: slot.ordinal,
+                is_in_place: true,
+            },
             None if failed.is_none() => WriterAction::Wait(WaitReason::Recovery),
             None => return WriterAction::Stall(failed.unwrap_or(StallReason::QuorumLost)),
         }),
         Some(Approval::ContinueFrom { ordinal }) => state
             .replicas_with_data()
             .find(|(slot, info)| slot.ordinal == ordinal && !info.starting)
-            .map(|(_, info)| WriterAction::ContinueFrom { cluster_id, ordinal, epoch: info.epoch }),
+            .map(|(_, info)| WriterAction::ContinueFrom {
+                cluster_id,
+                ordinal,
+                epoch: info.epoch,
+            }),
     };
-    approved.unwrap_or(WriterAction::Stall(failed.unwrap_or(StallReason::QuorumLost)))
+    approved.unwrap_or(WriterAction::Stall(
+        failed.unwrap_or(StallReason::QuorumLost),
+    ))
 }
 
 /// Founds a new Writer on the empty volume of `first`, unless its prefix holds a cluster. The Writer
@@ -207,25 +284,42 @@ fn plan_founding(state: &ObservedState, own: ClusterId, first: &Slot) -> WriterA
     let found = first.found_clusters();
     if found.is_empty() {
         // This is also how a replica that has restarted finds the clusters again.
-        return WriterAction::Bootstrap { cluster_id: own, ignore_other_clusters: false };
+        return WriterAction::Bootstrap {
+            cluster_id: own,
+            ignore_other_clusters: false,
+        };
     }
     if found.iter().any(|(id, _)| *id == own) {
         // The volume was lost before the status had an epoch. An empty cluster needs another id.
         return WriterAction::AssignClusterId { recovered: None };
     }
-    let only = found.first().filter(|_| found.len() == 1).map(|(id, _)| *id);
-    let lacks_key =
-        |id: ClusterId| found.iter().any(|it| it.0 == id && !it.1.missing_kek_id.is_empty());
+    let only = found
+        .first()
+        .filter(|_| found.len() == 1)
+        .map(|(id, _)| *id);
+    let lacks_key = |id: ClusterId| {
+        found
+            .iter()
+            .any(|it| it.0 == id && !it.1.missing_kek_id.is_empty())
+    };
     let approved = match state.prefix_approval {
         None => None,
-        Some(PrefixApproval::StartEmpty) => {
-            Some(WriterAction::Bootstrap { cluster_id: own, ignore_other_clusters: true })
-        }
+        Some(PrefixApproval::StartEmpty) => Some(WriterAction::Bootstrap {
+            cluster_id: own,
+            ignore_other_clusters: true,
+        }),
         // A restored key takes a while to reach the Pod, and an attempt would use up the approval.
-        Some(PrefixApproval::Recover { cluster_id, allows_loss }) => cluster_id
+        Some(PrefixApproval::Recover {
+            cluster_id,
+            allows_loss,
+        }) => cluster_id
             .or(only)
             .filter(|id| allows_loss || !lacks_key(*id))
-            .map(|cluster_id| WriterAction::Recover { cluster_id, ordinal: 0, is_in_place: false }),
+            .map(|cluster_id| WriterAction::Recover {
+                cluster_id,
+                ordinal: 0,
+                is_in_place: false,
+            }),
     };
     approved.unwrap_or(WriterAction::Stall(StallReason::PrefixInUse))
 }
@@ -245,7 +339,10 @@ fn next_change(state: &ObservedState, leader: &Leader<'_>) -> Step {
             writer_address: slot.writer_address.clone(),
         });
     }
-    let copy = state.wanted_slots().iter().find_map(|it| Some((it, leader.original_of(it)?)));
+    let copy = state
+        .wanted_slots()
+        .iter()
+        .find_map(|it| Some((it, leader.original_of(it)?)));
     if let Some((copy, original)) = copy {
         let (copy, original) = (&copy.pod_name, &original.pod_name);
         return Step::Blocked(format!(
@@ -257,7 +354,11 @@ fn next_change(state: &ObservedState, leader: &Leader<'_>) -> Step {
         WantedVoter {
             raft_address: slot.raft_address.clone(),
             writer_address: slot.writer_address.clone(),
-            volume: slot.info.as_ref().filter(|_| stays).map_or(Volume::Unknown, Volume::of),
+            volume: slot
+                .info
+                .as_ref()
+                .filter(|_| stays)
+                .map_or(Volume::Unknown, Volume::of),
         }
     });
     next_step(info, &wanted.collect::<Vec<_>>(), |_| false)
@@ -311,9 +412,13 @@ fn replace_voter(state: &ObservedState, leader: &Leader<'_>) -> Option<WriterAct
     if leader.voters().count() < 3 || !state.missing_inputs.is_empty() {
         return None;
     }
-    let marked = state.wanted_slots().iter().filter(|slot| slot.is_marked_for_replacement());
-    let mut marked: Vec<_> =
-        marked.filter_map(|slot| Some((slot, leader.member_in(slot)?))).collect();
+    let marked = state
+        .wanted_slots()
+        .iter()
+        .filter(|slot| slot.is_marked_for_replacement());
+    let mut marked: Vec<_> = marked
+        .filter_map(|slot| Some((slot, leader.member_in(slot)?)))
+        .collect();
     marked.sort_by_key(|(_, member)| member.is_leader());
     marked.into_iter().find_map(|(slot, member)| {
         let is_expendable = if slot.failure().is_some() {
@@ -321,7 +426,11 @@ fn replace_voter(state: &ObservedState, leader: &Leader<'_>) -> Option<WriterAct
         } else {
             others(leader, member).all(is_settled)
         };
-        hand_over_first(leader, member, delete_volume(slot).filter(|_| is_expendable)?)
+        hand_over_first(
+            leader,
+            member,
+            delete_volume(slot).filter(|_| is_expendable)?,
+        )
     })
 }
 
@@ -329,7 +438,9 @@ fn others<'a>(
     leader: &'a Leader<'a>,
     member: &'a Member<'a>,
 ) -> impl Iterator<Item = &'a Member<'a>> {
-    leader.voters().filter(|other| other.node_id != member.node_id)
+    leader
+        .voters()
+        .filter(|other| other.node_id != member.node_id)
 }
 
 /// Returns whether a voter can be relied on while another one is stopped.
@@ -348,8 +459,12 @@ fn hand_over_first(
         return Some(step);
     }
     let is_marked = |other: &&Member<'_>| other.slot.is_some_and(Slot::is_marked_for_replacement);
-    let successor = others(leader, member).filter(|it| it.is_caught_up()).min_by_key(is_marked)?;
-    Some(WriterAction::ChangeMembers(Step::Transfer(successor.node_id)))
+    let successor = others(leader, member)
+        .filter(|it| it.is_caught_up())
+        .min_by_key(is_marked)?;
+    Some(WriterAction::ChangeMembers(Step::Transfer(
+        successor.node_id,
+    )))
 }
 
 /// Stalls if the volume of a member is damaged, and its replacement has not been approved.
@@ -357,7 +472,9 @@ fn damaged_member(leader: &Leader<'_>) -> Option<WriterAction> {
     let mut slots = leader.members.iter().filter_map(|member| member.slot);
     let slot = slots
         .find(|it| it.failure() == Some(PodFailure::Damaged) && !it.is_marked_for_replacement())?;
-    Some(WriterAction::Stall(StallReason::VolumeDamaged { ordinal: slot.ordinal }))
+    Some(WriterAction::Stall(StallReason::VolumeDamaged {
+        ordinal: slot.ordinal,
+    }))
 }
 
 /// Replaces the next outdated Pod: learners and unready voters first, and the leader last.
@@ -366,20 +483,32 @@ fn update_next_pod(
     leader: &Leader<'_>,
     revision: &str,
 ) -> Option<WriterAction> {
-    let outdated = state.wanted_slots().iter().filter(|slot| is_outdated(slot, revision));
+    let outdated = state
+        .wanted_slots()
+        .iter()
+        .filter(|slot| is_outdated(slot, revision));
     let outdated = outdated.filter_map(|slot| Some((slot, leader.member_in(slot)?)));
-    let (slot, member) =
-        outdated.rev().min_by_key(|(_, it)| (it.is_leader(), it.is_healthy(), it.is_voter))?;
+    let (slot, member) = outdated
+        .rev()
+        .min_by_key(|(_, it)| (it.is_leader(), it.is_healthy(), it.is_voter))?;
     if !state.missing_inputs.is_empty() {
         // The new Pod would not be able to start.
         return Some(WriterAction::Wait(WaitReason::MissingInput));
     }
     // Two unready voters must not wait for each other.
-    let is_reliable =
-        if member.is_healthy() { is_settled } else { |it: &Member<'_>| it.is_caught_up() };
-    let evict = WriterAction::EvictPod { ordinal: slot.ordinal, purpose: Eviction::Update };
+    let is_reliable = if member.is_healthy() {
+        is_settled
+    } else {
+        |it: &Member<'_>| it.is_caught_up()
+    };
+    let evict = WriterAction::EvictPod {
+        ordinal: slot.ordinal,
+        purpose: Eviction::Update,
+    };
     let may_stop = !member.is_voter || others(leader, member).all(is_reliable);
-    let step = may_stop.then(|| hand_over_first(leader, member, evict)).flatten();
+    let step = may_stop
+        .then(|| hand_over_first(leader, member, evict))
+        .flatten();
     Some(step.unwrap_or(WriterAction::Wait(WaitReason::Update)))
 }
 
@@ -397,11 +526,16 @@ fn plan_converged(
     if !leader.voters().all(Member::is_healthy) || slots.iter().any(|it| it.live_pod().is_none()) {
         return WriterAction::Wait(WaitReason::Replicas);
     }
-    let mut sizes = slots.iter().filter_map(|slot| Some(slot.live_claim()?.size));
+    let mut sizes = slots
+        .iter()
+        .filter_map(|slot| Some(slot.live_claim()?.size));
     if sizes.any(|size| matches!(size, SizeState::Expanding | SizeState::Expandable)) {
         return WriterAction::Wait(WaitReason::Expansion);
     }
-    match leader.next_feature_level().filter(|_| state.is_feature_level_due) {
+    match leader
+        .next_feature_level()
+        .filter(|_| state.is_feature_level_due)
+    {
         Some(level) => WriterAction::SetFeatureLevel { cluster_id, level },
         None => WriterAction::Stable,
     }

@@ -13,8 +13,10 @@ const CLUSTER_ID: ClusterId =
 const OTHER_CLUSTER_ID: ClusterId = ClusterId([8; 16]);
 
 const WAIT: WriterAction = WriterAction::Wait(WaitReason::Replicas);
-const BOOTSTRAP: WriterAction =
-    WriterAction::Bootstrap { cluster_id: CLUSTER_ID, ignore_other_clusters: false };
+const BOOTSTRAP: WriterAction = WriterAction::Bootstrap {
+    cluster_id: CLUSTER_ID,
+    ignore_other_clusters: false,
+};
 
 /// Returns the step that follows once the child objects have been applied.
 fn plan_applied(mut state: ObservedState) -> WriterAction {
@@ -36,7 +38,10 @@ fn pod(state: &mut ObservedState) -> &mut ObservedPod {
 /// Lets the replica report the data of a cluster.
 fn set_data(state: &mut ObservedState, cluster_id: ClusterId) {
     let cluster_id = cluster_id.0.to_vec().into();
-    state.slots[0].info = Some(pb::GetInfoResponse { cluster_id, ..fixture::info(0, 1) });
+    state.slots[0].info = Some(pb::GetInfoResponse {
+        cluster_id,
+        ..fixture::info(0, 1)
+    });
 }
 
 /// Lets the replica report an empty volume.
@@ -47,13 +52,20 @@ fn set_empty(state: &mut ObservedState, recovery: Option<(&str, &str)>) {
         ..pb::Recovery::default()
     });
     let data_state = DataState::Empty.into();
-    state.slots[0].info = Some(pb::GetInfoResponse { data_state, recovery, ..Default::default() });
+    state.slots[0].info = Some(pb::GetInfoResponse {
+        data_state,
+        recovery,
+        ..Default::default()
+    });
     pod(state).is_ready = false;
 }
 
 /// Plans for a stable Writer with one replica after applying `change`.
 fn plan_with(change: impl FnOnce(&mut ObservedState)) -> WriterAction {
-    let mut state = ObservedState { is_tls_applied: true, ..Deployment::new(1).observe() };
+    let mut state = ObservedState {
+        is_tls_applied: true,
+        ..Deployment::new(1).observe()
+    };
     change(&mut state);
     plan_applied(state)
 }
@@ -77,10 +89,18 @@ fn cluster_id_has_one_canonical_form() {
     let text = "00112233445566778899aabbccddeeff";
     assert_eq!(text.parse::<ClusterId>().unwrap().to_string(), text);
     assert_eq!(ClusterId([0; 16]).to_string(), "0".repeat(32));
-    for wrong in
-        ["", &text[1..], &text.to_uppercase(), &text.replace('0', "g"), &format!("+{}", &text[1..])]
-    {
-        assert_eq!(wrong.parse::<ClusterId>(), Err(ParseClusterIdError), "{wrong}");
+    for wrong in [
+        "",
+        &text[1..],
+        &text.to_uppercase(),
+        &text.replace('0', "g"),
+        &format!("+{}", &text[1..]),
+    ] {
+        assert_eq!(
+            wrong.parse::<ClusterId>(),
+            Err(ParseClusterIdError),
+            "{wrong}"
+        );
     }
 }
 
@@ -103,27 +123,54 @@ fn empty_replica_is_bootstrapped_only_once() {
     for change in unusable {
         assert_eq!(plan_unbootstrapped(change), WAIT);
     }
-    let release = WriterAction::EvictPod { ordinal: 0, purpose: Eviction::ReleaseClaim };
-    assert_eq!(plan_unbootstrapped(|state| claim(state).is_terminating = true), release);
+    let release = WriterAction::EvictPod {
+        ordinal: 0,
+        purpose: Eviction::ReleaseClaim,
+    };
+    assert_eq!(
+        plan_unbootstrapped(|state| claim(state).is_terminating = true),
+        release
+    );
 }
 
 #[test]
 fn claim_is_annotated_before_the_epoch_is_recorded() {
-    let stamp = WriterAction::AnnotateClaim { ordinal: 0, cluster_id: CLUSTER_ID };
-    assert_eq!(plan_unbootstrapped(|state| set_data(state, CLUSTER_ID)), stamp);
-    assert_eq!(plan_with(|state| claim(state).cluster_id_annotation = None), stamp);
-    assert_eq!(plan_with(|state| state.epoch = None), WriterAction::RecordEpoch);
+    let stamp = WriterAction::AnnotateClaim {
+        ordinal: 0,
+        cluster_id: CLUSTER_ID,
+    };
+    assert_eq!(
+        plan_unbootstrapped(|state| set_data(state, CLUSTER_ID)),
+        stamp
+    );
+    assert_eq!(
+        plan_with(|state| claim(state).cluster_id_annotation = None),
+        stamp
+    );
+    assert_eq!(
+        plan_with(|state| state.epoch = None),
+        WriterAction::RecordEpoch
+    );
 }
 
 #[test]
 fn foreign_data_stalls_a_bootstrapped_writer() {
-    assert!(is_foreign_volume(&plan_with(|state| set_data(state, OTHER_CLUSTER_ID))));
-    assert!(is_foreign_volume(&plan_with(
-        |state| claim(state).cluster_id_annotation = Some(OTHER_CLUSTER_ID.to_string())
-    )));
+    assert!(is_foreign_volume(&plan_with(|state| set_data(
+        state,
+        OTHER_CLUSTER_ID
+    ))));
+    assert!(is_foreign_volume(&plan_with(|state| claim(state)
+        .cluster_id_annotation =
+        Some(OTHER_CLUSTER_ID.to_string()))));
     // A Writer that was never bootstrapped adopts the volume instead.
-    let adopt = WriterAction::AdoptCluster { cluster_id: OTHER_CLUSTER_ID, ordinals: vec![0] };
-    assert_eq!(plan_unbootstrapped(|state| set_data(state, OTHER_CLUSTER_ID)), adopt);
+    let adopt = WriterAction::AdoptCluster {
+        cluster_id: OTHER_CLUSTER_ID,
+        ordinals: vec![0],
+    };
+    assert_eq!(
+        plan_unbootstrapped(|state| set_data(state, OTHER_CLUSTER_ID)),
+        adopt
+    );
 }
 
 #[test]
@@ -134,9 +181,15 @@ fn new_writer_adopts_retained_volumes() {
             change(state);
         })
     };
-    let adopt = |ordinals| WriterAction::AdoptCluster { cluster_id: CLUSTER_ID, ordinals };
+    let adopt = |ordinals| WriterAction::AdoptCluster {
+        cluster_id: CLUSTER_ID,
+        ordinals,
+    };
     assert_eq!(new(|_| {}), adopt(vec![0]));
-    assert_eq!(new(|state| state.slots[2].claim = state.slots[0].claim.take()), adopt(vec![2]));
+    assert_eq!(
+        new(|state| state.slots[2].claim = state.slots[0].claim.take()),
+        adopt(vec![2])
+    );
     let draw = WriterAction::AssignClusterId { recovered: None };
     assert_eq!(new(|state| claim(state).cluster_id_annotation = None), draw);
     assert_eq!(new(|state| state.slots[0].claim = None), draw);
@@ -144,14 +197,17 @@ fn new_writer_adopts_retained_volumes() {
         new(|state| claim(state).is_terminating = true),
         WriterAction::Wait(WaitReason::PreviousClaim)
     );
-    assert!(is_foreign_volume(&new(
-        |state| claim(state).cluster_id_annotation = Some("odd".to_owned())
-    )));
+    assert!(is_foreign_volume(&new(|state| claim(state)
+        .cluster_id_annotation =
+        Some("odd".to_owned()))));
 }
 
 const PREFIX_IN_USE: WriterAction = WriterAction::Stall(StallReason::PrefixInUse);
-const RECOVER_OTHER: WriterAction =
-    WriterAction::Recover { cluster_id: OTHER_CLUSTER_ID, ordinal: 0, is_in_place: false };
+const RECOVER_OTHER: WriterAction = WriterAction::Recover {
+    cluster_id: OTHER_CLUSTER_ID,
+    ordinal: 0,
+    is_in_place: false,
+};
 
 /// Lets the replica report these clusters, each with the id of the key that it lacks.
 fn set_found(state: &mut ObservedState, found: &[(ClusterId, &str)]) {
@@ -170,8 +226,10 @@ fn plan_found(found: &[(ClusterId, &str)], approval: Option<PrefixApproval>) -> 
     })
 }
 
-const RECOVER_APPROVAL: PrefixApproval =
-    PrefixApproval::Recover { cluster_id: None, allows_loss: false };
+const RECOVER_APPROVAL: PrefixApproval = PrefixApproval::Recover {
+    cluster_id: None,
+    allows_loss: false,
+};
 
 #[test]
 fn used_prefix_stalls_until_a_way_is_approved() {
@@ -180,7 +238,10 @@ fn used_prefix_stalls_until_a_way_is_approved() {
     assert_eq!(plan_found(&found, Some(RECOVER_APPROVAL)), RECOVER_OTHER);
     assert_eq!(
         plan_found(&found, Some(PrefixApproval::StartEmpty)),
-        WriterAction::Bootstrap { cluster_id: CLUSTER_ID, ignore_other_clusters: true }
+        WriterAction::Bootstrap {
+            cluster_id: CLUSTER_ID,
+            ignore_other_clusters: true
+        }
     );
     // After a restart, the replica looks at the prefix again before an approval counts.
     for approval in [RECOVER_APPROVAL, PrefixApproval::StartEmpty] {
@@ -192,7 +253,10 @@ fn used_prefix_stalls_until_a_way_is_approved() {
 fn approved_recovery_waits_for_its_key() {
     let found = [(OTHER_CLUSTER_ID, "1")];
     assert_eq!(plan_found(&found, Some(RECOVER_APPROVAL)), PREFIX_IN_USE);
-    let with_loss = PrefixApproval::Recover { cluster_id: None, allows_loss: true };
+    let with_loss = PrefixApproval::Recover {
+        cluster_id: None,
+        allows_loss: true,
+    };
     assert_eq!(plan_found(&found, Some(with_loss)), RECOVER_OTHER);
 }
 
@@ -201,7 +265,13 @@ fn approval_must_name_one_of_several_clusters() {
     let locked = ClusterId([9; 16]);
     let found = [(OTHER_CLUSTER_ID, ""), (locked, "1")];
     let naming = |cluster_id| {
-        plan_found(&found, Some(PrefixApproval::Recover { cluster_id, allows_loss: false }))
+        plan_found(
+            &found,
+            Some(PrefixApproval::Recover {
+                cluster_id,
+                allows_loss: false,
+            }),
+        )
     };
     assert_eq!(naming(None), PREFIX_IN_USE);
     assert_eq!(naming(Some(locked)), PREFIX_IN_USE);
@@ -225,24 +295,44 @@ fn new_writer_gets_the_id_of_a_cluster_once_it_is_recovered() {
             state.kek = kek;
         })
     };
-    assert_eq!(during(("reads", ""), KekState::Present), WriterAction::Wait(WaitReason::Recovery));
-    assert_eq!(during(("reads", ""), KekState::Absent), WriterAction::Stall(StallReason::KekLost));
-    assert_eq!(during(("", "still running"), KekState::Present), PREFIX_IN_USE);
+    assert_eq!(
+        during(("reads", ""), KekState::Present),
+        WriterAction::Wait(WaitReason::Recovery)
+    );
+    assert_eq!(
+        during(("reads", ""), KekState::Absent),
+        WriterAction::Stall(StallReason::KekLost)
+    );
+    assert_eq!(
+        during(("", "still running"), KekState::Present),
+        PREFIX_IN_USE
+    );
     let recovered = plan_unbootstrapped(|state| {
         set_data(state, OTHER_CLUSTER_ID);
         state.slots[0].info.as_mut().unwrap().recovery = Some(pb::Recovery::default());
     });
-    assert_eq!(recovered, WriterAction::AssignClusterId { recovered: Some(OTHER_CLUSTER_ID) });
+    assert_eq!(
+        recovered,
+        WriterAction::AssignClusterId {
+            recovered: Some(OTHER_CLUSTER_ID)
+        }
+    );
 }
 
 #[test]
 fn key_is_never_created_for_existing_data() {
-    assert_eq!(plan_unbootstrapped(|state| state.kek = KekState::Absent), WriterAction::CreateKek);
+    assert_eq!(
+        plan_unbootstrapped(|state| state.kek = KekState::Absent),
+        WriterAction::CreateKek
+    );
     assert_eq!(
         plan_with(|state| state.kek = KekState::Absent),
         WriterAction::Stall(StallReason::KekLost)
     );
-    assert_eq!(plan_with(|state| state.kek = KekState::UserProvided), WriterAction::Stable);
+    assert_eq!(
+        plan_with(|state| state.kek = KekState::UserProvided),
+        WriterAction::Stable
+    );
     assert_eq!(
         plan_with(|state| state.kek = KekState::UserProvidedMissing),
         WriterAction::Stall(StallReason::KekLost)
@@ -259,7 +349,11 @@ fn invalid_size_stalls_but_renews_the_certificate() {
         (state.is_size_readable, state.is_tls_applied) = (false, false);
     };
     assert_eq!(plan_with(old), WriterAction::ApplyTls);
-    let deletion = DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
+    let deletion = DeletionState {
+        is_namespace_terminating: false,
+        is_forced: false,
+        streams: 0,
+    };
     let deleted =
         plan_with(|state| (state.is_size_readable, state.deletion) = (false, Some(deletion)));
     assert_eq!(deleted, WriterAction::Deleted);
@@ -273,8 +367,14 @@ fn foreign_child_is_never_adopted() {
         is_from_previous_writer: false,
     };
     let stall = WriterAction::Stall(StallReason::ForeignChild(foreign.clone()));
-    assert_eq!(plan_with(|state| state.foreign_child = Some(foreign.clone())), stall);
-    let earlier = ForeignChild { is_from_previous_writer: true, ..foreign };
+    assert_eq!(
+        plan_with(|state| state.foreign_child = Some(foreign.clone())),
+        stall
+    );
+    let earlier = ForeignChild {
+        is_from_previous_writer: true,
+        ..foreign
+    };
     assert_eq!(
         plan_with(|state| state.foreign_child = Some(earlier)),
         WriterAction::Wait(WaitReason::PreviousWriter)
@@ -292,14 +392,20 @@ fn disabled_namespace_stalls() {
 #[test]
 fn missing_input_blocks_only_a_new_stateful_set() {
     let missing = || vec!["Secret shop/acme-s3".to_owned()];
-    assert_eq!(plan_with(|state| state.missing_inputs = missing()), WriterAction::Stable);
+    assert_eq!(
+        plan_with(|state| state.missing_inputs = missing()),
+        WriterAction::Stable
+    );
     let new = plan_with(|state| {
         (state.missing_inputs, state.set, state.slots[0].pod) = (missing(), None, None);
     });
     assert_eq!(new, WriterAction::Wait(WaitReason::MissingInput));
 }
 
-const EVICT: WriterAction = WriterAction::EvictPod { ordinal: 0, purpose: Eviction::Update };
+const EVICT: WriterAction = WriterAction::EvictPod {
+    ordinal: 0,
+    purpose: Eviction::Update,
+};
 
 #[test]
 fn missing_input_blocks_eviction_of_a_ready_pod() {
@@ -338,8 +444,14 @@ fn outdated_pod_is_evicted_even_if_unready() {
 #[test]
 fn volume_is_expanded_if_possible() {
     let size = |size| plan_with(|state| claim(state).size = size);
-    assert_eq!(size(SizeState::Expandable), WriterAction::ExpandClaim { ordinal: 0 });
-    assert_eq!(size(SizeState::Expanding), WriterAction::Wait(WaitReason::Expansion));
+    assert_eq!(
+        size(SizeState::Expandable),
+        WriterAction::ExpandClaim { ordinal: 0 }
+    );
+    assert_eq!(
+        size(SizeState::Expanding),
+        WriterAction::Wait(WaitReason::Expansion)
+    );
     assert_eq!(size(SizeState::NotExpandable), WriterAction::Stable);
     assert_eq!(size(SizeState::NeedsRestart), EVICT);
 }
@@ -350,12 +462,19 @@ fn finalizer_follows_deletion_policy() {
         plan_with(|state| state.deletion_policy = DeletionPolicy::Delete),
         WriterAction::AddFinalizer
     );
-    assert_eq!(plan_with(|state| state.has_finalizer = true), WriterAction::RemoveFinalizer);
+    assert_eq!(
+        plan_with(|state| state.has_finalizer = true),
+        WriterAction::RemoveFinalizer
+    );
 }
 
 #[test]
 fn claim_is_deleted_after_streams_set_and_pod() {
-    let deletion = DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
+    let deletion = DeletionState {
+        is_namespace_terminating: false,
+        is_forced: false,
+        streams: 0,
+    };
     let deleting = |deletion: DeletionState, change: fn(&mut ObservedState)| {
         plan_with(|state| {
             state.deletion_policy = DeletionPolicy::Delete;
@@ -365,28 +484,55 @@ fn claim_is_deleted_after_streams_set_and_pod() {
         })
     };
     let keep = |_: &mut ObservedState| {};
-    assert_eq!(deleting(deletion, |state| state.has_finalizer = false), WriterAction::Deleted);
     assert_eq!(
-        deleting(deletion, |state| state.deletion_policy = DeletionPolicy::Retain),
+        deleting(deletion, |state| state.has_finalizer = false),
+        WriterAction::Deleted
+    );
+    assert_eq!(
+        deleting(deletion, |state| state.deletion_policy =
+            DeletionPolicy::Retain),
         WriterAction::RemoveFinalizer
     );
     assert_eq!(
-        deleting(DeletionState { is_forced: true, ..deletion }, keep),
+        deleting(
+            DeletionState {
+                is_forced: true,
+                ..deletion
+            },
+            keep
+        ),
         WriterAction::RemoveFinalizer
     );
-    let terminating = DeletionState { is_namespace_terminating: true, ..deletion };
+    let terminating = DeletionState {
+        is_namespace_terminating: true,
+        ..deletion
+    };
     assert_eq!(deleting(terminating, keep), WriterAction::RemoveFinalizer);
     assert_eq!(
-        deleting(DeletionState { streams: 1, ..deletion }, keep),
+        deleting(
+            DeletionState {
+                streams: 1,
+                ..deletion
+            },
+            keep
+        ),
         WriterAction::Wait(WaitReason::Streams)
     );
-    assert_eq!(deleting(deletion, keep), WriterAction::DeleteStatefulSet { uid: "s1".to_owned() });
+    assert_eq!(
+        deleting(deletion, keep),
+        WriterAction::DeleteStatefulSet {
+            uid: "s1".to_owned()
+        }
+    );
     assert_eq!(
         deleting(deletion, |state| state.set = None),
         WriterAction::Wait(WaitReason::Deletion)
     );
     let claim_only = |state: &mut ObservedState| (state.set, state.slots[0].pod) = (None, None);
-    assert_eq!(deleting(deletion, claim_only), WriterAction::DeleteClaim { ordinal: 0 });
+    assert_eq!(
+        deleting(deletion, claim_only),
+        WriterAction::DeleteClaim { ordinal: 0 }
+    );
     let going = deleting(deletion, |state| {
         (state.set, state.slots[0].pod) = (None, None);
         claim(state).is_terminating = true;
@@ -405,7 +551,11 @@ fn claim_is_deleted_after_streams_set_and_pod() {
 
 #[test]
 fn paused_writer_only_renews_its_certificate() {
-    let mut state = ObservedState { is_paused: true, replicas: 3, ..Deployment::new(1).observe() };
+    let mut state = ObservedState {
+        is_paused: true,
+        replicas: 3,
+        ..Deployment::new(1).observe()
+    };
     assert_eq!(plan(&state), WriterAction::ApplyTls);
     state.is_tls_applied = true;
     assert_eq!(plan(&state), WriterAction::Wait(WaitReason::Resume));
@@ -414,13 +564,20 @@ fn paused_writer_only_renews_its_certificate() {
 #[test]
 fn refused_account_never_reaches_the_stateful_set() {
     let account_refusal = Some("no".to_owned());
-    let mut state = ObservedState { account_refusal, ..Deployment::new(1).observe() };
+    let mut state = ObservedState {
+        account_refusal,
+        ..Deployment::new(1).observe()
+    };
     assert_eq!(plan(&state), WriterAction::ApplyTls);
     state.is_tls_applied = true;
     let stall = WriterAction::Stall(StallReason::AccountNotAllowed("no".to_owned()));
     assert_eq!(plan(&state), stall);
     // A deletion creates the StatefulSet again if it finds orphaned Pods.
-    let deletion = DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
+    let deletion = DeletionState {
+        is_namespace_terminating: false,
+        is_forced: false,
+        streams: 0,
+    };
     (state.deletion, state.has_finalizer, state.set) = (Some(deletion), true, None);
     pod(&mut state).is_orphaned = true;
     assert_eq!(plan(&state), stall);

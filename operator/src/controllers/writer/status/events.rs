@@ -16,7 +16,11 @@ pub(crate) struct StatusEvent {
 }
 
 fn event(type_: EventType, reason: &str, note: String) -> StatusEvent {
-    StatusEvent { type_, reason: reason.to_owned(), note }
+    StatusEvent {
+        type_,
+        reason: reason.to_owned(),
+        note,
+    }
 }
 
 /// Returns the events for changed conditions, members and leaders, and for a finished recovery.
@@ -25,11 +29,23 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
     if !before.members.is_empty() && before.members.iter().all(|it| it.id != UNKNOWN_ID) {
         events.extend(member_events(before, after));
     }
-    if let Some(RecoverySummary { stream_count, streams }) =
-        after.recovery.as_ref().filter(|_| before.recovery != after.recovery)
+    if let Some(RecoverySummary {
+        stream_count,
+        streams,
+    }) = after
+        .recovery
+        .as_ref()
+        .filter(|_| before.recovery != after.recovery)
     {
-        let losses = streams.iter().filter(|stream| stream.loss.is_some()).count();
-        let type_ = if losses == 0 { EventType::Normal } else { EventType::Warning };
+        let losses = streams
+            .iter()
+            .filter(|stream| stream.loss.is_some())
+            .count();
+        let type_ = if losses == 0 {
+            EventType::Normal
+        } else {
+            EventType::Warning
+        };
         let note = format!(
             "Recovered {stream_count} streams, with {losses} known losses; see status.recovery for \
              their ranges"
@@ -49,8 +65,9 @@ fn condition_events(before: &WriterStatus, after: &WriterStatus) -> Vec<StatusEv
         (types::KEY_BACKED_UP, False, EventType::Warning),
     ];
     // Every Writer is degraded while it is founded.
-    let reported =
-        reported.into_iter().filter(|it| it.0 != types::DEGRADED || !before.members.is_empty());
+    let reported = reported
+        .into_iter()
+        .filter(|it| it.0 != types::DEGRADED || !before.members.is_empty());
     let changes = reported.filter_map(|(r#type, status, type_)| {
         let now = find(&after.conditions, r#type).filter(|it| it.status == status.as_str())?;
         let old = find(&before.conditions, r#type);
@@ -66,20 +83,40 @@ fn member_events<'a>(
 ) -> impl Iterator<Item = StatusEvent> {
     let votes = |member: &Member| member.role != Role::Learner;
     let only_in = move |one: &'a WriterStatus, other: &'a WriterStatus| {
-        let is_shared =
-            move |voter: &Member| other.members.iter().any(|it| it.id == voter.id && votes(it));
-        one.members.iter().filter(move |member| votes(member) && !is_shared(member))
+        let is_shared = move |voter: &Member| {
+            other
+                .members
+                .iter()
+                .any(|it| it.id == voter.id && votes(it))
+        };
+        one.members
+            .iter()
+            .filter(move |member| votes(member) && !is_shared(member))
     };
     let added = only_in(after, before).map(|Member { name, .. }| {
-        event(EventType::Normal, "VoterAdded", format!("The volume of {name} became a voter"))
+        event(
+            EventType::Normal,
+            "VoterAdded",
+            format!("The volume of {name} became a voter"),
+        )
     });
     let removed = only_in(before, after).map(|Member { name, .. }| {
-        event(EventType::Normal, "VoterRemoved", format!("Removed the former voter of {name}"))
+        event(
+            EventType::Normal,
+            "VoterRemoved",
+            format!("Removed the former voter of {name}"),
+        )
     });
     let elected = after
         .leader
         .iter()
         .filter(|_| after.leader != before.leader)
-        .map(|name| event(EventType::Normal, "LeaderChanged", format!("{name} is the leader")));
+        .map(|name| {
+            event(
+                EventType::Normal,
+                "LeaderChanged",
+                format!("{name} is the leader"),
+            )
+        });
     added.chain(removed).chain(elected)
 }

@@ -11,12 +11,18 @@ impl StatusInputs<'_> {
     /// has its voters, so that no Stream is accepted with less durability than the spec requests.
     pub(super) fn members(&self, previous: &[Member]) -> Vec<Member> {
         let Some(leader) = self.observed.leader() else {
-            return previous.iter().map(|member| self.member_without_leader(member)).collect();
+            return previous
+                .iter()
+                .map(|member| self.member_without_leader(member))
+                .collect();
         };
         if previous.is_empty() && leader.voters().count() < self.observed.replicas {
             return Vec::new();
         }
-        let members = leader.members.iter().map(|member| self.member(&leader, member));
+        let members = leader
+            .members
+            .iter()
+            .map(|member| self.member(&leader, member));
         let mut members: Vec<_> = members.collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
@@ -29,18 +35,26 @@ impl StatusInputs<'_> {
             (false, false) => Role::Learner,
         };
         // An exact number would change the status, and so start a reconciliation, with each append.
-        let lag = match member.peer.filter(|peer| !(peer.caught_up && peer.can_acknowledge)) {
+        let lag = match member
+            .peer
+            .filter(|peer| !(peer.caught_up && peer.can_acknowledge))
+        {
             None => Some(0),
             Some(peer) => peer
                 .matched_index
                 .map(|at| round_down(leader.info.committed_index.saturating_sub(at))),
         };
-        let own = member
-            .slot
-            .filter(|slot| leader.member_in(slot).is_some_and(|it| it.node_id == member.node_id));
+        let own = member.slot.filter(|slot| {
+            leader
+                .member_in(slot)
+                .is_some_and(|it| it.node_id == member.node_id)
+        });
         let (node_name, image) = self.placement(own);
         Member {
-            name: member.slot.map(|slot| slot.pod_name.clone()).unwrap_or_default(),
+            name: member
+                .slot
+                .map(|slot| slot.pod_name.clone())
+                .unwrap_or_default(),
             id: member.node_id.to_string(),
             volume_uid: own.and_then(|slot| Some(slot.claim.as_ref()?.uid.clone())),
             role,
@@ -55,23 +69,44 @@ impl StatusInputs<'_> {
         let slot = pod_ordinal(&previous.name).and_then(|at| self.observed.slots.get(at));
         let (node_name, image) = self.placement(slot);
         let problem = slot.and_then(|slot| self.replica_problem(slot));
-        let role = if previous.role == Role::Leader { Role::Follower } else { previous.role };
+        let role = if previous.role == Role::Leader {
+            Role::Follower
+        } else {
+            previous.role
+        };
         let message = Some(problem.unwrap_or_else(|| "it has no leader".to_owned()));
-        Member { role, node_name, image, lag_entries: None, message, ..previous.clone() }
+        Member {
+            role,
+            node_name,
+            image,
+            lag_entries: None,
+            message,
+            ..previous.clone()
+        }
     }
 
     /// Returns the node and the image of a slot's Pod.
     fn placement(&self, slot: Option<&Slot>) -> (Option<String>, Option<String>) {
         let pod = slot.and_then(|slot| self.live.slots.get(slot.ordinal)?.pod.as_ref());
-        let Some(spec) = pod.and_then(|pod| pod.spec.as_ref()) else { return (None, None) };
-        let writer = spec.containers.iter().find(|container| container.name == "writer");
+        let Some(spec) = pod.and_then(|pod| pod.spec.as_ref()) else {
+            return (None, None);
+        };
+        let writer = spec
+            .containers
+            .iter()
+            .find(|container| container.name == "writer");
         let image = writer.and_then(|container| container.image.as_deref());
-        (spec.node_name.clone(), image.map(|image| truncate_detail(image).to_owned()))
+        (
+            spec.node_name.clone(),
+            image.map(|image| truncate_detail(image).to_owned()),
+        )
     }
 
     /// Returns why a member is not healthy. `own` is the slot with its volume.
     fn member_problem(&self, member: &state::Member<'_>, own: Option<&Slot>) -> String {
-        let Some(slot) = own else { return "its volume is gone, and is being replaced".to_owned() };
+        let Some(slot) = own else {
+            return "its volume is gone, and is being replaced".to_owned();
+        };
         self.replica_problem(slot).unwrap_or_else(|| {
             let text = match member.peer {
                 Some(peer) if peer.too_far_behind => "it is installing a snapshot",
@@ -106,7 +141,11 @@ impl StatusInputs<'_> {
             (Some(info), None) => {
                 let recovery = info.recovery.iter().map(|recovery| &recovery.error);
                 let faults = info.faults.iter().map(|fault| &fault.message);
-                match recovery.chain([&info.fence]).chain(faults).find(|text| !text.is_empty()) {
+                match recovery
+                    .chain([&info.fence])
+                    .chain(faults)
+                    .find(|text| !text.is_empty())
+                {
                     Some(text) => text.clone(),
                     None if slot.is_empty() => "its volume is empty".to_owned(),
                     None => info.starting.then(|| "it is starting".to_owned())?,
@@ -143,29 +182,48 @@ pub(super) fn round_down(number: u64) -> u64 {
 
 /// Returns why a Pod is not ready, as reported by Kubernetes.
 pub(super) fn pod_problem(slot: &LiveSlot) -> Option<String> {
-    if slot.pod_condition("Ready").is_some_and(|ready| ready.status == "True") {
+    if slot
+        .pod_condition("Ready")
+        .is_some_and(|ready| ready.status == "True")
+    {
         return None;
     }
-    if let Some(condition) = slot.pod_condition("PodScheduled").filter(|it| it.status == "False") {
+    if let Some(condition) = slot
+        .pod_condition("PodScheduled")
+        .filter(|it| it.status == "False")
+    {
         return condition.message.clone();
     }
     // The last log line is more useful than `CrashLoopBackOff`.
     if let Some(exit) = slot.last_exit() {
         let text = last_log_message(exit.message.as_deref().unwrap_or_default());
-        return Some(format!("the container exited with code {}: {text}", exit.exit_code));
+        return Some(format!(
+            "the container exited with code {}: {text}",
+            exit.exit_code
+        ));
     }
     let waiting = slot.container()?.state.as_ref()?.waiting.as_ref()?;
     let reason = waiting.reason.as_deref().unwrap_or_default();
     let message = waiting.message.as_deref().unwrap_or_default();
-    let text = [reason, message].into_iter().filter(|text| !text.is_empty());
+    let text = [reason, message]
+        .into_iter()
+        .filter(|text| !text.is_empty());
     Some(text.collect::<Vec<_>>().join(": "))
 }
 
 /// Returns the last line of a log. For a JSON line, returns its message and error fields.
 pub(super) fn last_log_message(log: &str) -> String {
-    let last = log.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
+    let last = log
+        .lines()
+        .map(str::trim)
+        .rfind(|line| !line.is_empty())
+        .unwrap_or_default();
     let line: serde_json::Value = serde_json::from_str(last).unwrap_or_default();
     let fields = ["message", "error"].map(|name| line.get(name).and_then(|value| value.as_str()));
     let detail: Vec<&str> = fields.into_iter().flatten().collect();
-    if detail.is_empty() { last.to_owned() } else { detail.join(": ") }
+    if detail.is_empty() {
+        last.to_owned()
+    } else {
+        detail.join(": ")
+    }
 }

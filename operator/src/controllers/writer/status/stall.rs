@@ -77,7 +77,11 @@ impl StatusInputs<'_> {
     }
 
     fn describe_damaged_volume(&self, ordinal: usize) -> (&'static str, String) {
-        let problem = self.observed.slots.get(ordinal).and_then(|it| self.replica_problem(it));
+        let problem = self
+            .observed
+            .slots
+            .get(ordinal)
+            .and_then(|it| self.replica_problem(it));
         let message = format!(
             "PersistentVolumeClaim {}/{} is damaged: {}{}",
             self.parent.namespace,
@@ -90,14 +94,18 @@ impl StatusInputs<'_> {
 
     /// Describes the last recovery, followed by the `ways` to continue.
     fn describe_failed_recovery(&self, ways: &str) -> (&'static str, String) {
-        let error =
-            self.recovery_error().unwrap_or_else(|| "the attempt was interrupted".to_owned());
+        let error = self
+            .recovery_error()
+            .unwrap_or_else(|| "the attempt was interrupted".to_owned());
         let annotations = self.parent.writer.metadata.annotations.as_ref();
         let approval = annotations.and_then(|all| all.get(annotation::RECOVER));
         let is_used =
             |name: &str| approval.is_some_and(|it| it.split(',').any(|part| part == name));
-        let mut unused =
-            vec![annotation::ALLOW_LOSS, annotation::FROM_CHUNKS, annotation::TAKE_OVER];
+        let mut unused = vec![
+            annotation::ALLOW_LOSS,
+            annotation::FROM_CHUNKS,
+            annotation::TAKE_OVER,
+        ];
         unused.retain(|name| !is_used(name));
         let mut remedies = vec!["Fix the cause".to_owned()];
         if is_used(annotation::FROM_CHUNKS) {
@@ -106,7 +114,9 @@ impl StatusInputs<'_> {
         }
         if !unused.is_empty() {
             let names = unused.join(" or ,");
-            remedies.push(format!("append ,{names} to the token for the flag of that name"));
+            remedies.push(format!(
+                "append ,{names} to the token for the flag of that name"
+            ));
         }
         let message = format!(
             "Failed to recover from the bucket: {error}. {}, and approve another attempt. {ways}",
@@ -117,9 +127,16 @@ impl StatusInputs<'_> {
 
     /// Lists the clusters that a new Writer has found, and offers to recover one or to start empty.
     fn describe_used_prefix(&self, token: &str) -> (&'static str, String) {
-        let found = self.observed.slots.first().map(Slot::found_clusters).unwrap_or_default();
-        let mut clusters: Vec<_> =
-            found.iter().map(|(id, it)| self.describe_cluster(*id, it)).collect();
+        let found = self
+            .observed
+            .slots
+            .first()
+            .map(Slot::found_clusters)
+            .unwrap_or_default();
+        let mut clusters: Vec<_> = found
+            .iter()
+            .map(|(id, it)| self.describe_cluster(*id, it))
+            .collect();
         if found.len() == FOUND_CLUSTERS_MAX {
             clusters.push("possibly others".to_owned());
         }
@@ -130,9 +147,9 @@ impl StatusInputs<'_> {
         };
         let lacks_key = found.iter().any(|(_, it)| !it.missing_kek_id.is_empty());
         let pending = match self.observed.prefix_approval {
-            Some(PrefixApproval::Recover { cluster_id: None, .. }) if found.len() > 1 => {
-                "The approved recovery names no cluster. "
-            }
+            Some(PrefixApproval::Recover {
+                cluster_id: None, ..
+            }) if found.len() > 1 => "The approved recovery names no cluster. ",
             Some(PrefixApproval::Recover { .. }) => {
                 "The approved recovery starts once the restored key has reached the Pod, which takes \
                  a minute or two; to withdraw it, remove the annotation. "
@@ -143,7 +160,11 @@ impl StatusInputs<'_> {
             "{pending}The Writer has no volume with data, but its prefix in the bucket holds {}. \
              Either {}recover {which}: `{}`; or start empty, without those records: `{}`",
             clusters.join(", and "),
-            if lacks_key { "restore the key from your backup and " } else { "" },
+            if lacks_key {
+                "restore the key from your backup and "
+            } else {
+                ""
+            },
             self.annotate_command(annotation::RECOVER, &value),
             self.annotate_command(annotation::START_EMPTY, token),
         );
@@ -154,7 +175,9 @@ impl StatusInputs<'_> {
     }
 
     fn describe_cluster(&self, id: ClusterId, found: &pb::FoundCluster) -> String {
-        let epoch = found.epoch.map_or_else(|| "unknown".to_owned(), |epoch| epoch.to_string());
+        let epoch = found
+            .epoch
+            .map_or_else(|| "unknown".to_owned(), |epoch| epoch.to_string());
         let archive = match (log_time(found.archived_ms), &*found.missing_kek_id) {
             (Some(time), _) => format!("last archived at {}", time.0),
             (None, "") => "no readable archive".to_owned(),
@@ -177,10 +200,14 @@ impl StatusInputs<'_> {
         };
         let (reason, summary) = match only.map(|slot| (slot.is_empty(), slot.failure())) {
             Some((true, _)) => (reasons::VOLUME_LOST, "The only replica has lost its log"),
-            Some((_, Some(PodFailure::Damaged))) => {
-                (reasons::VOLUME_DAMAGED, "The volume of the only replica is damaged")
-            }
-            Some(_) | None => (reasons::QUORUM_LOST, "Too few replicas are left to elect a leader"),
+            Some((_, Some(PodFailure::Damaged))) => (
+                reasons::VOLUME_DAMAGED,
+                "The volume of the only replica is damaged",
+            ),
+            Some(_) | None => (
+                reasons::QUORUM_LOST,
+                "Too few replicas are left to elect a leader",
+            ),
         };
         if observed.is_majority_intact() {
             let advice = "A majority of the volumes show no fault, so fix what keeps their replicas \
@@ -189,8 +216,9 @@ impl StatusInputs<'_> {
         }
         let mut ways =
             vec!["bring the replicas back with their volumes, which loses nothing".to_owned()];
-        let survivors =
-            observed.replicas_with_data().filter(|(_, it)| !it.starting && only.is_none());
+        let survivors = observed
+            .replicas_with_data()
+            .filter(|(_, it)| !it.starting && only.is_none());
         let survivor =
             survivors.max_by_key(|(_, it)| (it.epoch, it.last_log_term, it.last_log_index));
         if let Some((Slot { pod_name, .. }, _)) = survivor {
@@ -217,7 +245,14 @@ impl StatusInputs<'_> {
             }
             Some(Approval::Recover) | None => String::new(),
         };
-        (reason, format!("{}{ignored}. Either {}", self.with_problems(summary), ways.join("; or ")))
+        (
+            reason,
+            format!(
+                "{}{ignored}. Either {}",
+                self.with_problems(summary),
+                ways.join("; or ")
+            ),
+        )
     }
 
     /// Returns how a single replica that was refused keeps its volume.
@@ -236,15 +271,27 @@ impl StatusInputs<'_> {
     /// Returns how to replace the volumes on which no replica can run, starting with a semicolon, or
     /// an empty string if there are none or no quorum.
     pub(super) fn replacement_advice(&self) -> String {
-        let slots =
-            self.observed.wanted_slots().iter().filter(|it| !it.is_marked_for_replacement());
+        let slots = self
+            .observed
+            .wanted_slots()
+            .iter()
+            .filter(|it| !it.is_marked_for_replacement());
         let failed: Vec<_> = slots.filter(|slot| slot.failure().is_some()).collect();
-        let uids: Vec<_> =
-            failed.iter().filter_map(|slot| Some(&*slot.claim.as_ref()?.uid)).collect();
-        if uids.is_empty() || self.observed.leader().is_none_or(|it| it.members.len() == 1) {
+        let uids: Vec<_> = failed
+            .iter()
+            .filter_map(|slot| Some(&*slot.claim.as_ref()?.uid))
+            .collect();
+        if uids.is_empty()
+            || self
+                .observed
+                .leader()
+                .is_none_or(|it| it.members.len() == 1)
+        {
             return String::new();
         }
-        let is_stranded = failed.iter().any(|slot| slot.failure() == Some(PodFailure::Stranded));
+        let is_stranded = failed
+            .iter()
+            .any(|slot| slot.failure() == Some(PodFailure::Stranded));
         let alternative = if is_stranded {
             "bring the node back; or, if the volume can move to another node, delete the Node or \
              taint it out-of-service; or "
@@ -258,7 +305,9 @@ impl StatusInputs<'_> {
     }
 
     pub(super) fn annotate_command(&self, key: &str, value: &str) -> String {
-        let ParentWriter { name, namespace, .. } = self.parent;
+        let ParentWriter {
+            name, namespace, ..
+        } = self.parent;
         format!(
             "kubectl annotate writers.pyramid.dev {name} -n {namespace} --overwrite {key}={value}"
         )
@@ -277,7 +326,9 @@ impl StatusInputs<'_> {
 
     fn describe_kek_mismatch(&self) -> (&'static str, String) {
         let keys = self.observed.mismatched_keys.iter();
-        let keys: Vec<_> = keys.map(|key| format!("{} ({})", key.id, key.fingerprint)).collect();
+        let keys: Vec<_> = keys
+            .map(|key| format!("{} ({})", key.id, key.fingerprint))
+            .collect();
         let (list, secret) = (keys.join(", "), self.live.kek.as_ref());
         let list = truncate_detail(&list);
         let problem = match (secret, defect(secret)) {

@@ -30,7 +30,10 @@ impl Deployment {
 
     /// Returns the status after the step that the planner chooses.
     fn status(&self) -> WriterStatus {
-        let mut state = ObservedState { is_tls_applied: true, ..self.observe() };
+        let mut state = ObservedState {
+            is_tls_applied: true,
+            ..self.observe()
+        };
         state.is_budget_closed = state.blocks_drains();
         if let WriterAction::ApplyChildren(scale) = plan(&state) {
             state.applied = Some(scale);
@@ -41,9 +44,16 @@ impl Deployment {
     /// Stores the status, and returns the reasons of its events. Warnings end with `!`.
     fn reconcile(&mut self) -> Vec<String> {
         let after = self.status();
-        let before = self.writer.status.replace(after.clone()).unwrap_or_default();
+        let before = self
+            .writer
+            .status
+            .replace(after.clone())
+            .unwrap_or_default();
         let mark = |type_| if type_ == EventType::Warning { "!" } else { "" };
-        status_events(&before, &after).into_iter().map(|it| it.reason + mark(it.type_)).collect()
+        status_events(&before, &after)
+            .into_iter()
+            .map(|it| it.reason + mark(it.type_))
+            .collect()
     }
 }
 
@@ -100,7 +110,10 @@ fn serving_writer_has_a_complete_status() {
     });
     assert_eq!(json!(three.status()), expected);
     three.reconcile();
-    assert_eq!((three.reconcile(), json!(three.status())), (vec![], expected));
+    assert_eq!(
+        (three.reconcile(), json!(three.status())),
+        (vec![], expected)
+    );
 }
 
 #[test]
@@ -109,8 +122,9 @@ fn new_writer_is_not_ready_before_it_has_its_voters() {
     new.writer.spec.replicas = 3;
     new.writer.status.as_mut().unwrap().members.clear();
     let waiting = json!({"waiting": {"reason": "ImagePullBackOff", "message": "no such image"}});
-    new.live.slots[1].pod =
-        Some(from(json!({"metadata": {}, "status": {"containerStatuses": [container(&waiting)]}})));
+    new.live.slots[1].pod = Some(from(
+        json!({"metadata": {}, "status": {"containerStatuses": [container(&waiting)]}}),
+    ));
     let status = new.status();
     assert_eq!(
         (state(&status, "Ready"), &status.members),
@@ -142,23 +156,42 @@ fn dead_node_degrades_but_leaves_the_writer_ready() {
     let mut three = Deployment::new(3);
     three.reconcile();
     three.strand(2);
-    (three.info(0).committed_index, three.info(0).peers[1].matched_index) = (5000, Some(1001));
+    (
+        three.info(0).committed_index,
+        three.info(0).peers[1].matched_index,
+    ) = (5000, Some(1001));
     assert_eq!(three.reconcile(), ["ReplicasUnhealthy!"]);
     let status = three.status();
     let states = ["Ready", "Degraded", "StorageReady"].map(|r#type| state(&status, r#type));
-    assert_eq!(states, ["True/Ready", "True/ReplicasUnhealthy", "False/VolumeStranded"]);
+    assert_eq!(
+        states,
+        [
+            "True/Ready",
+            "True/ReplicasUnhealthy",
+            "False/VolumeStranded"
+        ]
+    );
     let problem = "its node node-2 does not respond";
     let member = &status.members[2];
     assert_eq!(
-        (status.ready_replicas, member.lag_entries, member.message.as_deref()),
+        (
+            status.ready_replicas,
+            member.lag_entries,
+            member.message.as_deref()
+        ),
         (Some(2), Some(3000), Some(problem))
     );
     let text = message(&status, "Degraded");
     assert!(
-        text.starts_with(&format!("2 of 3 replicas are healthy; billing-writer-2: {problem};")),
+        text.starts_with(&format!(
+            "2 of 3 replicas are healthy; billing-writer-2: {problem};"
+        )),
         "{text}"
     );
-    assert!(text.ends_with(&format!("`{ANNOTATE}/replace-volumes=c3`")), "{text}");
+    assert!(
+        text.ends_with(&format!("`{ANNOTATE}/replace-volumes=c3`")),
+        "{text}"
+    );
 }
 
 #[test]
@@ -189,14 +222,24 @@ fn lost_quorum_names_the_ways_out() {
     assert_eq!(three.reconcile(), ["QuorumLost!", "ReplicasUnhealthy!"]);
     three.writer.metadata.resource_version = Some("11".to_owned());
     let status = three.status();
-    assert_eq!(json!(status.outage), json!({"startTime": NOW, "token": "w1.10"}));
-    assert_eq!((state(&status, "Ready"), &status.leader), ("False/QuorumLost".to_owned(), &None));
+    assert_eq!(
+        json!(status.outage),
+        json!({"startTime": NOW, "token": "w1.10"})
+    );
+    assert_eq!(
+        (state(&status, "Ready"), &status.leader),
+        ("False/QuorumLost".to_owned(), &None)
+    );
     assert!(
         status.members.iter().all(|it| it.role == Role::Follower
             && it.lag_entries.is_none()
             && it.message.is_some())
     );
-    let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
+    let commands: Vec<_> = message(&status, "Stalled")
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .collect();
     assert_eq!(
         commands,
         [
@@ -205,7 +248,10 @@ fn lost_quorum_names_the_ways_out() {
         ]
     );
     three.live = Deployment::new(3).live;
-    assert_eq!(three.reconcile(), ["Ready", "ReplicasHealthy", "LeaderChanged"]);
+    assert_eq!(
+        three.reconcile(),
+        ["Ready", "ReplicasHealthy", "LeaderChanged"]
+    );
     assert_eq!(three.status().outage, None);
 }
 
@@ -218,7 +264,10 @@ fn intact_majority_is_offered_no_destructive_way_out() {
     three.live.slots[0].pod = None;
     three.crash(1, 81);
     let stalled = |three: &Deployment| {
-        let mut observed = ObservedState { pod_refusal: Some("why".to_owned()), ..three.observe() };
+        let mut observed = ObservedState {
+            pod_refusal: Some("why".to_owned()),
+            ..three.observe()
+        };
         if let WriterAction::ApplyChildren(scale) = plan(&observed) {
             observed.applied = Some(scale);
         }
@@ -232,8 +281,14 @@ fn intact_majority_is_offered_no_destructive_way_out() {
         message(&inputs.status(&from(json!(NOW))), "Stalled").to_owned()
     };
     let text = stalled(&three);
-    assert!(text.contains("billing-writer-0: its Pod is refused: why;"), "{text}");
-    assert!(text.ends_with("which loses nothing") && !text.contains("kubectl"), "{text}");
+    assert!(
+        text.contains("billing-writer-0: its Pod is refused: why;"),
+        "{text}"
+    );
+    assert!(
+        text.ends_with("which loses nothing") && !text.contains("kubectl"),
+        "{text}"
+    );
     three.live.slots[0].claim = None;
     assert!(stalled(&three).contains("/continue-from=billing-writer-2@7"));
 }
@@ -243,10 +298,20 @@ fn only_replica_without_its_volume_offers_the_bucket() {
     let (mut empty, mut damaged) = (Deployment::new(1), Deployment::new(1));
     empty.wipe(0);
     damaged.crash(0, 81);
-    for (one, expected) in [(empty, "False/VolumeLost"), (damaged, "False/VolumeDamaged")] {
+    for (one, expected) in [
+        (empty, "False/VolumeLost"),
+        (damaged, "False/VolumeDamaged"),
+    ] {
         let status = one.status();
-        assert_eq!([state(&status, "Ready"), state(&status, "StorageReady")], [expected; 2]);
-        let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
+        assert_eq!(
+            [state(&status, "Ready"), state(&status, "StorageReady")],
+            [expected; 2]
+        );
+        let commands: Vec<_> = message(&status, "Stalled")
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .collect();
         assert_eq!(commands, [format!("{ANNOTATE}/recover=w1.10")]);
     }
 }
@@ -258,7 +323,11 @@ fn refused_only_replica_is_offered_to_continue() {
     let outage = from(json!({"startTime": "1960-01-01T00:00:00Z", "token": "7"}));
     one.writer.status.as_mut().unwrap().outage = Some(outage);
     let status = one.status();
-    let commands: Vec<_> = message(&status, "Stalled").split('`').skip(1).step_by(2).collect();
+    let commands: Vec<_> = message(&status, "Stalled")
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .collect();
     let namespace = parent(&one.writer).namespace;
     let set_env = format!("kubectl set env statefulset/billing-writer -n {namespace}");
     let expected = [
@@ -290,7 +359,10 @@ fn node_with_a_majority_is_reported() {
     };
     let expected =
         [None, Some("False"), Some("True"), Some("False")].map(|it| it.map(str::to_owned));
-    assert_eq!([spread(1, 1), spread(3, 2), spread(5, 2), spread(5, 3)], expected);
+    assert_eq!(
+        [spread(1, 1), spread(3, 2), spread(5, 2), spread(5, 3)],
+        expected
+    );
 }
 
 #[test]
@@ -306,9 +378,19 @@ fn zone_with_a_majority_is_reported_if_a_move_helps() {
         ("aaabb", false, "True/Spread"),
     ] {
         let mut writer = Deployment::new(zones.len());
-        let nodes = zones.char_indices().map(|(at, zone)| (format!("node-{at}"), zone.to_string()));
-        writer.live.zones = Zones { by_node: nodes.collect(), has_unused, is_unknown: false };
-        assert_eq!(state(&writer.status(), "ReplicasSpread"), expected, "{zones} {has_unused}");
+        let nodes = zones
+            .char_indices()
+            .map(|(at, zone)| (format!("node-{at}"), zone.to_string()));
+        writer.live.zones = Zones {
+            by_node: nodes.collect(),
+            has_unused,
+            is_unknown: false,
+        };
+        assert_eq!(
+            state(&writer.status(), "ReplicasSpread"),
+            expected,
+            "{zones} {has_unused}"
+        );
         writer.live.zones.is_unknown = true;
         assert_eq!(state(&writer.status(), "ReplicasSpread"), "Unknown/Pending");
     }
@@ -318,9 +400,15 @@ fn zone_with_a_majority_is_reported_if_a_move_helps() {
 fn ready_repeats_why_the_leader_refuses_appends() {
     let mut one = Deployment::new(1);
     one.info(0).append_refusal = "the log is full".to_owned();
-    for status in [one.status(), one.status_after(&WriterAction::Stall(StallReason::KekLost))] {
+    for status in [
+        one.status(),
+        one.status_after(&WriterAction::Stall(StallReason::KekLost)),
+    ] {
         assert_eq!(state(&status, "Ready"), "False/AppendsRefused");
-        assert_eq!(message(&status, "Ready"), "The leader refuses appends: the log is full");
+        assert_eq!(
+            message(&status, "Ready"),
+            "The leader refuses appends: the log is full"
+        );
     }
 }
 
@@ -338,7 +426,11 @@ fn tenant_is_listed_from_half_its_share_and_changes_in_steps() {
         listed.iter().map(|it| it.used_percent).sum::<i64>()
     });
     assert_eq!(percents, [0, 50, 50, 50, 60, 100, 0]);
-    let wal = pb::TenantShare { pool: "wal".to_owned(), used_percent: 100, ..Default::default() };
+    let wal = pb::TenantShare {
+        pool: "wal".to_owned(),
+        used_percent: 100,
+        ..Default::default()
+    };
     assert_eq!(tenants(&[wal], &[]).len(), 1);
 }
 
@@ -351,9 +443,21 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
     };
     let long = "x".repeat(2 * DETAIL_BYTES_MAX);
     for (stall, reason, advice) in [
-        (StallReason::NamespaceNotEnabled, "NamespaceNotEnabled", "writerNamespaces"),
-        (StallReason::SizeUnreadable, "InvalidSpec", "storage.size 10Gi is not supported"),
-        (StallReason::Refused(long), "RefusedByAPIServer", "policy that forbids it: xxx"),
+        (
+            StallReason::NamespaceNotEnabled,
+            "NamespaceNotEnabled",
+            "writerNamespaces",
+        ),
+        (
+            StallReason::SizeUnreadable,
+            "InvalidSpec",
+            "storage.size 10Gi is not supported",
+        ),
+        (
+            StallReason::Refused(long),
+            "RefusedByAPIServer",
+            "policy that forbids it: xxx",
+        ),
         (
             StallReason::ForeignChild(foreign),
             "ForeignChild",
@@ -369,9 +473,16 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
             "RestartUnsafe",
             "any Pod; why. Restore the keys in Secret shop/billing-writer-kek",
         ),
-        (StallReason::RecoveryFailed { ordinal: 0 }, "RecoveryFailed", "approve another attempt. "),
         (
-            StallReason::ForeignVolume { ordinal: 2, detail: "odd".to_owned() },
+            StallReason::RecoveryFailed { ordinal: 0 },
+            "RecoveryFailed",
+            "approve another attempt. ",
+        ),
+        (
+            StallReason::ForeignVolume {
+                ordinal: 2,
+                detail: "odd".to_owned(),
+            },
             "ForeignVolume",
             "data-billing-writer-2 does not belong to this Writer: odd",
         ),
@@ -385,7 +496,10 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
             [format!("False/{reason}"), format!("True/{reason}")]
         );
         let text = message(&status, "Stalled");
-        assert!(text.contains(advice) && text.len() < 2 * DETAIL_BYTES_MAX, "{text}");
+        assert!(
+            text.contains(advice) && text.len() < 2 * DETAIL_BYTES_MAX,
+            "{text}"
+        );
     }
 }
 
@@ -394,7 +508,11 @@ fn recovery_reports_progress_and_result() {
     let mut one = Deployment::new(1);
     one.wipe(0);
     let (step, error) = ("listing the objects".to_owned(), "no response".to_owned());
-    one.info(0).recovery = Some(pb::Recovery { step, error, ..pb::Recovery::default() });
+    one.info(0).recovery = Some(pb::Recovery {
+        step,
+        error,
+        ..pb::Recovery::default()
+    });
     one.reconcile();
     let status = one.status();
     assert_eq!(
@@ -403,7 +521,10 @@ fn recovery_reports_progress_and_result() {
     );
     let detail =
         "billing-writer-0 is recovering the Writer: listing the objects; last error: no response";
-    assert_eq!((message(&status, "Ready"), &status.recovery), (detail, &None));
+    assert_eq!(
+        (message(&status, "Ready"), &status.recovery),
+        (detail, &None)
+    );
 
     let stream = pb::RecoveredStream {
         name: "shop/orders".to_owned(),
@@ -413,8 +534,11 @@ fn recovery_reports_progress_and_result() {
         loss: "offsets 4 to below 5 are missing".to_owned(),
     };
     one.live = Deployment::new(1).live;
-    one.info(0).recovery =
-        Some(pb::Recovery { stream_count: 2, streams: vec![stream], ..pb::Recovery::default() });
+    one.info(0).recovery = Some(pb::Recovery {
+        stream_count: 2,
+        streams: vec![stream],
+        ..pb::Recovery::default()
+    });
     assert_eq!(one.reconcile().last().unwrap(), "Recovered!");
     // The status keeps the result after a restarted replica has forgotten it.
     one.info(0).recovery = None;
@@ -429,7 +553,9 @@ fn recovery_reports_progress_and_result() {
 fn drain_is_reported_until_it_is_undone() {
     let mut one = Deployment::new(1);
     assert_eq!(find(&one.status().conditions, "Drained"), None);
-    one.writer.annotations_mut().insert(annotation::DRAIN.to_owned(), "true".to_owned());
+    one.writer
+        .annotations_mut()
+        .insert(annotation::DRAIN.to_owned(), "true".to_owned());
     assert_eq!(state(&one.status(), "Drained"), "False/Draining");
     one.info(0).set_drain_state(pb::DrainState::RecordsLost);
     assert_eq!(state(&one.status(), "Drained"), "False/RecordsLost");
@@ -440,8 +566,10 @@ fn drain_is_reported_until_it_is_undone() {
 }
 
 /// What `sha256sum | cut -c1-32` prints for 32 bytes with the value 1, and with the value 2.
-const FINGERPRINTS: [&str; 2] =
-    ["72cd6e8422c407fb6d098690f1130b7d", "75877bb41d393b5fb8455ce60ecd8dda"];
+const FINGERPRINTS: [&str; 2] = [
+    "72cd6e8422c407fb6d098690f1130b7d",
+    "75877bb41d393b5fb8455ce60ecd8dda",
+];
 
 /// Returns a Secret whose keys, numbered from 1, are filled with these bytes.
 fn key_secret(bytes: &[u8]) -> Secret {
@@ -449,13 +577,20 @@ fn key_secret(bytes: &[u8]) -> Secret {
         .iter()
         .zip(1..)
         .map(|(byte, id): (&u8, u32)| (id.to_string(), ByteString(vec![*byte; 32])));
-    Secret { data: Some(keys.collect()), ..Secret::default() }
+    Secret {
+        data: Some(keys.collect()),
+        ..Secret::default()
+    }
 }
 
 /// Returns a replica's report of the key that is filled with its number.
 fn kek_info(id: usize) -> pb::KekInfo {
     let fingerprint = hex::decode(FINGERPRINTS[id - 1]).unwrap().into();
-    pb::KekInfo { id: id.to_string(), fingerprint, ..Default::default() }
+    pb::KekInfo {
+        id: id.to_string(),
+        fingerprint,
+        ..Default::default()
+    }
 }
 
 #[test]
@@ -470,12 +605,18 @@ fn key_is_not_backed_up_until_its_fingerprint_is_named() {
     assert_eq!(state(&one.status(), "KeyBackedUp"), "True/BackupConfirmed");
 
     // The key is overwritten, or another one is added.
-    for (keys, list) in [(&[2][..], second.to_owned()), (&[1, 2][..], FINGERPRINTS.join(","))] {
+    for (keys, list) in [
+        (&[2][..], second.to_owned()),
+        (&[1, 2][..], FINGERPRINTS.join(",")),
+    ] {
         one.live.kek = Some(key_secret(keys));
         let status = one.status();
         assert_eq!(state(&status, "KeyBackedUp"), "False/BackupUnconfirmed");
         let text = message(&status, "KeyBackedUp");
-        assert!(text.ends_with(&format!("`{ANNOTATE}/backed-up-keys={list}`")), "{text}");
+        assert!(
+            text.ends_with(&format!("`{ANNOTATE}/backed-up-keys={list}`")),
+            "{text}"
+        );
     }
     one.annotate(annotation::BACKED_UP_KEYS, &format!("{second}, {first}"));
     assert_eq!(state(&one.status(), "KeyBackedUp"), "True/BackupConfirmed");
@@ -485,18 +626,33 @@ fn key_is_not_backed_up_until_its_fingerprint_is_named() {
 fn new_secret_must_have_the_keys_in_use() {
     let mut one = Deployment::new(1);
     let volume = json!({"name": "kek", "secret": {"secretName": "billing-writer-kek"}});
-    one.live.stateful_set.as_mut().unwrap().spec.as_mut().unwrap().template =
-        from(json!({"spec": {"containers": [], "volumes": [volume]}}));
+    one.live
+        .stateful_set
+        .as_mut()
+        .unwrap()
+        .spec
+        .as_mut()
+        .unwrap()
+        .template = from(json!({"spec": {"containers": [], "volumes": [volume]}}));
     one.info(0).keks = vec![kek_info(1), kek_info(2)];
     let is_refused = |writer: &mut Deployment, keys: &[u8]| {
         writer.live.kek = Some(key_secret(keys));
-        let state = ObservedState { is_tls_applied: true, ..writer.observe() };
+        let state = ObservedState {
+            is_tls_applied: true,
+            ..writer.observe()
+        };
         let step = plan(&state);
         let is_stalled = step == WriterAction::Stall(StallReason::KekMismatch);
-        assert!(is_stalled || matches!(step, WriterAction::ApplyChildren(_)), "{step:?}");
+        assert!(
+            is_stalled || matches!(step, WriterAction::ApplyChildren(_)),
+            "{step:?}"
+        );
         is_stalled
     };
-    assert!(!is_refused(&mut one, &[1]), "the Secret is not being switched");
+    assert!(
+        !is_refused(&mut one, &[1]),
+        "the Secret is not being switched"
+    );
     one.writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "vault"}})));
     assert!(!is_refused(&mut one, &[1, 2]) && !is_refused(&mut one, &[1, 2, 3]));
     assert!(is_refused(&mut one, &[1]) && is_refused(&mut one, &[2, 1]));
@@ -504,14 +660,20 @@ fn new_secret_must_have_the_keys_in_use() {
     let status = one.status();
     assert_eq!(state(&status, "Stalled"), "True/KeyMismatch");
     let text = message(&status, "Stalled");
-    assert!(text.contains(&format!("for them: 1 ({});", FINGERPRINTS[0])), "{text}");
+    assert!(
+        text.contains(&format!("for them: 1 ({});", FINGERPRINTS[0])),
+        "{text}"
+    );
     // The Pods keep the old Secret, so that one decides whether they may restart.
     one.info(0).keks[0].active = true;
     for (old, is_unsafe) in [(1, false), (3, true)] {
         one.live.old_kek = Some(key_secret(&[old, 2]));
         assert_eq!(one.observe().blocks_drains(), is_unsafe);
     }
-    one.info(0).keks[0] = pb::KekInfo { unused: true, ..kek_info(1) };
+    one.info(0).keks[0] = pb::KekInfo {
+        unused: true,
+        ..kek_info(1)
+    };
     assert!(!is_refused(&mut one, &[3, 2]));
 
     // Without a leader, the old Secret decides.
@@ -522,14 +684,21 @@ fn new_secret_must_have_the_keys_in_use() {
 
 fn malformed_key_secret() -> Secret {
     let mut secret = key_secret(&[1]);
-    secret.data.as_mut().unwrap().insert("2".to_owned(), ByteString(b"too short".to_vec()));
+    secret
+        .data
+        .as_mut()
+        .unwrap()
+        .insert("2".to_owned(), ByteString(b"too short".to_vec()));
     secret
 }
 
 #[test]
 fn malformed_key_is_a_hazard_before_a_replica_sees_it() {
     let mut one = Deployment::new(1);
-    one.info(0).keks = vec![pb::KekInfo { active: true, ..kek_info(1) }];
+    one.info(0).keks = vec![pb::KekInfo {
+        active: true,
+        ..kek_info(1)
+    }];
     one.live.kek = Some(malformed_key_secret());
     assert_eq!(state(&one.status(), "Stalled"), "True/RestartUnsafe");
     assert!(one.observe().blocks_drains());
@@ -537,22 +706,40 @@ fn malformed_key_is_a_hazard_before_a_replica_sees_it() {
 
 #[test]
 fn unusable_new_secret_leaves_drains_to_the_mounted_one() {
-    for (new, problem) in [(None, "does not exist"), (Some(malformed_key_secret()), "is malformed")]
-    {
+    for (new, problem) in [
+        (None, "does not exist"),
+        (Some(malformed_key_secret()), "is malformed"),
+    ] {
         let mut one = Deployment::new(1);
         let volume = json!({"name": "kek", "secret": {"secretName": "billing-writer-kek"}});
-        one.live.stateful_set.as_mut().unwrap().spec.as_mut().unwrap().template =
-            from(json!({"spec": {"containers": [], "volumes": [volume]}}));
-        one.info(0).keks = vec![pb::KekInfo { active: true, ..kek_info(1) }];
+        one.live
+            .stateful_set
+            .as_mut()
+            .unwrap()
+            .spec
+            .as_mut()
+            .unwrap()
+            .template = from(json!({"spec": {"containers": [], "volumes": [volume]}}));
+        one.info(0).keks = vec![pb::KekInfo {
+            active: true,
+            ..kek_info(1)
+        }];
         one.live.kek = new;
         one.live.old_kek = Some(key_secret(&[1]));
         one.writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "vault"}})));
         let status = one.status();
         let text = message(&status, "Stalled");
-        assert!(text.contains(&format!("Secret shop/vault {problem}")), "{text}");
+        assert!(
+            text.contains(&format!("Secret shop/vault {problem}")),
+            "{text}"
+        );
         let blocks_drains = |writer: &Deployment| {
             let kek = crate::controllers::writer::state::KekState::UserProvidedMissing;
-            ObservedState { kek, ..writer.observe() }.blocks_drains()
+            ObservedState {
+                kek,
+                ..writer.observe()
+            }
+            .blocks_drains()
         };
         assert!(!blocks_drains(&one));
         one.live.old_kek = None;
@@ -564,11 +751,24 @@ fn unusable_new_secret_leaves_drains_to_the_mounted_one() {
 fn retirement_of_a_key_is_reported_without_churn() {
     const UNTIL_MS: u64 = 1_893_456_000_000;
     let mut one = Deployment::new(1);
-    let key = |id: &str| pb::KekInfo { id: id.to_owned(), ..Default::default() };
+    let key = |id: &str| pb::KekInfo {
+        id: id.to_owned(),
+        ..Default::default()
+    };
     one.info(0).keks = vec![
-        pb::KekInfo { needed_until_ms: Some(UNTIL_MS), ..key("1") },
-        pb::KekInfo { active: true, stream_count: 2, ..key("2") },
-        pb::KekInfo { waiting: "why".to_owned(), ..key("3") },
+        pb::KekInfo {
+            needed_until_ms: Some(UNTIL_MS),
+            ..key("1")
+        },
+        pb::KekInfo {
+            active: true,
+            stream_count: 2,
+            ..key("2")
+        },
+        pb::KekInfo {
+            waiting: "why".to_owned(),
+            ..key("3")
+        },
     ];
     one.reconcile();
     let first = one.status();
@@ -595,7 +795,10 @@ fn retirement_of_a_key_is_reported_without_churn() {
     let newest = one.status().keys;
     assert_eq!((newest.len(), &*newest[0].id), (16, "2"));
     one.crash(0, 1);
-    assert_eq!((one.status().keys, one.status().recovery_window_token), (Vec::new(), None));
+    assert_eq!(
+        (one.status().keys, one.status().recovery_window_token),
+        (Vec::new(), None)
+    );
 }
 
 /// Returns a new Writer whose replica has found this many clusters. It lacks the key of the second.
@@ -603,7 +806,12 @@ fn with_found_clusters(count: u8) -> Deployment {
     let mut new = Deployment::new(1);
     let status = new.writer.status.as_mut().unwrap();
     (status.members, status.epoch) = (Vec::new(), None);
-    new.live.slots[0].claim.as_mut().unwrap().metadata.annotations = None;
+    new.live.slots[0]
+        .claim
+        .as_mut()
+        .unwrap()
+        .metadata
+        .annotations = None;
     new.wipe(0);
     let cluster = |number: u8| pb::FoundCluster {
         cluster_id: vec![number; 16].into(),
@@ -635,24 +843,36 @@ fn used_prefix_stalls_with_both_approvals() {
 
     // The error of an attempt outlasts a restart of the replica.
     let error = "it is still running".to_owned();
-    new.info(0).recovery = Some(pb::Recovery { error, ..pb::Recovery::default() });
+    new.info(0).recovery = Some(pb::Recovery {
+        error,
+        ..pb::Recovery::default()
+    });
     assert_eq!(new.reconcile(), ["RecoveryFailed!"]);
     new.info(0).recovery = None;
     let status = new.status();
     let text = message(&status, "Stalled");
-    assert!(text.contains(": it is still running. ") && text.ends_with(&offer), "{text}");
+    assert!(
+        text.contains(": it is still running. ") && text.ends_with(&offer),
+        "{text}"
+    );
 }
 
 #[test]
 fn failed_recovery_suggests_only_unused_options() {
     let step = WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 });
     for (approval, advice) in [
-        ("7", "cause, or append ,allow-loss or ,from-chunks or ,take-over to the token"),
+        (
+            "7",
+            "cause, or append ,allow-loss or ,from-chunks or ,take-over to the token",
+        ),
         (
             "7,allow-loss,from-chunks",
             "without ,from-chunks so that the archive is used, or append ,take-over to",
         ),
-        ("7,allow-loss,from-chunks,take-over", "is used, and approve another attempt"),
+        (
+            "7,allow-loss,from-chunks,take-over",
+            "is used, and approve another attempt",
+        ),
     ] {
         let mut one = Deployment::new(1);
         one.annotate(annotation::RECOVER, approval);
@@ -669,7 +889,10 @@ fn used_prefix_asks_for_no_backup_of_a_new_key() {
     let status = new.status();
     assert_eq!(state(&status, "KeyBackedUp"), "False/BackupUnconfirmed");
     let text = message(&status, "KeyBackedUp");
-    assert!(text.starts_with("Do not overwrite a backup") && !text.contains("kubectl"), "{text}");
+    assert!(
+        text.starts_with("Do not overwrite a backup") && !text.contains("kubectl"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -685,7 +908,10 @@ fn several_clusters_are_listed_with_their_missing_keys() {
     for (value, start) in [
         ("w1.9".to_owned(), "The Writer has no volume with data"),
         ("w1.10".to_owned(), "The approved recovery names no cluster"),
-        (format!("w1.10,{locked}"), "The approved recovery starts once the restored key"),
+        (
+            format!("w1.10,{locked}"),
+            "The approved recovery starts once the restored key",
+        ),
     ] {
         new.annotate(annotation::RECOVER, &value);
         let status = new.status();
@@ -695,7 +921,10 @@ fn several_clusters_are_listed_with_their_missing_keys() {
     for (count, listed, may_have_more) in [(15, 15, false), (16, 16, true), (17, 16, true)] {
         let status = with_found_clusters(count).status();
         let text = message(&status, "Stalled");
-        let found = (text.matches("(epoch ").count(), text.contains("possibly others"));
+        let found = (
+            text.matches("(epoch ").count(),
+            text.contains("possibly others"),
+        );
         assert_eq!(found, (listed, may_have_more));
     }
 }
@@ -716,31 +945,49 @@ fn bucket_errors_do_not_affect_readiness() {
 fn missing_credentials_are_reported() {
     let mut one = Deployment::new(1);
     let text = "Secret shop/acme-s3".to_owned();
-    one.live.missing_inputs.push(MissingInput { input: InputKind::Credentials, text });
+    one.live.missing_inputs.push(MissingInput {
+        input: InputKind::Credentials,
+        text,
+    });
     let states =
         |status: &WriterStatus| ["Ready", "ObjectStoreReady"].map(|r#type| state(status, r#type));
     let status = one.status_after(&WriterAction::Wait(WaitReason::MissingInput));
     assert_eq!(states(&status), ["True/Ready", "False/CredentialsMissing"]);
     assert_eq!(state(&status, "Progressing"), "True/InputMissing");
     (one.live.stateful_set, one.live.slots[0]) = (None, LiveSlot::default());
-    assert_eq!(states(&one.status()), ["False/InputMissing", "False/CredentialsMissing"]);
-    assert_eq!(message(&one.status(), "Ready"), "Missing Secret shop/acme-s3");
+    assert_eq!(
+        states(&one.status()),
+        ["False/InputMissing", "False/CredentialsMissing"]
+    );
+    assert_eq!(
+        message(&one.status(), "Ready"),
+        "Missing Secret shop/acme-s3"
+    );
 }
 
 #[test]
 fn unreachable_ready_replica_is_unknown() {
     let mut one = Deployment::new(1);
-    let error =
-        AdminError::Unreachable { address: "a:1".to_owned(), message: "timed out".to_owned() };
+    let error = AdminError::Unreachable {
+        address: "a:1".to_owned(),
+        message: "timed out".to_owned(),
+    };
     one.live.slots[0].response = Some(Err(error));
     let states =
         |one: &Deployment| ["Ready", "Degraded", "Progressing"].map(|it| state(&one.status(), it));
     assert_eq!(
         states(&one),
-        ["Unknown/AdminUnreachable", "Unknown/AdminUnreachable", "True/Starting"]
+        [
+            "Unknown/AdminUnreachable",
+            "Unknown/AdminUnreachable",
+            "True/Starting"
+        ]
     );
     one.live.slots[0].pod.as_mut().unwrap().status = None;
-    assert_eq!(states(&one), ["False/NoLeader", "True/ReplicasUnhealthy", "True/Starting"]);
+    assert_eq!(
+        states(&one),
+        ["False/NoLeader", "True/ReplicasUnhealthy", "True/Starting"]
+    );
 }
 
 #[test]
@@ -764,7 +1011,10 @@ fn new_settings_are_observed_at_once_and_stable_at_the_end() {
         it.crash(1, 78);
     };
     assert_eq!(progress(last_pod_fails), rolling);
-    assert_eq!(progress(|it| it.live = Deployment::new(3).live), "False/Stable");
+    assert_eq!(
+        progress(|it| it.live = Deployment::new(3).live),
+        "False/Stable"
+    );
 }
 
 #[test]
@@ -773,8 +1023,14 @@ fn feature_level_is_due_a_day_after_the_last_update() {
     assert_eq!(one.status().feature_level_raise_time, None);
     one.info(0).feature_level_max = 2;
     one.reconcile();
-    assert_eq!(json!(one.status().feature_level_raise_time), "2026-03-02T00:00:00Z");
-    for (now, is_due) in [("2026-03-01T23:59:59Z", false), ("2026-03-02T00:00:00Z", true)] {
+    assert_eq!(
+        json!(one.status().feature_level_raise_time),
+        "2026-03-02T00:00:00Z"
+    );
+    for (now, is_due) in [
+        ("2026-03-01T23:59:59Z", false),
+        ("2026-03-02T00:00:00Z", true),
+    ] {
         one.live.read_at = now.parse().unwrap();
         assert_eq!(one.observe().is_feature_level_due, is_due);
     }
@@ -791,7 +1047,10 @@ fn new_chart_values_restart_the_feature_level_delay() {
     one.writer.status.as_mut().unwrap().feature_level_raise_time = Some(from(json!(planned)));
     assert_eq!(json!(one.status().feature_level_raise_time), planned);
     one.writer.status.as_mut().unwrap().observed_settings = Some("old".to_owned());
-    assert_eq!(json!(one.status().feature_level_raise_time), "2026-03-02T00:00:00Z");
+    assert_eq!(
+        json!(one.status().feature_level_raise_time),
+        "2026-03-02T00:00:00Z"
+    );
 }
 
 #[test]
@@ -813,19 +1072,32 @@ fn volume_warnings_do_not_affect_readiness() {
     let states = |one: &Deployment| ["Ready", "StorageReady"].map(|it| state(&one.status(), it));
     one.writer.spec.storage.size = "20Gi".to_owned();
     assert_eq!(states(&one), ["True/Ready", "False/ExpansionUnsupported"]);
-    one.live.slots[0].claim.as_mut().unwrap().metadata.deletion_timestamp = Some(from(json!(NOW)));
-    assert_eq!(states(&one), ["True/Ready", "False/VolumeReplacementPending"]);
+    one.live.slots[0]
+        .claim
+        .as_mut()
+        .unwrap()
+        .metadata
+        .deletion_timestamp = Some(from(json!(NOW)));
+    assert_eq!(
+        states(&one),
+        ["True/Ready", "False/VolumeReplacementPending"]
+    );
 }
 
 #[test]
 fn size_that_was_never_applied_can_be_taken_back() {
     let mut one = Deployment::new(1);
-    for (size, expected) in [("100Gi", "False/ExpansionUnsupported"), ("10Gi", "True/VolumesBound")]
-    {
+    for (size, expected) in [
+        ("100Gi", "False/ExpansionUnsupported"),
+        ("10Gi", "True/VolumesBound"),
+    ] {
         one.writer.spec.storage.size = size.to_owned();
         let status = one.status();
         assert_eq!(
-            [state(&status, "StorageReady"), state(&status, "Progressing")],
+            [
+                state(&status, "StorageReady"),
+                state(&status, "Progressing")
+            ],
             [expected, "False/Stable"]
         );
     }
@@ -836,12 +1108,18 @@ fn class_that_cannot_be_applied_is_reported() {
     let mut one = Deployment::new(1);
     one.writer.spec.storage.storage_class_name = Some("slow".to_owned());
     for (is_class_missing, advice) in [
-        (false, "to move it to StorageClass slow, set spec.replicas to 3"),
+        (
+            false,
+            "to move it to StorageClass slow, set spec.replicas to 3",
+        ),
         (true, "StorageClass slow does not exist"),
     ] {
         one.live.is_class_missing = is_class_missing;
         let status = one.status();
-        assert!(message(&status, "StorageReady").contains(advice), "{status:?}");
+        assert!(
+            message(&status, "StorageReady").contains(advice),
+            "{status:?}"
+        );
     }
 }
 
@@ -856,14 +1134,20 @@ fn deletion_reports_bound_streams() {
 
 #[test]
 fn lag_keeps_one_significant_digit() {
-    assert_eq!([0, 9, 10, 19, 999, 1000].map(round_down), [0, 9, 10, 10, 900, 1000]);
+    assert_eq!(
+        [0, 9, 10, 19, 999, 1000].map(round_down),
+        [0, 9, 10, 10, 900, 1000]
+    );
 }
 
 #[test]
 fn pod_problem_quotes_the_kubernetes_status() {
     let pod = |status: Value| {
         let pod = Some(from(json!({"metadata": {}, "status": status})));
-        pod_problem(&LiveSlot { pod, ..LiveSlot::default() })
+        pod_problem(&LiveSlot {
+            pod,
+            ..LiveSlot::default()
+        })
     };
     let unscheduled = json!({
         "conditions": [{"type": "PodScheduled", "status": "False", "message": "0/3 nodes"}],
@@ -876,7 +1160,10 @@ fn pod_problem_quotes_the_kubernetes_status() {
             "lastState": {"terminated": {"exitCode": 78, "message": "no such bucket\n"}},
         }],
     });
-    assert_eq!(pod(crashed).as_deref(), Some("the container exited with code 78: no such bucket"));
+    assert_eq!(
+        pod(crashed).as_deref(),
+        Some("the container exited with code 78: no such bucket")
+    );
     let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     assert_eq!(pod(ready), None);
     assert_eq!(pod(json!({})), None);
@@ -891,7 +1178,10 @@ fn last_log_message_handles_text_and_json() {
             "pyramid-writer: no such bucket",
         ),
         (format!("starts\n{warn}\n"), "slow: e"),
-        (r#"{"level":"ERROR","message":"panicked"}"#.to_owned(), "panicked"),
+        (
+            r#"{"level":"ERROR","message":"panicked"}"#.to_owned(),
+            "panicked",
+        ),
         (r#"{"level":"ERROR"}"#.to_owned(), r#"{"level":"ERROR"}"#),
         (r#"sage":"cut off"}"#.to_owned(), r#"sage":"cut off"}"#),
         (" \n".to_owned(), ""),

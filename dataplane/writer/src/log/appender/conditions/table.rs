@@ -113,13 +113,21 @@ impl KeyTable {
     }
 
     fn last_change(&self, key: u64) -> LastChange {
-        let floor = LastChange { offset: self.floor, is_exact: false };
-        self.watched.get(key).or_else(|| self.recent.get(key)).unwrap_or(floor)
+        let floor = LastChange {
+            offset: self.floor,
+            is_exact: false,
+        };
+        self.watched
+            .get(key)
+            .or_else(|| self.recent.get(key))
+            .unwrap_or(floor)
     }
 
     /// Returns the newest append that may be in flight with one of the keys.
     pub(super) fn newest_in_flight(&self, keys: &[u64]) -> u64 {
-        let examined = keys.iter().filter_map(|key| self.newest_by_key.get(key).copied());
+        let examined = keys
+            .iter()
+            .filter_map(|key| self.newest_by_key.get(key).copied());
         examined.fold(self.newest_unexamined, u64::max)
     }
 
@@ -147,14 +155,21 @@ impl KeyTable {
         {
             self.unexamined_end = offsets.end;
         }
-        while let Some(entry) = self.in_flight.first_entry().filter(|it| it.key().0 == number) {
+        while let Some(entry) = self
+            .in_flight
+            .first_entry()
+            .filter(|it| it.key().0 == number)
+        {
             let ((_, index), key) = entry.remove_entry();
             if self.newest_by_key.get(&key) == Some(&number) {
                 self.newest_by_key.remove(&key);
             }
             let Some(offsets) = &written else { continue };
             let offset = Offset::new(offsets.start.get() + index + 1);
-            let change = LastChange { offset, is_exact: true };
+            let change = LastChange {
+                offset,
+                is_exact: true,
+            };
             self.recent.push(key, change);
             if let Some((_, watched)) = self.watched.by_key.get_mut(&key) {
                 *watched = change;
@@ -171,7 +186,8 @@ impl KeyTable {
             self.newest_by_key.clear();
             self.newest_unexamined = proposed;
         } else if watched > recent {
-            self.watched.truncate(watched - watched.div_ceil(SHRINK_DIVISOR));
+            self.watched
+                .truncate(watched - watched.div_ceil(SHRINK_DIVISOR));
         } else {
             self.truncate_recent(recent - recent.div_ceil(SHRINK_DIVISOR));
         }

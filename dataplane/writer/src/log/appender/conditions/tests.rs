@@ -8,7 +8,11 @@ use super::*;
 
 fn position(stream: u64, offset: usize) -> Position {
     let stream_id = StreamId::new(stream).unwrap();
-    Position { stream_id, epoch: 0, offset: Offset::new(offset as u64) }
+    Position {
+        stream_id,
+        epoch: 0,
+        offset: Offset::new(offset as u64),
+    }
 }
 
 fn condition(stream: u64, keys: &[usize], since: usize) -> Condition {
@@ -17,11 +21,17 @@ fn condition(stream: u64, keys: &[usize], since: usize) -> Condition {
 }
 
 fn changed(offset: usize) -> Verdict {
-    Verdict::Refused { wait_for: position(1, offset), is_certain: true }
+    Verdict::Refused {
+        wait_for: position(1, offset),
+        is_certain: true,
+    }
 }
 
 fn unknown(offset: usize) -> Verdict {
-    Verdict::Refused { wait_for: position(1, offset), is_certain: false }
+    Verdict::Refused {
+        wait_for: position(1, offset),
+        is_certain: false,
+    }
 }
 
 /// An append in flight.
@@ -66,34 +76,55 @@ impl Model {
     }
 
     fn conflicts(&self, stream: u64, keys: &[usize], since: usize) -> bool {
-        self.history.get(&stream).is_some_and(|all| all[since..].iter().any(|it| keys.contains(it)))
+        self.history
+            .get(&stream)
+            .is_some_and(|all| all[since..].iter().any(|it| keys.contains(it)))
     }
 
     /// Checks a condition. Stream 1 has a tenant of its own.
     fn check(&mut self, stream: u64, keys: &[usize], since: usize) -> Verdict {
         let tenant = Tenant::named(if stream == 1 { "first" } else { "other" });
         let end = position(stream, self.end(stream)).offset;
-        self.conditions.check(&mut condition(stream, keys, since), &tenant, end, self.now)
+        self.conditions
+            .check(&mut condition(stream, keys, since), &tenant, end, self.now)
     }
 
     fn propose(&mut self, stream: u64, keys: Vec<usize>, since: Option<usize>) {
         let texts: Vec<String> = keys.iter().map(usize::to_string).collect();
         let stream_id = StreamId::new(stream).unwrap();
-        let proposed = self.conditions.propose(stream_id, texts.iter().map(String::as_bytes));
-        self.unapplied.push_back(ModelAppend { proposed, stream, keys, since });
+        let proposed = self
+            .conditions
+            .propose(stream_id, texts.iter().map(String::as_bytes));
+        self.unapplied.push_back(ModelAppend {
+            proposed,
+            stream,
+            keys,
+            since,
+        });
     }
 
     /// Applies the oldest append, and asserts that its condition holds at its place in the log.
     fn apply(&mut self, is_written: bool) {
-        let Some(append) = self.unapplied.pop_front() else { return };
-        let ModelAppend { proposed, stream, keys, since } = append;
-        assert!(since.is_none_or(|since| !self.conflicts(stream, &keys, since)), "missed conflict");
+        let Some(append) = self.unapplied.pop_front() else {
+            return;
+        };
+        let ModelAppend {
+            proposed,
+            stream,
+            keys,
+            since,
+        } = append;
+        assert!(
+            since.is_none_or(|since| !self.conflicts(stream, &keys, since)),
+            "missed conflict"
+        );
         let first = position(stream, self.end(stream)).offset;
         if is_written {
             self.history.entry(stream).or_default().extend(keys);
         }
         let next = position(stream, self.end(stream)).offset;
-        self.applied.push_back((proposed, is_written.then_some(first..next)));
+        self.applied
+            .push_back((proposed, is_written.then_some(first..next)));
     }
 
     fn complete(&mut self) {
@@ -113,7 +144,10 @@ impl Model {
     }
 
     fn key_count(&self, stream: u64) -> Option<usize> {
-        self.conditions.tables.get(&StreamId::new(stream).unwrap()).map(|it| it.keys.key_count())
+        self.conditions
+            .tables
+            .get(&StreamId::new(stream).unwrap())
+            .map(|it| it.keys.key_count())
     }
 }
 
@@ -187,10 +221,16 @@ fn append_waits_16_times_and_no_more() {
     let tenant = Tenant::named("first");
     for number in 1..=u64::from(WAITS_MAX) + 1 {
         model.propose(1, vec![7], None);
-        let verdict = model.conditions.check(&mut waiting, &tenant, Offset::START, model.now);
+        let verdict = model
+            .conditions
+            .check(&mut waiting, &tenant, Offset::START, model.now);
         assert_eq!(
             verdict,
-            if number <= 16 { Verdict::Wait { number } } else { Verdict::Undecided }
+            if number <= 16 {
+                Verdict::Wait { number }
+            } else {
+                Verdict::Undecided
+            }
         );
         model.finish(false);
     }
@@ -199,7 +239,9 @@ fn append_waits_16_times_and_no_more() {
 #[test]
 fn table_is_dropped_after_ten_idle_minutes() {
     let mut model = Model::with_table();
-    model.conditions.expire(model.now + TABLE_IDLE - EXPIRY_INTERVAL);
+    model
+        .conditions
+        .expire(model.now + TABLE_IDLE - EXPIRY_INTERVAL);
     assert_eq!(model.key_count(1), Some(0));
     model.conditions.expire(model.now + TABLE_IDLE);
     assert_eq!((model.key_count(1), model.conditions.bytes), (None, 0));
@@ -216,19 +258,28 @@ fn many_streams_do_not_take_the_table_of_another_tenant() {
     }
     let counts = [1, 2, last].map(|stream| model.key_count(stream));
     assert_eq!(counts, [Some(RECENT_KEYS_MAX), None, Some(0)]);
-    assert_eq!((TABLES_BYTES_MAX - model.conditions.bytes) / TABLE_BYTES_MIN, 0);
+    assert_eq!(
+        (TABLES_BYTES_MAX - model.conditions.bytes) / TABLE_BYTES_MIN,
+        0
+    );
 }
 
 /// Checks a random condition, and proposes its append if it passes.
 fn random_condition(model: &mut Model, rng: &mut StdRng, stream: u64) -> Verdict {
-    let keys: Vec<usize> =
-        (0..rng.random_range(1..4_u8)).map(|_| rng.random_range(0..200_usize)).collect();
+    let keys: Vec<usize> = (0..rng.random_range(1..4_u8))
+        .map(|_| rng.random_range(0..200_usize))
+        .collect();
     let lag_max = [2_usize, 20, 200][rng.random_range(0..3_usize)];
-    let since = model.end(stream).saturating_sub(rng.random_range(0..lag_max));
+    let since = model
+        .end(stream)
+        .saturating_sub(rng.random_range(0..lag_max));
     let verdict = model.check(stream, &keys, since);
     match verdict {
         Verdict::Passed => model.propose(stream, keys, Some(since)),
-        Verdict::Refused { wait_for, is_certain } => {
+        Verdict::Refused {
+            wait_for,
+            is_certain,
+        } => {
             let wait_for = usize::try_from(wait_for.offset.get()).unwrap();
             assert!(since < wait_for && wait_for <= model.end(stream));
             if is_certain {
@@ -236,14 +287,21 @@ fn random_condition(model: &mut Model, rng: &mut StdRng, stream: u64) -> Verdict
             } else {
                 // No earlier attempt of the append is, or will be, at or after `wait_for`.
                 let in_flight = model.unapplied.iter().filter(|it| it.stream == stream);
-                assert!(!in_flight.flat_map(|it| &it.keys).any(|key| keys.contains(key)));
+                assert!(
+                    !in_flight
+                        .flat_map(|it| &it.keys)
+                        .any(|key| keys.contains(key))
+                );
                 assert!(!model.conflicts(stream, &keys, wait_for));
             }
         }
         Verdict::Wait { number } => {
             let applied = model.applied.iter().map(|(proposed, _)| *proposed);
             let mut in_flight = applied.chain(model.unapplied.iter().map(|it| it.proposed));
-            assert!(in_flight.any(|it| it.number == number), "the wait would never end");
+            assert!(
+                in_flight.any(|it| it.number == number),
+                "the wait would never end"
+            );
         }
         Verdict::Undecided => panic!("a new condition is undecided"),
     }
@@ -256,7 +314,11 @@ fn no_conflict_is_missed_in_random_histories() {
     for seed in 0..60 {
         let (mut model, mut rng) = (Model::new(), StdRng::seed_from_u64(seed));
         // These budgets drop whole tables, single keys, and nothing.
-        let budgets = [2 * TABLE_BYTES_MIN + 1_000, 5 * TABLE_BYTES_MIN, TABLES_BYTES_MAX];
+        let budgets = [
+            2 * TABLE_BYTES_MIN + 1_000,
+            5 * TABLE_BYTES_MIN,
+            TABLES_BYTES_MAX,
+        ];
         model.conditions.bytes_max = budgets[rng.random_range(0..3_usize)];
         for _ in 0..1_000 {
             let stream = rng.random_range(1..4_u64);
@@ -283,10 +345,24 @@ fn no_conflict_is_missed_in_random_histories() {
                 80..140 => model.apply(rng.random_bool(0.8)),
                 _ => model.complete(),
             }
-            let Conditions { tables, bytes, bytes_max, .. } = &model.conditions;
-            assert_eq!(*bytes, tables.iter().map(|(id, table)| table.rank(*id).0).sum::<usize>());
+            let Conditions {
+                tables,
+                bytes,
+                bytes_max,
+                ..
+            } = &model.conditions;
+            assert_eq!(
+                *bytes,
+                tables
+                    .iter()
+                    .map(|(id, table)| table.rank(*id).0)
+                    .sum::<usize>()
+            );
             assert!(bytes <= bytes_max);
         }
     }
-    assert!(passed > 1_000 && refused > 1_000, "{passed} passed, {refused} refused");
+    assert!(
+        passed > 1_000 && refused > 1_000,
+        "{passed} passed, {refused} refused"
+    );
 }

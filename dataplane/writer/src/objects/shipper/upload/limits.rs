@@ -34,7 +34,10 @@ impl BuildSlots {
     /// Waits for a slot. The memory is reserved first, so that a slot never waits for an upload.
     pub(super) async fn acquire(&self, memory: ChunkPermit) -> BuildPermit {
         let slot = Arc::clone(&self.0).acquire_owned().await;
-        BuildPermit { _slot: slot.expect("the semaphore is never closed"), memory }
+        BuildPermit {
+            _slot: slot.expect("the semaphore is never closed"),
+            memory,
+        }
     }
 }
 
@@ -76,12 +79,18 @@ impl UploadSlots {
     /// Creates slots for at most `max` concurrent uploads, and for at least one.
     pub(crate) fn new(max: usize) -> Self {
         let limit = UploadLimit::new(max);
-        Self { permits: Semaphore::new(limit.permits), limit: Mutex::new(limit) }
+        Self {
+            permits: Semaphore::new(limit.permits),
+            limit: Mutex::new(limit),
+        }
     }
 
     /// Waits for a slot. Dropping the permit frees the slot without changing the limit.
     pub(super) async fn acquire(&self) -> SemaphorePermit<'_> {
-        self.permits.acquire().await.expect("the semaphore is never closed")
+        self.permits
+            .acquire()
+            .await
+            .expect("the semaphore is never closed")
     }
 
     /// Releases the permit of a finished upload and adjusts the limit.
@@ -110,7 +119,12 @@ struct UploadLimit {
 impl UploadLimit {
     fn new(max: usize) -> Self {
         let max = max.max(1);
-        Self { max, current: max, permits: max, serial_uploads: 0 }
+        Self {
+            max,
+            current: max,
+            permits: max,
+            serial_uploads: 0,
+        }
     }
 
     /// Records a finished upload. Returns how many permits to release in place of its own and of the
@@ -125,7 +139,9 @@ impl UploadLimit {
             }
             UploadResult::Stored => self.current = raised,
             UploadResult::StoredBesideSlowArchive => {
-                self.current = (self.current / 2).max(UPLOADS_BESIDE_SLOW_ARCHIVE).min(raised);
+                self.current = (self.current / 2)
+                    .max(UPLOADS_BESIDE_SLOW_ARCHIVE)
+                    .min(raised);
             }
             UploadResult::Overloaded => {
                 self.current = (self.current / 2).max(1);
@@ -203,7 +219,10 @@ mod tests {
         assert_eq!([(); 6].map(|()| record(&mut limit)), [32, 16, 8, 4, 4, 4]);
         limit.record(UploadResult::Overloaded, 0);
         limit.record(UploadResult::Overloaded, 0);
-        assert_eq!([(); 12].map(|()| record(&mut limit)), [1, 1, 1, 1, 1, 1, 1, 1, 2, 3, 4, 4]);
+        assert_eq!(
+            [(); 12].map(|()| record(&mut limit)),
+            [1, 1, 1, 1, 1, 1, 1, 1, 2, 3, 4, 4]
+        );
     }
 
     #[tokio::test(start_paused = true)]

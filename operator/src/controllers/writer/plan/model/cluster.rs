@@ -140,12 +140,17 @@ pub(super) struct ClusterModel {
 }
 
 fn address(ordinal: Option<usize>, port: u16) -> String {
-    ordinal.map(|ordinal| format!("{ordinal}:{port}")).unwrap_or_default()
+    ordinal
+        .map(|ordinal| format!("{ordinal}:{port}"))
+        .unwrap_or_default()
 }
 
 impl ClusterModel {
     pub(super) fn new(replicas: usize) -> Self {
-        let mut model = Self { replicas, ..Self::default() };
+        let mut model = Self {
+            replicas,
+            ..Self::default()
+        };
         model.apply_event(ModelEvent::CreateWriter);
         model
     }
@@ -174,12 +179,18 @@ impl ClusterModel {
     }
 
     fn voter(&self, ordinal: usize) -> Option<(u64, &Raft)> {
-        self.member(ordinal).filter(|(id, raft)| raft.voters.contains(id))
+        self.member(ordinal)
+            .filter(|(id, raft)| raft.voters.contains(id))
     }
 
     fn running_members(&self, raft: &Raft) -> BTreeSet<u64> {
-        let members = (0..SLOTS).filter(|at| self.is_running(*at)).filter_map(|at| self.member(at));
-        members.filter(|(_, own)| std::ptr::eq(*own, raft)).map(|(id, _)| id).collect()
+        let members = (0..SLOTS)
+            .filter(|at| self.is_running(*at))
+            .filter_map(|at| self.member(at));
+        members
+            .filter(|(_, own)| std::ptr::eq(*own, raft))
+            .map(|(id, _)| id)
+            .collect()
     }
 
     fn leader(&self, raft: &Raft) -> Option<u64> {
@@ -222,8 +233,10 @@ impl ClusterModel {
         };
         let (running, leader) = (self.running_members(raft), self.leader(raft));
         let peers =
-            raft.members.iter().filter(|(id, _)| **id != node_id).map(|(id, (disk, at))| {
-                pb::PeerInfo {
+            raft.members
+                .iter()
+                .filter(|(id, _)| **id != node_id)
+                .map(|(id, (disk, at))| pb::PeerInfo {
                     node_id: *id,
                     disk_id: disk.to_be_bytes().to_vec().into(),
                     raft_address: address(*at, 7401),
@@ -231,8 +244,7 @@ impl ClusterModel {
                     can_acknowledge: running.contains(id),
                     caught_up: running.contains(id) && raft.caught_up.contains(id),
                     ..pb::PeerInfo::default()
-                }
-            });
+                });
         Some(pb::GetInfoResponse {
             epoch: raft.epoch,
             leader: leader == Some(node_id),
@@ -279,7 +291,15 @@ impl ClusterModel {
         let (raft_address, writer_address) =
             (address(Some(ordinal), 7401), address(Some(ordinal), 7400));
         let (pod_name, info) = (ordinal.to_string(), self.info(ordinal));
-        Slot { ordinal, pod_name, raft_address, writer_address, pod, claim, info }
+        Slot {
+            ordinal,
+            pod_name,
+            raft_address,
+            writer_address,
+            pod,
+            claim,
+            info,
+        }
     }
 
     pub(super) fn observe(&self) -> Option<ObservedState> {
@@ -298,7 +318,11 @@ impl ClusterModel {
             is_enabled: true,
             cluster_id: writer.cluster_id,
             epoch: writer.epoch,
-            recorded_voters: if writer.voters.is_empty() { vec![0] } else { writer.voters.clone() },
+            recorded_voters: if writer.voters.is_empty() {
+                vec![0]
+            } else {
+                writer.voters.clone()
+            },
             prefix_approval: None,
             uid: String::new(),
             wants_drain: false,
@@ -309,12 +333,18 @@ impl ClusterModel {
             approval: writer.approval,
             requested_leader: None,
             is_feature_level_due: false,
-            foreign_child: set.filter(|set| set.owner != writer.uid).map(|_| ForeignChild {
-                child: "StatefulSet w-writer".to_owned(),
-                owner: "Writer w".to_owned(),
-                is_from_previous_writer: true,
-            }),
-            kek: if self.kek.is_some() { KekState::Present } else { KekState::Absent },
+            foreign_child: set
+                .filter(|set| set.owner != writer.uid)
+                .map(|_| ForeignChild {
+                    child: "StatefulSet w-writer".to_owned(),
+                    owner: "Writer w".to_owned(),
+                    is_from_previous_writer: true,
+                }),
+            kek: if self.kek.is_some() {
+                KekState::Present
+            } else {
+                KekState::Absent
+            },
             backed_up_keys: Vec::new(),
             mismatched_keys: Vec::new(),
             stored_keys: Vec::new(),
@@ -343,13 +373,20 @@ impl ClusterModel {
         interleaved: Option<ModelEvent>,
     ) -> Option<WriterAction> {
         let state = self.observe()?;
-        let version = self.writer.as_ref().map(|writer| (writer.uid, writer.version));
+        let version = self
+            .writer
+            .as_ref()
+            .map(|writer| (writer.uid, writer.version));
         let step = plan(&state);
         self.check(&state, &step);
         if let Some(event) = interleaved {
             self.apply_event(event);
         }
-        let is_same = self.writer.as_ref().map(|writer| (writer.uid, writer.version)) == version;
+        let is_same = self
+            .writer
+            .as_ref()
+            .map(|writer| (writer.uid, writer.version))
+            == version;
         if is_same {
             self.update_writer(&state, &step);
         }
@@ -361,7 +398,10 @@ impl ClusterModel {
     }
 
     /// Asserts that `step` is safe.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps have no invariant")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other steps have no invariant"
+    )]
     pub(super) fn check(&self, state: &ObservedState, step: &WriterAction) {
         let raft = state.cluster_id.and_then(|id| self.rafts.get(&id.0));
         let is_safe = match step {
@@ -386,15 +426,21 @@ impl ClusterModel {
                         || (is_approved && self.can_do_without(*ordinal)))
             }
             WriterAction::EvictPod { ordinal, .. } => {
-                let keeps_data = self.claims[*ordinal].as_ref().is_none_or(|it| !it.is_terminating);
-                let is_only = self.voter(*ordinal).is_some_and(|(_, raft)| raft.voters.len() == 1);
+                let keeps_data = self.claims[*ordinal]
+                    .as_ref()
+                    .is_none_or(|it| !it.is_terminating);
+                let is_only = self
+                    .voter(*ordinal)
+                    .is_some_and(|(_, raft)| raft.voters.len() == 1);
                 (keeps_data && (is_only || !self.is_running(*ordinal)))
                     || self.can_do_without(*ordinal)
             }
             WriterAction::ApplyChildren(scale) => {
                 let is_own =
                     |at: &usize| self.data(*at).map(|it| it.cluster_id) == state.cluster_id;
-                (scale.pods..SLOTS).filter(is_own).all(|at| self.voter(at).is_none())
+                (scale.pods..SLOTS)
+                    .filter(is_own)
+                    .all(|at| self.voter(at).is_none())
             }
             WriterAction::Stable => {
                 let voters = (0..self.replicas).filter_map(|at| Some(self.voter(at)?.0));
@@ -421,10 +467,15 @@ impl ClusterModel {
     }
 
     /// Makes the changes of a step to the Writer object, which has not changed since it was read.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps do not write it")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other steps do not write it"
+    )]
     fn update_writer(&mut self, state: &ObservedState, step: &WriterAction) {
         let fresh = self.next_uid();
-        let Some(writer) = &mut self.writer else { return };
+        let Some(writer) = &mut self.writer else {
+            return;
+        };
         writer.version += 1;
         match step {
             WriterAction::AddFinalizer => writer.has_finalizer = true,
@@ -433,7 +484,10 @@ impl ClusterModel {
             WriterAction::AssignClusterId { .. } => {
                 writer.cluster_id = Some(ClusterId(u128::from(fresh).to_be_bytes()));
             }
-            WriterAction::AdoptCluster { cluster_id, ordinals } => {
+            WriterAction::AdoptCluster {
+                cluster_id,
+                ordinals,
+            } => {
                 (writer.cluster_id, writer.epoch) = (Some(*cluster_id), Some(0));
                 writer.voters.clone_from(ordinals);
             }
@@ -456,7 +510,10 @@ impl ClusterModel {
     }
 
     /// Makes the other changes of a step. `is_current` tells whether the Writer could be written.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps only write the Writer")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other steps only write the Writer"
+    )]
     fn execute(&mut self, state: &ObservedState, step: &WriterAction, is_current: bool) {
         let fresh = self.next_uid();
         match *step {
@@ -469,17 +526,28 @@ impl ClusterModel {
                 self.apply_children(scale, fresh);
             }
             WriterAction::Bootstrap { cluster_id, .. } => self.found(cluster_id, 0, None),
-            WriterAction::Recover { cluster_id, ordinal, .. } if is_current => {
+            WriterAction::Recover {
+                cluster_id,
+                ordinal,
+                ..
+            } if is_current => {
                 self.found(cluster_id, ordinal, None);
             }
-            WriterAction::ContinueFrom { cluster_id, ordinal, .. } if is_current => {
+            WriterAction::ContinueFrom {
+                cluster_id,
+                ordinal,
+                ..
+            } if is_current => {
                 if let Some((node_id, raft)) = self.member(ordinal)
                     && self.leader(raft).is_none()
                 {
                     self.found(cluster_id, ordinal, Some(node_id));
                 }
             }
-            WriterAction::AnnotateClaim { ordinal, cluster_id } => {
+            WriterAction::AnnotateClaim {
+                ordinal,
+                cluster_id,
+            } => {
                 if let Some(claim) = self.observed_claim(state, ordinal) {
                     claim.stamp = Some(cluster_id);
                     let raft = self.rafts.entry(cluster_id.0).or_default();
@@ -513,7 +581,9 @@ impl ClusterModel {
         ordinal: usize,
     ) -> Option<&mut ClaimObject> {
         let uid = &state.slots[ordinal].claim.as_ref()?.uid;
-        self.claims[ordinal].as_mut().filter(|claim| claim.uid.to_string() == *uid)
+        self.claims[ordinal]
+            .as_mut()
+            .filter(|claim| claim.uid.to_string() == *uid)
     }
 
     /// Starts a new epoch whose only voter is a survivor, or an empty replica.
@@ -521,7 +591,9 @@ impl ClusterModel {
         if self.info(ordinal).is_none() || self.data(ordinal).is_some() != survivor.is_some() {
             return;
         }
-        let disk_id = self.data(ordinal).map_or(self.last_uid, |data| data.disk_id);
+        let disk_id = self
+            .data(ordinal)
+            .map_or(self.last_uid, |data| data.disk_id);
         let old = self.rafts.get(&cluster_id.0);
         let (epoch, key) = old.map_or((0, None), |raft| (raft.epoch + 1, raft.key));
         let first_id = 1000 * u64::from(epoch) + 1;
@@ -538,16 +610,29 @@ impl ClusterModel {
             key,
         };
         self.rafts.insert(cluster_id.0, raft);
-        self.claims[ordinal].as_mut().unwrap().data =
-            Some(Identity { cluster_id, epoch, node_id, disk_id });
+        self.claims[ordinal].as_mut().unwrap().data = Some(Identity {
+            cluster_id,
+            epoch,
+            node_id,
+            disk_id,
+        });
     }
 
     fn change_members(&mut self, state: &ObservedState, step: &Step, disk_id: u64) {
         let (cluster_id, leader) = (state.cluster_id.unwrap(), state.leader().unwrap());
         if let Step::Adopt { index, node_id } = *step {
             if self.info(index).is_some() {
-                let identity = Identity { cluster_id, epoch: 0, node_id, disk_id };
-                self.claims[index].as_mut().unwrap().data.get_or_insert(identity);
+                let identity = Identity {
+                    cluster_id,
+                    epoch: 0,
+                    node_id,
+                    disk_id,
+                };
+                self.claims[index]
+                    .as_mut()
+                    .unwrap()
+                    .data
+                    .get_or_insert(identity);
             }
             return;
         }
@@ -561,9 +646,15 @@ impl ClusterModel {
             Step::SetAddress(replica) | Step::AddLearner(replica) => {
                 let disk_id = u64::from_be_bytes(replica.disk_id[..].try_into().unwrap());
                 let is_new = replica.node_id >= raft.next_node_id;
-                assert_eq!(is_new, matches!(step, Step::AddLearner(_)), "an id was used twice");
-                raft.members
-                    .insert(replica.node_id, (disk_id, replica.raft_address[..1].parse().ok()));
+                assert_eq!(
+                    is_new,
+                    matches!(step, Step::AddLearner(_)),
+                    "an id was used twice"
+                );
+                raft.members.insert(
+                    replica.node_id,
+                    (disk_id, replica.raft_address[..1].parse().ok()),
+                );
                 raft.next_node_id = raft.next_node_id.max(replica.node_id + 1);
             }
             Step::RemoveLearner(id) => drop(raft.members.remove(id)),
@@ -572,7 +663,8 @@ impl ClusterModel {
                 if 2 * ids.iter().filter(|id| running.contains(id)).count() > ids.len() =>
             {
                 let old = std::mem::replace(&mut raft.voters, ids.iter().copied().collect());
-                raft.members.retain(|id, _| ids.contains(id) || !old.contains(id));
+                raft.members
+                    .retain(|id, _| ids.contains(id) || !old.contains(id));
             }
             Step::Transfer(_) | Step::ChangeVoters(_) => {}
             Step::Done | Step::Wait(_) | Step::Blocked(_) | Step::Wipe(_) | Step::Adopt { .. } => {
@@ -584,7 +676,9 @@ impl ClusterModel {
     /// Applies the `StatefulSet`. If the owner is deleted, the garbage collector removes it later.
     fn apply_children(&mut self, scale: Scale, uid: u64) {
         self.applied = Some(scale);
-        let Some(owner) = self.writer.as_ref().map(|writer| writer.uid) else { return };
+        let Some(owner) = self.writer.as_ref().map(|writer| writer.uid) else {
+            return;
+        };
         let (replicas, template) = (scale.pods, self.template);
         let set = self.set.get_or_insert(SetObject {
             uid,
@@ -594,7 +688,12 @@ impl ClusterModel {
             is_observed: false,
         });
         if set.owner == owner && (set.replicas, set.template) != (replicas, template) {
-            *set = SetObject { replicas, template, is_observed: false, ..set.clone() };
+            *set = SetObject {
+                replicas,
+                template,
+                is_observed: false,
+                ..set.clone()
+            };
         }
     }
 
@@ -614,7 +713,10 @@ impl ClusterModel {
                 pod.is_started |= is_node_up;
                 pod.is_terminating |= set.is_none_or(|set| set.uid != pod.set);
             } else if let Some(set) = set {
-                claim.get_or_insert(ClaimObject { uid, ..ClaimObject::default() });
+                claim.get_or_insert(ClaimObject {
+                    uid,
+                    ..ClaimObject::default()
+                });
                 let (set, template) = (set.uid, set.template);
                 *pod = Some(PodObject {
                     uid,
@@ -625,10 +727,17 @@ impl ClusterModel {
                 });
             }
         }
-        let running: Vec<_> = self.rafts.values().map(|raft| self.running_members(raft)).collect();
+        let running: Vec<_> = self
+            .rafts
+            .values()
+            .map(|raft| self.running_members(raft))
+            .collect();
         for (raft, running) in self.rafts.values_mut().zip(running) {
             if !running.contains(&raft.leader) {
-                raft.leader = (&running & &raft.voters).last().copied().unwrap_or(raft.leader);
+                raft.leader = (&running & &raft.voters)
+                    .last()
+                    .copied()
+                    .unwrap_or(raft.leader);
             }
             raft.caught_up = running;
         }
@@ -653,7 +762,10 @@ impl ClusterModel {
             ModelEvent::Converge => drop(self.run_rounds(6)),
             ModelEvent::Crash => (self.applied, self.is_tls_applied) = (None, false),
             ModelEvent::CreateWriter => {
-                self.writer.get_or_insert(WriterObject { uid, ..Default::default() });
+                self.writer.get_or_insert(WriterObject {
+                    uid,
+                    ..Default::default()
+                });
             }
             ModelEvent::DeleteWriter => {
                 self.change_writer(|writer| writer.is_deleting = true);
@@ -692,9 +804,12 @@ impl ClusterModel {
                 self.change_claim(ordinal, |it| it.is_approved = true);
             }
             ModelEvent::ApproveRecovery | ModelEvent::ApproveSurvivor => {
-                let survivor = self.survivor().filter(|_| event == ModelEvent::ApproveSurvivor);
-                let approval = survivor
-                    .map_or(Approval::Recover, |ordinal| Approval::ContinueFrom { ordinal });
+                let survivor = self
+                    .survivor()
+                    .filter(|_| event == ModelEvent::ApproveSurvivor);
+                let approval = survivor.map_or(Approval::Recover, |ordinal| {
+                    Approval::ContinueFrom { ordinal }
+                });
                 self.change_writer(|writer| {
                     writer.approval = writer.has_outage.then_some(approval);
                 });
@@ -708,10 +823,17 @@ impl ClusterModel {
         nodes
             .chain([ModelEvent::Rejoin, ModelEvent::ChangeTemplate])
             .for_each(|it| self.apply_event(it));
-        if self.writer.as_ref().is_some_and(|writer| writer.is_deleting) {
+        if self
+            .writer
+            .as_ref()
+            .is_some_and(|writer| writer.is_deleting)
+        {
             self.streams = 0;
             self.run_until_idle();
-            assert!(self.writer.is_none(), "the Writer was not deleted: {self:#?}");
+            assert!(
+                self.writer.is_none(),
+                "the Writer was not deleted: {self:#?}"
+            );
         }
         self.apply_event(ModelEvent::CreateWriter);
     }
@@ -725,7 +847,9 @@ impl ClusterModel {
         let mut last = None;
         for _ in 0..rounds {
             self.run_controllers();
-            last = (0..48).map_while(|_| self.run_operator_step(None)).find(WriterAction::is_final);
+            last = (0..48)
+                .map_while(|_| self.run_operator_step(None))
+                .find(WriterAction::is_final);
         }
         last
     }

@@ -22,7 +22,12 @@ fn evict(ordinal: usize, purpose: Eviction) -> WriterAction {
 
 fn outdate(writer: &mut Deployment, ordinals: &[usize]) {
     for ordinal in ordinals {
-        let labels = &mut writer.live.slots[*ordinal].pod.as_mut().unwrap().metadata.labels;
+        let labels = &mut writer.live.slots[*ordinal]
+            .pod
+            .as_mut()
+            .unwrap()
+            .metadata
+            .labels;
         *labels = Some([("controller-revision-hash".to_owned(), "r1".to_owned())].into());
     }
 }
@@ -85,7 +90,10 @@ fn full_logs_do_not_block_the_update_that_enlarges_them() {
     };
     assert_eq!(next(&full(&[0, 1, 2])), evict(2, Eviction::Update));
     assert_eq!(next(&full(&[0, 1])), evict(1, Eviction::Update));
-    assert_eq!(next(&full(&[0])), WriterAction::ChangeMembers(Step::Transfer(2)));
+    assert_eq!(
+        next(&full(&[0])),
+        WriterAction::ChangeMembers(Step::Transfer(2))
+    );
 
     let holds: [fn(&mut Deployment); 4] = [
         |three| three.info(0).append_refusal.clear(),
@@ -99,7 +107,11 @@ fn full_logs_do_not_block_the_update_that_enlarges_them() {
         (peer.full, peer.can_acknowledge) = (true, false);
         assert_eq!(next(&three), evict(2, Eviction::Update));
         hold(&mut three);
-        assert_eq!(next(&three), WriterAction::Wait(WaitReason::Update), "{index}");
+        assert_eq!(
+            next(&three),
+            WriterAction::Wait(WaitReason::Update),
+            "{index}"
+        );
     }
 }
 
@@ -109,17 +121,28 @@ fn unsafe_restart_closes_the_budget_and_evicts_nothing() {
         let mut writer = Deployment::new(voters);
         outdate(&mut writer, &[voters - 1]);
         writer.info(holder).restart_hazard = "why".to_owned();
-        let mut state = ObservedState { is_tls_applied: true, ..writer.observe() };
+        let mut state = ObservedState {
+            is_tls_applied: true,
+            ..writer.observe()
+        };
         assert!(state.blocks_drains());
         assert_eq!(plan(&state), WriterAction::ApplyBudget { voters });
         state.is_budget_closed = true;
         let hazard = format!("billing-writer-{holder}: why");
-        assert_eq!(plan(&state), WriterAction::Stall(StallReason::RestartUnsafe(hazard)));
+        assert_eq!(
+            plan(&state),
+            WriterAction::Stall(StallReason::RestartUnsafe(hazard))
+        );
 
         let mut silent = state.clone();
         silent.slots.iter_mut().for_each(|slot| slot.info = None);
         assert!(silent.blocks_drains());
-        state.slots[holder].info.as_mut().unwrap().restart_hazard.clear();
+        state.slots[holder]
+            .info
+            .as_mut()
+            .unwrap()
+            .restart_hazard
+            .clear();
         assert!(!state.blocks_drains());
         assert_eq!(plan_applied(state), evict(voters - 1, Eviction::Update));
     }
@@ -132,28 +155,67 @@ fn overwritten_key_stops_an_update_at_once() {
         let mut one = Deployment::new(1);
         outdate(&mut one, &[0]);
         let (id, fingerprint) = ("1".to_owned(), vec![0xaa].into());
-        one.info(0).keks =
-            vec![pb::KekInfo { id, fingerprint, active: true, ..Default::default() }];
-        let stored_keys = vec![KeyIdentity { id: "1".to_owned(), fingerprint: stored.to_owned() }];
-        plan_applied(ObservedState { is_tls_applied: true, stored_keys, ..one.observe() })
+        one.info(0).keks = vec![pb::KekInfo {
+            id,
+            fingerprint,
+            active: true,
+            ..Default::default()
+        }];
+        let stored_keys = vec![KeyIdentity {
+            id: "1".to_owned(),
+            fingerprint: stored.to_owned(),
+        }];
+        plan_applied(ObservedState {
+            is_tls_applied: true,
+            stored_keys,
+            ..one.observe()
+        })
     };
     assert_eq!(update("aa"), evict(0, Eviction::Update));
     let hazard = "billing-writer-0: it needs key \"1\", which is not in the Secret".to_owned();
-    assert_eq!(update("bb"), WriterAction::Stall(StallReason::RestartUnsafe(hazard)));
+    assert_eq!(
+        update("bb"),
+        WriterAction::Stall(StallReason::RestartUnsafe(hazard))
+    );
 }
 
 #[test]
 fn old_key_may_leave_the_secret_only_once_it_is_unused() {
     for (old, is_unsafe) in [
-        (pb::KekInfo { stream_count: 1, ..Default::default() }, true),
-        (pb::KekInfo { needed_until_ms: Some(1), ..Default::default() }, true),
-        (pb::KekInfo { unused: true, ..Default::default() }, false),
+        (
+            pb::KekInfo {
+                stream_count: 1,
+                ..Default::default()
+            },
+            true,
+        ),
+        (
+            pb::KekInfo {
+                needed_until_ms: Some(1),
+                ..Default::default()
+            },
+            true,
+        ),
+        (
+            pb::KekInfo {
+                unused: true,
+                ..Default::default()
+            },
+            false,
+        ),
     ] {
         let mut one = Deployment::new(1);
-        let active = pb::KekInfo { id: "2".to_owned(), active: true, ..Default::default() };
+        let active = pb::KekInfo {
+            id: "2".to_owned(),
+            active: true,
+            ..Default::default()
+        };
         let stored_keys = vec![KeyIdentity::from(&active)];
         one.info(0).keks = vec![old, active];
-        let state = ObservedState { stored_keys, ..one.observe() };
+        let state = ObservedState {
+            stored_keys,
+            ..one.observe()
+        };
         assert_eq!(state.restart_hazard().is_some(), is_unsafe);
     }
 }
@@ -163,7 +225,11 @@ fn deleted_key_closes_the_budget_even_while_paused() {
     let mut three = Deployment::new(3);
     three.live.kek = None;
     for is_paused in [false, true] {
-        let state = ObservedState { is_paused, is_tls_applied: true, ..three.observe() };
+        let state = ObservedState {
+            is_paused,
+            is_tls_applied: true,
+            ..three.observe()
+        };
         assert_eq!(plan(&state), WriterAction::ApplyBudget { voters: 3 });
     }
 }
@@ -185,18 +251,27 @@ fn refused_template_stops_no_replica() {
         },
     ];
     let refused = |three: &Deployment| {
-        plan_applied(ObservedState { pod_refusal: Some("why".to_owned()), ..three.observe() })
+        plan_applied(ObservedState {
+            pod_refusal: Some("why".to_owned()),
+            ..three.observe()
+        })
     };
     for change in changes {
         let mut three = Deployment::new(3);
         change(&mut three);
-        assert_eq!(refused(&three), WriterAction::Stall(StallReason::Refused("why".to_owned())));
+        assert_eq!(
+            refused(&three),
+            WriterAction::Stall(StallReason::Refused("why".to_owned()))
+        );
     }
     let mut draining = Deployment::new(3);
     draining.annotate(annotation::DRAIN, annotation::TRUE);
     assert_eq!(
         refused(&draining),
-        WriterAction::SetDrained { cluster_id: CLUSTER_ID, drained: true }
+        WriterAction::SetDrained {
+            cluster_id: CLUSTER_ID,
+            drained: true
+        }
     );
 }
 
@@ -206,11 +281,24 @@ fn without_quorum_only_stuck_pods_are_replaced() {
     outdate(&mut three, &[0, 1, 2]);
     three.strand(0);
     three.strand(1);
-    three.live.slots[2].pod.as_mut().unwrap().status.as_mut().unwrap().conditions = None;
+    three.live.slots[2]
+        .pod
+        .as_mut()
+        .unwrap()
+        .status
+        .as_mut()
+        .unwrap()
+        .conditions = None;
     three.annotate(annotation::REPLACE_VOLUMES, "c1,c2");
     assert_eq!(next(&three), WAIT);
-    let long = ObservedState { is_outage_long: true, ..three.observe() };
-    assert_eq!(plan_applied(long), WriterAction::Stall(StallReason::QuorumLost));
+    let long = ObservedState {
+        is_outage_long: true,
+        ..three.observe()
+    };
+    assert_eq!(
+        plan_applied(long),
+        WriterAction::Stall(StallReason::QuorumLost)
+    );
     three.crash(1, 78);
     assert_eq!(next(&three), evict(1, Eviction::Update));
 }
@@ -220,7 +308,10 @@ fn damaged_volume_needs_one_approval() {
     let mut three = Deployment::new(3);
     three.crash(1, 81);
     three.annotate(annotation::REPLACE_VOLUMES, "an-earlier-claim");
-    assert_eq!(next(&three), WriterAction::Stall(StallReason::VolumeDamaged { ordinal: 1 }));
+    assert_eq!(
+        next(&three),
+        WriterAction::Stall(StallReason::VolumeDamaged { ordinal: 1 })
+    );
     three.annotate(annotation::REPLACE_VOLUMES, "c2");
     assert_eq!(next(&three), WriterAction::DeleteClaim { ordinal: 1 });
     delete_claim(&mut three, 1);
@@ -228,7 +319,10 @@ fn damaged_volume_needs_one_approval() {
     three.strand(1);
     assert_eq!(next(&three), evict(1, Eviction::ReleaseStrandedClaim));
     three.info(0).peers[1].caught_up = false;
-    assert!(is_waiting(&next(&three)), "the others are no reliable majority");
+    assert!(
+        is_waiting(&next(&three)),
+        "the others are no reliable majority"
+    );
 }
 
 #[test]
@@ -240,8 +334,12 @@ fn deleted_claims_are_released_one_at_a_time() {
     delete_claim(&mut three, 2);
     assert_eq!(next(&three), evict(1, Eviction::ReleaseClaim));
     // The leader has not noticed yet that the evicted replica stops.
-    three.live.slots[1].pod.as_mut().unwrap().metadata.deletion_timestamp =
-        Some(from(json!("2030-01-01T00:00:00Z")));
+    three.live.slots[1]
+        .pod
+        .as_mut()
+        .unwrap()
+        .metadata
+        .deletion_timestamp = Some(from(json!("2030-01-01T00:00:00Z")));
     outdate(&mut three, &[0, 2]);
     assert!(is_waiting(&next(&three)));
 }
@@ -254,7 +352,10 @@ fn only_replica_keeps_its_deleted_claim() {
     assert_eq!(next(&one), WriterAction::Stable);
     let mut shrinking = Deployment::new(3);
     shrinking.writer.spec.replicas = 1;
-    assert_eq!(next(&shrinking), WriterAction::ChangeMembers(Step::ChangeVoters(vec![1])));
+    assert_eq!(
+        next(&shrinking),
+        WriterAction::ChangeMembers(Step::ChangeVoters(vec![1]))
+    );
     delete_claim(&mut shrinking, 0);
     shrinking.crash(2, 70);
     assert!(is_waiting(&next(&shrinking)));
@@ -265,7 +366,10 @@ fn pods_remain_until_their_removal_is_committed() {
     let mut three = Deployment::new(3);
     three.writer.spec.replicas = 1;
     assert_eq!(pods(&three.observe()), 3);
-    *three.info(0) = pb::GetInfoResponse { config_index: 9, ..fixture::info(0, 1) };
+    *three.info(0) = pb::GetInfoResponse {
+        config_index: 9,
+        ..fixture::info(0, 1)
+    };
     assert_eq!(pods(&three.observe()), 3);
     assert!(is_waiting(&next(&three)));
     three.info(0).applied_index = 9;
@@ -293,17 +397,30 @@ fn lost_majority_takes_the_approved_way_out() {
     let mut three = Deployment::new(3);
     three.wipe(0);
     three.wipe(1);
-    let approve = |approval| plan_applied(ObservedState { approval, ..three.observe() });
+    let approve = |approval| {
+        plan_applied(ObservedState {
+            approval,
+            ..three.observe()
+        })
+    };
     let (cluster_id, lost) = (CLUSTER_ID, WriterAction::Stall(StallReason::QuorumLost));
     assert_eq!(approve(None), lost);
     assert_eq!(approve(Some(Approval::ContinueFrom { ordinal: 1 })), lost);
     assert_eq!(
         approve(Some(Approval::ContinueFrom { ordinal: 2 })),
-        WriterAction::ContinueFrom { cluster_id, ordinal: 2, epoch: 0 }
+        WriterAction::ContinueFrom {
+            cluster_id,
+            ordinal: 2,
+            epoch: 0
+        }
     );
     assert_eq!(
         approve(Some(Approval::Recover)),
-        WriterAction::Recover { cluster_id, ordinal: 0, is_in_place: true }
+        WriterAction::Recover {
+            cluster_id,
+            ordinal: 0,
+            is_in_place: true
+        }
     );
 }
 
@@ -315,14 +432,23 @@ fn recovery_gets_a_spare_volume_instead_of_a_used_one() {
         (pods(&one.observe()), next(&one)),
         (1, WriterAction::Stall(StallReason::QuorumLost))
     );
-    let approved = ObservedState { approval: Some(Approval::Recover), ..one.observe() };
+    let approved = ObservedState {
+        approval: Some(Approval::Recover),
+        ..one.observe()
+    };
     assert_eq!(pods(&approved), 2);
-    assert_eq!(plan_applied(approved), WriterAction::Wait(WaitReason::Recovery));
+    assert_eq!(
+        plan_applied(approved),
+        WriterAction::Wait(WaitReason::Recovery)
+    );
 }
 
 #[test]
 fn replicas_that_only_the_operator_misses_are_not_lost() {
-    let mut state = ObservedState { is_outage_long: true, ..Deployment::new(3).observe() };
+    let mut state = ObservedState {
+        is_outage_long: true,
+        ..Deployment::new(3).observe()
+    };
     state.slots.iter_mut().for_each(|slot| slot.info = None);
     assert_eq!(plan_applied(state), WAIT);
 }
@@ -331,14 +457,23 @@ fn replicas_that_only_the_operator_misses_are_not_lost() {
 fn volumes_grow_one_at_a_time_with_the_template() {
     let mut three = Deployment::new(3);
     three.writer.spec.storage.size = "20Gi".to_owned();
-    assert_eq!(next(&three), WriterAction::Stable, "no volume has shown that the size is possible");
+    assert_eq!(
+        next(&three),
+        WriterAction::Stable,
+        "no volume has shown that the size is possible"
+    );
     let mut grown = json!(three.live.slots[1].claim);
     grown["spec"]["resources"]["requests"]["storage"] = json!("20Gi");
     grown["status"]["capacity"]["storage"] = json!("20Gi");
     three.live.slots[1].claim = from(grown);
     assert_eq!(next(&three), WriterAction::AddFinalizer);
     three.writer.metadata.finalizers = Some(vec![finalizer::PROTECT_VOLUMES.to_owned()]);
-    assert_eq!(next(&three), WriterAction::RecreateStatefulSet { uid: "s1".to_owned() });
+    assert_eq!(
+        next(&three),
+        WriterAction::RecreateStatefulSet {
+            uid: "s1".to_owned()
+        }
+    );
     let grow = |sizes: [SizeState; 3]| {
         let mut state = Deployment::new(3).observe();
         for (slot, size) in state.slots.iter_mut().zip(sizes) {
@@ -346,11 +481,20 @@ fn volumes_grow_one_at_a_time_with_the_template() {
         }
         plan_applied(state)
     };
-    let (small, growing, done) =
-        (SizeState::Expandable, SizeState::Expanding, SizeState::Sufficient);
+    let (small, growing, done) = (
+        SizeState::Expandable,
+        SizeState::Expanding,
+        SizeState::Sufficient,
+    );
     assert_eq!(grow([small; 3]), WriterAction::ExpandClaim { ordinal: 1 });
-    assert_eq!(grow([small, growing, small]), WriterAction::Wait(WaitReason::Expansion));
-    assert_eq!(grow([small, done, done]), WriterAction::ExpandClaim { ordinal: 0 });
+    assert_eq!(
+        grow([small, growing, small]),
+        WriterAction::Wait(WaitReason::Expansion)
+    );
+    assert_eq!(
+        grow([small, done, done]),
+        WriterAction::ExpandClaim { ordinal: 0 }
+    );
 }
 
 /// Names a `StorageClass` in the spec and in the claim template. The fixture's claims have `fast`.
@@ -377,7 +521,12 @@ fn claim_template_follows_another_class_or_a_lower_size() {
         change(&mut three);
         assert_eq!(next(&three), WriterAction::AddFinalizer);
         three.writer.metadata.finalizers = Some(vec![finalizer::PROTECT_VOLUMES.to_owned()]);
-        assert_eq!(next(&three), WriterAction::RecreateStatefulSet { uid: "s1".to_owned() });
+        assert_eq!(
+            next(&three),
+            WriterAction::RecreateStatefulSet {
+                uid: "s1".to_owned()
+            }
+        );
     }
 }
 
@@ -403,11 +552,25 @@ fn another_class_spares_volumes_that_it_cannot_replace() {
     set_class(&mut one, "slow");
     missing.writer.spec.storage.storage_class_name = Some("typo".to_owned());
     missing.live.is_class_missing = true;
-    assert_eq!([next(&one), next(&missing)], [WriterAction::Stable, WriterAction::Stable]);
+    assert_eq!(
+        [next(&one), next(&missing)],
+        [WriterAction::Stable, WriterAction::Stable]
+    );
     set_class(&mut foreign, "slow");
-    let stamp = [(annotation::CLUSTER_ID.to_owned(), OTHER_CLUSTER_ID.to_string())];
-    foreign.live.slots[1].claim.as_mut().unwrap().metadata.annotations = Some(stamp.into());
-    let step = plan_applied(ObservedState { is_tls_applied: true, ..foreign.observe() });
+    let stamp = [(
+        annotation::CLUSTER_ID.to_owned(),
+        OTHER_CLUSTER_ID.to_string(),
+    )];
+    foreign.live.slots[1]
+        .claim
+        .as_mut()
+        .unwrap()
+        .metadata
+        .annotations = Some(stamp.into());
+    let step = plan_applied(ObservedState {
+        is_tls_applied: true,
+        ..foreign.observe()
+    });
     assert!(is_foreign_volume(&step), "{step:?}");
 }
 
@@ -427,7 +590,11 @@ fn pending_claim_follows_a_correction_without_a_quorum() {
     };
     let delete = WriterAction::DeleteClaim { ordinal: 0 };
     assert_eq!(
-        [pending("fast", "10Gi"), pending("typo", "10Gi"), pending("fast", "11Gi")],
+        [
+            pending("fast", "10Gi"),
+            pending("typo", "10Gi"),
+            pending("fast", "11Gi")
+        ],
         [WAIT, delete.clone(), delete]
     );
 }
@@ -443,11 +610,17 @@ fn feature_level_rises_when_it_is_due_and_supported() {
             .iter_mut()
             .zip(levels)
             .for_each(|(peer, it)| peer.feature_level_max = it);
-        plan_applied(ObservedState { is_feature_level_due, ..three.observe() })
+        plan_applied(ObservedState {
+            is_feature_level_due,
+            ..three.observe()
+        })
     };
     assert_eq!(
         level(true, [2, 3]),
-        WriterAction::SetFeatureLevel { cluster_id: CLUSTER_ID, level: 2 }
+        WriterAction::SetFeatureLevel {
+            cluster_id: CLUSTER_ID,
+            level: 2
+        }
     );
     assert_eq!(
         (level(false, [2, 3]), level(true, [1, 3])),
@@ -457,7 +630,10 @@ fn feature_level_rises_when_it_is_due_and_supported() {
 
 #[test]
 fn drain_follows_the_annotation() {
-    let set = |drained| WriterAction::SetDrained { cluster_id: CLUSTER_ID, drained };
+    let set = |drained| WriterAction::SetDrained {
+        cluster_id: CLUSTER_ID,
+        drained,
+    };
     let (mut asked, mut drained) = (Deployment::new(1), Deployment::new(1));
     asked.annotate(annotation::DRAIN, annotation::TRUE);
     drained.info(0).set_drain_state(pb::DrainState::Drained);
@@ -476,7 +652,10 @@ fn rotation_waits_for_the_fingerprint_of_the_new_key() {
     three.annotate(annotation::BACKED_UP_KEYS, "0a");
     assert_eq!(next(&three), WriterAction::Stable);
     three.annotate(annotation::BACKED_UP_KEYS, "0a,0b");
-    let confirm = WriterAction::ConfirmKek { cluster_id: CLUSTER_ID, fingerprint: vec![0x0b] };
+    let confirm = WriterAction::ConfirmKek {
+        cluster_id: CLUSTER_ID,
+        fingerprint: vec![0x0b],
+    };
     assert_eq!(next(&three), confirm);
     three.info(0).keks[1].unconfirmed = false;
     assert_eq!(next(&three), WriterAction::Stable);
@@ -488,7 +667,13 @@ fn window_ends_once_per_token() {
     asked.info(0).window_ended_index = 7;
     assert_eq!(next(&asked), WriterAction::Stable);
     asked.annotate(annotation::END_RECOVERY_WINDOW, "w1.0.7");
-    assert_eq!(next(&asked), WriterAction::EndWindow { cluster_id: CLUSTER_ID, ended_index: 7 });
+    assert_eq!(
+        next(&asked),
+        WriterAction::EndWindow {
+            cluster_id: CLUSTER_ID,
+            ended_index: 7
+        }
+    );
 
     let (mut ended, mut recovered, mut rebuilt) = (asked.clone(), asked.clone(), asked.observe());
     ended.info(0).window_ended_index = 8;
@@ -516,8 +701,16 @@ fn deleted_writer_leaves_no_orphaned_pods() {
     three.writer.metadata.deletion_timestamp = Some(from(json!("2030-01-01T00:00:00Z")));
     assert_eq!(next(&three), WriterAction::RemoveFinalizer);
     three.live.stateful_set = None;
-    three.live.slots[1].pod.as_mut().unwrap().metadata.owner_references = None;
-    assert_eq!(plan(&three.observe()), WriterAction::ApplyChildren(Scale { pods: 3, voters: 3 }));
+    three.live.slots[1]
+        .pod
+        .as_mut()
+        .unwrap()
+        .metadata
+        .owner_references = None;
+    assert_eq!(
+        plan(&three.observe()),
+        WriterAction::ApplyChildren(Scale { pods: 3, voters: 3 })
+    );
     assert_eq!(next(&three), WriterAction::Wait(WaitReason::Deletion));
 }
 
@@ -525,11 +718,17 @@ fn deleted_writer_leaves_no_orphaned_pods() {
 fn copy_of_a_volume_is_named_and_can_be_replaced() {
     for (copy, original) in [(1, 0), (1, 2)] {
         let mut three = Deployment::new(3);
-        *three.info(copy) = pb::GetInfoResponse { leader: false, ..fixture::info(original, 3) };
+        *three.info(copy) = pb::GetInfoResponse {
+            leader: false,
+            ..fixture::info(original, 3)
+        };
         let WriterAction::Wait(WaitReason::Members(text)) = next(&three) else {
             panic!("{:?}", next(&three))
         };
-        assert!(text.ends_with("delete the claim of billing-writer-1"), "{text}");
+        assert!(
+            text.ends_with("delete the claim of billing-writer-1"),
+            "{text}"
+        );
         delete_claim(&mut three, copy);
         assert_eq!(next(&three), evict(copy, Eviction::ReleaseClaim));
     }
@@ -549,12 +748,25 @@ fn damaged_voter_in_another_slot_is_not_deleted() {
 fn only_replica_that_never_leads_can_be_recovered() {
     let lost = |starting, approval| {
         let mut one = Deployment::new(1);
-        *one.info(0) =
-            pb::GetInfoResponse { leader: false, starting, voters: vec![], ..fixture::info(0, 1) };
-        ObservedState { is_outage_long: true, approval, ..one.observe() }.is_quorum_lost()
+        *one.info(0) = pb::GetInfoResponse {
+            leader: false,
+            starting,
+            voters: vec![],
+            ..fixture::info(0, 1)
+        };
+        ObservedState {
+            is_outage_long: true,
+            approval,
+            ..one.observe()
+        }
+        .is_quorum_lost()
     };
     assert_eq!(
-        [lost(false, None), lost(true, None), lost(true, Some(Approval::Recover))],
+        [
+            lost(false, None),
+            lost(true, None),
+            lost(true, Some(Approval::Recover))
+        ],
         [true, false, true]
     );
 }
