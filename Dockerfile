@@ -6,7 +6,7 @@
 # `--build-arg PROFILE=quick` compiles much faster, for a trial.
 #
 # `--build-context programs=DIR` takes finished programs instead, and needs no base image. Tests and
-# releases do that in e2e/cluster/images.sh. DIR has the layout of the stage `programs`.
+# releases do that in e2e/tools/cluster/images.sh. DIR has the layout of the stage `programs`.
 
 # A Debian image with rustup and the version of rust-toolchain.toml.
 ARG RUST_IMAGE=docker.io/library/rust:1.95.0-slim-bookworm

@@ -2,6 +2,8 @@
 
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
+# Only tests enable this feature. A tool that is built without it compiles most dependencies again.
+SHARE_TEST_BUILD := --features tokio/test-util
 
 # Published programs are static, so that an image needs nothing else. ARCH is amd64 or arm64.
 HOST_ARCH := $(if $(filter aarch64 arm64,$(shell uname -m)),arm64,amd64)
@@ -18,12 +20,13 @@ DIST := $(TARGET)/$(PLATFORM)/$(PROFILE_DIR)
 add_target = @rustup target list --installed 2>/dev/null | grep -qx $(1) || rustup target add $(1)
 
 include e2e/tools/tools.mk
-include e2e/release/release.mk
+include e2e/tools/release/release.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs reference build programs images test-images \
-	examples examples-all generate test test-crates test-servers test-cli test-processes sim torture fuzz canaries golden \
-	monitoring-test stores-test clients-test kafka-test cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
+	examples examples-all generate test test-sim test-smoke test-crates test-servers test-cli test-processes \
+	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test \
+	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
 	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
@@ -55,7 +58,7 @@ demo-ha: demo-programs ## send orders through three replicas while leaders are k
 check: ## check the format, and run the unit and crate tests affected by a change; TESTS=NAME selects tests
 	$(CARGO) fmt --all --check
 	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked --lib --bins --test it --test repo \
-		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/run-if-changed.sh"]' -- \
+		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/tools/run-if-changed.sh"]' -- \
 		--skip seaweed:: --skip fault_proxy:: --skip volume:: --skip cluster::layout:: --skip cluster::unit:: $(TESTS)
 
 ##@ Code
@@ -65,15 +68,19 @@ fmt: ## format the code
 
 lint: tools docs $(PYTHON) ## check format, lints, compatibility, documentation, workflows and dependencies; changes nothing
 	.tools/buf lint dataplane/protocol/proto
-	$(PYTHON)/bin/python -B e2e/compatibility/check.py
-	$(PYTHON)/bin/python -B e2e/compatibility/test_check.py
+	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py
+	$(PYTHON)/bin/python -B e2e/tools/compatibility/test_check.py
+	$(PYTHON)/bin/python -B e2e/tools/cycles/check.py
+	$(PYTHON)/bin/python -B e2e/tools/cycles/test_check.py
 	e2e/bench/table.py --check
+	e2e/tools/canaries/canaries.py check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
-	.tools/shellcheck e2e/release/*.sh e2e/cluster/*.sh e2e/cluster/kind-stand-ins/* docs/start/*.sh
+	.tools/shellcheck .ci/run e2e/tools/*.sh e2e/tools/*/*.sh e2e/tools/cluster/kind-stand-ins/* docs/start/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --test cluster --locked -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items --locked
+	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy --workspace --test cluster --locked -- -D warnings
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items --locked $(SHARE_TEST_BUILD)
 
 audit: tools ## check the dependencies for security advisories; needs the internet
 	.tools/cargo-deny --locked check advisories
@@ -82,7 +89,7 @@ audit: tools ## check the dependencies for security advisories; needs the intern
 docs: $(DOCS_TOOLS)/installed ## build the documentation site in target/book/site, and check all links and anchors
 	PATH="$(DOCS_TOOLS)/bin:$$PATH" docs/site/build.py $(TARGET)/book $(SOURCE_URL:%=--source-url %)
 
-REFERENCE = $(PYTHON)/bin/python -B e2e/docs/reference/generate.py $(TARGET)/debug
+REFERENCE = $(PYTHON)/bin/python -B e2e/tools/reference/generate.py $(TARGET)/debug
 
 # The tests of each server write its section of the metrics page. `make test` checks all pages.
 reference: build tools $(PYTHON) ## regenerate the reference pages of the CLI, CRDs, chart, APIs and metrics
@@ -94,6 +101,7 @@ reference: build tools $(PYTHON) ## regenerate the reference pages of the CLI, C
 # Tests start the programs of the same build, so that each crate is compiled once.
 build: ## build every program and every test, with debug checks
 	$(CARGO) build --workspace --locked --bins --tests
+	$(CARGO) build --workspace --locked --test cluster
 
 programs: $(if $(filter $(HOST_ARCH),$(ARCH)),,$(ZIGBUILD)) ## build the static, fully optimised programs for ARCH; takes 15 to 30 minutes
 	$(call add_target,$(PLATFORM))
@@ -106,10 +114,10 @@ else
 endif
 
 images: programs ## build the images for ARCH, as archives in target/images
-	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) target/images $(IMAGES)
+	PROFILE=$(PROFILE) e2e/tools/cluster/images.sh $(DIST) target/images $(IMAGES)
 
 test-images: build tools ## build images of the programs that tests use
-	e2e/cluster/images.sh $(TARGET)/debug target/test-images
+	e2e/tools/cluster/images.sh $(TARGET)/debug target/test-images
 
 examples: tools $(PYTHON) ## build the sample application and the producer in Python and Go
 	$(require_go)
@@ -153,6 +161,13 @@ test: build examples generate api-tools ## run every suite that needs no cluster
 	$(MAKE) --no-print-directory --keep-going --jobs=1 test-cli test-processes || code=1; \
 	exit $$code
 
+test-sim: ## run only the simulation of `make test`
+	$(TEST) --test sim
+
+test-smoke: build examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
+	$(REFERENCE) --check
+	e2e/tools/run-listed.sh e2e/tests/smoke.txt $(TEST) --test api --test command --test process --test s3
+
 test-crates:
 	$(TEST) --lib --bins --test it --test repo --test sim
 	$(TEST) --doc
@@ -183,7 +198,7 @@ torture: build examples ## run the crash tests with their full numbers, such as 
 # Only the workspace crates are instrumented. Dependencies are shared with other builds.
 fuzz: ## fuzz each decoder for SECONDS; TARGETS="records wal" selects decoders
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/e2e/fuzz/rustc.sh \
-		$(CARGO) build --workspace --locked --features pyramid-fuzz/engine --bin pyramid-fuzz
+		$(CARGO) build --workspace --locked $(SHARE_TEST_BUILD) --features pyramid-fuzz/engine --bin pyramid-fuzz
 	e2e/fuzz/run.sh $(TARGET)/debug/pyramid-fuzz $(TARGET)/fuzz $(or $(SECONDS),60) $(TARGETS)
 
 # The data of a version that already has some is never replaced. The new data then goes into `next`.
@@ -191,12 +206,12 @@ golden: ## write this version's golden buckets and data directories, and test th
 	$(TEST) --test it -- --ignored --exact golden::generate::write_golden_data
 	$(TEST) --test it golden::
 
-canaries: ## plant each deliberate bug in turn, and show which test catches it
-	CARGO="$(CARGO)" e2e/canaries.sh $(TARGET)/canaries
+canaries: ## plant bugs in a copy of the code, and show which test catches each; BUGS=forgets-fence selects some
+	CARGO="$(CARGO)" e2e/tools/canaries/canaries.py run $(BUGS)
 
 monitoring-test: build monitoring-tools ## test alerts, and every query of the dashboard on real metrics
-	e2e/monitoring/alerts.sh
-	e2e/monitoring/queries.py $(TARGET)/debug
+	e2e/tests/monitoring/alerts.sh
+	e2e/tests/monitoring/queries.py $(TARGET)/debug
 
 # Each STORE_ variable stands for the Writer's flag of that name. Tests do not run in this directory.
 stores-test: $(if $(STORE),,build stores-tools) ## test your own bucket with STORE=s3://BUCKET/PREFIX, or else MinIO, Garage and emulators of Azure and Google Cloud
@@ -214,14 +229,14 @@ endif
 # The tests use the ports of the documentation, so they run in a private network.
 clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE) ## test the HTTP API with well-known clients for Python, Go and JavaScript
 	$(require_go)
-	CGO_ENABLED=0 go build -C e2e/clients/go -o $(abspath $(TARGET))/go-client .
-	cd e2e/clients && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../http NO_PROXY='*' no_proxy='*' \
+	CGO_ENABLED=0 go build -C e2e/tests/clients/go -o $(abspath $(TARGET))/go-client .
+	cd e2e/tests/clients && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../http NO_PROXY='*' no_proxy='*' \
 		GO_CLIENT=$(abspath $(TARGET))/go-client NODE_PATH=$(NODE_CLIENTS)/node_modules \
 		CLOUDEVENTS_CONFORMANCE=$(CLOUDEVENTS_CONFORMANCE) \
 		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON_CLIENTS)/bin/python -B -m unittest $(TESTS)'
 
 kafka-test: build $(PYTHON) $(KAFKA) ## test the import from Kafka against a real broker
-	cd e2e/http && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../bench NO_PROXY='*' no_proxy='*' KAFKA=$(KAFKA) \
+	cd e2e/tests/http && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../../bench NO_PROXY='*' no_proxy='*' KAFKA=$(KAFKA) \
 		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON)/bin/python -B -m unittest test_kafka'
 
 ##@ Kubernetes on this machine (needs Linux and root)
@@ -252,8 +267,8 @@ upgrade-test: ## upgrade from the revision FROM to the checkout under load, roll
 	$(if $(FROM_COMMIT),,$(error revision $(FROM) not found; check its name, or run `git fetch --tags`))
 	$(MAKE) cluster-tools
 	$(CARGO) build --workspace --locked --bins --test cluster
-	e2e/cluster/images.sh $(TARGET)/debug target/test-images
-	CARGO="$(CARGO)" e2e/cluster/revision.sh $(FROM_COMMIT) $(TARGET) $(FROM_BUILD)
+	e2e/tools/cluster/images.sh $(TARGET)/debug target/test-images
+	CARGO="$(CARGO)" e2e/tools/cluster/revision.sh $(FROM_COMMIT) $(TARGET) $(FROM_BUILD)
 	PYRAMID_REVISION=$(FROM_BUILD) \
 		$(CARGO) test --workspace --locked --test cluster -- --ignored --nocapture earlier_revision_is_upgraded
 
@@ -280,7 +295,7 @@ bench-failover: programs ## measure the pause after 50 kills of the leader, lead
 	e2e/bench/failover.py --programs $(DIST)
 
 bench-handover: programs build cluster-tools ## measure the pause of 20 planned handovers on a local cluster; needs root
-	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) $(TARGET)/bench-images pause $(IMAGES)
+	PROFILE=$(PROFILE) e2e/tools/cluster/images.sh $(DIST) $(TARGET)/bench-images pause $(IMAGES)
 	PYRAMID_IMAGES=$(abspath $(TARGET))/bench-images \
 		$(CARGO) test --workspace --locked --test cluster -- --ignored --nocapture planned_handovers
 

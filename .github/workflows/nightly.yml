@@ -4,12 +4,14 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
 
+# In a release, github.workflow would name the caller's group.
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: nightly-${{ github.ref }}
 
 env:
   CARGO_TERM_COLOR: always
@@ -27,6 +29,7 @@ jobs:
       matrix:
         include:
           - {id: ci, command: .ci/run, minutes: 120, tools: true, root: true}
+          - {id: test, command: make test, minutes: 120, tools: true, root: true}
           - {id: cluster, command: make cluster-test, minutes: 180, tools: true, root: true}
           - {id: upgrade, command: make upgrade-test, minutes: 120, tools: true, root: true}
           - {id: release, command: make release-test, minutes: 150, tools: true, root: true}
@@ -43,9 +46,9 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: ${{ matrix.id == 'upgrade' && '0' || '1' }}
-      - name: Find the latest release, or this commit if there is none
+      - name: Find the previous release, or this commit if there is none
         if: matrix.id == 'upgrade'
-        run: echo "FROM=$(git describe --tags --match 'v*' --abbrev=0 --always)" >>"$GITHUB_ENV"
+        run: echo "FROM=$(git describe --tags --match 'v*' --exclude "$GITHUB_REF_NAME" --abbrev=0 --always)" >>"$GITHUB_ENV"
       - name: Free disk space for builds, images and volumes
         if: matrix.root
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
@@ -67,20 +70,23 @@ jobs:
           # The programs that Go builds are cached with the other tools.
           cache: false
       - uses: actions/setup-node@v6
-        if: matrix.id == 'ci' || matrix.id == 'stores'
+        if: matrix.id == 'test' || matrix.id == 'stores'
         with:
           node-version: 24
       - uses: actions/cache@v5
         if: matrix.tools
         with:
           path: .tools
-          key: tools-${{ matrix.id }}-${{ hashFiles('e2e/tools/**', 'docs/examples/*/requirements.txt') }}
+          key: tools-${{ matrix.id }}-${{ hashFiles('e2e/tools/tools.mk', 'e2e/tools/*.yml', 'e2e/tools/*/go.*', 'e2e/tools/*/*.go', 'docs/examples/*/requirements.txt') }}
       - name: Install faketime
-        if: matrix.id == 'sim'
+        if: matrix.id == 'test' || matrix.id == 'sim' || matrix.id == 'canaries'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
       - name: Install PostgreSQL
-        if: matrix.id == 'torture' || matrix.id == 'cluster'
+        if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
+      - name: Install Chromium and HAProxy
+        if: matrix.id == 'test'
+        run: sudo apt-get install --yes --no-install-recommends chromium haproxy
       - name: Install the packages of the local cluster
         if: matrix.id == 'cluster' || matrix.id == 'upgrade' || matrix.id == 'release'
         run: >-

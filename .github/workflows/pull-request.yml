@@ -17,11 +17,10 @@ env:
   CARGO_TERM_COLOR: always
 
 jobs:
-  # This job installs only Rust, which is all that a contributor needs for it.
   check:
-    name: make check
+    name: make check test-sim
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v6
         with:
@@ -30,7 +29,10 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      # Only Rust is installed so far, which is all that a contributor needs for this step.
       - run: make check
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
+      - run: make test-sim
 
   macos:
     name: make demo and make check on macOS

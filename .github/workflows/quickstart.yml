@@ -12,16 +12,18 @@ on:
       - docs/examples/kubernetes/**
       - docs/start/kubernetes.md
       - docs/start/quickstart.sh
-      - e2e/cluster/kind-test.sh
+      - e2e/tools/cluster/kind-test.sh
       - helm/**
       - operator/**
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
 
+# In a release, github.workflow would name the caller's group.
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: quickstart-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -45,7 +47,7 @@ jobs:
       - uses: azure/setup-helm@v4
         with:
           version: v4.2.0
-      - run: e2e/cluster/kind-test.sh
+      - run: e2e/tools/cluster/kind-test.sh
       - name: Collect the state of the cluster
         if: failure()
         run: |

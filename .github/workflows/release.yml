@@ -26,6 +26,14 @@ jobs:
           persist-credentials: false
       - run: make release-check TAG="$GITHUB_REF_NAME"
 
+  suites:
+    needs: check
+    uses: ./.github/workflows/nightly.yml
+
+  quickstart:
+    needs: check
+    uses: ./.github/workflows/quickstart.yml
+
   # The builds use no cache, so that no other run can influence what is published.
   build:
     name: make release-${{ matrix.system }} ARCH=${{ matrix.arch }}
@@ -49,14 +57,14 @@ jobs:
       - run: make release-${{ matrix.system }} ARCH=${{ matrix.arch }}
       - uses: actions/upload-artifact@v6
         with:
-          name: ${{ matrix.system }}-${{ matrix.arch }}
+          name: release-${{ matrix.system }}-${{ matrix.arch }}
           path: target/publish
           if-no-files-found: error
           retention-days: 7
 
   publish:
     name: make release-files release-push
-    needs: build
+    needs: [build, suites, quickstart]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -68,6 +76,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v7
         with:
+          pattern: release-*
           path: target/publish
           merge-multiple: true
       - uses: mamba-org/setup-micromamba@v2

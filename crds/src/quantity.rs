@@ -143,7 +143,8 @@ mod tests {
             ("5e-1", "500m"),
         ];
         for (left, right) in same {
-            let (left, right) = (Quantity::parse(left), Quantity::parse(right));
+            let left = Quantity::parse(left);
+            let right = Quantity::parse(right);
             assert_eq!(left, right);
             assert!(left.is_some());
         }

@@ -413,7 +413,8 @@ impl ObjectStore {
     /// Returns the location in the form that the Writer takes, such as `gs://BUCKET`.
     #[must_use]
     pub fn url(&self) -> String {
-        let (account, bucket) = (self.account.as_deref().unwrap_or_default(), &self.bucket);
+        let account = self.account.as_deref().unwrap_or_default();
+        let bucket = &self.bucket;
         match self.provider {
             Provider::S3 => format!("s3://{bucket}"),
             Provider::Gcs => format!("gs://{bucket}"),

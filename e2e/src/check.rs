@@ -13,7 +13,7 @@
 //! | [`Rule::Batch`] (C5) | the records of one append are contiguous, and all or none are present |
 //! | [`Rule::RealTime`] (C6) | appends and tail queries are linearizable |
 //! | [`Rule::Session`] (C7) | a session has monotonic reads and reads its own writes |
-//! | [`Rule::Producer`] (C8) | sequences are written once, in order, and old epochs are fenced |
+//! | [`Rule::Producer`] (C8) | sequences are written once, in order, and old instances are fenced |
 //! | [`Rule::Push`] (C9) | accepted pushes follow each other without gaps or repeats |
 //! | [`Rule::Effects`] (C10) | the application has stored exactly the log up to its position |
 //! | [`Rule::Condition`] (C11) | no record with an append's keys lies between its position and it |

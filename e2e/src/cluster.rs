@@ -62,9 +62,9 @@ use crate::process::{CommandOutput, DEADLINE, capture_output, capture_stdout, lo
 use crate::seaweed::Credentials;
 
 /// The objects that every cluster starts with.
-const BASE_MANIFESTS: &str = include_str!("../cluster/manifests/base.yaml");
+const BASE_MANIFESTS: &str = include_str!("../tools/cluster/manifests/base.yaml");
 /// The manifest template for one local volume of a node.
-const VOLUME_TEMPLATE: &str = include_str!("../cluster/manifests/volume.yaml");
+const VOLUME_TEMPLATE: &str = include_str!("../tools/cluster/manifests/volume.yaml");
 
 /// A handle to a cluster.
 #[derive(Debug)]
@@ -447,7 +447,8 @@ impl Cluster {
     /// Returns a shell command that exports the environment for kubectl, helm and the object store.
     #[must_use]
     pub fn export_command(&self) -> String {
-        let (config, tools) = (self.kubeconfig(), self.tools.dir());
+        let config = self.kubeconfig();
+        let tools = self.tools.dir();
         let Credentials {
             access_key,
             secret_key,
@@ -841,7 +842,8 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in entries {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy(&from, &to)?;
         } else if let Err(error) = std::fs::copy(&from, &to)

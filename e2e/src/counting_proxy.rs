@@ -23,7 +23,8 @@ impl CountingProxy {
     /// Starts a proxy for `server` on a free port.
     pub async fn start(server: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (address, sent) = (listener.local_addr()?, Arc::new(AtomicU64::new(0)));
+        let address = listener.local_addr()?;
+        let sent = Arc::new(AtomicU64::new(0));
         let mut forwarding = JoinSet::new();
         forwarding.spawn(serve(listener, server, Arc::clone(&sent)));
         Ok(Self {

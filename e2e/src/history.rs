@@ -110,7 +110,7 @@ pub enum Invocation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Producer {
     pub id: u64,
-    pub epoch: u32,
+    pub instance: u32,
     /// The sequence number of the append's first record, counted per producer.
     pub sequence: u64,
 }
@@ -148,7 +148,7 @@ pub enum OperationResult {
     },
     InitProducer {
         id: u64,
-        epoch: u32,
+        instance: u32,
         next_sequence: u64,
     },
     /// The application stored this position. A push that was not accepted is a failed operation.
@@ -536,7 +536,7 @@ mod tests {
         let recorder = HistoryRecorder::start();
         let producer = Some(Producer {
             id: 1 << 52,
-            epoch: 2,
+            instance: 2,
             sequence: 9,
         });
         let op = recorder.invoke(

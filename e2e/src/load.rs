@@ -69,9 +69,9 @@ impl Default for AppendSizes {
 pub enum AppenderKind {
     /// Pipelines appends and never retries them.
     Plain,
-    /// Pipelines appends and retries each until it is acknowledged. Every `sessions_per_epoch`
-    /// sessions the producer is initialized again, which fences the previous epoch.
-    Producer { sessions_per_epoch: u32 },
+    /// Pipelines appends and retries each until it is acknowledged. Every `sessions_per_instance`
+    /// sessions the producer is initialized again, which fences the previous instance.
+    Producer { sessions_per_instance: u32 },
     /// Sends one append at a time, conditional on the last observed next offset.
     Conditional,
 }
@@ -115,10 +115,10 @@ pub struct Appender {
     rng: StdRng,
     /// The unsent and unacknowledged appends, in sequence order.
     pending: VecDeque<PendingAppend>,
-    /// The producer id and epoch.
+    /// The producer id and instance.
     producer: Option<(u64, u32)>,
     next_sequence: u64,
-    /// Whether the last `InitProducer` got no response and may have started a new epoch.
+    /// Whether the last `InitProducer` got no response and may have started a new instance.
     may_be_fenced: bool,
     sessions: u32,
     /// Whether the replica of the current session has failed or does not lead.
@@ -266,8 +266,10 @@ impl Appender {
     async fn prepare(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         match self.kind {
             AppenderKind::Plain => Ok(()),
-            AppenderKind::Producer { sessions_per_epoch } => {
-                let is_due = self.sessions.is_multiple_of(sessions_per_epoch);
+            AppenderKind::Producer {
+                sessions_per_instance,
+            } => {
+                let is_due = self.sessions.is_multiple_of(sessions_per_instance);
                 if self.producer.is_none() || self.may_be_fenced || is_due {
                     self.init_producer(client).await?;
                 }
@@ -285,7 +287,8 @@ impl Appender {
 
     async fn init_producer(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         let recorder = Arc::clone(&self.load.recorder);
-        let (stream, name) = (self.stream.clone(), self.name.clone());
+        let stream = self.stream.clone();
+        let name = self.name.clone();
         // With the id, a Writer that has forgotten the producer does not restart it at 0.
         let resume_id = self.producer.map(|(id, _)| id);
         let op = recorder.invoke(
@@ -305,7 +308,7 @@ impl Appender {
             Ok(Ok(response)) => {
                 let pb::InitProducerResponse {
                     id,
-                    epoch,
+                    instance,
                     next_sequence,
                     existed,
                     ..
@@ -315,7 +318,7 @@ impl Appender {
                     op,
                     OperationResult::InitProducer {
                         id,
-                        epoch,
+                        instance,
                         next_sequence,
                     },
                 );
@@ -323,7 +326,7 @@ impl Appender {
                     existed == self.producer.is_some() || self.producer.is_none(),
                     ProtocolViolation(format!("the Writer forgot a known producer: {response:?}"))
                 );
-                self.producer = Some((id, epoch));
+                self.producer = Some((id, instance));
                 self.may_be_fenced = false;
                 // Drop the appends that were written without a response. The history counts them as
                 // unknown and found.
@@ -442,9 +445,9 @@ impl Appender {
             stream_id: None,
             records: item.records.clone(),
             expected_next: item.expected,
-            producer: self.producer.map(|(id, epoch)| pb::Producer {
+            producer: self.producer.map(|(id, instance)| pb::Producer {
                 id,
-                epoch,
+                instance,
                 sequence: item.sequence,
             }),
             ..AppendRequest::default()
@@ -460,9 +463,9 @@ impl Appender {
     }
 
     fn invoke(&self, item: &PendingAppend) -> u64 {
-        let producer = self.producer.map(|(id, epoch)| Producer {
+        let producer = self.producer.map(|(id, instance)| Producer {
             id,
-            epoch,
+            instance,
             sequence: item.sequence,
         });
         let call = Invocation::Append {

@@ -79,7 +79,8 @@ pub enum ProbeOutcome {
 
 impl ProbeOutcome {
     fn from_refusal(refusal: &Refusal) -> Self {
-        let (reason, message) = (refusal.reason().as_str_name(), &refusal.message);
+        let reason = refusal.reason().as_str_name();
+        let message = &refusal.message;
         Self::Refused(json!({"reason": reason, "message": message}))
     }
 
@@ -181,7 +182,8 @@ fn certificate_fields(certificate_pem: &str) -> anyhow::Result<Value> {
     let names = leaf
         .subject_alternative_name()?
         .context("certificate has no alternative names")?;
-    let (mut uris, mut others) = (Vec::new(), Vec::new());
+    let mut uris = Vec::new();
+    let mut others = Vec::new();
     for name in &names.value.general_names {
         if let GeneralName::URI(uri) = name {
             uris.push((*uri).to_owned());
@@ -324,7 +326,8 @@ fn connect(
 ) -> anyhow::Result<Arc<dyn Connect>> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let operator = SpiffeId::operator(&bootstrap_dir.config()?.trust_domain)?;
-    let (bundle_pem, bundle_path) = (bootstrap_dir.bundle_pem()?, &bootstrap_dir.bootstrap);
+    let bundle_pem = bootstrap_dir.bundle_pem()?;
+    let bundle_path = &bootstrap_dir.bootstrap;
     let connect = connect_without_identity(&bundle_pem, bundle_path, operator, &clock, inner)?;
     Ok(Arc::new(connect))
 }

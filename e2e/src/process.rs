@@ -180,7 +180,8 @@ impl ProcessSpec {
     /// Describes a program without arguments, whose log is in `dir`.
     #[must_use]
     pub fn new(name: &str, program: impl Into<PathBuf>, ready: &str, dir: &TestDir) -> Self {
-        let (name, log) = (name.to_owned(), dir.join(format!("{name}.log")));
+        let log = dir.join(format!("{name}.log"));
+        let name = name.to_owned();
         Self {
             name,
             program: program.into(),
@@ -268,7 +269,8 @@ impl ProcessSpec {
     /// Starts the program without waiting until it is ready.
     pub fn spawn(&self) -> anyhow::Result<Process> {
         let (child, output) = self.launch()?;
-        let (name, ready) = (self.name.clone(), String::new());
+        let name = self.name.clone();
+        let ready = String::new();
         Ok(Process {
             name,
             child,
@@ -661,7 +663,8 @@ mod tests {
 
     #[test]
     fn ports_are_free_and_differ() {
-        let (one, two) = (free_port().unwrap(), free_port().unwrap());
+        let one = free_port().unwrap();
+        let two = free_port().unwrap();
         assert_ne!(one, two);
         assert!((20_000..30_000).contains(&one), "{one}");
     }

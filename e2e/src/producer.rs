@@ -85,7 +85,9 @@ impl SteadyProducer {
         .await?;
         let (sender, mut in_flight) = mpsc::channel(IN_FLIGHT_MAX);
         let send = async {
-            let (sender, mut rng) = (sender, StdRng::seed_from_u64(seed));
+            // Owning the sender closes the channel when this block ends.
+            let sender = sender;
+            let mut rng = StdRng::seed_from_u64(seed);
             while !load.stop.is_cancelled() {
                 let (numbers, records) = load.generate(1, &mut rng);
                 let call = Invocation::Append {
@@ -95,7 +97,8 @@ impl SteadyProducer {
                     expected: None,
                     producer: None,
                 };
-                let (op, sent_at) = (load.recorder.invoke(PRODUCER_NAME, call), Instant::now());
+                let op = load.recorder.invoke(PRODUCER_NAME, call);
+                let sent_at = Instant::now();
                 sender
                     .send((op, sent_at, producer.append(&records).await))
                     .await?;
@@ -137,7 +140,8 @@ impl SteadyProducer {
     }
 
     fn record_acknowledgement(&self, sent_at: Instant) {
-        let (mut progress, now) = (self.progress.lock(), Instant::now());
+        let mut progress = self.progress.lock();
+        let now = Instant::now();
         if let Some((_, before)) = progress.last_acknowledged.replace((sent_at, now)) {
             progress.longest_pause = progress.longest_pause.max(now - before);
         }

@@ -96,7 +96,8 @@ impl SourceStream {
     /// Fails if the Writer violates the protocol.
     pub async fn follow(self) -> anyhow::Result<()> {
         let name = format!("follower-{}", self.stream);
-        let (mut channels, mut next_offset) = (self.reader_config.writer.open_all()?, 0);
+        let mut channels = self.reader_config.writer.open_all()?;
+        let mut next_offset = 0;
         loop {
             let mut writer = WriterClient::new(channels.current());
             let responses = writer.read(self.request(next_offset, true)).await;
@@ -223,7 +224,8 @@ impl SourceStream {
         let op = self
             .recorder
             .invoke(name, self.call(ReadPath::Chunks, 0, 0, false));
-        let (mut reader, mut pieces) = (self.chunk_reader(0)?, Vec::new());
+        let mut reader = self.chunk_reader(0)?;
+        let mut pieces = Vec::new();
         while pieces.last().map_or(0, run_end_offset) < end {
             let item = timeout(PROGRESS_TIMEOUT, reader.next())
                 .await
@@ -312,7 +314,8 @@ impl SourceStream {
         endpoint: &Endpoint,
         read: impl AsyncFn(Channel, ReadRequest) -> ReadCall,
     ) -> anyhow::Result<(Vec<RecordRun>, u64)> {
-        let (mut channels, mut all) = (endpoint.open_all()?, Vec::new());
+        let mut channels = endpoint.open_all()?;
+        let mut all = Vec::new();
         loop {
             let next_offset = all.last().map_or(0, run_end_offset);
             let before = all.len();

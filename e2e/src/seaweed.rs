@@ -63,7 +63,10 @@ struct SeaweedPorts {
 impl SeaweedPorts {
     fn allocate() -> anyhow::Result<Self> {
         let pair = || Ok::<_, anyhow::Error>([free_port()?, free_port()?]);
-        let (master, volume, filer, s3) = (pair()?, pair()?, pair()?, pair()?);
+        let master = pair()?;
+        let volume = pair()?;
+        let filer = pair()?;
+        let s3 = pair()?;
         Ok(Self {
             master,
             volume,
@@ -392,7 +395,8 @@ pub(crate) fn identities() -> String {
 
 /// Writes `ca.crt`, `server.crt` and `server.key`.
 fn write_certificates(dir: &Path) -> anyhow::Result<()> {
-    let (ca, mut params) = (KeyPair::generate()?, CertificateParams::new([])?);
+    let ca = KeyPair::generate()?;
+    let mut params = CertificateParams::new([])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params
         .distinguished_name

@@ -116,7 +116,8 @@ impl WriterApi {
         &self,
         call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
     ) -> anyhow::Result<T> {
-        let (mut admins, mut response) = (self.admins.iter().cycle(), None);
+        let mut admins = self.admins.iter().cycle();
+        let mut response = None;
         wait_until("a leader responds", DEADLINE, async || {
             match call(admins.next().context("the Writer has no address")?.clone()).await {
                 Ok(served) => response = Some(served.into_inner()),
@@ -161,7 +162,8 @@ impl WriterApi {
             .map(Identities::permissions)
             .transpose()?;
         let streams = names.into_iter().map(Into::into).map(|name: String| {
-            let (object, permissions) = (Some(object_ref(&name)), permissions.clone());
+            let object = Some(object_ref(&name));
+            let permissions = permissions.clone();
             pb::PutStream {
                 object,
                 name,
@@ -170,7 +172,8 @@ impl WriterApi {
                 expected: None,
             }
         });
-        let (cluster_id, streams) = (CLUSTER_ID.to_vec().into(), streams.collect());
+        let cluster_id = CLUSTER_ID.to_vec().into();
+        let streams = streams.collect();
         let request = pb::PutStreamsRequest {
             cluster_id,
             streams,
@@ -232,7 +235,8 @@ impl WriterApi {
         stream: &str,
         records: &Records,
     ) -> anyhow::Result<AppendResult> {
-        let (mut calls, requests) = (self.calls()?, tokio_stream::iter([records.request(stream)]));
+        let mut calls = self.calls()?;
+        let requests = tokio_stream::iter([records.request(stream)]);
         let call = async { calls.append(requests).await?.into_inner().message().await };
         let response = timeout(DEADLINE, call)
             .await
@@ -288,13 +292,12 @@ impl WriterApi {
 
     /// Returns the locations of the chunks of a stream, in order.
     pub async fn locations(&self, stream: &str) -> anyhow::Result<Vec<pb::ChunkLocation>> {
-        let (mut calls, mut locations) = (self.calls()?, Vec::<pb::ChunkLocation>::new());
+        let mut calls = self.calls()?;
+        let mut locations = Vec::<pb::ChunkLocation>::new();
         loop {
             let from = locations.last().map_or(0, |last| last.next_offset);
-            let (stream, start) = (
-                stream.to_owned(),
-                Some(pb::read_request::Start::Offset(from)),
-            );
+            let stream = stream.to_owned();
+            let start = Some(pb::read_request::Start::Offset(from));
             let chunk_versions = pyramid_storage::chunk::READABLE_VERSIONS.to_vec();
             let request = pb::ReadRequest {
                 stream,
@@ -321,10 +324,8 @@ impl WriterApi {
 }
 
 fn client(connect: &Arc<dyn Connect>, addresses: &[String]) -> anyhow::Result<Client> {
-    let (connect, options) = (
-        Arc::clone(connect),
-        connection::Options::tcp(addresses.to_vec()),
-    );
+    let connect = Arc::clone(connect);
+    let options = connection::Options::tcp(addresses.to_vec());
     Ok(Client::new(connection::Options {
         connect,
         call_timeout: DEADLINE,

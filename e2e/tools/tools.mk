@@ -31,7 +31,7 @@ ZIGBUILD_VERSION := 0.24.0
 
 checksum = $(firstword $(shell cat $(1) | cksum))
 REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk-reader/requirements.txt \
-	docs/examples/recipes/requirements.txt e2e/http/requirements.txt
+	docs/examples/recipes/requirements.txt e2e/tests/http/requirements.txt
 
 CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 DOCS_TOOLS := $(PYRAMID_TOOLS)/docs-$(call checksum,e2e/tools/docs.yml)
@@ -40,8 +40,8 @@ ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd
 COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
 KUBE_ROUTER := $(PYRAMID_TOOLS)/kube-router-$(call checksum,e2e/tools/kube-router/*)/kube-router
 PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
-PYTHON_CLIENTS := $(PYRAMID_TOOLS)/python-clients-$(call checksum,e2e/clients/requirements.txt)
-NODE_CLIENTS := $(PYRAMID_TOOLS)/node-clients-$(call checksum,e2e/clients/package.json)
+PYTHON_CLIENTS := $(PYRAMID_TOOLS)/python-clients-$(call checksum,e2e/tests/clients/requirements.txt)
+NODE_CLIENTS := $(PYRAMID_TOOLS)/node-clients-$(call checksum,e2e/tests/clients/package.json)
 CLOUDEVENTS_CONFORMANCE := $(PYRAMID_TOOLS)/cloudevents-conformance-$(CLOUDEVENTS_CONFORMANCE_COMMIT)
 KAFKA := $(PYRAMID_TOOLS)/kafka-$(KAFKA_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
@@ -161,7 +161,7 @@ $(NODE_CLIENTS):
 	$(call require,npm,install Node.js from https://nodejs.org)
 	rm -rf $@.part
 	mkdir -p $@.part
-	cp e2e/clients/package.json $@.part
+	cp e2e/tests/clients/package.json $@.part
 	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part
 	mv $@.part $@
 
@@ -173,7 +173,7 @@ $(CLOUDEVENTS_CONFORMANCE):
 
 # The virtual environments of the Python examples, the HTTP clients and the cross compiler.
 $(PYTHON): PIP_PACKAGES := $(REQUIREMENTS:%=--requirement %)
-$(PYTHON_CLIENTS): PIP_PACKAGES := --requirement e2e/clients/requirements.txt
+$(PYTHON_CLIENTS): PIP_PACKAGES := --requirement e2e/tests/clients/requirements.txt
 $(ZIGBUILD): PIP_PACKAGES := cargo-zigbuild==$(ZIGBUILD_VERSION) ziglang==$(ZIG_VERSION)
 $(PYTHON) $(PYTHON_CLIENTS) $(ZIGBUILD):
 	@python3 -m pip --version >/dev/null 2>&1 || { \

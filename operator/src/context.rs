@@ -120,7 +120,8 @@ impl EventRecorder {
     fn current(&self) -> Recorder {
         let (recorder, events) = &mut *self.current.lock();
         if *events == EVENTS_REMEMBERED_MAX {
-            (*recorder, *events) = (self.fresh(), 0);
+            *recorder = self.fresh();
+            *events = 0;
         }
         *events += 1;
         recorder.clone()

@@ -108,7 +108,8 @@ fn with_timeout(unlimited: Client) -> Client {
     let namespace = unlimited.default_namespace().to_owned();
     let page_lens = Arc::<ReducedPageLens>::default();
     let service = tower::service_fn(move |request: Request<Body>| {
-        let (unlimited, page_lens) = (unlimited.clone(), Arc::clone(&page_lens));
+        let unlimited = unlimited.clone();
+        let page_lens = Arc::clone(&page_lens);
         async move {
             match page_len(request.uri()) {
                 Some(len) => list(&unlimited, &page_lens, request.into_parts().0, len).await,
@@ -385,9 +386,12 @@ pub(crate) fn strip_writer(guarded: &mut DeserializeGuard<Writer>) {
     let Some(status) = &mut writer.status else {
         return;
     };
-    (status.recovery, status.keys) = (None, Vec::new());
+    status.recovery = None;
+    status.keys = Vec::new();
     for member in &mut status.members {
-        (member.image, member.node_name, member.message) = (None, None, None);
+        member.image = None;
+        member.node_name = None;
+        member.message = None;
     }
     for condition in &mut status.conditions {
         condition.message = String::new();

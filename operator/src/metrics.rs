@@ -341,7 +341,8 @@ mod tests {
         let lifetime = Duration::from_secs(86_400);
         let authority = Authority::generate("test.local", lifetime, &SystemClock).unwrap();
         let identity = SpiffeId::operator("test.local").unwrap();
-        let (dns_names, ip_addresses) = (Vec::new(), Vec::new());
+        let dns_names = Vec::new();
+        let ip_addresses = Vec::new();
         let request = Request {
             identity,
             usage: LeafUsage::Client,

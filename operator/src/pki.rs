@@ -6,6 +6,7 @@
 pub mod authority;
 pub(crate) mod identity;
 pub mod issuer;
+mod root_state;
 pub mod rotation;
 
 use std::time::Duration;
@@ -137,10 +138,8 @@ fn reusable_pair<'a>(
     dns_names: &[String],
     clock: &dyn Clock,
 ) -> Option<(&'a ByteString, &'a ByteString)> {
-    let (key, chain) = (
-        secret_value(secret, PRIVATE_KEY_FILE)?,
-        secret_value(secret, CERTIFICATE_FILE)?,
-    );
+    let key = secret_value(secret, PRIVATE_KEY_FILE)?;
+    let chain = secret_value(secret, CERTIFICATE_FILE)?;
     let leaf = trust.authority.recognize(&key.0, &chain.0, clock)?;
     let matches_writer = leaf.identity == *identity && leaf.dns_names == dns_names;
     let RecognizedLeaf {
@@ -163,10 +162,8 @@ pub(crate) fn current_serial(
     secret: &Secret,
     clock: &dyn Clock,
 ) -> Option<String> {
-    let (key, chain) = (
-        secret_value(secret, PRIVATE_KEY_FILE)?,
-        secret_value(secret, CERTIFICATE_FILE)?,
-    );
+    let key = secret_value(secret, PRIVATE_KEY_FILE)?;
+    let chain = secret_value(secret, CERTIFICATE_FILE)?;
     trust.authority.recognize(&key.0, &chain.0, clock)?;
     leaf_serial(&chain.0).filter(|_| has_bundle(secret, &trust.bundle_pem))
 }
@@ -344,7 +341,8 @@ mod tests {
     #[test]
     fn leaf_from_another_root_is_replaced() {
         let clock = TestClock::new();
-        let (old, new) = (trust(&clock), trust(&clock));
+        let old = trust(&clock);
+        let new = trust(&clock);
         let secret = stored_secret(&old, &clock);
         let both = bundle::join(&[&old.bundle_pem, &new.bundle_pem]).unwrap();
         let old = CaSecretData {

@@ -72,7 +72,8 @@ pub async fn check(config: &Config, writer: Option<&str>) -> Result<(), Error> {
 }
 
 async fn wait(mut poll: impl AsyncFnMut() -> Verdict) -> Result<(), Error> {
-    let (mut refused_since, mut logged) = (None, String::new());
+    let mut refused_since = None;
+    let mut logged = String::new();
     loop {
         let cause = match poll().await {
             Verdict::Accepted => return Ok(()),
@@ -152,10 +153,8 @@ mod tests {
 
     #[test]
     fn writer_needs_its_key_and_an_applied_spec() {
-        let (key, outage) = (
-            ("KeyBackedUp", "BackupUnconfirmed"),
-            ("Ready", "QuorumLost"),
-        );
+        let key = ("KeyBackedUp", "BackupUnconfirmed");
+        let outage = ("Ready", "QuorumLost");
         let refusal = ("Ready", "RefusedByAPIServer");
         assert_eq!(verdict(2, &[key, outage]), Verdict::Accepted);
         assert_eq!(
@@ -184,10 +183,8 @@ mod tests {
 
     #[test]
     fn stall_is_a_refusal_only_without_a_key() {
-        let (key, stall) = (
-            ("KeyBackedUp", "BackupUnconfirmed"),
-            ("Stalled", "ForeignVolume"),
-        );
+        let key = ("KeyBackedUp", "BackupUnconfirmed");
+        let stall = ("Stalled", "ForeignVolume");
         assert_eq!(
             verdict(2, &[stall]),
             Verdict::Refused("ForeignVolume: why".into())

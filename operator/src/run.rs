@@ -346,14 +346,13 @@ fn spawn_certificate_tasks(
         trust,
         ..
     } = &**context;
-    let (namespace, settings, stopped) = (
-        || namespace.clone(),
-        || settings.clone(),
-        || stop.serving.clone(),
-    );
+    let namespace = || namespace.clone();
+    let settings = || settings.clone();
+    let stopped = || stop.serving.clone();
     let watching = authority::watch(client.clone(), namespace(), settings(), sender, stopped());
     spawn(tasks, "CA watch", watching);
-    let (trust, clock) = (trust.clone(), Arc::clone(clock));
+    let trust = trust.clone();
+    let clock = Arc::clone(clock);
     let renewing =
         identity::renew_periodically(tls, namespace(), trust, settings(), clock, stopped());
     spawn(tasks, "certificate renewal", renewing);
@@ -446,7 +445,8 @@ async fn run_as_leader(
     let Some(mut leadership) = candidate.acquire(&shutdown).await else {
         return Ok("leader");
     };
-    let (term, transitions) = (leadership.term(), leadership.transitions());
+    let term = leadership.term();
+    let transitions = leadership.transitions();
     context.writers.set_term(term);
     tracing::info!(transitions, %term, "acquired leadership");
     let stop = CancellationToken::new();
@@ -550,7 +550,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn servers_keep_running_briefly_after_shutdown() {
-        let (stop, mut tasks) = (stop(), JoinSet::new());
+        let stop = stop();
+        let mut tasks = JoinSet::new();
         for (task, until) in [("leader", &stop.all), ("webhook", &stop.serving)] {
             let until = until.clone();
             tasks.spawn(async move {

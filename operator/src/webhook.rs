@@ -163,7 +163,8 @@ mod tests {
             get(|| async { if true { panic!("a bug") } else { "never" } }),
         );
         let (port, accept) = pipes();
-        let (metrics, shutdown) = (Metrics::default(), CancellationToken::new());
+        let metrics = Metrics::default();
+        let shutdown = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(serve(accept, router, metrics.clone(), shutdown.clone()));
         RunningWebhook {

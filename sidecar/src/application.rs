@@ -1,7 +1,10 @@
 //! The client for an application's push handler, over [`grpc`] or [`http`].
 
+pub(crate) mod cursor_request;
 mod grpc;
 pub(crate) mod http;
+pub(crate) mod negotiation;
+pub(crate) mod push_size;
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,7 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use self::grpc::GrpcClient;
 use self::http::HttpClient;
-use crate::push_size::{RequestLimit, records_that_fit};
+use crate::application::push_size::{RequestLimit, records_that_fit};
 
 /// The default size limit of a push over HTTP, before it is converted to JSON.
 const HTTP_PUSH_BYTES: usize = 1 << 20;
@@ -135,6 +138,29 @@ pub enum Error {
     /// A batch was corrupted in memory, and must be read again.
     #[error("the push is corrupt and was not sent")]
     Corrupt,
+}
+
+/// The reason why a push got no response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PushFailure {
+    /// The application is not listening, or the connection broke.
+    Unreachable,
+    /// The push timed out.
+    Timeout,
+    /// The application returned a gRPC error status.
+    Failed,
+}
+
+impl From<&Error> for PushFailure {
+    fn from(error: &Error) -> Self {
+        match error {
+            Error::Unreachable { .. }
+            | Error::Disconnected { .. }
+            | Error::OtherProtocol { .. } => Self::Unreachable,
+            Error::Timeout { .. } => Self::Timeout,
+            Error::Failed { .. } | Error::Corrupt => Self::Failed,
+        }
+    }
 }
 
 /// The advice for an error of the application itself.
@@ -297,7 +323,8 @@ impl ApplicationClient {
             Some(trial)
         };
         let result = self.send(push, deadline).await;
-        let (mut limit, now) = (self.request_limit.lock(), Instant::now());
+        let mut limit = self.request_limit.lock();
+        let now = Instant::now();
         match &result {
             Ok(pb::PushResponse {
                 result: Some(PushResult::Accepted(_)),

@@ -11,6 +11,7 @@ use pyramid_runtime::{Entropy, SystemEntropy, duration, size};
 
 use crate::application::{PushLimits, Target};
 use crate::health::Readiness;
+use crate::memory::memory_limit;
 
 /// The default number of concurrent pushes to one application. It covers all shards of a stream.
 pub const DEFAULT_PUSHES_MAX: usize = SHARDS_MAX as usize;
@@ -170,6 +171,8 @@ pub struct Config {
     pub object_store_http: bool,
     /// The maximum number of concurrent pushes to one application, at least 1.
     pub pushes_max: usize,
+    /// The memory limit, from which all budgets are sized.
+    pub memory_bytes: usize,
     /// The timeouts and intervals.
     pub timing: Timing,
 }
@@ -236,11 +239,9 @@ impl TryFrom<Args> for Config {
     type Error = Error;
 
     fn try_from(args: Args) -> Result<Self, Error> {
-        let (texts, app_port, pushes_max) = (
-            args.subscriptions,
-            args.app_port,
-            args.max_concurrent_pushes,
-        );
+        let texts = args.subscriptions;
+        let app_port = args.app_port;
+        let pushes_max = args.max_concurrent_pushes;
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
@@ -277,6 +278,7 @@ impl TryFrom<Args> for Config {
             object_store_ca: args.store_ca,
             object_store_http: args.store_http,
             pushes_max,
+            memory_bytes: memory_limit(),
             timing: Timing {
                 push_timeout: args.push_timeout,
                 ..Timing::DEFAULT
@@ -354,6 +356,7 @@ mod tests {
             object_store_ca: None,
             object_store_http: false,
             pushes_max: DEFAULT_PUSHES_MAX,
+            memory_bytes: memory_limit(),
             timing: Timing::DEFAULT,
         };
         assert_eq!(config("x,y=z=7"), Ok(expected));

@@ -11,10 +11,11 @@ use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffs
 use pyramid_protocol::{Offset, Records, records};
 
 use crate::application::http::interpret;
-use crate::halt_message::{HaltContext, MESSAGE_BYTES_MAX, halt_message};
+use crate::application::negotiation::{PushAction, PushSummary, next_step};
+use crate::delivery::halt::{HaltContext, HaltReason};
+use crate::delivery::halt_message::{MESSAGE_BYTES_MAX, halt_message};
 use crate::local::http::{append_options, body, push};
-use crate::negotiation::{HaltReason, PushAction, PushSummary, next_step};
-use crate::status::SubscribedStream;
+use crate::subscribed_stream::SubscribedStream;
 
 /// A fuzz target. It accepts any bytes and panics if they expose a bug.
 pub type FuzzTarget = fn(&[u8]);
@@ -59,7 +60,7 @@ fn http_append(bytes: &[u8]) {
 /// Checks that any body of a relayed push either is refused, or becomes a valid append that stores
 /// the position that it acknowledges. A split stores that position for the shards.
 fn http_push(bytes: &[u8]) {
-    let Ok(push::PushAppend { request, accepted }) = push::parse(bytes) else {
+    let Ok(push::RelayedAppend { request, accepted }) = push::parse(bytes) else {
         return;
     };
     let update = request.cursor.expect("a push has a cursor");
@@ -93,7 +94,8 @@ fn http_response(bytes: &[u8]) {
 /// application reported or returns an error.
 fn push_result(mut bytes: &[u8]) {
     let rest = &mut bytes;
-    let (has_base, base) = (!take_number(rest).is_multiple_of(4), take_position(rest));
+    let has_base = !take_number(rest).is_multiple_of(4);
+    let base = take_position(rest);
     let records = if has_base { take_number(rest) } else { 0 };
     let Ok(base) = pyramid_protocol::Position::try_from(base) else {
         return;
@@ -117,7 +119,8 @@ fn push_result(mut bytes: &[u8]) {
     };
     let named = take_position(rest);
     let is_there = !take_number(rest).is_multiple_of(4);
-    let (stored, offset) = (is_there.then_some(named), named.offset);
+    let stored = is_there.then_some(named);
+    let offset = named.offset;
     let result = match take_number(rest) % 5 {
         0 => None,
         1 => Some(PushResult::Accepted(Accepted { next: stored })),
@@ -187,7 +190,8 @@ fn take_number(rest: &mut &[u8]) -> u64 {
 }
 
 fn take_position(rest: &mut &[u8]) -> Position {
-    let (stream_id, epoch) = (take_number(rest), u32::from(rest.try_get_u8().unwrap_or(0)));
+    let stream_id = take_number(rest);
+    let epoch = u32::from(rest.try_get_u8().unwrap_or(0));
     Position {
         stream_id,
         epoch,

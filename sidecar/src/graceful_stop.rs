@@ -28,7 +28,7 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns how long a graceful stop waits for an in-flight push, given the pod's grace period. The
 /// push's own deadline may expire sooner.
-pub(crate) fn push_wait(grace: Duration) -> Duration {
+pub(crate) fn push_wait_at_stop(grace: Duration) -> Duration {
     grace.saturating_sub(SHUTDOWN_RESERVE).max(PUSH_WAIT_MIN)
 }
 
@@ -128,7 +128,7 @@ pub async fn run(args: &Args) -> Result<(), Error> {
     let refused = |message: String| Error::Refused { address, message };
     let channel = net::channel(Arc::new(TcpConnect), &address.to_string())
         .map_err(|error| refused(error.to_string()))?;
-    let waited = push_wait(grace) + DETACH_TIMEOUT;
+    let waited = push_wait_at_stop(grace) + DETACH_TIMEOUT;
     let mut local = LocalClient::new(channel);
     match timeout(waited, local.stop_pushes(pb::StopPushesRequest {})).await {
         Ok(Ok(_response)) => Ok(()),
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn stop_leaves_five_seconds_of_the_grace_period() {
         for (grace, wait) in [(30, 25), (7, 2), (6, 1), (5, 1), (0, 1)] {
-            assert_eq!(push_wait(grace * SECOND), wait * SECOND, "{grace}");
+            assert_eq!(push_wait_at_stop(grace * SECOND), wait * SECOND, "{grace}");
         }
     }
 
@@ -155,7 +155,8 @@ mod tests {
         let stop = CancellationToken::new();
         let graceful_stop = GracefulStop::new(&stop, 2, 25 * SECOND);
         assert_eq!(graceful_stop.final_push_timeout(), FINAL_PUSH_TIMEOUT);
-        let (one, start) = (graceful_stop.clone(), tokio::time::Instant::now());
+        let one = graceful_stop.clone();
+        let start = tokio::time::Instant::now();
         let ends = async {
             one.stop_token().cancelled().await;
             for _ in 0..2 {

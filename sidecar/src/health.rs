@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
+use crate::read::stream::StreamEnd;
 use crate::routes::Routes;
-use crate::source::StreamEnd;
 use crate::status::{AttachmentStatus, StatusBoard};
 
 /// The time for which a lost attachment is tolerated, to cover an election or a Writer restart.

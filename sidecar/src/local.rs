@@ -8,10 +8,8 @@ pub(crate) mod applied;
 mod connection;
 mod grpc_read;
 pub(crate) mod http;
-mod limits;
-mod pool;
-mod queue;
-pub(crate) mod read;
+pub(crate) mod limits;
+mod read;
 mod session_pool;
 mod upload;
 
@@ -35,6 +33,7 @@ use pyramid_protocol::pb::LOCAL_DESCRIPTORS;
 use pyramid_protocol::pb::v1::local_server::{Local, LocalServer};
 use pyramid_protocol::pb::v1::writer_server::{Writer, WriterServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_runtime::Reservation;
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -46,8 +45,6 @@ use tower::ServiceExt as _;
 use self::applied::PositionQueries;
 use self::connection::{Activity, AppendBody, HeadTimeout};
 use self::limits::Limits;
-use self::pool::Share;
-use self::read::ReadResources;
 use self::session_pool::SessionPool;
 use crate::graceful_stop::GracefulStop;
 use crate::routes::{Routes, Upstream};
@@ -62,7 +59,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(crate) struct LocalService {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
-    pub(crate) reads: ReadResources,
+    pub(crate) limits: Arc<Limits>,
     pub(crate) board: StatusBoard,
     pub(crate) queries: PositionQueries,
     pub(crate) graceful_stop: GracefulStop,
@@ -92,15 +89,10 @@ pub(crate) async fn serve(
     hosts: Vec<String>,
     stop: CancellationToken,
 ) {
-    let limits = Limits::new();
+    let limits = Arc::clone(&service.limits);
     let appends = service.board.appends().clone();
-    let sessions = Arc::new(SessionPool::new(Arc::clone(&limits.clients), appends));
-    let http = http::router(
-        service.clone(),
-        hosts,
-        Arc::clone(&limits),
-        Arc::clone(&sessions),
-    );
+    let sessions = Arc::new(SessionPool::new(Arc::clone(&limits), appends));
+    let http = http::router(service.clone(), hosts, Arc::clone(&sessions));
     let as_writer = WriterServer::new(service.clone())
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -149,11 +141,11 @@ pub(crate) async fn serve(
             }
         }
     });
-    let serve = |(connection, share): (AcceptedConnection, Share)| {
+    let serve = |(connection, reservation): (AcceptedConnection, Reservation)| {
         let activity = Activity::new(Arc::clone(&limits));
         serve_connection(
             connection,
-            share,
+            reservation,
             activity,
             grpc.clone(),
             http.clone(),
@@ -168,17 +160,18 @@ pub(crate) async fn serve(
     }
 }
 
-/// Serves one connection. After `stop`, or if the connection loses its `share`, only the requests in
-/// flight are finished.
+/// Serves one connection. After `stop`, or if the connection loses its `reservation`, only the
+/// requests in flight are finished.
 async fn serve_connection(
     connection: AcceptedConnection,
-    mut share: Share,
+    mut reservation: Reservation,
     activity: Activity,
     grpc: Router,
     http: Router,
     stop: CancellationToken,
 ) {
-    let (peer, calls) = (connection.peer().clone(), activity.clone());
+    let peer = connection.peer().clone();
+    let calls = activity.clone();
     let service = service_fn(move |mut request: axum::http::Request<Incoming>| {
         request.extensions_mut().insert(peer.clone());
         // Browsers cannot send this, so a web page never reaches gRPC, which checks no header.
@@ -204,7 +197,7 @@ async fn serve_connection(
         biased;
         served = &mut serving => Some(served),
         () = stop.cancelled() => None,
-        () = activity.evicted(&mut share) => None,
+        () = activity.evicted(&mut reservation) => None,
     };
     let served = if let Some(served) = served {
         served

@@ -115,7 +115,8 @@ async fn run_until_signal(
                     .map(|address| format!(" {name}={address}"))
                     .unwrap_or_default()
             };
-            let (local, ops) = (named("local", local), named("ops", ops));
+            let local = named("local", local);
+            let ops = named("ops", ops);
             // With port 0, this line is the only way for the parent process to learn the ports.
             drop(writeln!(std::io::stdout(), "ready{local}{ops}"));
         }

@@ -7,18 +7,17 @@ use std::time::Duration;
 
 use pyramid_client::read::BatchOrigin;
 use pyramid_protocol::pb::v1::PushState;
-use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_telemetry::metrics::{
     Collector, Counter, Counters, Histogram, Label, Registry, Scrape, Unit, WatchCertificate,
     register, register_certificate,
 };
 use tokio::sync::watch;
 
-use crate::application;
-use crate::cursor_request::{self, Reply};
-use crate::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
+use crate::application::PushFailure;
+use crate::application::cursor_request::{self, Reply};
+use crate::application::negotiation::PushOutcome;
 use crate::routes::Routes;
-use crate::status::StatusBoard;
+use crate::status::{RetryCause, StatusBoard};
 
 /// The prefix of all metric names.
 const PREFIX: &str = "pyramid_pusher";
@@ -26,21 +25,6 @@ const PREFIX: &str = "pyramid_pusher";
 /// The maximum number of per-stream series for one metric. Beyond it, the lags are omitted, and
 /// the other metrics keep their first series.
 const SERIES_MAX: usize = 1_000;
-
-/// The outcome of a push that the application responded to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PushOutcome {
-    /// The application stored a position within the push.
-    Accepted,
-    /// The application is at a different position.
-    WrongOffset,
-    /// The application requested a retry.
-    NotReady,
-    /// A record cannot be processed.
-    Rejected,
-    /// The response violates the protocol.
-    Invalid,
-}
 
 impl Label for PushOutcome {
     const NAME: &'static str = "result";
@@ -63,30 +47,6 @@ impl Label for PushOutcome {
     }
 }
 
-impl From<Option<&PushResult>> for PushOutcome {
-    /// Classifies a response by its variant, without validating it.
-    fn from(result: Option<&PushResult>) -> Self {
-        match result {
-            Some(PushResult::Accepted(_)) => Self::Accepted,
-            Some(PushResult::WrongOffset(_)) => Self::WrongOffset,
-            Some(PushResult::NotReady(_)) => Self::NotReady,
-            Some(PushResult::Rejected(_)) => Self::Rejected,
-            None => Self::Invalid,
-        }
-    }
-}
-
-/// The reason why a push got no response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PushFailure {
-    /// The application is not listening, or the connection broke.
-    Unreachable,
-    /// The push timed out.
-    Timeout,
-    /// The application returned a gRPC error status.
-    Failed,
-}
-
 impl Label for PushFailure {
     const NAME: &'static str = "reason";
     const ALL: &'static [Self] = &[Self::Unreachable, Self::Timeout, Self::Failed];
@@ -100,15 +60,12 @@ impl Label for PushFailure {
     }
 }
 
-impl From<&application::Error> for PushFailure {
-    fn from(error: &application::Error) -> Self {
-        match error {
-            application::Error::Unreachable { .. }
-            | application::Error::Disconnected { .. }
-            | application::Error::OtherProtocol { .. } => Self::Unreachable,
-            application::Error::Timeout { .. } => Self::Timeout,
-            application::Error::Failed { .. } | application::Error::Corrupt => Self::Failed,
-        }
+fn retry_label(cause: RetryCause) -> &'static str {
+    match cause {
+        RetryCause::Push(failure) => failure.text(),
+        RetryCause::NotReady => PushOutcome::NotReady.text(),
+        RetryCause::Invalid => PushOutcome::Invalid.text(),
+        RetryCause::Parking => "parking",
     }
 }
 
@@ -167,27 +124,14 @@ impl Metrics {
             .inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
-    /// Interprets a push response and counts its outcome.
-    pub(crate) fn record_response(
-        &self,
-        pushed: &PushSummary,
-        took: Duration,
-        result: Option<PushResult>,
-    ) -> Result<PushAction, ProtocolViolation> {
-        let classified = PushOutcome::from(result.as_ref());
-        let step = next_step(pushed, result);
-        let outcome = if step.is_ok() {
-            classified
-        } else {
-            PushOutcome::Invalid
-        };
-        if pushed.records() > 0 {
+    /// Counts the response to a push.
+    pub(crate) fn record_response(&self, outcome: PushOutcome, records: u64, took: Duration) {
+        if records > 0 {
             self.pushes.inc(outcome);
             self.push_duration.observe(took);
         } else {
             self.empty_pushes.inc(outcome);
         }
-        step
     }
 
     /// Counts a push that only reads or replaces positions.
@@ -337,7 +281,8 @@ impl StatusCollector {
             .map(|state| (state.text(), 0))
             .collect();
         // A stream with shards has the values of its worst one.
-        let (mut lags, mut retrying) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
+        let mut lags = BTreeMap::<_, u64>::new();
+        let mut retrying = BTreeMap::<_, u64>::new();
         for stream in &streams {
             let report = &stream.report;
             *states.entry(report.state().text()).or_default() += 1;
@@ -402,7 +347,7 @@ impl StatusCollector {
             let labels = [
                 ("subscription", &*key.subscription),
                 ("stream", key.cursor.stream.as_str()),
-                (PushFailure::NAME, failed.reason),
+                (PushFailure::NAME, retry_label(failed.cause)),
             ];
             let lowest = offsets.entry(labels).or_insert(u64::MAX);
             *lowest = failed.first_offset.get().min(*lowest);

@@ -139,6 +139,7 @@ pub async fn run_with(
         pod: config.pod_name,
         readiness: config.readiness,
         pushes_max: config.pushes_max,
+        memory_bytes: config.memory_bytes,
         timing: config.timing,
         certificate: Arc::new(move || tls.borrow().as_ref().map(certificate_metrics)),
         tasks,
@@ -217,10 +218,8 @@ async fn update_routes(
     routes: watch::Sender<Arc<Routes>>,
 ) {
     loop {
-        let (loaded, certificate) = (
-            updates.borrow_and_update().clone(),
-            tls.borrow_and_update().clone(),
-        );
+        let loaded = updates.borrow_and_update().clone();
+        let certificate = tls.borrow_and_update().clone();
         let made = match (loaded, certificate) {
             (Err(reason), _) => Routes::unresolved(&upstreams.namespace, reason),
             (Ok(_), None) => {

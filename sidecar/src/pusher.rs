@@ -8,8 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use pyramid_client::{ByteBudget, Client, connection};
-use pyramid_protocol::limits::PUSHER_BYTES_MAX;
+use pyramid_client::{Client, connection};
 use pyramid_runtime::net::{self, Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -24,25 +23,14 @@ use crate::config::{Config, Timing};
 use crate::error::Error;
 use crate::graceful_stop::GracefulStop;
 use crate::health::{HealthSampler, Readiness};
-use crate::in_flight::{IN_FLIGHT_BYTES_MAX, InFlightMemory};
 use crate::local;
 use crate::local::applied::PositionQueries;
-use crate::local::read::{READS_BYTES_MAX, ReadResources};
+use crate::local::limits::Limits;
+use crate::memory::MemoryShares;
 use crate::metrics::Metrics;
 use crate::routes::{DeliveryRoute, Routes, Upstream};
 use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
-
-/// The part of the pusher's memory that is set aside for chunk frames that are decoded ahead of a
-/// reader, and for the windows of idle reads.
-const OVERHEAD_BYTES: usize = 16 << 20;
-/// The read-ahead memory reserved for streams that hold nothing, across all subscriptions.
-const RESERVE_BYTES: usize = 6 << 20;
-/// The remaining read-ahead memory, which all streams share.
-const READ_AHEAD_BYTES: usize =
-    PUSHER_BYTES_MAX - OVERHEAD_BYTES - IN_FLIGHT_BYTES_MAX - RESERVE_BYTES - READS_BYTES_MAX;
-/// The maximum number of open chunks across all subscriptions. Each subscription gets at least one.
-const CHUNKS_MAX: usize = 8;
 
 /// The dependencies of a pusher, which simulations replace.
 #[derive(Clone)]
@@ -245,6 +233,7 @@ pub async fn run_with(
         pod,
         readiness,
         pushes_max,
+        memory_bytes: config.memory_bytes,
         timing,
         certificate: Arc::new({
             let tls = tls.clone();
@@ -273,6 +262,7 @@ pub(crate) struct PusherParts {
     pub(crate) pod: String,
     pub(crate) readiness: Readiness,
     pub(crate) pushes_max: usize,
+    pub(crate) memory_bytes: usize,
     pub(crate) timing: Timing,
     pub(crate) certificate: WatchCertificate,
     /// The tasks that keep the routes up to date.
@@ -316,10 +306,10 @@ pub(crate) async fn serve(
     let registry = metrics.registry(board.clone(), routes.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
     watching.spawn(board.clone().log_stalls());
-    let budget = ByteBudget::new(saturating_u32(READ_AHEAD_BYTES));
-    let memory = partition_factory(&budget, subscriptions.len());
-    let in_flight = InFlightMemory::factory(subscriptions.len());
+    let shares = MemoryShares::of(parts.memory_bytes);
+    let budgets = shares.subscription_budgets(subscriptions.len());
     for name in subscriptions {
+        let (memory, push_budget) = budgets();
         let task = SubscriptionTask {
             name,
             routes: routes.clone(),
@@ -329,10 +319,10 @@ pub(crate) async fn serve(
             metrics: metrics.clone(),
             // Each subscription has its own memory and push slots, so a hung application cannot
             // starve another one.
-            memory: memory(),
+            memory,
             push_slots: Arc::new(Semaphore::new(pushes_max)),
             retry_slots: Arc::new(Semaphore::new(pushes_max.div_ceil(2))),
-            in_flight: in_flight(),
+            push_budget,
             timing,
             graceful_stop: graceful_stop.clone(),
         };
@@ -345,13 +335,11 @@ pub(crate) async fn serve(
         });
     }
     let local = local.map(|(address, accept)| {
-        let (reads, queries) = (
-            ReadResources::default(),
-            PositionQueries::new(parts.connect_application),
-        );
+        let limits = Arc::new(Limits::new(shares));
+        let queries = PositionQueries::new(parts.connect_application);
         let service = local::LocalService {
             routes,
-            reads,
+            limits,
             board,
             queries,
             graceful_stop,
@@ -385,7 +373,8 @@ fn serve_ops(
     let mut watching = JoinSet::new();
     let address = ops.map(|(address, accept)| {
         watching.spawn(Arc::clone(vitals).run_heartbeat());
-        let (health, never) = (Arc::clone(vitals), CancellationToken::new());
+        let health = Arc::clone(vitals);
+        let never = CancellationToken::new();
         watching.spawn(ops::serve(accept, health, registry, never));
         address
     });
@@ -403,16 +392,4 @@ pub(crate) fn certificate_metrics(tls: &Tls) -> Certificate {
         not_after_ms,
         reload_failures,
     }
-}
-
-/// Returns a function that creates one of `parts` equal partitions of the budget.
-fn partition_factory(budget: &ByteBudget, parts: usize) -> impl Fn() -> ByteBudget {
-    let reserve = RESERVE_BYTES.checked_div(parts).unwrap_or(RESERVE_BYTES);
-    let chunks_max = CHUNKS_MAX.checked_div(parts).unwrap_or(CHUNKS_MAX);
-    let budget = budget.clone();
-    move || budget.partition(saturating_u32(reserve), chunks_max)
-}
-
-fn saturating_u32(bytes: usize) -> u32 {
-    u32::try_from(bytes).unwrap_or(u32::MAX)
 }

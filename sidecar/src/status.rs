@@ -1,5 +1,8 @@
 //! [`StatusBoard`]: the shared status of all streams, for reports, metrics and the `Local` service.
 
+pub(crate) mod append_health;
+pub(crate) mod fault_log;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,17 +10,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_protocol::{Cursor, Offset, Position, Shard, StreamName};
+use pyramid_protocol::{Cursor, Offset, Position, StreamName};
 use pyramid_runtime::millis;
 use pyramid_telemetry::health::OutageTimer;
-use pyramid_telemetry::metrics::Label;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::append_health::AppendHealth;
-use crate::fault_log::FaultLog;
-use crate::halt_message::failing_record_message;
-use crate::metrics::PushFailure;
+use crate::application::PushFailure;
+use crate::status::append_health::AppendHealth;
+use crate::status::fault_log::FaultLog;
+use crate::subscribed_stream::SubscribedStream;
 
 /// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is
 /// the default push timeout, so a slow application that meets it is not reported.
@@ -25,37 +27,6 @@ const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// The interval at which stalls are looked for, in order to log them.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Identifies a stream, or one of its shards, within a subscription.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SubscribedStream {
-    pub(crate) subscription: Arc<str>,
-    pub(crate) cursor: Cursor,
-}
-
-impl SubscribedStream {
-    /// Returns the key of another shard of the same stream.
-    pub(crate) fn with_shard(&self, shard: Shard) -> Self {
-        let cursor = Cursor {
-            stream: self.cursor.stream.clone(),
-            shard,
-        };
-        Self {
-            subscription: Arc::clone(&self.subscription),
-            cursor,
-        }
-    }
-
-    /// Returns the key of a stream without shards.
-    #[cfg(any(test, feature = "fuzz"))]
-    pub(crate) fn whole(subscription: &str, stream: &str) -> Self {
-        let stream: StreamName = stream.parse().expect("the name is valid");
-        Self {
-            subscription: subscription.into(),
-            cursor: stream.into(),
-        }
-    }
-}
 
 /// The push status of one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +37,8 @@ pub(crate) struct PushStatus {
     pub(crate) state: PushState,
     /// A human-readable explanation of the state. It may be empty.
     pub(crate) message: String,
+    /// The message with the command that skips a record, if that record seems to cause the error.
+    pub(crate) failing_record_message: Option<String>,
     /// The number of records in the latest non-empty push.
     pub(crate) push_records: u64,
     /// The last push that failed, if the application has accepted no record since then.
@@ -80,6 +53,12 @@ pub(crate) struct PushStatus {
     /// The total of parked records and the time of the last one, once this pusher has parked any.
     pub(crate) parked_records: u64,
     pub(crate) parked_time_ms: u64,
+}
+
+/// A status with the times from which stalls are detected.
+#[derive(Debug, Default)]
+struct Entry {
+    status: PushStatus,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
@@ -112,13 +91,24 @@ impl WaitCause {
     }
 }
 
+/// The reason why a push is retried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryCause {
+    /// The push got no response.
+    Push(PushFailure),
+    NotReady,
+    /// The response violates the protocol, or accepts nothing.
+    Invalid,
+    /// The copy of a rejected record could not be appended.
+    Parking,
+}
+
 /// A push that failed, other than a position check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedPush {
     /// The offset of its first record.
     pub(crate) first_offset: Offset,
-    /// The metric label of the `PushFailure` or `PushOutcome`, or `parking`.
-    pub(crate) reason: &'static str,
+    pub(crate) cause: RetryCause,
     /// The error, prefixed with the offsets of the records.
     pub(crate) error: String,
     /// Whether the application returned an error for a single record, timed out on it, or closed
@@ -180,7 +170,7 @@ pub(crate) struct StatusBoard(Arc<BoardInner>);
 
 #[derive(Debug)]
 struct BoardInner {
-    statuses: Mutex<BTreeMap<SubscribedStream, PushStatus>>,
+    statuses: Mutex<BTreeMap<SubscribedStream, Entry>>,
     /// A counter that increases with every status change.
     version: watch::Sender<u64>,
     /// The attachment state of each subscription. The set of subscriptions is fixed.
@@ -211,49 +201,41 @@ impl StatusBoard {
         &self.0.appends
     }
 
-    /// Updates the status of a stream, adding it if necessary. Returns whether the status changed.
-    pub(crate) fn update(
-        &self,
-        key: &SubscribedStream,
-        change: impl FnOnce(&mut PushStatus),
-    ) -> bool {
+    /// Updates the status of a stream, adding it if necessary.
+    pub(crate) fn update(&self, key: &SubscribedStream, change: impl FnOnce(&mut PushStatus)) {
         let mut statuses = self.0.statuses.lock();
-        let status = statuses.entry(key.clone()).or_default();
-        let before = status.clone();
-        change(status);
-        status.retrying_since = (status.state == PushState::Retrying)
-            .then(|| before.retrying_since.unwrap_or_else(Instant::now));
-        let is_busy = matches!(
-            status.state,
-            PushState::Asking | PushState::Pushing | PushState::Retrying
-        );
-        let busy_since = before
-            .busy_since
-            .filter(|_| status.accepted == before.accepted);
-        status.busy_since = is_busy.then(|| busy_since.unwrap_or_else(Instant::now));
-        if status.accepted != before.accepted
-            && let Some(link) = self.0.links.get(&key.subscription)
-        {
-            *link.progress_at.lock() = Some(Instant::now());
+        let entry = statuses.entry(key.clone()).or_default();
+        let before = entry.status.clone();
+        change(&mut entry.status);
+        if entry.status == before {
+            return;
         }
-        if *status == before {
-            return false;
+        let now = Instant::now();
+        if entry.status.accepted != before.accepted {
+            entry.busy_since = None;
+            if let Some(link) = self.0.links.get(&key.subscription) {
+                *link.progress_at.lock() = Some(now);
+            }
         }
+        let state = entry.status.state;
+        let is_retrying = state == PushState::Retrying;
+        let is_busy = is_retrying || matches!(state, PushState::Asking | PushState::Pushing);
+        entry.retrying_since = is_retrying.then(|| entry.retrying_since.unwrap_or(now));
+        entry.busy_since = is_busy.then(|| entry.busy_since.unwrap_or(now));
         // Update the version under the lock, so that a reader that sees it also sees the change.
         self.0.version.send_modify(|version| {
             *version += 1;
-            status.version = *version;
+            entry.version = *version;
         });
-        true
     }
 
     /// Records the cause to report if the stream stalls. This is not a change of its status.
     pub(crate) fn set_wait(&self, key: &SubscribedStream, wait: WaitCause) {
-        if let Some(status) = self.0.statuses.lock().get_mut(key) {
-            if status.wait == WaitCause::Application {
-                status.pushed_at = Some(Instant::now());
+        if let Some(entry) = self.0.statuses.lock().get_mut(key) {
+            if entry.wait == WaitCause::Application {
+                entry.pushed_at = Some(Instant::now());
             }
-            status.wait = wait;
+            entry.wait = wait;
         }
     }
 
@@ -273,14 +255,14 @@ impl StatusBoard {
 
     /// Returns the time without progress if the stream is stalled, and no error explains it. A
     /// stream that waits for its turn is not stalled while others of its subscription progress.
-    fn stalled_for(&self, key: &SubscribedStream, status: &PushStatus) -> Option<Duration> {
-        let mut since = status.busy_since?;
-        if status.state == PushState::Retrying {
+    fn stalled_for(&self, key: &SubscribedStream, entry: &Entry) -> Option<Duration> {
+        let mut since = entry.busy_since?;
+        if entry.status.state == PushState::Retrying {
             // The error of the last push is no longer the cause if no other push could be tried.
-            let is_queued = matches!(status.wait, WaitCause::Memory | WaitCause::PushSlot);
-            since = since.max(status.pushed_at.filter(|_| is_queued)?);
+            let is_queued = matches!(entry.wait, WaitCause::Memory | WaitCause::PushSlot);
+            since = since.max(entry.pushed_at.filter(|_| is_queued)?);
         }
-        if matches!(status.wait, WaitCause::Memory | WaitCause::PushSlot)
+        if matches!(entry.wait, WaitCause::Memory | WaitCause::PushSlot)
             && let Some(progress_at) = *self.0.links.get(&key.subscription)?.progress_at.lock()
         {
             since = since.max(progress_at);
@@ -294,10 +276,10 @@ impl StatusBoard {
             .statuses
             .lock()
             .iter()
-            .filter(|(key, status)| self.stalled_for(key, status).is_some())
-            .map(|(key, status)| {
+            .filter(|(key, entry)| self.stalled_for(key, entry).is_some())
+            .map(|(key, entry)| {
                 (
-                    (Arc::clone(&key.subscription), status.wait.stall_message()),
+                    (Arc::clone(&key.subscription), entry.wait.stall_message()),
                     key.cursor.clone(),
                 )
             })
@@ -320,8 +302,8 @@ impl StatusBoard {
         let statuses = self.0.statuses.lock();
         let reports = statuses
             .iter()
-            .filter(|(key, status)| &*key.subscription == subscription && status.version > version)
-            .map(|(key, status)| report(key, status, self.stalled_for(key, status)))
+            .filter(|(key, entry)| &*key.subscription == subscription && entry.version > version)
+            .map(|(key, entry)| report(key, entry, self.stalled_for(key, entry)))
             .collect();
         (reports, *self.0.version.borrow())
     }
@@ -347,10 +329,10 @@ impl StatusBoard {
             .statuses
             .lock()
             .iter()
-            .map(|(key, status)| ReportedStream {
+            .map(|(key, entry)| ReportedStream {
                 subscription: key.subscription.to_string(),
-                report: report(key, status, self.stalled_for(key, status)),
-                stream_next_offset: status.stream_next.get(),
+                report: report(key, entry, self.stalled_for(key, entry)),
+                stream_next_offset: entry.status.stream_next.get(),
             })
             .collect()
     }
@@ -361,7 +343,7 @@ impl StatusBoard {
             .statuses
             .lock()
             .iter()
-            .filter_map(|(key, status)| Some((key.clone(), status.failed_push.clone()?)))
+            .filter_map(|(key, entry)| Some((key.clone(), entry.status.failed_push.clone()?)))
             .collect()
     }
 
@@ -372,13 +354,13 @@ impl StatusBoard {
             .lock()
             .iter()
             .filter(|(key, _)| key.cursor.stream.as_str() == stream)
-            .map(|(key, status)| (key.clone(), status.clone()))
+            .map(|(key, entry)| (key.clone(), entry.status.clone()))
             .collect()
     }
 
     /// Returns the position that a cursor reports, if it is on the board.
     pub(crate) fn accepted(&self, key: &SubscribedStream) -> Option<Position> {
-        self.0.statuses.lock().get(key)?.accepted
+        self.0.statuses.lock().get(key)?.status.accepted
     }
 
     /// Returns the latest end of a stream that any worker has seen.
@@ -388,7 +370,7 @@ impl StatusBoard {
             .iter()
             .filter(|(key, _)| key.cursor.stream == *stream);
         of_stream
-            .map(|(_, status)| status.stream_next)
+            .map(|(_, entry)| entry.status.stream_next)
             .max()
             .unwrap_or_default()
     }
@@ -455,8 +437,8 @@ impl StatusBoard {
         let statuses = self.0.statuses.lock();
         let caught_up = self.0.caught_up.lock();
         let mut streams = BTreeMap::<_, bool>::new();
-        for (key, status) in statuses.iter() {
-            let is_lagging = status.state != PushState::Standby && !caught_up.contains(key);
+        for (key, entry) in statuses.iter() {
+            let is_lagging = entry.status.state != PushState::Standby && !caught_up.contains(key);
             *streams
                 .entry((&key.subscription, &key.cursor.stream))
                 .or_default() |= is_lagging;
@@ -534,25 +516,18 @@ impl Drop for AttachGuard {
 
 fn report(
     key: &SubscribedStream,
-    status: &PushStatus,
+    entry: &Entry,
     stalled_for: Option<Duration>,
 ) -> pb::StreamReport {
-    let retrying = status.retrying_since.map(|since| since.elapsed());
-    // A later, different error means that the record is not the only problem. But an application
-    // that crashes on the record is expected to be down afterwards.
-    let failing_record = status.failed_push.as_ref().filter(|failed| {
-        let crashes = failed.reason == PushFailure::Unreachable.text();
-        failed.record_fails && retrying.is_some() && (crashes || failed.error == status.message)
-    });
+    let status = &entry.status;
+    let retrying = entry.retrying_since.map(|since| since.elapsed());
+    let failing_record = status.failing_record_message.as_ref();
     let report = pb::StreamReport {
         stream: key.cursor.stream.to_string(),
         shard: key.cursor.shard.to_field(),
         accepted: status.accepted.map(pb::Position::from),
         state: status.state.into(),
-        message: match failing_record {
-            Some(failed) => failing_record_message(key, failed.first_offset, &status.message),
-            None => status.message.clone(),
-        },
+        message: failing_record.unwrap_or(&status.message).clone(),
         record_fails: failing_record.is_some(),
         push_records: retrying.map_or(0, |_| status.push_records),
         retrying_ms: retrying.map_or(0, millis),
@@ -565,7 +540,7 @@ fn report(
     let Some(stalled_for) = stalled_for else {
         return report;
     };
-    let stall = status.wait.stall_message();
+    let stall = entry.wait.stall_message();
     if status.state == PushState::Retrying {
         return pb::StreamReport {
             message: format!("{stall}; before that: {}", report.message),
@@ -598,7 +573,8 @@ mod tests {
             (PushState::Retrying, 1),
         ] {
             board.update(&key, |status| {
-                (status.state, status.push_records) = (state, push_records);
+                status.state = state;
+                status.push_records = push_records;
             });
             tokio::time::advance(Duration::from_secs(3)).await;
             let report = board.all().remove(0).report;
@@ -615,7 +591,8 @@ mod tests {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
         let key = SubscribedStream::whole(&subscription, "a");
-        let (tick, stalled) = (Duration::from_millis(1), PushState::Retrying);
+        let tick = Duration::from_millis(1);
+        let stalled = PushState::Retrying;
         for (state, offset, wait, expected) in [
             (PushState::Waiting, 0, STALL_TIME, PushState::Waiting),
             (PushState::Pushing, 0, STALL_TIME - tick, PushState::Pushing),
@@ -634,7 +611,8 @@ mod tests {
             .try_into()
             .ok();
             board.update(&key, |status| {
-                (status.state, status.accepted) = (state, accepted)
+                status.state = state;
+                status.accepted = accepted;
             });
             tokio::time::advance(wait).await;
             assert_eq!(board.all().remove(0).report.state(), expected, "{state:?}");
@@ -679,7 +657,8 @@ mod tests {
         let board = StatusBoard::new([Arc::clone(&subscription)]);
         let key = SubscribedStream::whole(&subscription, "a");
         board.update(&key, |it| {
-            (it.state, it.message) = (PushState::Retrying, "500".to_owned())
+            it.state = PushState::Retrying;
+            it.message = "500".to_owned();
         });
         board.set_wait(&key, WaitCause::Application);
         let message = || board.all().remove(0).report.message;
@@ -698,7 +677,7 @@ mod tests {
         let error = "record at offset 7: connection reset".to_owned();
         let failed = FailedPush {
             first_offset: Offset::new(7),
-            reason: "record at offset 7: connection reset",
+            cause: RetryCause::Push(PushFailure::Unreachable),
             error,
             record_fails: false,
         };

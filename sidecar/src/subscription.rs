@@ -1,10 +1,12 @@
 //! Runs one subscription: follows its route, keeps it attached, and runs a worker for each of its
 //! streams, or for each of their shards.
 
+mod attachment;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use pyramid_client::ByteBudget;
+use pyramid_client::ReadBudget;
 use pyramid_protocol::pb::v1::PushState;
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Cursor, Shard};
@@ -14,27 +16,25 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::ApplicationClient;
-use crate::application_health::HealthMonitor;
-use crate::attachment::{AttachmentTask, ReceivedAssignment};
 use crate::config::Timing;
+use crate::delivery::application_health::HealthMonitor;
+use crate::delivery::context::WorkerContext;
+use crate::delivery::lease::Lease;
+use crate::delivery::position_checks::CheckSchedule;
+use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
+use crate::delivery::shard_group::ShardGroup;
+use crate::delivery::worker::StreamWorker;
 use crate::error::Error;
-use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
-use crate::in_flight::InFlightMemory;
-use crate::lease::Lease;
+use crate::memory::PushBudget;
 use crate::metrics::Metrics;
-use crate::position_checks::CheckSchedule;
+use crate::read::shared::SharedReads;
+use crate::read::stream::ReadContext;
 use crate::routes::{DeliveryRoute, Routes};
-use crate::settings::{StreamSettings, unsupported_reason};
-use crate::shard_group::ShardGroup;
-use crate::shared_reads::SharedReads;
-use crate::source::ReadContext;
-use crate::status::{StatusBoard, SubscribedStream};
-use crate::stream_worker::{StreamWorker, WorkerContext};
-
-/// The number of records that a subscription parks at the same time. Each is copied outside the
-/// read-ahead budget.
-const PARKS_MAX: usize = 4;
+use crate::status::StatusBoard;
+use crate::status::fault_log::FaultLog;
+use crate::subscribed_stream::SubscribedStream;
+use crate::subscription::attachment::AttachmentTask;
 
 /// Keeps one subscription attached and pushes its streams.
 pub(crate) struct SubscriptionTask {
@@ -46,10 +46,10 @@ pub(crate) struct SubscriptionTask {
     pub(crate) pod: String,
     pub(crate) board: StatusBoard,
     pub(crate) metrics: Metrics,
-    pub(crate) memory: ByteBudget,
+    pub(crate) memory: ReadBudget,
     pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) retry_slots: Arc<Semaphore>,
-    pub(crate) in_flight: InFlightMemory,
+    pub(crate) push_budget: PushBudget,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,
 }
@@ -140,26 +140,27 @@ impl SubscriptionTask {
             metrics: self.metrics.clone(),
         };
         let shared = WorkerContext {
-            read_context: ReadContext {
+            reads: SharedReads::new(ReadContext {
                 client: upstream.client.clone(),
                 fetcher: upstream.fetcher.clone(),
                 budget: self.memory.clone(),
                 metrics: self.metrics.clone(),
-                shared: SharedReads::default(),
-            },
+            }),
+            application,
+            metrics: self.metrics.clone(),
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
             retry_slots: Arc::clone(&self.retry_slots),
-            in_flight: self.in_flight.clone(),
-            park_slots: Arc::new(Semaphore::new(PARKS_MAX)),
+            push_budget: self.push_budget.clone(),
             checks: CheckSchedule::new(self.timing.check_gap),
             faults: FaultLog::default(),
             application_health,
             timing: self.timing,
             graceful_stop: self.graceful_stop.clone(),
         };
-        let (board, name) = (self.board.clone(), Arc::clone(&self.name));
-        let workers = WorkerSet::new(shared, Arc::clone(&self.name), application);
+        let board = self.board.clone();
+        let name = Arc::clone(&self.name);
+        let workers = WorkerSet::new(Arc::new(shared), Arc::clone(&self.name));
         Ok(async move {
             // Detach only after the pushes have finished, so that the leases are held until then.
             let leave = CancellationToken::new();
@@ -179,9 +180,8 @@ impl SubscriptionTask {
 
 /// The workers of one subscription.
 pub(crate) struct WorkerSet {
-    shared: WorkerContext,
+    shared: Arc<WorkerContext>,
     subscription: Arc<str>,
-    application: ApplicationClient,
     running: BTreeMap<Cursor, RunningWorker>,
     tasks: JoinSet<Cursor>,
 }
@@ -194,15 +194,10 @@ struct RunningWorker {
 }
 
 impl WorkerSet {
-    pub(crate) fn new(
-        shared: WorkerContext,
-        subscription: Arc<str>,
-        application: ApplicationClient,
-    ) -> Self {
+    pub(crate) fn new(shared: Arc<WorkerContext>, subscription: Arc<str>) -> Self {
         Self {
             shared,
             subscription,
-            application,
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
         }
@@ -315,7 +310,7 @@ impl WorkerSet {
         stop: &CancellationToken,
     ) {
         self.shared.board.update(&self.key(&cursor), |status| {
-            status.state = PushState::Asking
+            status.state = PushState::Asking;
         });
         let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let (lease, lease_rx) = watch::channel(lease);
@@ -326,9 +321,8 @@ impl WorkerSet {
         let sibling = self.running.iter().find(|(other, _)| is_sibling(other));
         let group = sibling.map_or_else(Arc::default, |(_, running)| Arc::clone(&running.group));
         let worker = StreamWorker::new(
-            self.shared.clone(),
+            Arc::clone(&self.shared),
             self.key(&cursor),
-            self.application.clone(),
             Arc::clone(&group),
             settings_rx,
             lease_rx,

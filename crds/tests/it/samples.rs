@@ -8,8 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+use std::sync::LazyLock;
 
-use kube_cel::Validator;
+use kube_cel::{CompiledSchema, Validator, compile_schema};
 use pyramid_crds::{Stream, Subscription, Writer, definition};
 use serde_json::Value;
 
@@ -73,11 +74,19 @@ fn schemas() -> BTreeMap<String, Value> {
         .collect()
 }
 
+/// The rules of each kind. Compiling them takes far longer than validating a sample.
+static RULES: LazyLock<BTreeMap<String, CompiledSchema>> = LazyLock::new(|| {
+    schemas()
+        .into_iter()
+        .map(|(kind, schema)| (kind, compile_schema(&schema)))
+        .collect()
+});
+
 /// Returns the messages of the rules that the sample's last object violates.
 fn violations(sample: &SampleManifest) -> Vec<String> {
     let (new, old) = sample.objects.split_last().unwrap();
-    let schema = &schemas()[new["kind"].as_str().unwrap()];
-    match Validator::new().validate(schema, new, old.last()) {
+    let rules = &RULES[new["kind"].as_str().unwrap()];
+    match Validator::new().validate_compiled(rules, new, old.last()) {
         Ok(()) => Vec::new(),
         Err(errors) => errors.iter().map(|error| error.message.clone()).collect(),
     }

@@ -37,7 +37,8 @@ fn schemas() -> Vec<(String, Value)> {
 
 /// Returns the number of checked schemas and one line per problem.
 fn find_problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec<String>) {
-    let (mut count, mut found) = (0, Vec::new());
+    let mut count = 0;
+    let mut found = Vec::new();
     for (plural, schema) in schemas() {
         visit_schemas(&plural, &schema, &mut |path, schema| {
             count += 1;

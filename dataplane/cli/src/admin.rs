@@ -290,7 +290,8 @@ impl AdminConnection {
         &mut self,
         streams: Vec<pb::PutStream>,
     ) -> anyhow::Result<Vec<PutOutcome>> {
-        let (cluster_id, expected) = (self.cluster_id.clone(), streams.len());
+        let cluster_id = self.cluster_id.clone();
+        let expected = streams.len();
         let request = pb::PutStreamsRequest {
             cluster_id,
             streams,
@@ -348,7 +349,8 @@ impl AdminConnection {
         name: &str,
         object: pb::ObjectRef,
     ) -> anyhow::Result<()> {
-        let (cluster_id, object) = (self.cluster_id.clone(), Some(object));
+        let cluster_id = self.cluster_id.clone();
+        let object = Some(object);
         let request = pb::DeleteSubscriptionRequest {
             cluster_id,
             name: name.to_owned(),
@@ -370,7 +372,8 @@ impl AdminConnection {
         &mut self,
         request: pb::RemoveProducersRequest,
     ) -> anyhow::Result<u64> {
-        let (cluster_id, request) = (self.cluster_id.clone(), Some(request));
+        let cluster_id = self.cluster_id.clone();
+        let request = Some(request);
         let request = pb::AdminRemoveProducersRequest {
             cluster_id,
             request,
@@ -413,7 +416,8 @@ impl AdminConnection {
         &mut self,
         request: pb::ChangeCursorsRequest,
     ) -> anyhow::Result<u64> {
-        let (cluster_id, request) = (self.cluster_id.clone(), Some(request));
+        let cluster_id = self.cluster_id.clone();
+        let request = Some(request);
         let request = pb::AdminChangeCursorsRequest {
             cluster_id,
             request,

@@ -354,7 +354,8 @@ async fn run_read(
         end: StopCondition::Appends(appends),
     };
     let client = target.client().await?;
-    let (stream, fetcher) = (&temp.stream, target.fetcher(chunks)?);
+    let stream = &temp.stream;
+    let fetcher = target.fetcher(chunks)?;
     let appended = load
         .run(
             &client,
@@ -404,10 +405,8 @@ struct ReadTask {
 
 /// Runs concurrent readers. Returns the total number of records read and the elapsed time.
 async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u64, Duration)> {
-    let (progress, start) = (
-        ProgressIndicator::records_for(READ_DURATION),
-        Instant::now(),
-    );
+    let progress = ProgressIndicator::records_for(READ_DURATION);
+    let start = Instant::now();
     let mut reading = JoinSet::new();
     for _ in 0..readers {
         reading.spawn(source.clone().read_repeatedly(progress.clone()));

@@ -231,10 +231,8 @@ where
     W: Future<Output = anyhow::Result<T>>,
 {
     let (progress, mut changes) = watch::channel(RecoveryProgress::default());
-    let (line, interrupt) = (
-        output::ProgressIndicator::steps(),
-        ShutdownSignal::listen()?,
-    );
+    let line = output::ProgressIndicator::steps();
+    let interrupt = ShutdownSignal::listen()?;
     let mut work = Box::pin(work(progress));
     let mut step = None;
     loop {

@@ -100,7 +100,8 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
 async fn init(ca_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
     let dir = DevDir::open(ca_dir).await?;
     let certificates = DevCertificates::open(&dir.path, &[], Arc::new(SystemClock))?;
-    let (tls, trust_domain) = (certificates::tls(&dir.path), certificates.trust_domain());
+    let tls = certificates::tls(&dir.path);
+    let trust_domain = certificates.trust_domain();
     let text = format!(
         "the CA of trust domain {trust_domain} and the client certificates are in {}, and the key \
          file is {}",
@@ -130,7 +131,8 @@ fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
     ensure_tls_directory(&out)?;
     ensure_same_identity(&out, &identity)?;
     ensure_no_foreign_links(&out)?;
-    let (mut dns_names, mut ip_addresses) = (Vec::new(), Vec::new());
+    let mut dns_names = Vec::new();
+    let mut ip_addresses = Vec::new();
     for name in host {
         match name.parse::<IpAddr>() {
             Ok(address) => ip_addresses.push(address),

@@ -189,7 +189,8 @@ fn open_key(
     header: &ChunkHeader,
     keks: &Keks,
 ) -> anyhow::Result<KeyObject> {
-    let (mut last_error, mut other) = (None, None);
+    let mut last_error = None;
+    let mut other = None;
     for path in candidates {
         let name = path.display().to_string();
         let bytes = fs::read(path).with_context(|| format!("read {name}"))?;

@@ -299,7 +299,8 @@ impl Cluster {
             };
             data.remove(key).with_context(missing)
         };
-        let (bundle_pem, bootstrap) = (take(TRUST_BUNDLE_KEY)?, take(BOOTSTRAP_KEY)?);
+        let bundle_pem = take(TRUST_BUNDLE_KEY)?;
+        let bootstrap = take(BOOTSTRAP_KEY)?;
         let bootstrap = Bootstrap::from_json(&bootstrap)
             .with_context(|| format!("parse ConfigMap {CONFIG_MAP} in {}", self.namespace))?;
         Ok(Some(DiscoveryConfig {

@@ -282,7 +282,8 @@ impl WriterTarget {
     }
 
     pub(crate) fn for_dev(dev: DevInfo) -> Self {
-        let ((writers, admins), tls) = (dev.addresses(), CredentialDirs::find(&dev.tls));
+        let (writers, admins) = dev.addresses();
+        let tls = CredentialDirs::find(&dev.tls);
         Self {
             admin: Some(admins),
             tls: Some(tls),
@@ -509,6 +510,7 @@ impl WriterTarget {
             object_store_ca: ca_file,
             object_store_http: allows_plain_http,
             pushes_max: pyramid_pusher::config::DEFAULT_PUSHES_MAX,
+            memory_bytes: pyramid_pusher::DEFAULT_MEMORY_BYTES,
             timing: Timing::DEFAULT,
         }
     }
@@ -612,7 +614,7 @@ const TLS_ALERT: u8 = 21;
 #[error("cannot connect to {address}: {cause}")]
 struct NotListeningError {
     address: String,
-    /// It is part of the text, so it must not also be the error's source.
+    /// The message includes the cause, so this field must not be the error's source.
     cause: io::Error,
 }
 
@@ -733,6 +735,21 @@ pub(crate) enum AccessMethod {
     Pusher,
     /// The CLI connects from outside the cluster as a service account.
     ServiceAccount,
+}
+
+/// Fetches a stream, and fails with a hint if it does not exist.
+pub(crate) async fn get_stream(
+    client: &Client,
+    name: &StreamName,
+    access: AccessMethod,
+) -> anyhow::Result<pb::StreamInfo> {
+    let request = pb::GetStreamRequest {
+        stream: name.to_string(),
+    };
+    client
+        .get_stream(request)
+        .await
+        .map_err(|error| explain(name, access, error))
 }
 
 /// Converts the error of a stream RPC, adding a hint if the Writer refused it.
@@ -935,7 +952,8 @@ mod tests {
             operator: dev.path().to_owned(),
         };
         assert_eq!(CredentialDirs::find(dev.path()), one);
-        let (user, operator) = (dev.path().join("user"), dev.path().join("operator"));
+        let user = dev.path().join("user");
+        let operator = dev.path().join("operator");
         std::fs::create_dir(&user).unwrap();
         assert_eq!(
             CredentialDirs::find(dev.path()),

@@ -120,7 +120,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
     };
     let console = Console::bind(args.port).await?;
-    let (url, interrupt) = (console.url(), ShutdownSignal::listen()?);
+    let url = console.url();
+    let interrupt = ShutdownSignal::listen()?;
     let text = format!("The console is at {url}  (press Ctrl-C to stop)");
     ignore_closed(output.print(&text, &json!({ "url": url })))?;
     if !args.no_open {
@@ -187,7 +188,8 @@ impl Console {
     }
 
     async fn serve(self, monitor: Monitor) -> anyhow::Result<()> {
-        let (monitor, path) = (Arc::new(monitor), |path| format!("/{}/{path}", self.token));
+        let monitor = Arc::new(monitor);
+        let path = |path| format!("/{}/{path}", self.token);
         let mut router = Router::new()
             .route(&path("api/status"), get(status))
             .route(&path("api/streams"), get(streams))

@@ -32,7 +32,6 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use pyramid_protocol::StreamName;
-use pyramid_protocol::limits::PUSHER_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
@@ -72,8 +71,8 @@ use crate::signals::{EXIT_INTERRUPTED, SignalListener};
 /// The maximum number of concurrent pushes across all streams.
 const PUSHES_MAX: usize = 64;
 
-/// The share of the memory limit that is reserved for the in-process pusher.
-const PUSHER_MEMORY_BYTES: u64 = PUSHER_BYTES_MAX as u64;
+/// The share of the memory limit that is reserved for the records of the in-process pusher.
+const PUSHER_MEMORY_BYTES: u64 = 64 << 20;
 
 /// A notice is printed if shutdown takes longer than this.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
@@ -255,13 +254,11 @@ fn divide_limits(
 }
 
 fn volume_share(volume: Option<Volume>, count: u8) -> Option<Volume> {
-    let (
-        Volume {
-            total_bytes,
-            free_bytes,
-        },
-        count,
-    ) = (volume?, u64::from(count));
+    let Volume {
+        total_bytes,
+        free_bytes,
+    } = volume?;
+    let count = u64::from(count);
     Some(Volume {
         total_bytes: total_bytes / count,
         free_bytes: free_bytes / count,
@@ -355,7 +352,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
                 // The Writer has exited, and the branch above returns its error.
                 std::future::pending::<()>().await;
             }
-            let (pusher, stop) = (&mut components.pusher, &components.stop_pusher);
+            let pusher = &mut components.pusher;
+            let stop = &components.stop_pusher;
             Box::pin(start.finish_startup(addresses, (manifests, plan), pusher, stop, output)).await
         } => outcome,
     };
@@ -400,7 +398,8 @@ async fn finish(
     outcome: anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut stopped = pin!(components.stop());
-    let (mut notice_printed, notice_at) = (false, Instant::now() + NOTICE_DELAY);
+    let mut notice_printed = false;
+    let notice_at = Instant::now() + NOTICE_DELAY;
     loop {
         tokio::select! {
             biased;
@@ -538,10 +537,8 @@ impl StartupContext<'_> {
             operator,
             ..
         } = identities;
-        let (writer, admin) = (
-            connectable_address(addresses.writer),
-            connectable_address(addresses.admin),
-        );
+        let writer = connectable_address(addresses.writer);
+        let admin = connectable_address(addresses.admin);
         let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
         let caller = CallerIdentity::Dev {
             user: certificates::user(trust_domain)?,
@@ -554,10 +551,8 @@ impl StartupContext<'_> {
             .open_pusher(writers.clone())
             .await
             .map_err(hint_port_in_use)?;
-        let (local, pusher_ops) = (
-            connectable_address(pusher.local.address),
-            Some(pusher.ops.address),
-        );
+        let local = connectable_address(pusher.local.address);
+        let pusher_ops = Some(pusher.ops.address);
         let reloader = Reloader {
             args: args.plan.clone(),
             manifests,
@@ -620,6 +615,7 @@ impl StartupContext<'_> {
             object_store_ca: store.objects.store_ca.clone(),
             object_store_http: store.is_plain_http,
             pushes_max: PUSHES_MAX,
+            memory_bytes: pyramid_pusher::DEFAULT_MEMORY_BYTES,
             timing: Timing::DEFAULT,
         };
         let local = SharedListener::bind(args.local_listen, std::convert::identity);
@@ -681,7 +677,8 @@ async fn serve_console(
         .await
         .context("--console-port")
         .map_err(hint_port_in_use)?;
-    let (url, stop) = (console.url(), stop.clone());
+    let url = console.url();
+    let stop = stop.clone();
     let source = Source::Writer(Box::new(WriterTarget::for_dev(running.clone())));
     let data_dir = Some(&args.data_dir).filter(|it| *it != Path::new(DATA_DIR));
     let flags = Vec::from_iter(data_dir.map(|it| format!("--data-dir={}", it.display())));
@@ -941,7 +938,8 @@ fn banner(
         let parked = parking
             .as_ref()
             .map(|it| format!(", parks in {}", it.stream));
-        let (streams, parked) = (streams.join(", "), parked.unwrap_or_default());
+        let streams = streams.join(", ");
+        let parked = parked.unwrap_or_default();
         row(
             "Push",
             &format!("{streams} → {target}  (subscription {name}{parked})"),

@@ -38,7 +38,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let (Args { backend, name, .. }, drained) = (&args, !args.undo);
+    let Args { backend, name, .. } = &args;
+    let drained = !args.undo;
     match (backend.clone().resolve()?, name) {
         (Backend::Cluster(cluster), name) => {
             cluster

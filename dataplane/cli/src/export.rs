@@ -124,7 +124,8 @@ async fn export(
         }
     }
     output.flush()?;
-    let (report, time) = (recovery.report(), format_time(recovery.report().time_ms));
+    let report = recovery.report();
+    let time = format_time(recovery.report().time_ms);
     for left_out in &report.tail {
         print_notice(&left_out.to_string());
     }
@@ -138,13 +139,15 @@ async fn export(
             .into_iter()
             .flat_map(|it| &it.losses);
         for loss in known.filter(|loss| loss.accepted) {
-            let (from, to) = (loss.base_offset, loss.next_offset);
+            let from = loss.base_offset;
+            let to = loss.next_offset;
             print_notice(&format!(
                 "{name}: the loss of offsets {from} to {to} (exclusive) is accepted, so the export \
                  may lack them"
             ));
         }
-        let (first, next) = (stream.first_offset, stream.next_offset);
+        let first = stream.first_offset;
+        let next = stream.next_offset;
         print_notice(&format!(
             "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
         ));

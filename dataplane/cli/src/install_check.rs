@@ -796,10 +796,8 @@ fn writer_warnings(conditions: &[Condition]) -> impl Iterator<Item = &str> {
 /// may run.
 fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    let (namespace, name) = (
-        text(&writer.metadata.namespace),
-        text(&writer.metadata.name),
-    );
+    let namespace = text(&writer.metadata.namespace);
+    let name = text(&writer.metadata.name);
     let storage = &writer.spec.object_store;
     let secret = storage
         .credentials_secret_ref
@@ -886,7 +884,8 @@ mod tests {
                 serde_json::from_value::<Condition>(condition).unwrap()
             })
         };
-        let (bad, good) = (conditions("False"), conditions("True"));
+        let bad = conditions("False");
+        let good = conditions("True");
         assert_eq!(
             writer_warnings(&bad).collect::<Vec<_>>(),
             ["KeyBackedUp", "ReplicasSpread"]
@@ -902,10 +901,8 @@ mod tests {
         assert!(!has_pusher(&pod));
         // The round trip would drop any field that a Pod does not have.
         let read: Pod = pod.clone().try_parse().unwrap();
-        let (read, sent) = (
-            serde_json::to_value(read).unwrap(),
-            serde_json::to_value(pod).unwrap(),
-        );
+        let read = serde_json::to_value(read).unwrap();
+        let sent = serde_json::to_value(pod).unwrap();
         assert_eq!(read, sent);
     }
 

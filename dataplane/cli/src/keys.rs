@@ -191,7 +191,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             let connection = backend.require_writer(alternative)?;
             let install = install_command(&new_file, kek_file.as_deref());
             let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
-            let (id, path) = (create_file(&kek_file, &new_file)?, new_file.display());
+            let id = create_file(&kek_file, &new_file)?;
+            let path = new_file.display();
             output.print(
                 &format!("created key {id} in {path}; back up this file, and then run `{install}`"),
                 &json!({ "id": id, "kek_file": path.to_string() }),
@@ -336,7 +337,8 @@ async fn wait(
     done: &str,
     pending: impl Fn(&[pb::KekInfo]) -> Option<String>,
 ) -> anyhow::Result<Vec<pb::KekInfo>> {
-    let (mut notice_at, mut last_notice) = (Instant::now() + NOTICE_DELAY, String::new());
+    let mut notice_at = Instant::now() + NOTICE_DELAY;
+    let mut last_notice = String::new();
     loop {
         let keys = source
             .keys()
@@ -349,7 +351,8 @@ async fn wait(
             print_notice(&format!(
                 "{done}; {step}; Ctrl-C does not stop the rotation"
             ));
-            (notice_at, last_notice) = (Instant::now() + NOTICE_DELAY, step);
+            notice_at = Instant::now() + NOTICE_DELAY;
+            last_notice = step;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -359,11 +362,10 @@ async fn wait(
 async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Result<()> {
     let deadline = Instant::now() + NOTICE_DELAY;
     loop {
-        let (file, loaded) = (Keks::load(kek_file)?, fetch_keys(admin).await?);
-        let (file, loaded): (Vec<_>, Vec<_>) = (
-            file.ids().collect(),
-            loaded.iter().map(|key| key.id.as_str()).collect(),
-        );
+        let file = Keks::load(kek_file)?;
+        let loaded = fetch_keys(admin).await?;
+        let file: Vec<_> = file.ids().collect();
+        let loaded: Vec<_> = loaded.iter().map(|key| key.id.as_str()).collect();
         if file == loaded {
             return Ok(());
         }
@@ -401,7 +403,8 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
         return Some(format!("waiting to use it: {}", key.waiting));
     }
     let count = |keys: &[pb::KekInfo]| keys.iter().map(|key| key.stream_count).sum::<u64>();
-    let (left, all) = (count(older), pluralize(count(keys), "stream"));
+    let left = count(older);
+    let all = pluralize(count(keys), "stream");
     (left > 0).then(|| format!("waiting for {left} of {all} to get a new key generation"))
 }
 
@@ -571,7 +574,8 @@ mod tests {
             stream_count,
             ..Default::default()
         };
-        let (old, new) = (key("a", 3), key("b", 7));
+        let old = key("a", 3);
+        let new = key("b", 7);
         let pending = |keys: &[pb::KekInfo]| pending_step("b", keys).unwrap_or_default();
         assert!(
             pending(std::slice::from_ref(&old))

@@ -265,15 +265,7 @@ pub(crate) fn truncate_with_ellipsis(text: &str, chars_max: usize) -> String {
 
 /// Formats a size in binary units: `1.5 MiB`.
 pub(crate) fn format_bytes(len: u64) -> String {
-    const SIZE_UNITS: [(&str, u32); 3] = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    for (unit, shift) in SIZE_UNITS {
-        if len >> shift > 0 {
-            // Round down to tenths, using integer arithmetic.
-            let tenths = (u128::from(len) * 10) >> shift;
-            return format!("{}.{} {unit}", tenths / 10, tenths % 10);
-        }
-    }
-    format!("{len} B")
+    bytesize::ByteSize(len).display().iec().to_string()
 }
 
 const BYTES_BAR: &str = "{bar:30} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, \
@@ -450,9 +442,9 @@ mod tests {
             (1023, "1023 B"),
             (1024, "1.0 KiB"),
             (1536, "1.5 KiB"),
-            ((1 << 20) - 1, "1023.9 KiB"),
+            ((1 << 20) - 1, "1.0 MiB"),
             (8 << 20, "8.0 MiB"),
-            (u64::MAX, "17179869183.9 GiB"),
+            (u64::MAX, "16.0 EiB"),
         ];
         for (len, text) in cases {
             assert_eq!(format_bytes(len), text, "{len}");

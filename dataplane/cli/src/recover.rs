@@ -11,7 +11,8 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use pyramid_protocol::Offset;
 use pyramid_runtime::{Clock, SystemClock, create_directory};
-use pyramid_storage::object_store::{Error as StoreError, Occasion, ProbeError};
+use pyramid_storage::object_store::Error as StoreError;
+use pyramid_storage::probe::{ProbeError, ProbeTrigger};
 use pyramid_storage::{Keks, ObjectNames};
 use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
@@ -126,7 +127,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     if let Some(probe) = bucket.settings.probe(&bucket.store, &bucket.prefix)? {
         with_progress(|_| async {
             probe
-                .run(Occasion::Write)
+                .run(ProbeTrigger::Write)
                 .await
                 .map_err(explain_probe_error)
         })
@@ -398,7 +399,8 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
 
 /// Describes where the recovery ends, and how much of the bucket is newer.
 pub(crate) fn end_line(report: &RecoveryReport) -> String {
-    let (time, index) = (format_time(report.time_ms), report.index.unwrap_or(0));
+    let time = format_time(report.time_ms);
+    let index = report.index.unwrap_or(0);
     let later = match report
         .newest_ms
         .saturating_sub(report.time_ms)
@@ -559,7 +561,8 @@ mod tests {
             entries: 7..9,
             next: "next".parse().unwrap(),
         };
-        let (streams, tail) = (vec![stream], vec![gap, left_out("a"), left_out("b")]);
+        let streams = vec![stream];
+        let tail = vec![gap, left_out("a"), left_out("b")];
         let report = RecoveryReport {
             streams,
             tail,

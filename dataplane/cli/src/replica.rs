@@ -148,7 +148,8 @@ async fn transfer(
     let (clients, _) = target.replica_clients().await?;
     let (mut rpc, before) = clients.leader().await?;
     ensure!(!before.peers.is_empty(), "this Writer has a single replica");
-    let (from, start) = (before.node_id, Instant::now());
+    let from = before.node_id;
+    let start = Instant::now();
     let request = pb::TransferLeadershipRequest {
         cluster_id: before.cluster_id,
         to: args.to.unwrap_or(0),

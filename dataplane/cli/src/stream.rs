@@ -1,6 +1,7 @@
 //! `pyramid stream`: manages streams, and appends and reads records.
 
 mod append;
+mod batch;
 mod conditional;
 pub(crate) mod control;
 pub(crate) mod cursor;
@@ -71,7 +72,7 @@ enum Command {
     Grant(permissions::GrantArgs),
     /// Revoke permissions on a stream.
     Revoke(permissions::RevokeArgs),
-    /// List, set and remove the cursors of a stream.
+    /// List, set and remove the producer cursors of a stream.
     #[command(subcommand)]
     Cursor(cursor::Command),
     /// Remove a producer name, or all of them, to free the Writer's memory.

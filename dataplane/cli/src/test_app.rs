@@ -159,7 +159,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 
 /// Checks a rule, and that the application has applied exactly the records that it accepted.
 async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, Failure> {
-    let (counted_before, accepted_before) = (count(args).await?, probe.accepted_records);
+    let counted_before = count(args).await?;
+    let accepted_before = probe.accepted_records;
     let verdict = (rule.check)(probe, args).await?;
     let accepted = probe.accepted_records - accepted_before;
     match count(args)
@@ -213,7 +214,8 @@ async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
     let rules = LineRules::new(format, pyramid_protocol::limits::RECORD_BYTES_MAX);
     let source = args.file.clone().map(InputSource::File);
     let source = source.unwrap_or_else(|| InputSource::Lines(args.records.clone()));
-    let (mut input, mut samples) = (LineStream::open(source, rules).await?, Vec::new());
+    let mut input = LineStream::open(source, rules).await?;
+    let mut samples = Vec::new();
     while samples.len() < SAMPLES_MAX
         && let Some(lines) = input.next().await
     {

@@ -71,7 +71,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         reads_all: args.all,
         end_ms_min,
     };
-    let (bucket, cluster_id) = (&bucket, bucket.names.cluster_id());
+    let cluster_id = bucket.names.cluster_id();
+    let bucket = &bucket;
     let (report, verified) = bucket::with_progress(|progress| async move {
         // A missing `cluster.json` is then a finding, and does not end the check.
         let planning = Options {
@@ -110,10 +111,8 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
     lines.push(format!(
         "--until reaches back to {earliest}. Earlier times were not checked."
     ));
-    let (chunks, bytes) = (
-        pluralize(verified.chunks_read, "chunk"),
-        verified.bytes_read,
-    );
+    let chunks = pluralize(verified.chunks_read, "chunk");
+    let bytes = verified.bytes_read;
     lines.push(format!(
         "read {chunks}, {}, of cluster {cluster_id}",
         format_bytes(bytes)

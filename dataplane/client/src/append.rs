@@ -319,7 +319,8 @@ impl SessionDriver {
         received: &mut ReceivedResponses,
     ) -> AppendCallOutcome {
         let mut refused: Option<Refusal> = None;
-        let (mut open, aged_at) = (true, Instant::now() + self.call_age);
+        let mut open = true;
+        let aged_at = Instant::now() + self.call_age;
         loop {
             if let Some(refusal) = &refused
                 && self.queue.needs_new_connection()

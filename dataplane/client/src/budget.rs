@@ -1,5 +1,7 @@
 //! A memory limit that several readers share. Readers that hold no memory get priority.
 //!
+//! It combines three instances of [`Budget`]: a pool, a reserve and the open chunks.
+//!
 //! All partitions of a budget share one pool. A reader whose consumer has stalled keeps its bytes,
 //! and must not starve the others. Each partition therefore has its own reserve, which only readers
 //! that hold nothing may use, so a stalled partition cannot block another one. Within a partition,
@@ -13,27 +15,25 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures::FutureExt as _;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use pyramid_runtime::{Budget, Reservation};
+use tokio::sync::{Notify, watch};
 
 /// The default number of concurrently open chunks.
 const CHUNKS_MAX: usize = 4;
 
-/// An open chunk takes one permit for each of these decoded bytes, which also cover a connection.
-const CHUNK_PERMIT_BYTES: u64 = 64 << 10;
+/// An open chunk counts as a multiple of this size, which also covers a connection.
+const CHUNK_BYTES_MIN: usize = 64 << 10;
 
-/// The permits of a large chunk, which cover the frames that are decoded ahead.
-const CHUNK_PERMITS_MAX: u8 = 16;
+/// The memory of a large open chunk, which covers the frames that are decoded ahead.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// A limit on buffered bytes. Clones are cheap and share the limit.
 #[derive(Clone, Debug)]
-pub struct ByteBudget {
-    pool: BytePool,
-    reserve: BytePool,
-    chunks: Arc<Semaphore>,
-    chunk_permits_max: usize,
-    /// The readers of the partition that hold nothing and wait for memory.
-    memory_waiters: WaiterCount,
+pub struct ReadBudget {
+    pool: Budget,
+    /// The memory for the readers of a partition that hold nothing.
+    reserve: Option<Budget>,
+    chunks: Budget,
     /// The readers of the partition that hold nothing and wait to open a chunk.
     chunk_waiters: WaiterCount,
 }
@@ -66,16 +66,10 @@ impl Drop for Waiter<'_> {
     }
 }
 
-#[derive(Clone, Debug)]
-struct BytePool {
-    free: Arc<Semaphore>,
-    max: u32,
-}
-
-/// One reader's account in a [`ByteBudget`].
+/// One reader's account in a [`ReadBudget`].
 #[derive(Debug)]
 pub struct BudgetShare {
-    budget: ByteBudget,
+    budget: ReadBudget,
     usage: Arc<ShareUsage>,
 }
 
@@ -89,70 +83,51 @@ struct ShareUsage {
 /// Bytes reserved from a budget. Dropping the permit releases them.
 #[derive(Debug)]
 pub struct BytePermit {
-    permit: OwnedSemaphorePermit,
+    reservation: Reservation,
     bytes: usize,
     usage: Arc<ShareUsage>,
 }
 
-/// A permit for one open chunk.
-#[derive(Debug)]
-pub(crate) struct ChunkPermit {
-    _permit: OwnedSemaphorePermit,
-}
-
-impl BytePool {
-    fn new(bytes: u32) -> Self {
-        let free = Semaphore::new(usize::try_from(bytes).unwrap_or(Semaphore::MAX_PERMITS));
-        Self {
-            free: Arc::new(free),
-            max: bytes,
-        }
-    }
-
-    async fn take(&self, bytes: usize) -> OwnedSemaphorePermit {
-        // Cap the request at the pool size, so that an oversized item cannot block forever.
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.max);
-        let permit = Arc::clone(&self.free).acquire_many_owned(bytes).await;
-        permit.expect("a budget's semaphores are never closed")
-    }
-}
-
-impl ByteBudget {
+impl ReadBudget {
     /// Creates a budget of `bytes` with a single partition and no reserve.
     #[must_use]
-    pub fn new(bytes: u32) -> Self {
-        let pool = BytePool::new(bytes);
-        Self::with_pools(pool.clone(), pool, CHUNKS_MAX)
+    pub fn new(bytes: usize) -> Self {
+        Self::with_chunks(bytes, CHUNKS_MAX)
+    }
+
+    /// Works like [`Self::new`], with at most `chunks_max` open large chunks, and at least 1.
+    #[must_use]
+    pub fn with_chunks(bytes: usize, chunks_max: usize) -> Self {
+        Self::from_parts(Budget::new(bytes), None, chunks_max)
     }
 
     /// Creates a budget that limits only open chunks. Its readers need fewer calls to the Writer,
     /// but each one that is not polled keeps up to 4 MiB in its connection.
     #[must_use]
     pub fn unlimited() -> Self {
-        Self::new(u32::MAX)
+        Self::new(usize::MAX)
     }
 
     /// Creates a partition with an additional `reserve_bytes` for readers that hold nothing, and at
     /// most `chunks_max` open large chunks. Both values are raised to at least 1.
     #[must_use]
-    pub fn partition(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
-        Self::with_pools(
-            self.pool.clone(),
-            BytePool::new(reserve_bytes.max(1)),
-            chunks_max,
-        )
+    pub fn partition(&self, reserve_bytes: usize, chunks_max: usize) -> Self {
+        let reserve = Budget::new(reserve_bytes);
+        Self::from_parts(self.pool.clone(), Some(reserve), chunks_max)
     }
 
-    fn with_pools(pool: BytePool, reserve: BytePool, chunks_max: usize) -> Self {
-        let chunk_permits_max = chunks_max.max(1) * usize::from(CHUNK_PERMITS_MAX);
+    fn from_parts(pool: Budget, reserve: Option<Budget>, chunks_max: usize) -> Self {
         Self {
             pool,
             reserve,
-            chunks: Arc::new(Semaphore::new(chunk_permits_max)),
-            chunk_permits_max,
-            memory_waiters: WaiterCount::default(),
+            chunks: Budget::new(chunks_max.max(1) * CHUNK_BYTES_MAX),
             chunk_waiters: WaiterCount::default(),
         }
+    }
+
+    /// Returns the last resort of a reader that holds nothing.
+    fn reserve_or_pool(&self) -> &Budget {
+        self.reserve.as_ref().unwrap_or(&self.pool)
     }
 
     /// Creates an empty account for one reader.
@@ -167,28 +142,29 @@ impl ByteBudget {
     /// Returns whether at least half of the pool is free.
     #[must_use]
     pub fn is_half_free(&self) -> bool {
-        self.free() >= usize::try_from(self.pool.max / 2).unwrap_or(usize::MAX)
+        self.free() >= self.pool.capacity() / 2
     }
 
     /// Returns the number of free bytes in the pool.
     #[must_use]
     pub fn free(&self) -> usize {
-        self.pool.free.available_permits()
+        self.pool.free()
     }
 
     pub(crate) fn is_limited(&self) -> bool {
-        self.pool.max < u32::MAX
+        self.pool.capacity() < usize::MAX
     }
 
     /// Returns whether a reader of this partition holds nothing, and waits for memory or a chunk.
     #[must_use]
     pub fn is_contended(&self) -> bool {
-        self.memory_waiters.is_positive() || self.chunk_waiters.is_positive()
+        self.reserve_or_pool().is_contended() || self.chunk_waiters.is_positive()
     }
 
-    /// Waits until a reader of this partition holds nothing and waits for memory.
+    /// Waits until a reader of this partition holds nothing and waits for memory. Without a
+    /// reserve, any waiting reader counts.
     pub async fn wait_for_memory_contention(&self) {
-        self.memory_waiters.wait_until_positive().await;
+        self.reserve_or_pool().contended().await;
     }
 
     /// Waits until a reader of this partition holds nothing and waits to open a chunk.
@@ -196,81 +172,59 @@ impl ByteBudget {
         self.chunk_waiters.wait_until_positive().await;
     }
 
-    /// Returns a permit to prefetch a chunk, but only while more than half of the permits are free,
+    /// Reserves a chunk to prefetch, but only while more than half of the chunks' memory is free,
     /// so that prefetching never starves a reader without a chunk.
-    pub(crate) fn try_prefetch_chunk(&self, plain_bytes: u64) -> Option<ChunkPermit> {
-        if self.chunks.available_permits() * 2 <= self.chunk_permits_max {
+    pub(crate) fn try_prefetch_chunk(&self, plain_bytes: u64) -> Option<Reservation> {
+        if self.chunks.free() <= self.chunks.capacity() / 2 {
             return None;
         }
-        let permits = chunk_permits(plain_bytes).into();
-        Some(ChunkPermit {
-            _permit: Arc::clone(&self.chunks)
-                .try_acquire_many_owned(permits)
-                .ok()?,
-        })
+        self.chunks.try_reserve(open_chunk_bytes(plain_bytes))
     }
 }
 
-fn chunk_permits(plain_bytes: u64) -> u8 {
-    let permits = u8::try_from(plain_bytes.div_ceil(CHUNK_PERMIT_BYTES));
-    permits.unwrap_or(u8::MAX).clamp(1, CHUNK_PERMITS_MAX)
+fn open_chunk_bytes(plain_bytes: u64) -> usize {
+    let bytes = usize::try_from(plain_bytes).unwrap_or(usize::MAX);
+    bytes
+        .clamp(1, CHUNK_BYTES_MAX)
+        .next_multiple_of(CHUNK_BYTES_MIN)
 }
 
 impl BudgetShare {
     /// Waits until `bytes` are free and reserves them.
-    ///
-    /// # Panics
-    ///
-    /// Does not panic, because a budget is never closed.
     pub async fn acquire(&self, bytes: usize) -> BytePermit {
-        let ByteBudget {
-            pool,
-            reserve,
-            memory_waiters,
-            ..
-        } = &self.budget;
-        let permit = tokio::select! {
+        let from_reserve = async {
+            let reserve = self.budget.reserve.as_ref()?;
+            self.wait_until_empty().await;
+            Some(reserve.reserve(bytes).await)
+        };
+        let reservation = tokio::select! {
             biased;
-            permit = pool.take(bytes) => permit,
-            permit = async {
-                self.wait_until_empty().await;
-                if let Some(permit) = reserve.take(bytes).now_or_never() {
-                    return permit;
-                }
-                let _waiter = memory_waiters.add();
-                reserve.take(bytes).await
-            } => permit,
+            reservation = self.budget.pool.reserve(bytes) => reservation,
+            Some(reservation) = from_reserve => reservation,
         };
         self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
         BytePermit {
-            permit,
+            reservation,
             bytes,
             usage: Arc::clone(&self.usage),
         }
     }
 
-    /// Waits for a permit to open a chunk that decodes to `plain_bytes`.
-    pub(crate) async fn open_chunk(&self, plain_bytes: u64) -> ChunkPermit {
-        let ByteBudget {
-            chunks,
-            chunk_waiters,
-            ..
-        } = &self.budget;
-        let permit = tokio::select! {
-            biased;
-            permit = Arc::clone(chunks).acquire_many_owned(chunk_permits(plain_bytes).into()) => permit,
-            permit = async {
-                self.wait_until_empty().await;
-                let _waiter = chunk_waiters.add();
-                std::future::pending().await
-            } => permit,
+    /// Waits for the memory to open a chunk that decodes to `plain_bytes`.
+    pub(crate) async fn open_chunk(&self, plain_bytes: u64) -> Reservation {
+        let count_as_waiter = async {
+            self.wait_until_empty().await;
+            let _waiter = self.budget.chunk_waiters.add();
+            std::future::pending().await
         };
-        ChunkPermit {
-            _permit: permit.expect("a budget's semaphores are never closed"),
+        tokio::select! {
+            biased;
+            reservation = self.budget.chunks.reserve(open_chunk_bytes(plain_bytes)) => reservation,
+            never = count_as_waiter => never,
         }
     }
 
-    pub(crate) fn budget(&self) -> &ByteBudget {
+    pub(crate) fn budget(&self) -> &ReadBudget {
         &self.budget
     }
 
@@ -288,21 +242,13 @@ impl BudgetShare {
 
 impl BytePermit {
     /// Splits off a permit for up to `bytes`.
-    ///
-    /// # Panics
-    ///
-    /// Does not panic, because the amount is capped at what is held.
     #[must_use]
     pub fn split(&mut self, bytes: usize) -> Self {
-        let permits = bytes.min(self.permit.num_permits());
-        let permit = self
-            .permit
-            .split(permits)
-            .expect("the amount is capped above");
+        let reservation = self.reservation.split(bytes);
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Self {
-            permit,
+            reservation,
             bytes,
             usage: Arc::clone(&self.usage),
         }
@@ -326,6 +272,8 @@ impl Drop for BytePermit {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     fn try_acquire(share: &BudgetShare, bytes: usize) -> Option<BytePermit> {
@@ -334,8 +282,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn budget_is_never_exceeded() {
-        let budget = ByteBudget::new(10);
-        let (first, second) = (budget.share(), budget.share());
+        let budget = ReadBudget::new(10);
+        let first = budget.share();
+        let second = budget.share();
         let held = first.acquire(6).await;
         assert!(try_acquire(&second, 5).is_none());
         assert!(try_acquire(&second, 4).is_some());
@@ -346,7 +295,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn oversized_item_takes_the_whole_budget() {
-        let budget = ByteBudget::new(10);
+        let budget = ReadBudget::new(10);
         let held = budget.share().acquire(11).await;
         assert_eq!(budget.free(), 0);
         drop(held);
@@ -355,7 +304,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn split_permit_is_released_separately() {
-        let budget = ByteBudget::new(10);
+        let budget = ReadBudget::new(10);
         let mut held = budget.share().acquire(6).await;
         drop(held.split(2));
         assert_eq!(budget.free(), 6);
@@ -365,9 +314,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_empty_readers_may_use_the_reserve() {
-        let budget = ByteBudget::new(10);
+        let budget = ReadBudget::new(10);
         let part = budget.partition(5, 1);
-        let (greedy, modest) = (part.share(), part.share());
+        let greedy = part.share();
+        let modest = part.share();
         let _all = greedy.acquire(10).await;
         assert!(try_acquire(&greedy, 1).is_none());
         let held = try_acquire(&modest, 3);
@@ -390,7 +340,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn detached_bytes_do_not_bar_a_reader_from_the_reserve() {
-        let budget = ByteBudget::new(10);
+        let budget = ReadBudget::new(10);
         let share = budget.partition(5, 1).share();
         let mut held = share.acquire(10).await;
         assert!(try_acquire(&share, 1).is_none());
@@ -404,9 +354,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_reader_uses_the_reserve_once_empty() {
-        let budget = ByteBudget::new(10);
+        let budget = ReadBudget::new(10);
         let part = budget.partition(5, 1);
-        let (greedy, modest) = (part.share(), part.share());
+        let greedy = part.share();
+        let modest = part.share();
         let _all = greedy.acquire(10).await;
         let held = try_acquire(&modest, 3);
         let mut waiting = Box::pin(modest.acquire(4));
@@ -417,8 +368,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_an_empty_reader_causes_contention() {
-        let part = ByteBudget::new(10).partition(5, 1);
-        let (greedy, modest) = (part.share(), part.share());
+        let part = ReadBudget::new(10).partition(5, 1);
+        let greedy = part.share();
+        let modest = part.share();
         let _all = (greedy.acquire(10).await, greedy.open_chunk(8 << 20).await);
         let _reserve = part.share().acquire(4).await;
         let wanted = || {
@@ -446,7 +398,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn open_chunks_are_limited() {
-        let part = ByteBudget::new(10).partition(5, 1);
+        let part = ReadBudget::new(10).partition(5, 1);
         let open = part.share().open_chunk(8 << 20).await;
         assert!(part.share().open_chunk(8 << 20).now_or_never().is_none());
         drop(open);
@@ -455,12 +407,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn prefetch_uses_at_most_half_of_the_permits() {
-        let part = ByteBudget::new(10).partition(5, 4);
+        let part = ReadBudget::new(10).partition(5, 4);
         let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk(8 << 20)).collect();
         assert_eq!(open.len(), 2);
         assert!(part.share().open_chunk(8 << 20).now_or_never().is_some());
         assert!(
-            ByteBudget::new(10)
+            ReadBudget::new(10)
                 .partition(5, 1)
                 .try_prefetch_chunk(8 << 20)
                 .is_some()
@@ -471,7 +423,7 @@ mod tests {
     fn small_chunks_are_prefetched_by_their_size() {
         for (plain_bytes, expected) in [(0, 32), (64 << 10, 32), ((64 << 10) + 1, 16), (1 << 20, 2)]
         {
-            let budget = ByteBudget::new(10);
+            let budget = ReadBudget::new(10);
             let open: Vec<_> =
                 std::iter::from_fn(|| budget.try_prefetch_chunk(plain_bytes)).collect();
             assert_eq!(open.len(), expected, "{plain_bytes} bytes");

@@ -194,7 +194,7 @@ pub struct FakeStream {
 #[derive(Default)]
 pub struct FakeProducer {
     pub name: String,
-    pub epoch: u32,
+    pub instance: u32,
     pub next_sequence: u64,
     pub written_crc32c: u32,
     /// The first sequence number, record count and first offset of each recent append.
@@ -365,7 +365,7 @@ impl FakeWriter {
 
     /// Ships all live batches as one chunk, but keeps them in memory too.
     pub async fn ship(&self, name: &str) {
-        let (sealed, location) = {
+        let (encrypted, location) = {
             let state = self.shared.lock();
             let stream = &state.streams[name];
             let live: Vec<_> = stream
@@ -383,27 +383,33 @@ impl FakeWriter {
                 stream_key: &stream.key,
                 digest_before: stream.digest,
             };
-            let sealed = chunk::seal(&identity, &live, &self.entropy).unwrap();
+            let encrypted = chunk::encrypt(&identity, &live, &self.entropy).unwrap();
             let store = Arc::clone(&self.store);
-            let (names, key) = (self.names.clone(), stream.key.clone());
-            let (id, chunk) = (identity.stream_id, sealed.chunk_ref().clone());
+            let names = self.names.clone();
+            let key = stream.key.clone();
+            let id = identity.stream_id;
+            let chunk = encrypted.chunk_ref().clone();
             let location = async move {
                 let lifetime = Duration::from_secs(300);
                 chunk::location(&*store, &names, id, &chunk, &key, lifetime)
                     .await
                     .unwrap()
             };
-            (sealed, location)
+            (encrypted, location)
         };
         self.store
-            .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+            .put(
+                encrypted.key(),
+                encrypted.bytes().clone(),
+                Condition::Absent,
+            )
             .await
             .unwrap();
         let location = location.await;
         self.change(|state| {
             let stream = state.streams.get_mut(name).unwrap();
             stream.chunks.push(location);
-            stream.digest = sealed.digest_after();
+            stream.digest = encrypted.digest_after();
         });
     }
 
@@ -441,7 +447,7 @@ impl FakeWriter {
             })
         });
         self.change_assignment(subscription, |assignment| {
-            assignment.streams = shards.collect()
+            assignment.streams = shards.collect();
         });
     }
 

@@ -49,12 +49,12 @@
 //! # }
 //! ```
 //!
-//! Readers that share a [`ByteBudget`] stay within one memory limit:
+//! Readers that share a [`ReadBudget`] stay within one memory limit:
 //!
 //! ```
-//! use pyramid_client::{ByteBudget, read};
+//! use pyramid_client::{ReadBudget, read};
 //!
-//! let budget = ByteBudget::new(8 << 20);
+//! let budget = ReadBudget::new(8 << 20);
 //! let options = read::Options {
 //!     follow: true,
 //!     budget: budget.clone(),
@@ -79,7 +79,7 @@ pub mod retry;
 pub mod watch;
 
 pub use append::AppendSession;
-pub use budget::ByteBudget;
+pub use budget::ReadBudget;
 pub use connection::Client;
 pub use producer::Producer;
 pub use read::Reader;

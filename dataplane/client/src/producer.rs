@@ -17,7 +17,7 @@ pub struct Producer {
     session: AppendSession,
     stream: StreamName,
     id: u64,
-    epoch: u32,
+    instance: u32,
     next_sequence: u64,
     written_crc32c: u32,
 }
@@ -63,7 +63,7 @@ impl Producer {
         let ready = client.init_producer(request).await?;
         let pb::InitProducerResponse {
             id,
-            epoch,
+            instance,
             next_sequence,
             ..
         } = ready;
@@ -82,7 +82,7 @@ impl Producer {
             session,
             stream,
             id,
-            epoch,
+            instance,
             next_sequence,
             written_crc32c,
         })
@@ -123,7 +123,7 @@ impl Producer {
             expected_next: None,
             producer: Some(pb::Producer {
                 id: self.id,
-                epoch: self.epoch,
+                instance: self.instance,
                 sequence,
             }),
             records_crc32c: Some(records.crc32c()),

@@ -30,6 +30,7 @@ use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, batch};
+use pyramid_runtime::Reservation;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::chunk::{self, ReadError};
 use pyramid_storage::{ChunkReader, Fetcher, object_store};
@@ -37,7 +38,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tonic::Streaming;
 
-use crate::budget::{BudgetShare, BytePermit, ChunkPermit};
+use crate::budget::{BudgetShare, BytePermit};
 use crate::connection::{Client, ReplicaHandle};
 pub use crate::read::options::{Options, Start};
 use crate::read::progress::{BatchVerdict, ReadProgress, ReadProtocolViolation, decode_batches};
@@ -359,8 +360,8 @@ impl ReadDriver {
         first: Option<&PbItem>,
     ) -> CallResult<()> {
         let is_stale = matches!(first, Some(PbItem::Start(start)) if start.stale);
-        // This is the only permanent refusal that a replica without a leader sends. It may refer to
-        // a stream that has since been recreated.
+        // `Trimmed` is the only permanent refusal that a replica without a leader sends. It may
+        // refer to a stream that has since been recreated.
         let is_trimmed =
             matches!(first, Some(PbItem::Refused(refusal)) if refusal.reason() == Reason::Trimmed);
         let needs_search = self.client.replica_count() > 1
@@ -511,7 +512,7 @@ impl ReadDriver {
     }
 
     /// Opens a chunk at the current offset, or at its start if that is later.
-    fn open(&self, location: &pb::ChunkLocation, open: ChunkPermit) -> CallResult<ChunkBatches> {
+    fn open(&self, location: &pb::ChunkLocation, open: Reservation) -> CallResult<ChunkBatches> {
         let reached = self
             .progress
             .position()
@@ -708,7 +709,7 @@ struct ChunkBatches {
     chunk: ChunkReader,
     from: Offset,
     // This field is declared last so that the permit is released after the chunk is closed.
-    _open: ChunkPermit,
+    _open: Reservation,
 }
 
 impl ChunkBatches {
@@ -716,7 +717,7 @@ impl ChunkBatches {
         fetcher: &Fetcher,
         location: pb::ChunkLocation,
         from: Offset,
-        open: ChunkPermit,
+        open: Reservation,
     ) -> Self {
         let chunk = ChunkReader::located(fetcher, location, chunk::StartPosition::Offset(from));
         Self {

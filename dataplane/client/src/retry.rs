@@ -66,7 +66,9 @@ impl Retry {
     /// Starts over after a success.
     pub fn reset(&mut self) {
         self.backoff.reset();
-        (self.round, self.leader, self.report) = (None, None, None);
+        self.round = None;
+        self.leader = None;
+        self.report = None;
         self.tried.clear();
     }
 
@@ -120,9 +122,15 @@ impl Retry {
             received_at: Instant::now(),
         };
         match leader_address(refusal) {
-            Some("") => (self.leader, self.report) = (None, Some(report())),
+            Some("") => {
+                self.leader = None;
+                self.report = Some(report());
+            }
             Some(leader) if self.leader.as_deref() == Some(leader) => {}
-            Some(leader) => (self.leader, self.report) = (Some(leader.to_owned()), None),
+            Some(leader) => {
+                self.leader = Some(leader.to_owned());
+                self.report = None;
+            }
             None if refusal.reason() != Reason::Unavailable => self.report = None,
             None if self.leader.as_deref() == Some(address) => self.report = Some(report()),
             None => {}

@@ -141,7 +141,8 @@ impl MemberChange {
     ///
     /// Returns a permanent refusal at once, and any other problem after [`PROBLEM_TIMEOUT`].
     pub async fn run(&self, mut progress: impl FnMut(&str)) -> Result<pb::GetInfoResponse, Status> {
-        let (mut fine_at, mut reported_at) = (Instant::now(), Instant::now());
+        let mut fine_at = Instant::now();
+        let mut reported_at = Instant::now();
         let mut reported = String::new();
         loop {
             let attempt = timeout(STEP_TIMEOUT, self.take_step()).await;
@@ -150,7 +151,8 @@ impl MemberChange {
                     Ok(Outcome::Done(leader)) => return Ok(*leader),
                     Ok(Outcome::Took(step)) => {
                         progress(&step);
-                        (fine_at, reported_at) = (Instant::now(), Instant::now());
+                        fine_at = Instant::now();
+                        reported_at = Instant::now();
                         continue;
                     }
                     Ok(Outcome::Waits(text)) => {
@@ -171,7 +173,8 @@ impl MemberChange {
                 };
             if text != reported && reported_at.elapsed() >= PROGRESS_INTERVAL {
                 progress(&text);
-                (reported, reported_at) = (text, Instant::now());
+                reported = text;
+                reported_at = Instant::now();
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -331,7 +331,8 @@ mod tests {
             disk_id,
             ..
         } = peer(&members[0]);
-        let (peers, voters) = (members[1..].iter().map(peer).collect(), voters.to_vec());
+        let peers = members[1..].iter().map(peer).collect();
+        let voters = voters.to_vec();
         pb::GetInfoResponse {
             node_id,
             peers,

@@ -101,7 +101,7 @@ mod tests {
             expected_next: position,
             producer: Some(pb::Producer {
                 id: 1,
-                epoch: 1,
+                instance: 1,
                 sequence: 1,
             }),
             records_crc32c: Some(1),

@@ -41,6 +41,22 @@ const COMPRESSED_BLOCK_LEN: Range<usize> = 3..128 << 10;
 /// A two-byte encoding of "no sequences", which libzstd before 1.5.6 refuses.
 const LONG_ZERO_SEQUENCES: [u8; 2] = [0x80, 0];
 
+/// A frame whose four Huffman streams each have one bit too many. The lines are the headers, the
+/// Huffman table with the lengths of the streams, the streams, and "no sequences".
+const FRAME_WITH_EXTRA_BITS: &[u8] = b"\
+    \x28\xb5\x2f\xfd\x60\0\0\x85\x01\0\x06\x10\x0b\
+    \x80\x10\x09\0\x09\0\x09\0\
+    \0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\
+    \0";
+
+/// Returns whether libzstd checks where a bit stream ends. A build that did not read
+/// `.cargo/config.toml` would accept frames that other builds cannot decompress.
+#[must_use]
+pub fn is_decoder_strict() -> bool {
+    Frame::parse(Bytes::from_static(FRAME_WITH_EXTRA_BITS))
+        .is_ok_and(|frame| frame.decompress().is_err())
+}
+
 /// A zstd frame with a valid structure. Its content is unchecked until it is decompressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
@@ -137,7 +153,8 @@ impl Frame {
     ///
     /// Fails like [`Frame::decompress`].
     pub fn decompress_untrusted(&self) -> Result<Bytes, Error> {
-        let (content, mut rest) = (self.decompress()?, &*self.bytes);
+        let content = self.decompress()?;
+        let mut rest = &*self.bytes;
         take_header(&mut rest);
         while let Some(Block {
             is_last,
@@ -166,8 +183,10 @@ impl Frame {
     ///
     /// Returns [`Error::Damaged`] if a block is invalid, or if the content has another size.
     pub fn decompress(&self) -> Result<Bytes, Error> {
-        let (mut context, mut content) = (DCtx::create(), Vec::with_capacity(self.content_len));
-        let (mut output, mut missing) = (OutBuffer::around(&mut content), 1);
+        let mut context = DCtx::create();
+        let mut content = Vec::with_capacity(self.content_len);
+        let mut output = OutBuffer::around(&mut content);
+        let mut missing = 1;
         for part in self.bytes.chunks(self.bytes.len() - 1) {
             let input = &mut InBuffer::around(part);
             missing = context
@@ -214,7 +233,8 @@ pub(crate) fn declared_len(mut bytes: &[u8]) -> Option<usize> {
 
 /// Consumes the frame header. Returns the content size, and whether the frame has a checksum.
 fn take_header(rest: &mut &[u8]) -> Option<(u64, bool)> {
-    let (magic, descriptor) = (rest.try_get_u32_le().ok()?, rest.try_get_u8().ok()?);
+    let magic = rest.try_get_u32_le().ok()?;
+    let descriptor = rest.try_get_u8().ok()?;
     if magic != MAGIC || descriptor & (SINGLE_SEGMENT | MUST_BE_ZERO) != SINGLE_SEGMENT {
         return None;
     }
@@ -235,7 +255,8 @@ struct Block<'a> {
 /// Consumes a block.
 fn take_block<'a>(rest: &mut &'a [u8]) -> Option<Block<'a>> {
     let header = rest.try_get_uint_le(BLOCK_HEADER_LEN).ok()?;
-    let (kind, size) = (header >> 1 & 0b11, usize::try_from(header >> 3).ok()?);
+    let kind = header >> 1 & 0b11;
+    let size = usize::try_from(header >> 3).ok()?;
     let body = rest.split_off(..if kind == RLE_BLOCK { 1 } else { size })?;
     let mut huffman_table = None;
     if kind == COMPRESSED_BLOCK {
@@ -253,7 +274,8 @@ fn take_block<'a>(rest: &mut &'a [u8]) -> Option<Block<'a>> {
 
 /// Returns the literals of a compressed block if they start with a Huffman table, and its sequences.
 fn split_literals(mut body: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
-    let (kind, size_format) = (body.first()? & 0b11, body.first()? >> 2 & 0b11);
+    let kind = body.first()? & 0b11;
+    let size_format = body.first()? >> 2 & 0b11;
     // The stored size is the last field of the header (RFC 8878, 3.1.1.3.1.1).
     let (header_len, size_shift) = match (kind < COMPRESSED_LITERALS, size_format) {
         (true, 0 | 2) => (1, 3),

@@ -1,4 +1,4 @@
-//! The rules for the cursors of a stream: named values that an append compares and stores together
+//! The rules for producer cursors: named values that an append compares and stores together
 //! with its records.
 //!
 //! The Writer does not interpret names or values. A relay uses the name and the position of a
@@ -159,7 +159,9 @@ mod tests {
     use super::*;
 
     fn update(name: &str, base: &str, next: &str) -> CursorUpdate {
-        let (name, base, next) = (name.to_owned(), base.to_owned(), next.to_owned());
+        let name = name.to_owned();
+        let base = base.to_owned();
+        let next = next.to_owned();
         CursorUpdate {
             name,
             base,

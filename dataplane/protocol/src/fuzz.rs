@@ -92,7 +92,8 @@ fn fuzz_batch(bytes: &[u8]) {
         records_crc32c: crc32c(&batch.records),
         ..batch
     };
-    let (base, next) = (batch.base_offset.get(), batch.next_offset().get());
+    let base = batch.base_offset.get();
+    let next = batch.next_offset().get();
     for offset in [base, base + 1, base + (next - base) / 2, next - 1, next] {
         let Ok(rest) = batch.skip_to(Offset::new(offset)) else {
             continue;

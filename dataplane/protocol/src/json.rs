@@ -212,7 +212,8 @@ impl JsonRecord {
             encode_value(&record.key)
         };
         let (value, value_base64) = encode_value(&record.value);
-        let (offset, time_ms) = (Some(offset.get()), Some(time_ms));
+        let offset = Some(offset.get());
+        let time_ms = Some(time_ms);
         Self {
             offset,
             time_ms,

@@ -25,8 +25,7 @@
 //! ```
 //!
 //! [`pb`] contains the generated messages and services, and [`refusal`] the error model.
-//! [`stored`] decodes what a Writer has stored. A [`Canary`] is a planted bug that the test suites
-//! must catch.
+//! [`stored`] decodes what a Writer has stored.
 //!
 //! This crate does no I/O. Connections, threads and clocks are in `pyramid-runtime`.
 
@@ -35,7 +34,6 @@
 pub mod append_request;
 pub mod batch;
 pub mod bootstrap;
-mod canary;
 pub mod checksum;
 pub mod compression;
 pub mod cursor;
@@ -56,7 +54,6 @@ pub mod stored;
 pub mod stream_name;
 
 pub use batch::{Batch, StoredBatch};
-pub use canary::Canary;
 pub use compression::StoredRecords;
 pub use exit_code::ExitCode;
 pub use log_id::LogId;

@@ -86,9 +86,6 @@ pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of the batches in one push. gRPC receivers accept 4 MiB by default.
 pub const PUSH_BYTES_MAX: usize = 3 << 20;
 
-/// The maximum size of the records that one pusher buffers.
-pub const PUSHER_BYTES_MAX: usize = 64 << 20;
-
 /// The maximum number of chunk locations in one `Read`, after which the Writer sends `ContinueAt`.
 pub const LOCATIONS_PER_READ_MAX: usize = 16;
 
@@ -111,7 +108,7 @@ pub const PRODUCER_IDLE_MS: u64 = 24 * 60 * 60 * 1000;
 /// The maximum number of different keys in an append with `unchanged_since`.
 pub const CONDITION_KEYS_MAX: usize = 16;
 
-/// The maximum number of cursors per stream. The largest subscription fits, with its seals.
+/// The maximum number of cursors per stream. The largest subscription fits, with its split markers.
 pub const CURSORS_PER_STREAM_MAX: usize = 2 * SUBSCRIPTION_STREAMS_MAX;
 
 /// The maximum length of a cursor's name, in bytes of UTF-8. The names of a subscription, a stream and

@@ -9,8 +9,6 @@ use std::fmt;
 use stored::v1::StreamKey;
 use v1::ChunkLocation;
 
-use crate::{Shard, ShardCount};
-
 /// The encoded descriptors of `local.proto` and its imports, for gRPC reflection.
 pub const LOCAL_DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("local");
 
@@ -60,22 +58,6 @@ impl stored::v1::PageRef {
             head_sha256: newest.head_sha256.clone(),
             ..self.clone()
         })
-    }
-}
-
-impl stored::v1::Subscription {
-    /// Returns the number of shards of each stream. A Writer stores no invalid number.
-    #[must_use]
-    pub fn shard_count(&self) -> ShardCount {
-        ShardCount::new(self.shards).unwrap_or(ShardCount::ONE)
-    }
-
-    /// Returns each shard of each stream, in the order of an assignment.
-    pub fn cursors(&self) -> impl Iterator<Item = (&str, Shard)> {
-        let count = self.shard_count();
-        self.streams
-            .iter()
-            .flat_map(move |it| count.shards().map(move |shard| (it.as_str(), shard)))
     }
 }
 

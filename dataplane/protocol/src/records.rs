@@ -196,7 +196,8 @@ impl Records {
     /// Returns a request that appends the records to `stream`, without a producer or a condition.
     #[must_use]
     pub fn request(&self, stream: &str) -> pb::AppendRequest {
-        let (stream, records) = (stream.to_owned(), self.bytes.clone());
+        let stream = stream.to_owned();
+        let records = self.bytes.clone();
         pb::AppendRequest {
             stream,
             records,
@@ -265,7 +266,8 @@ impl pb::AppendRequest {
             && let Ok(records) = Records::check(self.records.clone())
         {
             self.records_crc32c.get_or_insert(records.crc32c);
-            (self.records, self.compressed_records) = (Bytes::new(), frame.bytes().clone());
+            self.records = Bytes::new();
+            self.compressed_records = frame.bytes().clone();
         }
     }
 
@@ -293,7 +295,8 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     }
     let mut headers = 0;
     let mut header_bytes = 0;
-    let (mut has_value, mut has_key) = (false, false);
+    let mut has_value = false;
+    let mut has_key = false;
     while let Some(&tag) = rest.first() {
         let content = take_field(&mut rest, tag).ok_or(malformed.clone())?;
         match tag {

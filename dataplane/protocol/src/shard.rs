@@ -6,12 +6,13 @@ use bytes::Buf;
 use sha2::{Digest, Sha256};
 
 use crate::limits::SHARDS_MAX;
+use crate::pb::stored::v1::Subscription;
 use crate::pb::v1 as pb;
 use crate::{Offset, Position, StreamName};
 
-/// The offset of a seal is this number plus the number of shards. No stream reaches it, and it fits
-/// the numbers of JavaScript and SQL.
-const SEAL_OFFSET: u64 = 9_007_199_254_740_000;
+/// The offset of a split marker is this number plus the number of shards. No stream reaches it, and
+/// it fits the numbers of JavaScript and SQL.
+const SPLIT_MARKER_OFFSET: u64 = 9_007_199_254_740_000;
 
 /// The first 8 bytes of a key's SHA-256, as a little-endian number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,17 +87,18 @@ impl ShardCount {
 
     /// Returns the value that replaces `position` when it is split for this number of shards.
     #[must_use]
-    pub fn seal(self, position: Position) -> Position {
+    pub fn split_marker(self, position: Position) -> Position {
         Position {
-            offset: Offset::new(SEAL_OFFSET + u64::from(self.0)),
+            offset: Offset::new(SPLIT_MARKER_OFFSET + u64::from(self.0)),
             ..position
         }
     }
 
-    /// Returns the number of shards for which `position` was sealed, or `None` if it is not a seal.
+    /// Returns the number of shards for which `position` was split, or `None` if it is not a
+    /// marker.
     #[must_use]
-    pub fn of_seal(position: Position) -> Option<Self> {
-        let count = u32::try_from(position.offset.get().checked_sub(SEAL_OFFSET)?).ok()?;
+    pub fn of_split_marker(position: Position) -> Option<Self> {
+        let count = u32::try_from(position.offset.get().checked_sub(SPLIT_MARKER_OFFSET)?).ok()?;
         Self::new(count).ok().filter(|count| *count > Self::ONE)
     }
 }
@@ -231,6 +233,22 @@ pub fn cursor_name(stream: &str, shard: Option<pb::Shard>) -> String {
     }
 }
 
+impl Subscription {
+    /// Returns the number of shards of each stream. A Writer stores no invalid number.
+    #[must_use]
+    pub fn shard_count(&self) -> ShardCount {
+        ShardCount::new(self.shards).unwrap_or(ShardCount::ONE)
+    }
+
+    /// Returns each shard of each stream, in the order of an assignment.
+    pub fn cursors(&self) -> impl Iterator<Item = (&str, Shard)> {
+        let count = self.shard_count();
+        self.streams
+            .iter()
+            .flat_map(move |it| count.shards().map(move |shard| (it.as_str(), shard)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -264,17 +282,27 @@ mod tests {
     }
 
     #[test]
-    fn only_seals_are_read_as_seals() {
+    fn only_markers_are_read_as_markers() {
         let stream_id = StreamId::new(7).unwrap();
         let at = |offset| Position {
             stream_id,
             epoch: 1,
             offset: Offset::new(offset),
         };
-        assert_eq!(count(32).seal(at(5)), at(9_007_199_254_740_032));
-        assert_eq!(ShardCount::of_seal(count(64).seal(at(5))), Some(count(64)));
-        for offset in [0, 32, SEAL_OFFSET, SEAL_OFFSET + 1, PROBE_OFFSET, u64::MAX] {
-            assert_eq!(ShardCount::of_seal(at(offset)), None);
+        assert_eq!(count(32).split_marker(at(5)), at(9_007_199_254_740_032));
+        assert_eq!(
+            ShardCount::of_split_marker(count(64).split_marker(at(5))),
+            Some(count(64))
+        );
+        for offset in [
+            0,
+            32,
+            SPLIT_MARKER_OFFSET,
+            SPLIT_MARKER_OFFSET + 1,
+            PROBE_OFFSET,
+            u64::MAX,
+        ] {
+            assert_eq!(ShardCount::of_split_marker(at(offset)), None);
         }
     }
 
@@ -292,7 +320,9 @@ mod tests {
     proptest! {
         #[test]
         fn split_gives_each_key_to_one_child(hash: u64, few in 0..=3_u32, more in 0..=3_u32) {
-            let (hash, few, many) = (KeyHash(hash), count(1 << few), count(1 << (few + more)));
+            let hash = KeyHash(hash);
+            let many = count(1 << (few + more));
+            let few = count(1 << few);
             let children = few.shard_of(hash).split(many);
             let owners: Vec<Shard> = children.filter(|child| child.contains(hash)).collect();
             prop_assert_eq!(owners, [many.shard_of(hash)]);

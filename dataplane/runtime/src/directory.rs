@@ -77,7 +77,8 @@ mod tests {
     fn parent_is_synced_after_each_level_is_created() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path();
-        let (parent, data) = (root.join("parent"), root.join("parent/data"));
+        let parent = root.join("parent");
+        let data = root.join("parent/data");
         // Returns each synced directory below `root`, and its number of entries at that time.
         let create = || {
             let mut synced = Vec::new();

@@ -16,26 +16,20 @@ const UNITS: [(&str, u64); 6] = [
 ];
 
 const EXPECTED: &str =
-    "expected a whole number with a unit (ms, s, m, h, d or w), such as 500ms, 90s, 1h30m or 7d";
+    "expected a number with a unit (ms, s, m, h, d or w), such as 500ms, 90s, 1h30m or 7d";
 
-/// Parses one or more whole numbers, each with a unit that is shorter than the one before. Returns
-/// `None` if the text is malformed or overflows. A number without a unit is malformed, even 0.
+/// Parses one or more numbers, each with a unit. Returns `None` if the text is malformed, or if a
+/// `u64` of milliseconds cannot hold the duration exactly.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
-    let (mut rest, mut units, mut total_ms) = (text, UNITS.iter(), 0_u64);
-    loop {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let unit_len = tail
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_len);
-        let (_, unit_ms) = units.find(|(name, _)| *name == unit)?;
-        total_ms = total_ms.checked_add(number.parse::<u64>().ok()?.checked_mul(*unit_ms)?)?;
-        if tail.is_empty() {
-            return Some(Duration::from_millis(total_ms));
-        }
-        rest = tail;
+    // `humantime` also accepts months and years, which have no fixed length, and a bare 0, which
+    // often stands for "unlimited".
+    let is_unit = |c| "wdhms".contains(c);
+    if !text.ends_with(is_unit) || text.contains(|c: char| c.is_alphabetic() && !is_unit(c)) {
+        return None;
     }
+    let duration = humantime::parse_duration(text).ok()?;
+    (Duration::from_millis(millis(duration)) == duration).then_some(duration)
 }
 
 /// Formats the whole milliseconds of a duration in the longest unit that divides them.
@@ -78,7 +72,7 @@ mod tests {
             ("12h", 43_200_000),
             ("30d", 2_592_000_000),
             ("2w", 1_209_600_000),
-            ("18446744073709551615ms", u64::MAX),
+            ("18446744073709551s", u64::MAX / 1_000 * 1_000),
         ] {
             assert_eq!(parse(text), Some(Duration::from_millis(ms)), "{text}");
             assert_eq!(format(Duration::from_millis(ms)), text);
@@ -86,20 +80,20 @@ mod tests {
     }
 
     #[test]
-    fn units_are_combined_longest_first() {
+    fn units_combine_and_numbers_may_have_fractions() {
+        assert_eq!(parse("1.5h"), Some(Duration::from_secs(5_400)));
         assert_eq!(parse("1h30m"), Some(Duration::from_secs(5_400)));
         assert_eq!(
             parse("1w1d1h1m1s1ms"),
             Some(Duration::from_millis(694_861_001))
         );
-        assert_eq!(["30m1h", "1m1m"].map(parse), [None, None]);
     }
 
     #[test]
     fn malformed_durations_are_refused() {
         let without_unit = ["", "0", "500", "1h30"];
         let other = [
-            "d", "-1d", "+1d", "1.5h", "1 h", "1H", "7days", "1mo", "1\u{b5}s",
+            "d", "-1d", "+1d", "1H", "7days", "1mo", "1M", "1y1d", "1\u{b5}s", "1.5ms",
         ];
         let too_long = [
             "18446744073709551616ms",
@@ -113,10 +107,12 @@ mod tests {
 
     #[test]
     fn both_ends_of_the_range_are_accepted() {
-        let (min, max) = (Duration::from_secs(1), Duration::from_secs(60));
+        let min = Duration::from_secs(1);
+        let max = Duration::from_secs(60);
         let results = ["999ms", "1s", "1m", "1m1ms", "30"].map(within(min..=max));
         let error = |text: &str| Err(text.to_owned());
-        let (low, high) = (error("must be at least 1s"), error("must be at most 1m"));
+        let low = error("must be at least 1s");
+        let high = error("must be at most 1m");
         assert_eq!(results, [low, Ok(min), Ok(max), high, error(EXPECTED)]);
     }
 }

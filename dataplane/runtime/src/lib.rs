@@ -5,11 +5,14 @@
 //! deterministic.
 //!
 //! [`open_files`] and [`fair_limit`] protect servers from their clients, and [`Backoff`] paces
-//! retries. [`duration`] and [`size`] parse the values of flags.
+//! retries. [`duration`] and [`size`] parse the values of flags. [`cgroup`] reads the memory limit,
+//! and a [`Budget`] enforces a part of it.
 
 #![warn(missing_docs)]
 
 mod backoff;
+mod budget;
+pub mod cgroup;
 mod directory;
 pub mod duration;
 mod environment;
@@ -21,6 +24,7 @@ pub mod text;
 pub mod threads;
 
 pub use backoff::Backoff;
+pub use budget::{Budget, Reservation};
 pub use directory::{create_directory, sync_directory};
 pub use environment::{Clock, Entropy, SeededEntropy, SystemClock, SystemEntropy, millis};
 pub use threads::{Priority, Threads};

@@ -579,7 +579,8 @@ pub fn channel(
         .connect_timeout(CONNECT_TIMEOUT);
     let address: Arc<str> = address.into();
     let connector = tower::service_fn(move |_: Uri| {
-        let (connect, address) = (Arc::clone(&connect), Arc::clone(&address));
+        let connect = Arc::clone(&connect);
+        let address = Arc::clone(&address);
         async move { connect.connect(&address).await.map(TokioIo::new) }
     });
     Ok(endpoint.connect_with_connector_lazy(connector))
@@ -788,7 +789,8 @@ impl<A: Accept> Stream for AcceptStream<A> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let accepted = std::task::ready!(self.next.as_mut().poll(cx));
-        let (accept, limit) = (Arc::clone(&self.accept), self.limit.clone());
+        let accept = Arc::clone(&self.accept);
+        let limit = self.limit.clone();
         self.next = Box::pin(next(accept, limit, self.age, self.admission));
         Poll::Ready(Some(accepted))
     }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::{Canary, LogId, Offset, StreamId, StreamName};
+use pyramid_protocol::{LogId, Offset, StreamId, StreamName};
 use stored::command::Command;
 
 use super::data::{CLUSTER_ID_LEN, Incarnation, State};
 use super::extents::Extents;
 use super::outcome::{ControlOutcome, ControlRefusal, StateChange};
-use super::producers::InitProducerArgs;
+use super::producers::{IDENTITY_BYTES_MAX, InitProducerArgs};
 use super::skips::check_skips_and_parking;
 use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream, WRAPPED_KEY_LEN};
 use super::subscriptions::check_shards;
@@ -21,9 +21,6 @@ use super::subscriptions::check_shards;
 const KEY_LEN: usize = 32;
 
 pub(super) const SHA256_LEN: usize = 32;
-
-/// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
-pub const IDENTITY_BYTES_MAX: usize = 2048;
 
 pub(super) type Result<T = ControlOutcome> = std::result::Result<T, ControlRefusal>;
 
@@ -130,11 +127,9 @@ impl State {
             .parse()
             .map_err(|_| invalid("invalid stream name"))?;
         // A new rule depends on the level in the log, or replicas of two versions would diverge.
-        // The canary is a deliberate bug for `make canaries`.
         #[cfg(feature = "testing")]
         if command.name == super::entry::TEST_RESERVED_NAME
-            && (self.feature_level >= super::entry::TEST_FEATURE_LEVEL
-                || Canary::AppliesRuleBelowLevel.is_planted())
+            && self.feature_level >= super::entry::TEST_FEATURE_LEVEL
         {
             return Err(invalid("the stream name is reserved"));
         }
@@ -247,7 +242,7 @@ impl State {
             .delete(id, at.index, running_ms)
             .ok_or(ControlRefusal::NotFound)?;
         if !stream.uses_only_kek(&self.kek_id) {
-            // Its remaining objects need an older KEK, and no entry will rotate its key.
+            // The stream's remaining objects need an older KEK, and no entry will rotate its key.
             self.continue_rotation(at.index);
         }
         *change = Some(StateChange::StreamDeleted {
@@ -263,14 +258,15 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        let (id, is_change) = (stream.id, stream.closed != command.closed);
+        let id = stream.id;
+        let is_change = stream.closed != command.closed;
         let revision = stream
             .revision
             .checked_add(u32::from(is_change))
             .ok_or(ControlRefusal::Overflow)?;
         if command.closed && command.for_good {
             self.resize(id, |stream| {
-                Arc::make_mut(&mut stream.producers).remove_all()
+                Arc::make_mut(&mut stream.producers).remove_all();
             })?;
         }
         if is_change {
@@ -290,10 +286,8 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        let (base, next) = (
-            Offset::new(command.base_offset),
-            Offset::new(command.next_offset),
-        );
+        let base = Offset::new(command.base_offset);
+        let next = Offset::new(command.next_offset);
         if base >= next {
             return Err(invalid("an empty range"));
         }
@@ -305,7 +299,9 @@ impl State {
         if next > stream.next {
             return Err(ControlRefusal::BeyondNext { next: stream.next });
         }
-        let (id, intent, sealed_running_ms) = (stream.id, at.index, self.running_ms);
+        let id = stream.id;
+        let intent = at.index;
+        let sealed_running_ms = self.running_ms;
         let seal = stored::OpenSeal {
             base_offset: base.get(),
             next_offset: next.get(),
@@ -350,10 +346,7 @@ impl State {
         if (chunk.base_offset, chunk.next_offset, chunk.intent) != sealed_range {
             return Err(ControlRefusal::RangeMismatch);
         }
-        let is_next = chunk.base_offset == stream.shipped.get();
-        // The canary is a deliberate bug for `make canaries`: it commits chunks out of order. It is
-        // never active in a normal build.
-        if !is_next && !Canary::CommitsOutOfOrder.is_planted() {
+        if chunk.base_offset != stream.shipped.get() {
             return Err(ControlRefusal::PreviousChunkMissing {
                 shipped: stream.shipped,
             });
@@ -361,7 +354,8 @@ impl State {
         if digest_before != stream.last_digest {
             return Err(ControlRefusal::DigestMismatch);
         }
-        let (id, next) = (stream.id, Offset::new(chunk.next_offset));
+        let id = stream.id;
+        let next = Offset::new(chunk.next_offset);
         let chunk = stored::ChunkRef {
             sealed_running_ms: seal.sealed_running_ms,
             ..chunk.clone()
@@ -417,7 +411,8 @@ impl State {
         if let Some(r) = stream.key_object_r {
             return Ok(ControlOutcome::KeyStored { r });
         }
-        let (id, replaces) = (stream.id, stream.replaced_key_r.is_some());
+        let id = stream.id;
+        let replaces = stream.replaced_key_r.is_some();
         self.existing_stream_mut(id)?.key_object_r = Some(command.r);
         if replaces {
             self.replace_key_object(at.index);
@@ -539,7 +534,8 @@ impl State {
         if *epoch <= self.epoch {
             return Err(invalid("the epoch does not rise"));
         }
-        (self.epoch, self.incarnation) = (*epoch, Some(incarnation));
+        self.epoch = *epoch;
+        self.incarnation = Some(incarnation);
         self.wal_budgets.clear();
         Arc::make_mut(&mut self.epoch_starts).push(stored::EpochStart {
             epoch: *epoch,

@@ -7,38 +7,31 @@ use std::iter;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use pyramid_protocol::StreamId;
 use pyramid_protocol::cursor::without_shard;
 use pyramid_protocol::limits::{
     CURSOR_NAME_BYTES_MAX, CURSOR_OTHERS_MAX, CURSOR_VALUE_BYTES_MAX, CURSORS_PER_STREAM_MAX,
 };
-use pyramid_protocol::pb::stored::v1::change_cursors::Change;
-use pyramid_protocol::pb::stored::v1::{
-    ChangeCursors, CursorMove, CursorState, CursorValue, PutCursor,
-};
+use pyramid_protocol::pb::stored::v1::{CursorMove, CursorState, CursorValue};
 use pyramid_protocol::pb::v1::CursorUpdate;
 
-use super::control::{IDENTITY_BYTES_MAX, invalid};
-use super::data::State;
-use super::outcome::{ControlOutcome, ControlRefusal, CursorRefusal};
-use super::producers::spiffe_path;
+use super::outcome::CursorRefusal;
+use super::producers::{IDENTITY_BYTES_MAX, spiffe_path};
 use super::size::cursor_bytes;
-use super::stream::Stream;
-use super::tenant::{Ledger, Tenant};
+use super::tenant::Ledger;
 
 /// The cursors of one stream, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursors {
     /// Names and cursors are shared, so a copy of the map copies no text.
-    by_name: BTreeMap<Arc<str>, Arc<Cursor>>,
+    by_name: BTreeMap<Arc<str>, Arc<ProducerCursor>>,
     /// The estimated memory by owner. The empty owner stands for the cursors without one.
     owners: Ledger<String>,
     has_lost: bool,
 }
 
-/// One cursor of one stream.
+/// One producer cursor of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cursor {
+pub struct ProducerCursor {
     /// The value, which is never empty.
     pub value: String,
     /// The identity that may check and move it. If it is empty, the next move sets it.
@@ -49,7 +42,7 @@ pub struct Cursor {
     pub epoch: u32,
 }
 
-impl Cursor {
+impl ProducerCursor {
     fn admits(&self, identity: &str, epoch: u32) -> bool {
         // A Writer that is recovered in another Kubernetes cluster has another trust domain.
         self.owner.is_empty()
@@ -83,7 +76,7 @@ pub fn cursor_move(identity: &str, update: CursorUpdate) -> CursorMove {
 impl Cursors {
     /// Returns the cursor with this name.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&Cursor> {
+    pub fn get(&self, name: &str) -> Option<&ProducerCursor> {
         self.by_name.get(name).map(|cursor| &**cursor)
     }
 
@@ -97,7 +90,7 @@ impl Cursors {
     pub fn after<'a>(
         &'a self,
         after: &str,
-    ) -> impl Iterator<Item = (&'a str, &'a Cursor)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a str, &'a ProducerCursor)> + use<'a> {
         let range = self
             .by_name
             .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
@@ -128,7 +121,7 @@ impl Cursors {
     ///
     /// Returns the first refusal that applies, which is never [`CursorRefusal::Invalid`].
     pub fn check(&self, update: &CursorMove, epoch: u32) -> Result<(), CursorRefusal> {
-        if self.foreign(update, epoch).is_some() {
+        if self.first_foreign(update, epoch).is_some() {
             Err(CursorRefusal::OtherOwner)
         } else if self.value(&update.name) != update.base {
             Err(CursorRefusal::WrongValue)
@@ -145,11 +138,11 @@ impl Cursors {
 
     /// Returns the first cursor of a move that another identity owns, with its name.
     #[must_use]
-    pub fn foreign<'a>(
+    pub fn first_foreign<'a>(
         &'a self,
         update: &'a CursorMove,
         epoch: u32,
-    ) -> Option<(&'a str, &'a Cursor)> {
+    ) -> Option<(&'a str, &'a ProducerCursor)> {
         let mut existing = values(update).filter_map(|(name, _)| Some((name, self.get(name)?)));
         existing.find(|(_, cursor)| !cursor.admits(&update.identity, epoch))
     }
@@ -176,7 +169,12 @@ impl Cursors {
         &self.owners
     }
 
-    fn insert(&mut self, name: &str, cursor: Cursor) {
+    /// Allows new cursors again after a recovery has lost the old ones.
+    pub(super) fn allow_new(&mut self) {
+        self.has_lost = false;
+    }
+
+    pub(super) fn insert(&mut self, name: &str, cursor: ProducerCursor) {
         self.owners.add(&cursor.owner, cursor_bytes(name));
         if let Some(before) = self.by_name.insert(name.into(), Arc::new(cursor)) {
             self.owners.remove(&before.owner, cursor_bytes(name));
@@ -184,7 +182,7 @@ impl Cursors {
     }
 
     /// Removes a cursor and those of its shards, and returns their number.
-    fn remove(&mut self, parent: &str) -> u64 {
+    pub(super) fn remove(&mut self, parent: &str) -> u64 {
         let Self {
             by_name, owners, ..
         } = self;
@@ -201,8 +199,8 @@ impl Cursors {
     }
 
     pub(super) fn to_image(&self) -> Vec<CursorState> {
-        let image = |(name, cursor): (&str, &Cursor)| {
-            let Cursor {
+        let image = |(name, cursor): (&str, &ProducerCursor)| {
+            let ProducerCursor {
                 value,
                 owner,
                 time_ms,
@@ -244,7 +242,7 @@ impl Cursors {
             check_fields(&name, &value, &owner)?;
             cursors.insert(
                 &name,
-                Cursor {
+                ProducerCursor {
                     value,
                     owner,
                     time_ms,
@@ -256,111 +254,8 @@ impl Cursors {
     }
 }
 
-impl Stream {
-    /// Returns the tenant that is charged for a cursor with this owner.
-    pub(super) fn cursor_tenant(&self, owner: &str) -> Tenant {
-        match owner {
-            "" => Tenant::of_object(self.name.as_str()),
-            owner => Tenant::of_producer(owner),
-        }
-    }
-}
-
-impl State {
-    /// Stores the values of a move that has passed its checks.
-    pub(super) fn move_cursors(&mut self, stream_id: StreamId, update: &CursorMove) {
-        let (time_ms, epoch) = (self.time_ms, self.epoch);
-        let store = |stream: &mut Stream| {
-            let cursors = Arc::make_mut(&mut stream.cursors);
-            for (name, value) in values(update) {
-                let (value, owner) = (value.to_owned(), update.identity.clone());
-                cursors.insert(
-                    name,
-                    Cursor {
-                        value,
-                        owner,
-                        time_ms,
-                        epoch,
-                    },
-                );
-            }
-        };
-        let Some(stream) = self.streams.stream_mut(stream_id) else {
-            return;
-        };
-        let is_own = |name: &str| {
-            stream
-                .cursors
-                .get(name)
-                .is_some_and(|it| it.owner == update.identity)
-        };
-        // The usual move changes no memory estimate, and updating that would visit all producers.
-        if values(update).all(|(name, _)| is_own(name)) {
-            store(stream);
-        } else {
-            self.streams.resize(stream_id, store);
-        }
-    }
-
-    pub(super) fn change_cursors(
-        &mut self,
-        command: &ChangeCursors,
-    ) -> Result<ControlOutcome, ControlRefusal> {
-        let stream = self.existing_stream(command.stream_id)?;
-        let id = stream.id;
-        let count = match command
-            .change
-            .as_ref()
-            .ok_or(invalid("no change of cursors"))?
-        {
-            Change::Put(put) => {
-                let cursor = self.cursor_after(&stream.cursors, put)?;
-                self.resize(id, |it| {
-                    Arc::make_mut(&mut it.cursors).insert(&put.name, cursor)
-                })?;
-                1
-            }
-            Change::Remove(name) if name.is_empty() => return Err(invalid(INVALID_NAME)),
-            Change::Remove(name) => {
-                self.resize(id, |it| Arc::make_mut(&mut it.cursors).remove(name))?
-            }
-            Change::AllowNew(_) => {
-                Arc::make_mut(&mut self.existing_stream_mut(id)?.cursors).has_lost = false;
-                0
-            }
-        };
-        Ok(ControlOutcome::CursorsChanged { count })
-    }
-
-    /// Returns the cursor that `put` stores.
-    fn cursor_after(&self, cursors: &Cursors, put: &PutCursor) -> Result<Cursor, ControlRefusal> {
-        let before = cursors.get(&put.name);
-        let value = put.value.as_ref().or(before.map(|it| &it.value));
-        let value = value.ok_or(ControlRefusal::NoCursor)?.clone();
-        let owner = put
-            .owner
-            .as_ref()
-            .or(before.map(|it| &it.owner))
-            .cloned()
-            .unwrap_or_default();
-        check_fields(&put.name, &value, &owner).map_err(invalid)?;
-        if before.is_none() && cursors.len() >= CURSORS_PER_STREAM_MAX {
-            return Err(ControlRefusal::TooManyCursors);
-        }
-        // A new value alone must not tie the cursor to the trust domain from before a recovery.
-        let epoch = before
-            .filter(|_| put.owner.is_none())
-            .map_or(self.epoch, |it| it.epoch);
-        Ok(Cursor {
-            value,
-            owner,
-            time_ms: self.time_ms,
-            epoch,
-        })
-    }
-}
-
-const INVALID_NAME: &str = "the cursor name is empty, too long or has control characters";
+pub(super) const INVALID_NAME: &str =
+    "the cursor name is empty, too long or has control characters";
 
 /// Returns whether a move may be applied. Admission refuses all others, and answers mere checks.
 pub(super) fn is_valid_move(update: &CursorMove) -> bool {
@@ -380,7 +275,7 @@ pub(super) fn is_valid_move(update: &CursorMove) -> bool {
 }
 
 /// Returns the names and values that a move stores.
-fn values(update: &CursorMove) -> impl Iterator<Item = (&str, &str)> {
+pub(super) fn values(update: &CursorMove) -> impl Iterator<Item = (&str, &str)> {
     let others = update
         .others
         .iter()
@@ -388,7 +283,7 @@ fn values(update: &CursorMove) -> impl Iterator<Item = (&str, &str)> {
     iter::once((update.name.as_str(), update.next.as_str())).chain(others)
 }
 
-fn check_fields(name: &str, value: &str, owner: &str) -> Result<(), &'static str> {
+pub(super) fn check_fields(name: &str, value: &str, owner: &str) -> Result<(), &'static str> {
     let is_valid = |text: &str, bytes_max: usize| {
         (1..=bytes_max).contains(&text.len()) && !text.contains(char::is_control)
     };

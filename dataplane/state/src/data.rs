@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, SpiffeId, StreamId, StreamName};
 
-use super::stream::{DeletingStream, Stream, StreamCursor, StreamShards};
+use super::stream::{DeletingStream, Stream, StreamScan, StreamShards};
 use super::subscriptions::Subscriptions;
 
 /// The positions by subscription name. Each list is sorted by stream id, and none is empty.
@@ -249,8 +249,8 @@ impl State {
     /// Returns the next streams for a background task that visits all of them in turn, so that the
     /// work of one round has a bound.
     #[must_use]
-    pub fn next_streams(&self, cursor: &mut StreamCursor) -> Vec<Arc<Stream>> {
-        self.streams.next_slice(cursor, STREAMS_PER_ROUND)
+    pub fn next_streams(&self, scan: &mut StreamScan) -> Vec<Arc<Stream>> {
+        self.streams.next_slice(scan, STREAMS_PER_ROUND)
     }
 
     /// Returns the streams with open seals, in unspecified order. Other streams
@@ -304,7 +304,7 @@ impl State {
         &self,
         stream: &str,
     ) -> impl Iterator<Item = &Arc<stored::Subscription>> {
-        self.subscriptions.beside(stream)
+        self.subscriptions.in_namespace_of(stream)
     }
 
     /// Returns whether a subscription in the stream's namespace allows the identity to read it.

@@ -15,7 +15,7 @@
 //!
 //! op   0 8 stream_id        8 4 stream_revision  12 4 expected_epoch
 //!     16 8 expected_offset (all ones: none)
-//!     24 8 producer_id (0: none)  32 4 producer_epoch  36 4 cursor_len (0: none)
+//!     24 8 producer_id (0: none)  32 4 producer_instance  36 4 cursor_len (0: none)
 //!     40 8 first_sequence
 //!     48 4 record_count    52 4 records_crc32c   56 4 data_pos (from the start of data)  60 4 records_len
 //!     64 4 frame_len (0: not compressed)   68 4 frame_crc32c (of the plain records, then the frame)
@@ -195,21 +195,21 @@ impl Expectation {
     }
 }
 
-/// The producer id, epoch and sequence of an idempotent append.
+/// The producer id, instance and sequence of an idempotent append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
     id: u64,
-    epoch: u32,
+    instance: u32,
     first_sequence: u64,
 }
 
 impl Producer {
     /// Returns `None` unless the id is between 1 and 2^53 - 1. Other ids are refused on admission.
     #[must_use]
-    pub fn new(id: u64, epoch: u32, first_sequence: u64) -> Option<Self> {
+    pub fn new(id: u64, instance: u32, first_sequence: u64) -> Option<Self> {
         (1..=ID_MAX).contains(&id).then_some(Self {
             id,
-            epoch,
+            instance,
             first_sequence,
         })
     }
@@ -220,10 +220,10 @@ impl Producer {
         self.id
     }
 
-    /// Returns the producer epoch, which each `InitProducer` increments.
+    /// Returns the producer instance, which each `InitProducer` increments.
     #[must_use]
-    pub fn epoch(self) -> u32 {
-        self.epoch
+    pub fn instance(self) -> u32 {
+        self.instance
     }
 
     /// Returns the sequence number of the append's first record, counted per producer.
@@ -370,14 +370,14 @@ impl Op {
             }),
         };
         let id = u64_le(row)?;
-        let epoch = u32_le(row)?;
+        let instance = u32_le(row)?;
         let cursor_len = u32_le(row)?;
         let first_sequence = u64_le(row)?;
-        let producer = match (id, epoch, first_sequence) {
+        let producer = match (id, instance, first_sequence) {
             (0, 0, 0) => None,
             (0, _, _) => return Err(malformed("an append has a sequence but no producer id")),
             _ => Some(
-                Producer::new(id, epoch, first_sequence)
+                Producer::new(id, instance, first_sequence)
                     .ok_or(malformed("producer id out of range"))?,
             ),
         };
@@ -422,15 +422,15 @@ impl Op {
         bytes.put_u64_le(offset.get());
         let Producer {
             id,
-            epoch,
+            instance,
             first_sequence,
         } = self.producer.unwrap_or(Producer {
             id: 0,
-            epoch: 0,
+            instance: 0,
             first_sequence: 0,
         });
         bytes.put_u64_le(id);
-        bytes.put_u32_le(epoch);
+        bytes.put_u32_le(instance);
         bytes.put_u32_le(self.cursor_len);
         bytes.put_u64_le(first_sequence);
         bytes.put_u32_le(self.record_count);
@@ -698,7 +698,8 @@ fn kind(rest: &mut Bytes) -> Result<u16, Error> {
     let kind = rest.get_u16_le();
     let version = rest.get_u16_le();
     if version != VERSION {
-        let (found, known) = (version.into(), VERSION.into());
+        let found = version.into();
+        let known = VERSION.into();
         return Err(Error::Unknown {
             what: "version",
             found,
@@ -734,7 +735,8 @@ pub fn decode_part<M: StoredMessage>(what: &'static str, bytes: &[u8]) -> Result
 }
 
 fn slice(data: &Bytes, pos: u32, len: u32) -> Result<Bytes, Error> {
-    let (pos, len) = (to_usize(pos)?, to_usize(len)?);
+    let pos = to_usize(pos)?;
+    let len = to_usize(len)?;
     match pos.checked_add(len) {
         Some(end) if end <= data.len() => Ok(data.slice(pos..end)),
         Some(_) | None => Err(malformed("the records extend beyond the end of the entry")),
@@ -813,10 +815,8 @@ pub fn fits_one_entry(op_count: usize, data_len: usize) -> bool {
 #[must_use]
 pub fn encode_appends(stamp: Stamp, appends: Vec<Append>) -> Bytes {
     let to_u32 = |len: usize| u32::try_from(len).expect("an entry has less than 4 GiB");
-    let (mut ops, mut data) = (
-        Vec::with_capacity(appends.len()),
-        Vec::with_capacity(appends.len()),
-    );
+    let mut ops = Vec::with_capacity(appends.len());
+    let mut data = Vec::with_capacity(appends.len());
     let mut data_pos = 0;
     for append in &appends {
         let &Append {

@@ -247,7 +247,8 @@ mod tests {
                 .into_iter()
                 .flat_map(|count| [(count, 0), (count, 1)])
             {
-                let (before, items) = (chunks(count), vec![chunk(range.clone()); added]);
+                let before = chunks(count);
+                let items = vec![chunk(range.clone()); added];
                 let mut after = before.clone();
                 let removed = after.replace(range.clone(), &items);
 

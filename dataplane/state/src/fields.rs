@@ -29,7 +29,8 @@ pub fn field_header(number: u32, len: usize) -> Vec<u8> {
 ///
 /// Fails if `message` is not valid protobuf.
 pub fn split_field(mut message: &[u8], number: u32) -> Result<(Vec<&[u8]>, Vec<u8>), DecodeError> {
-    let (mut values, mut others) = (Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut others = Vec::new();
     while !message.is_empty() {
         let start = message;
         let (found, wire_type) = encoding::decode_key(&mut message)?;
@@ -73,7 +74,8 @@ pub(super) fn read_field(message: &mut impl Read) -> io::Result<Option<Vec<u8>>>
 ///
 /// Fails if the read fails, or if the varint is cut off or invalid.
 pub fn read_varint(message: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
-    let (start, mut byte) = (bytes.len(), [0x80]);
+    let start = bytes.len();
+    let mut byte = [0x80];
     while byte[0] >= 0x80 && bytes.len() - start < 10 {
         message.read_exact(&mut byte)?;
         bytes.extend(byte);

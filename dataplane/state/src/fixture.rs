@@ -40,7 +40,8 @@ pub struct TestLog {
 
 impl TestLog {
     pub fn empty() -> Self {
-        let (state, live) = (State::default(), LiveIndex::default());
+        let state = State::default();
+        let live = LiveIndex::default();
         Self {
             state,
             live,
@@ -96,7 +97,8 @@ impl TestLog {
     }
 
     pub fn batch(&mut self, ops: &[Op]) -> ApplyResult {
-        let (stamp, ops) = (self.next_stamp(), ops.to_vec());
+        let stamp = self.next_stamp();
+        let ops = ops.to_vec();
         self.apply(&Entry::Batch {
             stamp,
             ops,
@@ -255,9 +257,9 @@ pub fn with_cursor(op: Op, cursor: &stored::CursorMove) -> Op {
     }
 }
 
-pub fn from_producer(op: Op, id: u64, epoch: u32, first_sequence: u64) -> Op {
+pub fn from_producer(op: Op, id: u64, instance: u32, first_sequence: u64) -> Op {
     Op {
-        producer: Some(Producer::new(id, epoch, first_sequence).unwrap()),
+        producer: Some(Producer::new(id, instance, first_sequence).unwrap()),
         ..op
     }
 }
@@ -330,7 +332,8 @@ pub fn key_stored(stream_id: u64, r: u64) -> Command {
 }
 
 pub fn init_producer(stream_id: u64, name: &str, new_id: u64, resume_id: Option<u64>) -> Command {
-    let (identity, name) = ("local".into(), name.into());
+    let identity = "local".into();
+    let name = name.into();
     Command::InitProducer(stored::InitProducer {
         stream_id,
         identity,
@@ -344,7 +347,8 @@ pub fn init_producer(stream_id: u64, name: &str, new_id: u64, resume_id: Option<
 /// Builds the command from incarnations that are one repeated byte.
 pub fn set_incarnation(current: u8, before: Option<u8>) -> Command {
     let bytes = |byte: u8| Bytes::from(vec![byte; 16]);
-    let (incarnation, before) = (bytes(current), before.map(bytes).unwrap_or_default());
+    let incarnation = bytes(current);
+    let before = before.map(bytes).unwrap_or_default();
     Command::SetIncarnation(stored::SetIncarnation {
         incarnation,
         before,

@@ -239,7 +239,8 @@ pub fn check_image(
             ..append(1)
         })
     });
-    let (ops, stamp) = (ops.collect(), next_stamp(&state, Stamp::default()));
+    let ops = ops.collect();
+    let stamp = next_stamp(&state, Stamp::default());
     let applied = state.apply(next_id(&state), &batch(stamp, ops));
     live.apply(&applied);
     for id in &ids {

@@ -271,7 +271,8 @@ mod tests {
             (init_producer(99, "p", 72, None), 0),
             (delete(12), 0),
         ] {
-            let (before, predicted) = (log.state.memory_bytes(), log.state.growth_bytes(&command));
+            let before = log.state.memory_bytes();
+            let predicted = log.state.growth_bytes(&command);
             let tenant = log
                 .state
                 .growth_tenant(&command)

@@ -17,7 +17,7 @@ use pyramid_protocol::limits::{
 };
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::stored::{DecodeError, decode};
-use pyramid_protocol::{Canary, LogId, Offset, StreamId, StreamName};
+use pyramid_protocol::{LogId, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
 use super::control::{check_snapshot, check_subscription, key_generation, object};
@@ -126,7 +126,7 @@ impl State {
         Self::decode_with_positions(image, is_wanted).map(|(state, _)| state)
     }
 
-    /// Also returns the positions of the image, of which the state keeps only those that apply.
+    /// Returns the state and all positions of the image. The state keeps only those that apply.
     fn decode_with_positions(
         image: &[u8],
         is_wanted: impl Fn(u64) -> bool,
@@ -378,7 +378,8 @@ fn streams(
     epoch: u32,
 ) -> Result<StreamShards> {
     let deleted = IdRanges::from_image(deleted).ok_or(invalid("invalid deleted stream ids"))?;
-    let (mut streams, mut previous) = (StreamShards::with_deleted(deleted), None);
+    let mut streams = StreamShards::with_deleted(deleted);
+    let mut previous = None;
     for image in images {
         let image = image?;
         let id = image.id;
@@ -487,12 +488,7 @@ impl Stream {
     }
 
     fn fields_before_pages(&self) -> stored::Stream {
-        // The canary is a deliberate bug for `make canaries`: it omits the producers. It is never
-        // active in a normal build.
-        let producers = self
-            .producers
-            .iter()
-            .filter(|_| !Canary::ForgetsProducers.is_planted());
+        let producers = self.producers.iter().map(|(id, item)| item.to_image(id));
         stored::Stream {
             id: self.id.get(),
             name: self.name.to_string(),
@@ -509,7 +505,7 @@ impl Stream {
             key_object_r: self.key_object_r,
             chunks: self.chunks.iter().cloned().collect(),
             open_seals: self.open_seals.clone(),
-            producers: producers.map(|(id, item)| item.to_image(id)).collect(),
+            producers: producers.collect(),
             last_digest: Bytes::copy_from_slice(&self.last_digest),
             safe_offsets: self.safe_offsets.clone(),
             garbage: self.garbage.clone(),
@@ -678,7 +674,7 @@ impl Producer {
             id,
             identity: self.identity.clone(),
             name: self.name.clone(),
-            epoch: self.epoch,
+            instance: self.instance,
             next_sequence: self.next_sequence,
             last_used_ms: self.last_used_ms,
             batches: self.batches.iter().copied().collect(),
@@ -706,7 +702,7 @@ impl Producer {
         Ok(Self {
             identity: image.identity,
             name: image.name,
-            epoch: image.epoch,
+            instance: image.instance,
             next_sequence: image.next_sequence,
             last_used_ms: image.last_used_ms,
             batches: image.batches.into(),

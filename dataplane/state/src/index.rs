@@ -79,7 +79,8 @@ impl State {
         command: &stored::PageTrimmed,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let (stream, running_ms) = (self.existing_stream(command.stream_id)?, self.running_ms);
+        let stream = self.existing_stream(command.stream_id)?;
+        let running_ms = self.running_ms;
         let rest = command
             .page
             .clone()
@@ -96,7 +97,8 @@ impl State {
         {
             return Err(ControlRefusal::IndexChanged);
         }
-        let (id, trimmed) = (stream.id, page.base_offset..rest.base_offset);
+        let id = stream.id;
+        let trimmed = page.base_offset..rest.base_offset;
         let first = stream.first.max(Offset::new(rest.base_offset));
         self.resize(id, |stream| {
             stream.pages.replace(rest.offsets(), &[rest]);
@@ -115,7 +117,8 @@ impl State {
     ///
     /// Refuses the command, and changes nothing, if it does not match the stream's current index.
     pub fn chunks_replaced(&mut self, at: LogId, command: &stored::ChunksReplaced) -> Result {
-        let (stream, running_ms) = (self.existing_stream(command.stream_id)?, self.running_ms);
+        let stream = self.existing_stream(command.stream_id)?;
+        let running_ms = self.running_ms;
         let pages = command.page.as_slice();
         let offsets = match (
             contiguous_offsets(pages),
@@ -243,7 +246,8 @@ impl Stream {
 
     /// Takes the end, the size and the seal time of the oldest extents.
     fn expire(&self, oldest: impl Iterator<Item = (u64, u64, u64)>, running_ms: u64) -> Offset {
-        let (mut first, mut newer_bytes) = (self.first, self.chunk_bytes());
+        let mut first = self.first;
+        let mut newer_bytes = self.chunk_bytes();
         for (next_offset, total_len, sealed_ms) in oldest {
             newer_bytes = newer_bytes.saturating_sub(total_len);
             if !self.is_expired(sealed_ms, newer_bytes, running_ms) {

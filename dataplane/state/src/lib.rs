@@ -17,9 +17,11 @@
 //! Cloning is cheap: a clone shares all parts with the original until they change.
 
 mod control;
+mod cursor_changes;
 mod cursors;
 mod data;
 pub mod entry;
+mod eviction;
 mod extents;
 pub mod fields;
 #[cfg(feature = "testing")]
@@ -55,12 +57,12 @@ use std::sync::Arc;
 use pyramid_protocol::pb::stored::v1::{self as stored, CursorMove, ProducerBatch};
 use pyramid_protocol::{LogId, Offset, StreamId};
 
-pub use self::control::IDENTITY_BYTES_MAX;
-pub use self::cursors::{Cursor, Cursors, cursor_move};
+pub use self::cursors::{Cursors, ProducerCursor, cursor_move};
 pub use self::data::{
     CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation, history_id,
 };
 use self::entry::{Entry, Op, Stamp};
+pub use self::eviction::IdleProducers;
 pub use self::extents::{Extent, Extents};
 pub use self::image::ImageError;
 pub use self::outcome::{
@@ -68,14 +70,14 @@ pub use self::outcome::{
     CursorRefusal, ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
-pub use self::producers::{IdleProducers, Producer, Producers, id_in_epoch, is_ended};
+pub use self::producers::{IDENTITY_BYTES_MAX, Producer, Producers, id_in_epoch, is_ended};
 pub use self::size::REFERENCE_BYTES;
 pub use self::skips::check_skips_and_parking;
 pub use self::stream::{
-    DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamCursor, WRAPPED_KEY_LEN,
+    DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamScan, WRAPPED_KEY_LEN,
 };
-pub use self::subscriptions::{check_shards, namespace};
-pub use self::tenant::{Ledger, Tenant};
+pub use self::subscriptions::check_shards;
+pub use self::tenant::{Ledger, Tenant, namespace};
 
 impl State {
     /// Applies the next entry of the log.
@@ -195,7 +197,9 @@ impl State {
     }
 
     fn append(&mut self, op: &Op, cursor: Option<&CursorMove>) -> AppendOutcome {
-        let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms, self.running_ms);
+        let epoch = self.epoch;
+        let time_ms = self.time_ms;
+        let running_ms = self.running_ms;
         let Some(stream) = self.streams.stream(op.stream_id) else {
             return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
@@ -232,7 +236,7 @@ impl State {
         }
         if let Some(producer) = op.producer {
             let batch = ProducerBatch {
-                epoch: producer.epoch(),
+                instance: producer.instance(),
                 first_sequence: producer.first_sequence(),
                 record_count: op.record_count,
                 first_offset: first.get(),

@@ -342,7 +342,8 @@ impl LiveIndex {
             return;
         };
         let stream = Arc::make_mut(stream);
-        let (bytes, memory) = (stream.live_bytes(), stream.memory_bytes());
+        let bytes = stream.live_bytes();
+        let memory = stream.memory_bytes();
         if stream.ship(next) {
             self.len_bytes = self.len_bytes - bytes + stream.live_bytes();
             self.memory_bytes = self.memory_bytes - memory + stream.memory_bytes();
@@ -454,7 +455,8 @@ impl StreamIndex {
             .partition_point(|block| block.first().base <= base);
         let blocks_end = blocks_before.saturating_sub(1) + SEAL_BLOCKS_MAX;
         if self.end_bytes <= limit && self.blocks.len() <= blocks_end {
-            let (next, len_bytes) = (self.last.next(), self.end_bytes - bytes_before);
+            let next = self.last.next();
+            let len_bytes = self.end_bytes - bytes_before;
             return Some(SealRange {
                 base,
                 next,

@@ -58,7 +58,7 @@ impl State {
             .map(|gap| gap.start.get()..gap.end.get())
             .collect();
         self.streams.resize(id, |stream| {
-            stream.losses = stream.losses_after(&(0..0), &lost)
+            stream.losses = stream.losses_after(&(0..0), &lost);
         });
     }
 }

@@ -78,7 +78,7 @@ pub(super) struct ModelBatch {
     pub(super) op: u32,
     pub(super) len: u32,
     pub(super) crc32c: u32,
-    /// The producer's number, its epoch, and the first sequence.
+    /// The producer's number, its instance, and the first sequence.
     pub(super) producer: Option<(usize, u32, u64)>,
 }
 
@@ -102,7 +102,7 @@ pub(super) struct ModelProducer {
     pub(super) id: u64,
     pub(super) number: usize,
     pub(super) owner: (String, String),
-    pub(super) epoch: u32,
+    pub(super) instance: u32,
     pub(super) used_ms: u64,
 }
 
@@ -186,7 +186,9 @@ impl StateModel {
         op: &Op,
         cursor: Option<&stored::CursorMove>,
     ) -> AppendOutcome {
-        let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms(), self.running_ms());
+        let epoch = self.epoch;
+        let time_ms = self.time_ms();
+        let running_ms = self.running_ms();
         let is_alive =
             |stream: &&mut ModelStream| stream.is_alive && stream.id == op.stream_id.get();
         let Some(stream) = self.streams.iter_mut().find(is_alive) else {
@@ -213,9 +215,10 @@ impl StateModel {
                 .find(|held| held.id == by.id())
                 .unwrap();
             held.used_ms = running_ms;
-            producer = Some((held.number, by.epoch(), by.first_sequence()));
+            producer = Some((held.number, by.instance(), by.first_sequence()));
         }
-        let (count, op_number) = (u64::from(op.record_count), u32::try_from(place).unwrap());
+        let count = u64::from(op.record_count);
+        let op_number = u32::try_from(place).unwrap();
         let batch = ModelBatch {
             base,
             count,
@@ -375,9 +378,9 @@ impl ModelStream {
         let written = self.written_by(producer);
         let (forgotten, remembered) = written.split_at(written.len().saturating_sub(16));
         for batch in remembered {
-            let (_, epoch_then, sequence) = batch.producer.unwrap();
+            let (_, instance_then, sequence) = batch.producer.unwrap();
             let is_same = batch.crc32c == op.records_crc32c;
-            let may_resend = by.epoch() == epoch_then || by.epoch() == producer.epoch;
+            let may_resend = by.instance() == instance_then || by.instance() == producer.instance;
             let requested = (by.first_sequence(), u64::from(op.record_count));
             if may_resend && is_same && (sequence, batch.count) == requested {
                 return Some(AppendOutcome::Duplicate(Some(batch.append_position(epoch))));
@@ -385,7 +388,7 @@ impl ModelStream {
         }
         let forgotten: u64 = forgotten.iter().map(|batch| batch.count).sum();
         let end = u128::from(by.first_sequence()) + u128::from(op.record_count);
-        let long_ago = by.epoch() == producer.epoch && end <= u128::from(forgotten);
+        let long_ago = by.instance() == producer.instance && end <= u128::from(forgotten);
         long_ago.then_some(AppendOutcome::Duplicate(None))
     }
 
@@ -406,10 +409,10 @@ impl ModelStream {
                 return Some(AppendRefusal::UnknownProducer);
             };
             let expected = self.next_sequence(producer);
-            match by.epoch().cmp(&producer.epoch) {
+            match by.instance().cmp(&producer.instance) {
                 std::cmp::Ordering::Less => {
                     return Some(AppendRefusal::Fenced {
-                        epoch: producer.epoch,
+                        instance: producer.instance,
                     });
                 }
                 std::cmp::Ordering::Greater => return Some(AppendRefusal::UnknownProducer),
@@ -599,12 +602,14 @@ impl StateModel {
             }
             Command::UseKek(kek) => {
                 if self.kek_id != kek.kek_id {
-                    (self.kek_id, self.keys_changed_index) = (kek.kek_id.clone(), index);
+                    self.kek_id = kek.kek_id.clone();
+                    self.keys_changed_index = index;
                 }
                 Ok(ControlOutcome::KekActivated)
             }
             Command::RotateStreamKey(rotate) => {
-                let (key, active) = (rotate.wrapped_key.clone().unwrap(), self.kek_id.clone());
+                let key = rotate.wrapped_key.clone().unwrap();
+                let active = self.kek_id.clone();
                 let stream = self.existing_stream(rotate.stream_id)?;
                 if key.wrapped.len() != 40 + 32 * stream.keys.len() {
                     return Err(ControlRefusal::KeyGenerationMismatch);
@@ -629,7 +634,8 @@ impl StateModel {
             Command::InitProducer(init) => self.init(init),
             Command::RemoveProducers(remove) => Ok(self.remove_producers(remove)),
             Command::ChangeCursors(command) => {
-                let (time_ms, epoch) = (self.time_ms(), self.epoch);
+                let time_ms = self.time_ms();
+                let epoch = self.epoch;
                 let stream = self.existing_stream(command.stream_id)?;
                 stream
                     .cursors
@@ -752,7 +758,8 @@ impl StateModel {
                 next: Offset::new(stream.next()),
             });
         }
-        let (base, next) = (seal.base_offset, seal.next_offset);
+        let base = seal.base_offset;
+        let next = seal.next_offset;
         stream.seals.push(ModelSeal {
             base,
             next,
@@ -775,7 +782,8 @@ impl StateModel {
         if stream.key_r().is_none() {
             return Err(ControlRefusal::KeyNotStored);
         }
-        let (shipped, digest) = (stream.shipped(), stream.digest());
+        let shipped = stream.shipped();
+        let digest = stream.digest();
         let Some(seal) = stream
             .seals
             .iter_mut()
@@ -807,7 +815,8 @@ impl StateModel {
     }
 
     fn init(&mut self, init: &stored::InitProducer) -> Result {
-        let (running_ms, writer_epoch) = (self.running_ms(), u64::from(self.epoch));
+        let running_ms = self.running_ms();
+        let writer_epoch = u64::from(self.epoch);
         let stream = self.existing_stream(init.stream_id)?;
         let owner = (init.identity.clone(), init.name.clone());
         for place in 0..stream.producers.len() {
@@ -821,9 +830,10 @@ impl StateModel {
                 }
                 stream.producers[place].id = writer_epoch * ID_SPAN + old_id % ID_SPAN;
                 let producer = &mut stream.producers[place];
-                producer.epoch += 1;
+                producer.instance += 1;
                 producer.used_ms = running_ms;
-                let (id, epoch) = (producer.id, producer.epoch);
+                let id = producer.id;
+                let instance = producer.instance;
                 let next_sequence = stream.next_sequence(&stream.producers[place]);
                 let written = stream.written_by(&stream.producers[place]);
                 let written_crc32c = written.iter().fold(0, |before, batch| {
@@ -835,7 +845,7 @@ impl StateModel {
                 });
                 let ready = ProducerSession {
                     id,
-                    epoch,
+                    instance,
                     next_sequence,
                     known: true,
                     written_crc32c,
@@ -863,18 +873,19 @@ impl StateModel {
             stream.remove_producer(0);
         }
         stream.removed.retain(|removed| *removed != owner);
-        let (number, id) = (stream.producers_created, init.new_id);
+        let number = stream.producers_created;
+        let id = init.new_id;
         stream.producers_created += 1;
         stream.producers.push(ModelProducer {
             id,
             number,
             owner,
-            epoch: 1,
+            instance: 1,
             used_ms: running_ms,
         });
         let ready = ProducerSession {
             id,
-            epoch: 1,
+            instance: 1,
             next_sequence: 0,
             known: false,
             written_crc32c: 0,
@@ -883,7 +894,8 @@ impl StateModel {
     }
 
     fn remove_producers(&mut self, remove: &stored::RemoveProducers) -> ControlOutcome {
-        let (running_ms, mut count) = (self.running_ms(), 0);
+        let running_ms = self.running_ms();
+        let mut count = 0;
         for wanted in &remove.producers {
             let Ok(stream) = self.existing_stream(wanted.stream_id) else {
                 continue;
@@ -902,7 +914,8 @@ impl StateModel {
 
     /// Returns all producers that have been idle for a day, the longest idle first.
     pub(super) fn idle_producers(&self) -> Vec<stored::ProducerRef> {
-        let (running_ms, mut all) = (self.running_ms(), Vec::new());
+        let running_ms = self.running_ms();
+        let mut all = Vec::new();
         for stream in self.streams.iter().filter(|stream| stream.is_alive) {
             all.extend(
                 stream

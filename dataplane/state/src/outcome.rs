@@ -101,16 +101,16 @@ pub enum AppendRefusal {
     },
     /// The stream is closed. Maps to `CLOSED`.
     Closed,
-    /// A recovery has ended the producer epoch. Maps to `WRITER_RECOVERED`.
+    /// A recovery has ended the producer instance. Maps to `WRITER_RECOVERED`.
     Recovered,
     /// The Writer is drained for a move. Maps to `UNAVAILABLE`.
     Drained,
-    /// The producer id or its epoch was never issued. Maps to `UNKNOWN_PRODUCER`.
+    /// The producer id or its instance was never issued. Maps to `UNKNOWN_PRODUCER`.
     UnknownProducer,
-    /// A newer epoch of the producer has taken over. Maps to `PRODUCER_FENCED`.
+    /// A newer instance of the producer has taken over. Maps to `PRODUCER_FENCED`.
     Fenced {
-        /// The current epoch of the producer.
-        epoch: u32,
+        /// The current instance of the producer.
+        instance: u32,
     },
     /// The sequence is not the producer's next one. Maps to `OUT_OF_ORDER`.
     OutOfOrder {
@@ -342,8 +342,8 @@ pub enum ControlOutcome {
 pub struct ProducerSession {
     /// The producer id.
     pub id: u64,
-    /// The new epoch, which fences all older ones.
-    pub epoch: u32,
+    /// The new instance, which fences all older ones.
+    pub instance: u32,
     /// The sequence that the producer's next append must have.
     pub next_sequence: u64,
     /// Whether the name was already known.

@@ -223,7 +223,8 @@ mod tests {
 
     /// Returns a log that ends with `count` entries of one refused append, and the journal of those.
     fn flood(count: u64) -> (TestLog, OutcomeJournal) {
-        let (mut log, mut journal) = (TestLog::with_orders(0), OutcomeJournal::default());
+        let mut log = TestLog::with_orders(0);
+        let mut journal = OutcomeJournal::default();
         (0..count).for_each(|_| journal.apply(&log.batch(&[op(MISSING, 1)])));
         (log, journal)
     }
@@ -232,7 +233,7 @@ mod tests {
     fn only_duplicates_and_refusals_are_exceptions() {
         let (mut log, mut journal) = flood(0);
         let producer = log.producer("p", 5);
-        let once = from_producer(op(ORDERS, 1), producer.id, producer.epoch, 0);
+        let once = from_producer(op(ORDERS, 1), producer.id, producer.instance, 0);
         let mut largest = vec![op(ORDERS, 1); OPS_MAX];
         [7, 8, OPS_MAX - 1]
             .into_iter()
@@ -294,7 +295,8 @@ mod tests {
     fn image_restores_the_journal_unless_it_is_invalid() {
         let (log, mut journal) = flood(500);
         journal.forget_before(200);
-        let (next, blocks) = (log.next_id().index, journal.images().collect::<Vec<_>>());
+        let next = log.next_id().index;
+        let blocks = journal.images().collect::<Vec<_>>();
         let restore =
             |first, blocks: &[Bytes]| OutcomeJournal::from_image(first, blocks, &log.state).ok();
         assert_eq!(restore(journal.first_index(), &blocks), Some(journal));

@@ -99,7 +99,8 @@ impl State {
                 .iter()
                 .flat_map(|it| split(*it, count))
                 .collect();
-            let (name, uid) = (before.name.clone(), before.uid.clone());
+            let name = before.name.clone();
+            let uid = before.uid.clone();
             self.remember_positions(&SubscriptionPositions {
                 name,
                 uid,
@@ -193,7 +194,9 @@ mod tests {
             }),
             ..Default::default()
         });
-        let (name, uid, positions) = ("s".into(), uid.into(), positions.into());
+        let name = "s".into();
+        let uid = uid.into();
+        let positions = positions.into();
         let subscriptions = vec![SubscriptionPositions {
             name,
             uid,

@@ -7,7 +7,7 @@
 //! A removed producer leaves a tombstone, so that a client that has kept only the name does not
 //! start again at sequence 0 and write everything twice.
 
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use pyramid_protocol::checksum;
@@ -15,14 +15,15 @@ use pyramid_protocol::limits::{
     ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX,
     PRODUCERS_PER_STREAM_MAX,
 };
-use pyramid_protocol::pb::stored::v1::{ProducerBatch, ProducerRef, RemoveProducers};
+use pyramid_protocol::pb::stored::v1::ProducerBatch;
 use sha2::{Digest, Sha256};
 
-use super::data::State;
-use super::outcome::{AppendRefusal, ControlOutcome, ControlRefusal, ProducerSession};
+use super::outcome::{AppendRefusal, ControlRefusal, ProducerSession};
 use super::size::{PRODUCER_BYTES, TOMBSTONE_BYTES};
-use super::tenant::Tenant;
 use crate::entry::{self, Op};
+
+/// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
+pub const IDENTITY_BYTES_MAX: usize = 2048;
 
 /// The number of random bits in a producer or stream id. The 12 bits above them hold the Writer's epoch.
 const RANDOM_ID_BITS: u32 = 41;
@@ -61,8 +62,8 @@ pub struct Producer {
     pub identity: String,
     /// The name, which is unique per identity and stream.
     pub name: String,
-    /// The epoch, which each `InitProducer` increments.
-    pub epoch: u32,
+    /// The instance number, which each `InitProducer` increments.
+    pub instance: u32,
     /// The sequence that the producer's next append must have.
     pub next_sequence: u64,
     /// The CRC-32C over the concatenation of all its encoded records.
@@ -76,7 +77,7 @@ pub struct Producer {
 
 impl Producer {
     /// Returns the running time from which the producer may be evicted, unless it is used again.
-    fn idle_from_ms(&self) -> u64 {
+    pub(super) fn idle_from_ms(&self) -> u64 {
         self.last_used_ms.saturating_add(PRODUCER_IDLE_MS)
     }
 }
@@ -138,13 +139,13 @@ impl Producers {
         };
         // The records must match too. A client may abandon an append that was in fact written and
         // reuse its sequence for other records, and a restarted client may batch differently. The
-        // current epoch may resend what an earlier epoch wrote, but an earlier epoch is only
-        // matched against its own appends.
-        let is_current_epoch = append.epoch() == producer.epoch;
+        // current instance may resend what an earlier instance wrote, but an earlier instance is
+        // only matched against its own appends.
+        let is_current_instance = append.instance() == producer.instance;
         let same = |batch: &&ProducerBatch| {
             has_position_of(batch, append, op)
                 && batch.records_crc32c == op.records_crc32c
-                && (is_current_epoch || batch.epoch == append.epoch())
+                && (is_current_instance || batch.instance == append.instance())
         };
         if let Some(batch) = producer.batches.iter().find(same) {
             return DuplicateCheck::Recent(*batch);
@@ -154,7 +155,7 @@ impl Producers {
             .first_sequence()
             .saturating_add(op.record_count.into());
         match producer.batches.front() {
-            Some(oldest) if is_current_epoch && end <= oldest.first_sequence => {
+            Some(oldest) if is_current_instance && end <= oldest.first_sequence => {
                 DuplicateCheck::Expired
             }
             Some(_) | None => DuplicateCheck::New,
@@ -167,19 +168,19 @@ impl Producers {
             .by_id
             .get(&append.id())
             .ok_or(AppendRefusal::UnknownProducer)?;
-        if append.epoch() < producer.epoch {
+        if append.instance() < producer.instance {
             return Err(AppendRefusal::Fenced {
-                epoch: producer.epoch,
+                instance: producer.instance,
             });
         }
-        if append.epoch() > producer.epoch {
+        if append.instance() > producer.instance {
             return Err(AppendRefusal::UnknownProducer);
         }
         let expected = producer.next_sequence;
         if append.first_sequence() == expected {
             return Ok(());
         }
-        // It is not a duplicate, so a batch at the same position holds other records.
+        // The append is not a duplicate, so a batch at the same position holds other records.
         let is_used = producer
             .batches
             .iter()
@@ -235,14 +236,15 @@ impl Producers {
                 true => id_in_epoch(request.writer_epoch, old_id),
                 false => old_id,
             };
-            let epoch = producer
-                .epoch
+            let instance = producer
+                .instance
                 .checked_add(1)
                 .ok_or(ControlRefusal::Overflow)?;
-            let (identity, last_used_ms) = (request.identity.into(), running_ms);
+            let identity = request.identity.into();
+            let last_used_ms = running_ms;
             let producer = Producer {
                 identity,
-                epoch,
+                instance,
                 last_used_ms,
                 ..producer.clone()
             };
@@ -255,7 +257,7 @@ impl Producers {
             self.by_id.insert(id, Arc::new(producer));
             return Ok(ProducerSession {
                 id,
-                epoch,
+                instance,
                 next_sequence,
                 known: true,
                 written_crc32c,
@@ -282,7 +284,7 @@ impl Producers {
         let producer = Producer {
             identity: request.identity.into(),
             name: request.name.into(),
-            epoch: FIRST_EPOCH,
+            instance: FIRST_INSTANCE,
             next_sequence: 0,
             written_crc32c: 0,
             last_used_ms: running_ms,
@@ -291,7 +293,7 @@ impl Producers {
         self.by_id.insert(request.new_id, Arc::new(producer));
         Ok(ProducerSession {
             id: request.new_id,
-            epoch: FIRST_EPOCH,
+            instance: FIRST_INSTANCE,
             next_sequence: 0,
             known: false,
             written_crc32c: 0,
@@ -308,7 +310,7 @@ impl Producers {
     }
 
     /// Replaces a producer with a tombstone.
-    fn remove(&mut self, id: u64) {
+    pub(super) fn remove(&mut self, id: u64) {
         let Some(producer) = self.by_id.remove(&id) else {
             return;
         };
@@ -325,70 +327,6 @@ impl Producers {
         while let Some(id) = self.by_id.keys().next().copied() {
             self.remove(id);
         }
-    }
-}
-
-/// The result of a search for producers to evict.
-#[derive(Debug, PartialEq, Eq)]
-pub struct IdleProducers {
-    /// The producers that have been idle for a day, the longest idle first.
-    pub producers: Vec<ProducerRef>,
-    /// The running time before which the same search finds no others, including future producers.
-    pub next_idle_ms: u64,
-}
-
-impl State {
-    /// Returns up to `len_max` producers to evict, of one tenant, or of all.
-    /// This visits all producers, so call it on a clone of State.
-    #[must_use]
-    pub fn idle_producers(&self, owner: Option<&Tenant>, len_max: usize) -> IdleProducers {
-        let mut next_idle_ms = self.running_ms.saturating_add(PRODUCER_IDLE_MS);
-        // The root is the most recently used one, which is the first to leave a full heap.
-        let mut oldest = BinaryHeap::new();
-        let is_owned =
-            |it: &Producer| owner.is_none_or(|own| *own == Tenant::of_producer(&it.identity));
-        for stream in self.streams() {
-            for (id, producer) in stream.producers.iter().filter(|&(_, it)| is_owned(it)) {
-                oldest.push((producer.idle_from_ms(), stream.id.get(), id));
-                if oldest.len() > len_max
-                    && let Some((idle_from_ms, ..)) = oldest.pop()
-                {
-                    next_idle_ms = next_idle_ms.min(idle_from_ms);
-                }
-            }
-        }
-        let mut producers = Vec::new();
-        for (idle_from_ms, stream_id, id) in oldest.into_sorted_vec() {
-            if idle_from_ms <= self.running_ms {
-                producers.push(ProducerRef { stream_id, id });
-            } else {
-                next_idle_ms = next_idle_ms.min(idle_from_ms);
-            }
-        }
-        IdleProducers {
-            producers,
-            next_idle_ms,
-        }
-    }
-
-    /// Idleness is checked again here, because an append may have overtaken the command.
-    pub(super) fn remove_producers(&mut self, command: &RemoveProducers) -> ControlOutcome {
-        let (running_ms, mut count) = (self.running_ms, 0);
-        for &ProducerRef { stream_id, id } in &command.producers {
-            let Ok(stream) = self.existing_stream(stream_id) else {
-                continue;
-            };
-            let Some(producer) = stream.producers.by_id(id) else {
-                continue;
-            };
-            if !command.only_idle || producer.idle_from_ms() <= running_ms {
-                let stream_id = stream.id;
-                self.streams
-                    .resize(stream_id, |it| Arc::make_mut(&mut it.producers).remove(id));
-                count += 1;
-            }
-        }
-        ControlOutcome::ProducersRemoved { count }
     }
 }
 
@@ -415,8 +353,8 @@ fn has_position_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> b
     (batch.first_sequence, batch.record_count) == (append.first_sequence(), op.record_count)
 }
 
-/// A new producer's epoch.
-const FIRST_EPOCH: u32 = 1;
+/// A new producer's instance.
+const FIRST_INSTANCE: u32 = 1;
 
 /// The arguments of `InitProducer`.
 pub(super) struct InitProducerArgs<'a> {
@@ -439,7 +377,8 @@ mod tests {
     fn only_a_recovery_lets_a_producer_change_its_trust_domain() {
         let mut producers = Producers::default();
         let mut init = |identity, writer_epoch, resumes: bool| {
-            let (new_id, resume_id) = (id_in_epoch(writer_epoch, 7), resumes.then_some(7));
+            let new_id = id_in_epoch(writer_epoch, 7);
+            let resume_id = resumes.then_some(7);
             let request = InitProducerArgs {
                 identity,
                 name: "p",

@@ -102,7 +102,8 @@ impl Stream {
         {
             let Some(at) = skip.at else { continue };
             if let Some(resume_at) = skip.resume_at {
-                // It names a position that this stream does not contain, possibly with another id.
+                // A move names a position that this stream does not contain, possibly with another
+                // id.
                 assigned.push(self.assigned_move(at, skip.to_offset, resume_at));
             } else if self.can_contain_record(at, epoch) {
                 // The rest of the range may hold new records.
@@ -364,7 +365,10 @@ mod tests {
         assert_eq!(check(|it| it.skips[5].to_offset = 6), Ok(()));
         refused(|it| it.skips[5].to_offset = 5, "must be after the offset");
         assert_eq!(
-            check(|it| (it.skips[5].to_offset, it.skips[5].resume_at) = (6, it.skips[9].at)),
+            check(|it| {
+                it.skips[5].to_offset = 6;
+                it.skips[5].resume_at = it.skips[9].at;
+            }),
             Ok(())
         );
         assert_eq!(
@@ -376,11 +380,17 @@ mod tests {
             "a key must be at most",
         );
         assert_eq!(
-            check(|it| (it.skips[1].at, it.skips[1].key) = (it.skips[0].at, "k".into())),
+            check(|it| {
+                it.skips[1].at = it.skips[0].at;
+                it.skips[1].key = "k".into();
+            }),
             Ok(())
         );
         refused(
-            |it| (it.skips[5].key, it.skips[5].resume_at) = ("k".into(), it.skips[9].at),
+            |it| {
+                it.skips[5].key = "k".into();
+                it.skips[5].resume_at = it.skips[9].at;
+            },
             "a move has none",
         );
         refused(|it| it.retry_token.push('t'), "at most 64 bytes");

@@ -106,7 +106,8 @@ impl Stream {
             + self.losses.len() * LOSS_BYTES
             + self.producers.memory_bytes()
             + self.cursors.owners().total();
-        let (chunks, pages) = (self.chunks.len(), self.pages.len());
+        let chunks = self.chunks.len();
+        let pages = self.pages.len();
         StreamsSize {
             memory_bytes,
             chunks,
@@ -163,6 +164,14 @@ impl Stream {
         self.chunks.push(chunk);
         self.last_digest = digest_after;
     }
+
+    /// Returns the tenant that is charged for a cursor with this owner.
+    pub(super) fn cursor_tenant(&self, owner: &str) -> Tenant {
+        match owner {
+            "" => Tenant::of_object(self.name.as_str()),
+            owner => Tenant::of_producer(owner),
+        }
+    }
 }
 
 /// The number of shards. A clone copies this many pointers, and the first change after it copies
@@ -171,7 +180,7 @@ const SHARDS: u32 = 256;
 
 /// The position of a background task that visits all streams in turn.
 #[derive(Debug, Default)]
-pub struct StreamCursor(u8);
+pub struct StreamScan(u8);
 
 /// A deleted stream that may still have objects in the object store.
 ///
@@ -268,9 +277,11 @@ impl StreamShards {
         change: impl FnOnce(&mut Stream) -> T,
     ) -> Option<T> {
         let stream = self.stream_mut(id)?;
-        let (before, tenants_before) = (stream.size(), stream.tenant_bytes());
+        let before = stream.size();
+        let tenants_before = stream.tenant_bytes();
         let result = change(stream);
-        let (after, is_pending) = (stream.size(), !stream.open_seals.is_empty());
+        let after = stream.size();
+        let is_pending = !stream.open_seals.is_empty();
         let tenants_after = stream.tenant_bytes();
         self.size.update(before, after);
         self.update_tenants(&tenants_before, &tenants_after);
@@ -320,7 +331,8 @@ impl StreamShards {
 
     /// Adds a stream whose id and name are free.
     pub(super) fn insert(&mut self, stream: Stream) {
-        let (id, name) = (stream.id, stream.name.clone());
+        let id = stream.id;
+        let name = stream.name.clone();
         self.size.update(StreamsSize::default(), stream.size());
         self.update_tenants(&Ledger::default(), &stream.tenant_bytes());
         self.names_mut(&name).insert(name, id);
@@ -380,18 +392,18 @@ impl StreamShards {
         self.shards.iter().flat_map(|shard| shard.streams.values())
     }
 
-    /// Returns the streams of the shards from `cursor` on, until there are `len_min` of them or all.
-    pub(super) fn next_slice(&self, cursor: &mut StreamCursor, len_min: usize) -> Vec<Arc<Stream>> {
+    /// Returns the streams of the shards from `scan` on, until there are `len_min` of them or all.
+    pub(super) fn next_slice(&self, scan: &mut StreamScan, len_min: usize) -> Vec<Arc<Stream>> {
         let mut slice = Vec::new();
         for shard in self
             .shards
             .iter()
             .cycle()
-            .skip(cursor.0.into())
+            .skip(scan.0.into())
             .take(self.shards.len())
         {
             slice.extend(shard.streams.values().cloned());
-            cursor.0 = cursor.0.wrapping_add(1);
+            scan.0 = scan.0.wrapping_add(1);
             if slice.len() >= len_min {
                 break;
             }

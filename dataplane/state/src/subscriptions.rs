@@ -9,7 +9,7 @@ use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::{Grantee, ShardCount, SpiffeId, StreamName};
 
 use super::size::subscription_bytes;
-use super::tenant::{Ledger, Tenant};
+use super::tenant::{Ledger, Tenant, namespace};
 
 /// All subscriptions. The lists in each one are sorted, which allows binary search.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -40,7 +40,7 @@ impl Subscriptions {
     }
 
     /// Returns the subscriptions in the namespace of the stream with this name.
-    pub(super) fn beside(&self, stream: &str) -> impl Iterator<Item = &Arc<Subscription>> {
+    pub(super) fn in_namespace_of(&self, stream: &str) -> impl Iterator<Item = &Arc<Subscription>> {
         let wanted = namespace(stream);
         let prefix = wanted
             .map(|namespace| format!("{namespace}/"))
@@ -124,11 +124,6 @@ pub fn check_shards(subscription: &Subscription) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-/// Returns the namespace of `namespace/name`. Outside Kubernetes a name may have none.
-pub fn namespace(name: &str) -> Option<&str> {
-    name.split_once('/').map(|(namespace, _)| namespace)
 }
 
 #[cfg(test)]

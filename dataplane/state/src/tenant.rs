@@ -6,8 +6,6 @@ use std::sync::Arc;
 
 use pyramid_protocol::SpiffeId;
 
-use crate::subscriptions::namespace;
-
 /// The name of [`Tenant::local`]. It is neither a Kubernetes namespace nor an identity.
 const LOCAL: &str = "(local)";
 
@@ -132,6 +130,11 @@ impl<K: Clone + Ord> Ledger<K> {
             self.amounts.remove(key);
         }
     }
+}
+
+/// Returns the namespace of `namespace/name`. Outside Kubernetes a name may have none.
+pub fn namespace(name: &str) -> Option<&str> {
+    name.split_once('/').map(|(namespace, _)| namespace)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, RwLock};
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Canary, LogId, StreamId, StreamName};
+use pyramid_protocol::{LogId, StreamId, StreamName};
 use tokio::sync::{Notify, watch};
 
 use crate::entry::Entry;
@@ -217,10 +217,6 @@ impl View {
     pub fn replace(&self, image: StateImage) {
         let applied = image.state.applied();
         *self.applied.write() = image.into();
-        // The canary is a deliberate bug for `make canaries`.
-        if Canary::InstallWakesNoWatcher.is_planted() {
-            return;
-        }
         self.progress.send_replace(applied);
         let count = self.recent_changes.lock().push(ConfigChange::Any);
         self.configuration.send_replace(count);
@@ -527,7 +523,8 @@ mod tests {
     };
 
     fn view_of(log: &TestLog) -> Arc<View> {
-        let (state, live) = (log.state.clone(), log.live.clone());
+        let state = log.state.clone();
+        let live = log.live.clone();
         Arc::new(View::new(StateImage {
             state,
             live,
@@ -548,7 +545,8 @@ mod tests {
     fn trim_wakes_neither_pushers_nor_readers() {
         let mut log = TestLog::with_orders(3);
         let view = view_of(&log);
-        let (configuration, growth) = (view.configuration(), view.subscribe([id(ORDERS)].into()));
+        let configuration = view.configuration();
+        let growth = view.subscribe([id(ORDERS)].into());
         apply(&mut log, &view, trim(ORDERS, 2));
         assert_eq!(
             view.read(|state, _| state.stream(id(ORDERS)).unwrap().first.get()),
@@ -567,19 +565,22 @@ mod tests {
         log.command(key_stored(ORDERS, 3));
         for number in 0..2 {
             log.appended(op(ORDERS, 1));
-            let (intent, base) = (log.next_id().index, u64::from(number));
+            let intent = log.next_id().index;
+            let base = u64::from(number);
             log.command(seal(ORDERS, base, base + 1));
             let chunk = commit(intent, base, base + 1, (number, number + 1));
             log.command(Command::ChunkCommitted(chunk));
         }
         let view = view_of(&log);
-        let (mut pusher, mut reader) = (view.configuration(), view.subscriptions());
+        let mut pusher = view.configuration();
+        let mut reader = view.subscriptions();
         let growth = view.subscribe([id(ORDERS)].into());
         let settings = Some(StreamSettings {
             retention_bytes: 1,
             ..Default::default()
         });
-        let (object, stream_id) = (object(1), ORDERS);
+        let object = object(1);
+        let stream_id = ORDERS;
         let put = stored::PutStream {
             object,
             stream_id,
@@ -609,7 +610,8 @@ mod tests {
     #[test]
     fn outcomes_are_kept_from_the_newest_snapshot_on() {
         let mut log = TestLog::with_orders(0);
-        let (view, index) = (view_of(&log), log.next_id().index);
+        let view = view_of(&log);
+        let index = log.next_id().index;
         apply(&mut log, &view, trim(ORDERS, 1));
         apply(&mut log, &view, trim(ORDERS, 1));
         let known = || [index - 1, index, index + 1].map(|index| view.without_effect(index));
@@ -657,7 +659,8 @@ mod tests {
             None,
             "the change may affect any stream"
         );
-        let (orders, second) = ((id(ORDERS), "orders"), (id(12), "second"));
+        let orders = (id(ORDERS), "orders");
+        let second = (id(12), "second");
         apply(&mut log, &view, create(orders.1, ORDERS));
         apply(&mut log, &view, create(second.1, 12));
         apply(&mut log, &view, set_closed(ORDERS, true));
@@ -690,7 +693,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn installed_snapshot_wakes_every_watcher() {
         let view = Arc::new(View::new(StateImage::default()));
-        let (progress, configuration) = (view.progress(), view.configuration());
+        let progress = view.progress();
+        let configuration = view.configuration();
         let subscription = view.subscribe([StreamId::new(1).unwrap()].into());
         let changed =
             || tokio::time::timeout(std::time::Duration::from_secs(1), subscription.changed());

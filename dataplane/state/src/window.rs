@@ -18,7 +18,9 @@ impl State {
 
     /// Records a publication, and forgets the snapshots with the `released` indexes.
     pub(super) fn retain_snapshot(&mut self, snapshot: &SnapshotDescriptor, released: &[u64]) {
-        let (epoch, index, running_ms) = (snapshot.epoch, snapshot.index, self.running_ms);
+        let epoch = snapshot.epoch;
+        let index = snapshot.index;
+        let running_ms = self.running_ms;
         let snapshots = &mut Arc::make_mut(&mut self.window).snapshots;
         snapshots.retain(|it| !released.contains(&it.index));
         snapshots.push(RetainedSnapshot {
@@ -30,7 +32,8 @@ impl State {
 
     pub(super) fn set_window_base(&mut self, index: u64, base_index: u64) -> ControlOutcome {
         let window = Arc::make_mut(&mut self.window);
-        (window.base_index, window.base_set_index) = (base_index, Some(index));
+        window.base_index = base_index;
+        window.base_set_index = Some(index);
         ControlOutcome::WindowBaseSet
     }
 

@@ -1,4 +1,4 @@
-//! An archive object stores a range of log entries, sealed under a KEK.
+//! An archive object stores a range of log entries, encrypted under a KEK.
 //!
 //! It mixes the records of all tenants, so its content is divided into sections that share no frame.
 //! The compressed length of one section therefore reveals nothing about another. The Writer defines
@@ -9,11 +9,11 @@ use pyramid_runtime::Entropy;
 
 use crate::{
     cluster_id::ClusterId,
+    encrypted_object::{self, ObjectIdentity, ObjectKind},
     frame::TARGET_LEN,
     key_object::OpenError,
     keys::Keks,
     object_names::ArchiveName,
-    sealed_object::{self, ObjectIdentity, ObjectKind},
 };
 
 /// An upper bound on the length of an archive object in bytes.
@@ -51,17 +51,17 @@ impl Sections {
         self.is_open = false;
     }
 
-    /// Seals the content. Returns `None` if it is empty or larger than 128 MiB, or if its sections
-    /// average less than 64 bytes.
+    /// Encrypts the content. Returns `None` if it is empty or larger than 128 MiB, or if its
+    /// sections average less than 64 bytes.
     #[must_use]
-    pub fn seal(
+    pub fn encrypt(
         self,
         cluster_id: ClusterId,
         name: &ArchiveName,
         keks: &Keks,
         entropy: &dyn Entropy,
     ) -> Option<Bytes> {
-        sealed_object::seal_frames(&identity(cluster_id, name), self.frames, keks, entropy)
+        encrypted_object::encrypt_frames(&identity(cluster_id, name), self.frames, keks, entropy)
     }
 }
 
@@ -78,7 +78,7 @@ pub fn open(
     name: &ArchiveName,
     keks: &Keks,
 ) -> Result<Bytes, OpenError> {
-    let content = sealed_object::open(&identity(cluster_id, name), bytes, keks);
+    let content = encrypted_object::open(&identity(cluster_id, name), bytes, keks);
     // Records are not erased from memory anywhere else either, and the keys in it are wrapped.
     Ok(std::mem::take(&mut *content.map_err(|error| OpenError::of(object, error))?).into())
 }
@@ -110,41 +110,43 @@ mod tests {
         Keks::parse(&Keks::generate("kek", &SeededEntropy::new(1))).unwrap()
     }
 
-    fn seal(parts: &[&[u8]]) -> Bytes {
+    fn encrypt(parts: &[&[u8]]) -> Bytes {
         let mut sections = Sections::default();
         for part in parts {
             sections.write(part);
             sections.end_section();
         }
         sections
-            .seal(CLUSTER, &NAME, &keks(), &SeededEntropy::new(2))
+            .encrypt(CLUSTER, &NAME, &keks(), &SeededEntropy::new(2))
             .unwrap()
     }
 
     #[test]
     fn sections_open_only_under_their_own_name() {
         let parts: [&[u8]; 3] = [&[1; 64], &vec![2; 2 * TARGET_LEN + 1], &[3; 64]];
-        let sealed = seal(&parts);
+        let encrypted = encrypt(&parts);
         assert_eq!(
-            open("a", &sealed, CLUSTER, &NAME, &keks()).unwrap(),
+            open("a", &encrypted, CLUSTER, &NAME, &keks()).unwrap(),
             parts.concat()
         );
         for other in [
             ArchiveName { first: 4, ..NAME },
             ArchiveName { last: 10, ..NAME },
         ] {
-            open("a", &sealed, CLUSTER, &other, &keks()).unwrap_err();
+            open("a", &encrypted, CLUSTER, &other, &keks()).unwrap_err();
         }
     }
 
     #[test]
     fn length_does_not_confirm_a_guess_in_another_section() {
-        let (mut secret, mut wrong, entropy) = ([0; 500], [0; 500], SeededEntropy::new(3));
+        let mut secret = [0; 500];
+        let mut wrong = [0; 500];
+        let entropy = SeededEntropy::new(3);
         entropy.fill(&mut secret);
         entropy.fill(&mut wrong);
         assert_eq!(
-            seal(&[&secret, &secret]).len(),
-            seal(&[&secret, &wrong]).len()
+            encrypt(&[&secret, &secret]).len(),
+            encrypt(&[&secret, &wrong]).len()
         );
     }
 }

@@ -8,10 +8,10 @@
 //! MAC. A frame holds about 256 KiB of whole batches; a larger batch gets its own frame. The
 //! concatenated plaintext of all frames can be read with `protoc --decode pyramid.v1.ChunkContent`.
 //!
-//! [`seal`] creates a chunk, [`SealedChunk::verify`] checks it before the upload, [`location()`]
-//! returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of corruption is
-//! reported as [`DamagedError`] without a reason, so an attacker who modifies objects learns
-//! nothing from the errors.
+//! [`encrypt`] creates a chunk, [`EncryptedChunk::verify`] checks it before the upload,
+//! [`location()`] returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of
+//! corruption is reported as [`DamagedError`] without a reason, so an attacker who modifies objects
+//! learns nothing from the errors.
 //!
 //! A reader gets the keys of the frames and of the MAC, so it could build a chunk that passes that
 //! check. The header therefore has a second MAC, the writer MAC, under a key that no reader gets.
@@ -35,8 +35,8 @@ mod tests;
 pub use self::{
     decode::Chunk,
     encode::{
-        ChunkIdentity, SealError, SealedChunk, head_len, is_placeholder, lost, merge, seal,
-        seal_with_digest,
+        ChunkIdentity, EncryptError, EncryptedChunk, encrypt, encrypt_with_digest, head_len,
+        is_placeholder, lost, merge,
     },
     format::{
         ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, Digests,

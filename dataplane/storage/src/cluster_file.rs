@@ -235,7 +235,8 @@ impl ClusterFile {
         if format != FORMAT {
             return None;
         }
-        let (cluster_id, incarnation) = (cluster_id.parse().ok()?, decode_hex(&incarnation)?);
+        let cluster_id = cluster_id.parse().ok()?;
+        let incarnation = decode_hex(&incarnation)?;
         let has_unknown = !unknown.is_empty() || !holder.unknown.is_empty();
         let JsonHolder {
             place,
@@ -299,7 +300,8 @@ mod tests {
 
     #[tokio::test]
     async fn create_and_replace_are_conditional() {
-        let (store, names) = (MemoryStore::new(), names());
+        let store = MemoryStore::new();
+        let names = names();
         let key = names.cluster_file().to_string();
         let not_found = store_error(read(&store, &names).await.unwrap_err());
         assert_eq!(
@@ -325,7 +327,8 @@ mod tests {
 
     #[tokio::test]
     async fn json_matches_documented_format() {
-        let (store, names) = (MemoryStore::new(), names());
+        let store = MemoryStore::new();
+        let names = names();
         let version = create(&store, &names, &file(7)).await.unwrap();
         let prefix = "{\"cluster_id\":\"c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1\",\"epoch\":7,\
                      \"incarnation\":\"abababababababababababababababab\",";
@@ -378,7 +381,8 @@ mod tests {
             good.replace("\"epoch\":7", "\"epoch\":7,\"more\":1"),
             good.replace("\"running\"", "\"more\":1,\"running\""),
         ] {
-            let (key, content) = (names().cluster_file().to_string(), Bytes::from(newer));
+            let key = names().cluster_file().to_string();
+            let content = Bytes::from(newer);
             store.tamper(&names().cluster_file(), content.clone());
             assert_eq!(
                 read(&store, &names()).await,

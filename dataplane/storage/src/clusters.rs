@@ -101,7 +101,8 @@ mod tests {
     #[tokio::test]
     async fn clusters_are_found_under_their_prefix() {
         let memory = Arc::new(MemoryStore::new());
-        let [second, lost] = [ClusterId::new([0x0a; 16]), ClusterId::new([0xff; 16])];
+        let second = ClusterId::new([0x0a; 16]);
+        let lost = ClusterId::new([0xff; 16]);
         let put = |key: String| memory.tamper(&key.parse().unwrap(), Bytes::new());
         put(format!("dev/a/{CLUSTER}/cluster.json"));
         put(ObjectNames::new("dev/a", second)

@@ -196,7 +196,8 @@ fn absolute_range(url: &str, range: Range<u64>) -> Option<Range<u64>> {
         return Some(range);
     };
     let (start, end) = fragment.strip_prefix("range=")?.split_once("..")?;
-    let (start, end): (u64, u64) = (start.parse().ok()?, end.parse().ok()?);
+    let start: u64 = start.parse().ok()?;
+    let end: u64 = end.parse().ok()?;
     let at = |position: u64| Some(start.checked_add(position)?.min(end));
     Some(at(range.start)?..at(range.end)?)
 }

@@ -1,5 +1,5 @@
-//! Frames are the building blocks of chunks and sealed objects. Each frame is compressed, encrypted
-//! and then authenticated.
+//! Frames are the building blocks of chunks and encrypted objects. Each frame is compressed,
+//! encrypted and then authenticated.
 //!
 //! ```text
 //! object = header │ table: one row for each frame │ MAC │ ciphertext of frame 0, 1, …
@@ -150,7 +150,7 @@ impl FrameRow {
 }
 
 /// Compresses, encrypts and authenticates the frames of one object.
-pub(crate) struct FrameSealer<'a> {
+pub(crate) struct FrameEncryptor<'a> {
     /// The binding of the next frame.
     binding: FrameBinding<'a>,
     entropy: &'a dyn Entropy,
@@ -159,8 +159,8 @@ pub(crate) struct FrameSealer<'a> {
     rows: Vec<FrameRow>,
 }
 
-impl<'a> FrameSealer<'a> {
-    /// Creates a sealer that appends to `object`. `binding` belongs to the first frame.
+impl<'a> FrameEncryptor<'a> {
+    /// Creates an encryptor that appends to `object`. `binding` belongs to the first frame.
     pub(crate) fn new(
         binding: FrameBinding<'a>,
         entropy: &'a dyn Entropy,
@@ -367,7 +367,7 @@ pub(crate) fn put_head(head: &[u8], object: &mut [u8]) {
 }
 
 /// Encodes the head of an object: the header, the table and their MAC.
-pub(crate) fn seal_head(header: &[u8], rows: &[FrameRow], keys: &FrameKeys) -> Vec<u8> {
+pub(crate) fn encode_head(header: &[u8], rows: &[FrameRow], keys: &FrameKeys) -> Vec<u8> {
     let mut head = Vec::with_capacity(header.len() + rows.len() * ROW_LEN + TAG_LEN);
     head.extend_from_slice(header);
     for row in rows {
@@ -586,7 +586,7 @@ pub(crate) struct ForgedFrame {
 
 /// Encrypts and tags a forged frame, and appends it to `object`.
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) fn seal_forged(
+pub(crate) fn encrypt_forged(
     forged: &ForgedFrame,
     binding: &FrameBinding<'_>,
     object: &mut Vec<u8>,
@@ -666,11 +666,11 @@ mod tests {
         ChunkKey::random(&SeededEntropy::new(seed)).frame_keys("chunk")
     }
 
-    fn sealed_frame(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (FrameRow, Vec<u8>) {
+    fn encrypted_frame(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (FrameRow, Vec<u8>) {
         let entropy = SeededEntropy::new(9);
-        let mut sealer = FrameSealer::new(*binding, &entropy, Vec::new());
-        sealer.push(plain);
-        let (mut rows, ciphertext) = sealer.finish();
+        let mut encryptor = FrameEncryptor::new(*binding, &entropy, Vec::new());
+        encryptor.push(plain);
+        let (mut rows, ciphertext) = encryptor.finish();
         (rows.remove(0), ciphertext)
     }
 
@@ -692,7 +692,7 @@ mod tests {
                     bytes: &bytes,
                     ..PlainFrame::default()
                 };
-                let (row, ciphertext) = sealed_frame(&plain, &binding);
+                let (row, ciphertext) = encrypted_frame(&plain, &binding);
                 assert_eq!(
                     u64::try_from(ciphertext.len()),
                     Ok(row.cipher_len()),
@@ -707,7 +707,8 @@ mod tests {
     /// This test covers invariants I3 and I5 of `docs/internals/security.md`.
     #[test]
     fn frame_is_bound_to_its_position_and_keys() {
-        let (keys, other) = (keys(1), keys(2));
+        let other = keys(2);
+        let keys = keys(1);
         let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
         let binding = FrameBinding {
             number: 3,
@@ -718,7 +719,7 @@ mod tests {
             bytes: b"secret",
             ..PlainFrame::default()
         };
-        let (row, ciphertext) = sealed_frame(&plain, &binding);
+        let (row, ciphertext) = encrypted_frame(&plain, &binding);
         for elsewhere in [
             FrameBinding {
                 number: 2,
@@ -769,7 +770,7 @@ mod tests {
             batch_count: 7,
             inserts: Vec::new(),
         };
-        let (row, _) = sealed_frame(&plain, &binding);
+        let (row, _) = encrypted_frame(&plain, &binding);
         let encode = |row: &FrameRow| {
             let mut bytes = Vec::new();
             row.encode_to(&mut bytes);
@@ -820,7 +821,7 @@ mod tests {
     }
 
     /// Encrypts blocks without adding padding and computes a valid tag, which requires the keys.
-    fn sealed_blocks(
+    fn encrypted_blocks(
         blocks: &[u8],
         packed_len: u32,
         binding: &FrameBinding<'_>,
@@ -829,7 +830,7 @@ mod tests {
             bytes: &[0; 15],
             ..PlainFrame::default()
         };
-        let (mut row, _) = sealed_frame(&plain, binding);
+        let (mut row, _) = encrypted_frame(&plain, binding);
         row.packed_len = packed_len;
         row.plain_len = packed_len;
         row.compressed = false;
@@ -859,7 +860,7 @@ mod tests {
                 blocks.resize(blocks_len, right);
                 blocks[blocks_len - 1] = last;
                 let packed_len = u32::try_from(content_len).unwrap();
-                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
+                let (row, ciphertext) = encrypted_blocks(&blocks, packed_len, &binding);
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 let expected = if last == right {
                     Ok(vec![0xaa; content_len])
@@ -873,7 +874,7 @@ mod tests {
                 let mut blocks = vec![0xaa; blocks_len - usize::from(other)];
                 blocks.resize(blocks_len, other);
                 let packed_len = u32::try_from(content_len).unwrap();
-                let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
+                let (row, ciphertext) = encrypted_blocks(&blocks, packed_len, &binding);
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 assert_eq!(
                     opened,
@@ -898,7 +899,7 @@ mod tests {
             bytes: &[b'x'; 64],
             ..PlainFrame::default()
         };
-        let (row, ciphertext) = sealed_frame(&plain, &binding);
+        let (row, ciphertext) = encrypted_frame(&plain, &binding);
         let open = |row: &FrameRow, ciphertext: &[u8]| {
             open(row, &binding, ciphertext, &mut Decompressor::default())
         };

@@ -16,13 +16,13 @@ use crate::{
     chunk,
     cluster_file::ClusterFile,
     cluster_id::ClusterId,
+    encrypted_object::{self, ObjectIdentity, ObjectKind},
     fetcher::{Fetcher, http},
     file_url,
     key_object::KeyObject,
     keys::Keks,
     object_names::ObjectNames,
     object_store::{MemoryStore, ObjectKey},
-    sealed_object::{self, ObjectIdentity, ObjectKind},
     snapshot_object::{self, SnapshotId},
     transport::ContentRange,
 };
@@ -34,7 +34,7 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 6] = [
     ("chunk", chunk::fuzz::chunk),
     ("location", chunk::fuzz::location),
-    ("sealed", fuzz_sealed_objects),
+    ("encrypted", fuzz_encrypted_objects),
     ("objects", fuzz_object_names),
     ("urls", fuzz_urls),
     ("http", http::fuzz_response),
@@ -48,8 +48,9 @@ fn keks() -> Keks {
 }
 
 /// Fuzzes the key object and snapshot decoders, and the plaintext of a key object.
-fn fuzz_sealed_objects(bytes: &[u8]) {
-    let (keks, entropy) = (keks(), SeededEntropy::new(1));
+fn fuzz_encrypted_objects(bytes: &[u8]) {
+    let keks = keks();
+    let entropy = SeededEntropy::new(1);
     let stream_id = StreamId::new(77).expect("77 is a valid stream id");
     let open = |object: &[u8]| KeyObject::open("k", object, CLUSTER, stream_id, &keks);
     assert!(open(bytes).is_err(), "the fuzzer cannot guess the key");
@@ -60,17 +61,18 @@ fn fuzz_sealed_objects(bytes: &[u8]) {
         cluster_id: CLUSTER,
         ident: [stream_id.get(), 0],
     };
-    let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else {
+    let Some(object) = encrypted_object::encrypt(&name, bytes, &keks, &entropy) else {
         return;
     };
     assert_eq!(
-        sealed_object::peek_header(&object),
+        encrypted_object::peek_header(&object),
         Some((name, "k1".to_owned()))
     );
     if let Ok(key) = open(&object)
         && key.name.len() < 1_000
     {
-        let again = open(&key.seal(CLUSTER, &keks, &entropy)).expect("a resealed key object opens");
+        let again =
+            open(&key.encrypt(CLUSTER, &keks, &entropy)).expect("a reencrypted key object opens");
         assert_eq!(
             (again.name, again.settings, again.origin),
             (key.name, key.settings, key.origin)

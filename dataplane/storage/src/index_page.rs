@@ -1,7 +1,7 @@
 //! An index page stores the references to a range of a stream's chunks, so that the Writer need not
 //! keep them in memory.
 //!
-//! A page never changes, and the log pins its hash. It is sealed under the stream key, so a key
+//! A page never changes, and the log pins its hash. It is encrypted under the stream key, so a key
 //! rotation rewrites no page, and the deletion of the stream erases it.
 
 use bytes::Bytes;
@@ -15,16 +15,16 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     chunk::DamagedError,
     cluster_id::ClusterId,
+    encrypted_object::{self, ObjectIdentity, ObjectKind},
     key_object::OpenError,
     keys::StreamKey,
     object_names::ObjectNames,
-    sealed_object::{self, ObjectIdentity, ObjectKind},
 };
 
-/// Seals consecutive `chunks`, and returns the object and its reference. Returns `None` if there
+/// Encrypts consecutive `chunks`, and returns the object and its reference. Returns `None` if there
 /// are no chunks, if they exceed 4 MiB, or if `stream_key` lacks the generation of the last one.
 #[must_use]
-pub fn seal(
+pub fn encrypt(
     cluster_id: ClusterId,
     stream_id: StreamId,
     intent: u64,
@@ -36,23 +36,19 @@ pub fn seal(
     let keys = stream_key
         .at_generation(chunks.last()?.key_generation)?
         .index_keys();
-    let (content, r) = (
-        IndexPage {
-            chunks: chunks.to_vec(),
-        }
-        .encode_to_vec(),
-        entropy.u64(),
-    );
-    let bytes = sealed_object::seal(
+    let content = IndexPage {
+        chunks: chunks.to_vec(),
+    }
+    .encode_to_vec();
+    let r = entropy.u64();
+    let bytes = encrypted_object::encrypt(
         &identity(cluster_id, stream_id, r),
         &content,
         &keys,
         entropy,
     )?;
-    let (size, sha256) = (
-        u32::try_from(bytes.len()).ok()?,
-        Sha256::digest(&bytes).to_vec().into(),
-    );
+    let size = u32::try_from(bytes.len()).ok()?;
+    let sha256 = Sha256::digest(&bytes).to_vec().into();
     let page = PageRef {
         intent,
         r,
@@ -86,10 +82,10 @@ pub fn open(
         return Err(damaged());
     }
     let identity = identity(names.cluster_id(), stream_id, page.r);
-    let content = match sealed_object::open(&identity, bytes, &stream_key.index_keys()) {
+    let content = match encrypted_object::open(&identity, bytes, &stream_key.index_keys()) {
         Ok(content) => content,
         // The hash in the reference has authenticated it.
-        Err(sealed_object::OpenError::Unsupported) => {
+        Err(encrypted_object::OpenError::Unsupported) => {
             return Err(OpenError::Unsupported {
                 object: object.to_string(),
                 is_authentic: true,
@@ -123,7 +119,8 @@ mod tests {
 
     #[test]
     fn page_opens_only_as_what_the_log_describes() {
-        let (entropy, id) = (SeededEntropy::new(1), StreamId::new(7).unwrap());
+        let entropy = SeededEntropy::new(1);
+        let id = StreamId::new(7).unwrap();
         let names = ObjectNames::new("", ClusterId::new([1; 16])).unwrap();
         let key = StreamKey::random(&entropy);
         let chunk = |base_offset| ChunkRef {
@@ -132,9 +129,10 @@ mod tests {
             key_generation: 1,
             ..ChunkRef::default()
         };
-        let (chunks, rotated) = ([5, 6, 7].map(chunk), key.clone().rotate(&entropy).unwrap());
-        let seal = |chunks| seal(names.cluster_id(), id, 9, chunks, &rotated, &entropy);
-        let (bytes, page) = seal(&chunks).unwrap();
+        let chunks = [5, 6, 7].map(chunk);
+        let rotated = key.clone().rotate(&entropy).unwrap();
+        let encrypt = |chunks| encrypt(names.cluster_id(), id, 9, chunks, &rotated, &entropy);
+        let (bytes, page) = encrypt(&chunks).unwrap();
         let name = names.parse_page(&names.page_of(id, &page)).unwrap();
         assert_eq!(
             (name.last_offset.get(), name.intent, name.r),
@@ -149,7 +147,7 @@ mod tests {
             chunks[1..]
         );
 
-        let (other, _) = seal(&chunks).unwrap();
+        let (other, _) = encrypt(&chunks).unwrap();
         assert!(open(&names, id, &page, &key, &other).is_err());
         assert!(open(&names, id, &page, &key, &bytes[1..]).is_err());
         assert!(open(&names, id, &page, &StreamKey::random(&entropy), &bytes).is_err());
@@ -167,6 +165,6 @@ mod tests {
             )
             .is_err()
         );
-        assert_eq!(seal(&[]), None);
+        assert_eq!(encrypt(&[]), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A key object stores a stream's key, name and settings, sealed under a KEK.
+//! A key object stores a stream's key, name and settings, encrypted under a KEK.
 //!
 //! The key file and the bucket are therefore enough to restore every shipped record. A key object
 //! is stored before the first chunk of each key generation, and holds all generations so far.
@@ -15,8 +15,8 @@ use zeroize::{Zeroize, Zeroizing};
 use crate::{
     chunk::DamagedError,
     cluster_id::ClusterId,
+    encrypted_object::{self, ObjectIdentity, ObjectKind},
     keys::{Keks, StreamKey},
-    sealed_object::{self, ObjectIdentity, ObjectKind},
 };
 
 /// The maximum size of a key object in bytes. Request one extra byte to detect an oversized object.
@@ -47,12 +47,12 @@ pub struct Origin {
     pub stored_epoch: u32,
 }
 
-/// An error from opening a sealed object.
+/// An error from opening an encrypted object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The required KEK must be added to the key file.
     #[error(
-        "{object} was sealed with key {kek_id:?}, which is missing; add that key to the key file"
+        "{object} was encrypted with key {kek_id:?}, which is missing; add that key to the key file"
     )]
     UnknownKek { object: String, kek_id: String },
     /// The key file has a different key under this id, so the correct file must be restored. The
@@ -90,28 +90,30 @@ impl OpenError {
     }
 
     /// Adds the object key to the error.
-    pub(crate) fn of(object: &str, error: sealed_object::OpenError) -> Self {
+    pub(crate) fn of(object: &str, error: encrypted_object::OpenError) -> Self {
         let object = object.to_owned();
         match error {
-            sealed_object::OpenError::UnknownKek { kek_id } => Self::UnknownKek { object, kek_id },
-            sealed_object::OpenError::WrongKek { kek_id } => Self::WrongKek { object, kek_id },
-            sealed_object::OpenError::Unsupported => Self::Unsupported {
+            encrypted_object::OpenError::UnknownKek { kek_id } => {
+                Self::UnknownKek { object, kek_id }
+            }
+            encrypted_object::OpenError::WrongKek { kek_id } => Self::WrongKek { object, kek_id },
+            encrypted_object::OpenError::Unsupported => Self::Unsupported {
                 object,
                 is_authentic: false,
             },
-            sealed_object::OpenError::Damaged => Self::Damaged(DamagedError { object }),
+            encrypted_object::OpenError::Damaged => Self::Damaged(DamagedError { object }),
         }
     }
 }
 
 impl KeyObject {
-    /// Seals the key object under the newest KEK.
+    /// Encrypts the key object under the newest KEK.
     ///
     /// # Panics
     ///
     /// Panics if the name and settings exceed 30 KiB. Valid names have at most 512 bytes.
     #[must_use]
-    pub fn seal(&self, cluster_id: ClusterId, keks: &Keks, entropy: &dyn Entropy) -> Bytes {
+    pub fn encrypt(&self, cluster_id: ClusterId, keks: &Keks, entropy: &dyn Entropy) -> Bytes {
         let Origin {
             created_epoch,
             created_index,
@@ -128,7 +130,7 @@ impl KeyObject {
         };
         let content = Zeroizing::new(message.encode_to_vec());
         wipe(&mut message.key);
-        sealed_object::seal(&name(cluster_id, self.stream_id), &content, keks, entropy)
+        encrypted_object::encrypt(&name(cluster_id, self.stream_id), &content, keks, entropy)
             .expect("a stream name and key fit in a key object")
     }
 
@@ -148,7 +150,7 @@ impl KeyObject {
         let damaged = || DamagedError {
             object: object.to_owned(),
         };
-        let content = sealed_object::open(&name(cluster_id, stream_id), bytes, keks);
+        let content = encrypted_object::open(&name(cluster_id, stream_id), bytes, keks);
         let content = content.map_err(|error| OpenError::of(object, error))?;
         // The message has its own copy of the key, which can be wiped.
         let message: stored::StreamKey =
@@ -186,11 +188,11 @@ impl KeyObject {
     }
 }
 
-/// Returns the id of the KEK that sealed a key object, or `None` if the header is invalid. The id
-/// is unauthenticated until the object has been opened.
+/// Returns the id of the KEK that encrypted a key object, or `None` if the header is invalid. The
+/// id is unauthenticated until the object has been opened.
 #[must_use]
-pub fn sealing_kek_id(bytes: &[u8]) -> Option<String> {
-    sealed_object::peek_header(bytes).map(|(_, kek_id)| kek_id)
+pub fn peek_kek_id(bytes: &[u8]) -> Option<String> {
+    encrypted_object::peek_header(bytes).map(|(_, kek_id)| kek_id)
 }
 
 fn name(cluster_id: ClusterId, stream_id: StreamId) -> ObjectIdentity {
@@ -244,8 +246,8 @@ mod tests {
         }
     }
 
-    fn sealed_key_object(id: u64) -> Bytes {
-        key_object(id).seal(CLUSTER, &keks(1), &SeededEntropy::new(2))
+    fn encrypted_key_object(id: u64) -> Bytes {
+        key_object(id).encrypt(CLUSTER, &keks(1), &SeededEntropy::new(2))
     }
 
     fn open(bytes: &[u8], id: u64, keks: &Keks) -> Result<KeyObject, OpenError> {
@@ -260,14 +262,14 @@ mod tests {
 
     #[test]
     fn key_object_round_trips() {
-        let opened = open(&sealed_key_object(7), 7, &keks(1)).unwrap();
+        let opened = open(&encrypted_key_object(7), 7, &keks(1)).unwrap();
         let expected = key_object(7);
         assert_eq!((opened.key, opened.origin), (expected.key, expected.origin));
         assert_eq!(
             (opened.stream_id, opened.name, opened.settings),
             (expected.stream_id, expected.name, expected.settings)
         );
-        assert_eq!(sealing_kek_id(&sealed_key_object(7)).as_deref(), Some("k1"));
+        assert_eq!(peek_kek_id(&encrypted_key_object(7)).as_deref(), Some("k1"));
     }
 
     #[test]
@@ -280,14 +282,15 @@ mod tests {
             key,
             ..key_object(7)
         };
-        let bytes = longest.seal(CLUSTER, &keks(1), &SeededEntropy::new(2));
+        let bytes = longest.encrypt(CLUSTER, &keks(1), &SeededEntropy::new(2));
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
     }
 
     /// This test covers invariants I1 and I2 of `docs/internals/security.md`.
     #[test]
     fn flipped_bits_and_truncation_are_detected() {
-        let (object, keks) = (sealed_key_object(7), keks(1));
+        let object = encrypted_key_object(7);
+        let keks = keks(1);
         for bit in 0..object.len() * 8 {
             let mut changed = object.to_vec();
             changed[bit / 8] ^= 1 << (bit % 8);
@@ -311,14 +314,16 @@ mod tests {
         };
         let file = |lines: &[String]| Keks::parse(&lines.join("\n")).unwrap();
         let message = |id, lines: &[String]| {
-            open(&sealed_key_object(7), id, &file(lines))
+            open(&encrypted_key_object(7), id, &file(lines))
                 .unwrap_err()
                 .to_string()
         };
-        let (right, other, newer) = (line("k1", 1), line("k1", 5), line("k2", 5));
+        let right = line("k1", 1);
+        let other = line("k1", 5);
+        let newer = line("k2", 5);
         // An older key still unwraps after a newer one was added.
         for lines in [&[right.clone()][..], &[right.clone(), newer.clone()]] {
-            assert!(open(&sealed_key_object(7), 7, &file(lines)).is_ok());
+            assert!(open(&encrypted_key_object(7), 7, &file(lines)).is_ok());
         }
         assert_eq!(
             message(7, &[other]),
@@ -328,7 +333,7 @@ mod tests {
         // The old key was removed from the file too early.
         assert_eq!(
             message(7, &[newer]),
-            "k/1.pyk was sealed with key \"k1\", which is missing; add that key to the key file"
+            "k/1.pyk was encrypted with key \"k1\", which is missing; add that key to the key file"
         );
         // The KEK is correct, but the key object belongs to another stream.
         assert_eq!(

@@ -104,7 +104,7 @@ impl StreamKey {
         (!older.is_empty()).then(|| Self(older.to_vec()))
     }
 
-    /// Returns the keys that seal index pages. The id of each is the number of its generation.
+    /// Returns the keys that encrypt index pages. The id of each is the number of its generation.
     pub(crate) fn index_keys(&self) -> Keks {
         let keys = (1_u32..).zip(&self.0);
         Keks {
@@ -127,7 +127,7 @@ impl StreamKey {
             .map(Self)
     }
 
-    /// Exposes the raw generations, oldest first, so that they can be wrapped or sealed.
+    /// Exposes the raw generations, oldest first, so that they can be wrapped or encrypted.
     pub(crate) fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(self.0.len() * KEY_LEN));
         self.0
@@ -173,7 +173,7 @@ impl StreamKey {
     }
 }
 
-/// The random key of one chunk or sealed object.
+/// The random key of one chunk or encrypted object.
 #[derive(Debug)]
 pub(crate) struct ChunkKey(Secret);
 
@@ -192,7 +192,7 @@ impl ChunkKey {
         digest
     }
 
-    /// Derives the frame keys. `kind` is `chunk` or the kind of a sealed object.
+    /// Derives the frame keys. `kind` is `chunk` or the kind of an encrypted object.
     pub(crate) fn frame_keys(&self, kind: &str) -> FrameKeys {
         FrameKeys {
             encryption: derive(&self.0, &format!("pyramid {kind} enc v1")),
@@ -372,7 +372,7 @@ impl PartialEq for Secret {
 
 impl Eq for Secret {}
 
-/// The maximum length of a KEK id in bytes. It is the size of the field in a sealed object's
+/// The maximum length of a KEK id in bytes. It is the size of the field in an encrypted object's
 /// header.
 pub const KEK_ID_BYTES_MAX: usize = 32;
 
@@ -953,10 +953,8 @@ mod tests {
 
     #[test]
     fn stream_key_has_at_most_1024_generations() {
-        let (entropy, keks) = (
-            SeededEntropy::new(1),
-            Keks::parse(&kek_file(&["a"])).unwrap(),
-        );
+        let entropy = SeededEntropy::new(1);
+        let keks = Keks::parse(&kek_file(&["a"])).unwrap();
         let first = StreamKey::random(&entropy);
         let key = (1..1_024)
             .try_fold(first.clone(), |key, _| key.rotate(&entropy))

@@ -1,7 +1,7 @@
 //! Encrypted chunks, key management and object store access.
 //!
-//! On the write path, [`chunk::seal`] compresses, encrypts and authenticates batches under a new
-//! key. The Writer verifies the resulting [`SealedChunk`] and uploads it to an [`ObjectStore`]
+//! On the write path, [`chunk::encrypt`] compresses, encrypts and authenticates batches under a new
+//! key. The Writer verifies the resulting [`EncryptedChunk`] and uploads it to an [`ObjectStore`]
 //! under a key from [`ObjectNames`].
 //!
 //! On the read path, [`chunk::location`] gives a reader a URL, the keys of that one chunk and the
@@ -11,6 +11,7 @@
 //! [`keys`] defines the key hierarchy, [`key_object`] stores stream keys, [`snapshot_object`]
 //! stores images of the Writer's state, [`archive_object`] stores its log, [`index_page`] stores
 //! references to old chunks, and [`cluster_file`] records which history a bucket holds.
+//! [`probe`] tests that a bucket has the properties on which Pyramid relies.
 //!
 //! This crate deliberately contains no policy, such as what to seal or when to delete. Retries are
 //! left to the caller; jobs that scan a whole bucket can use [`object_store::RetryingStore`].
@@ -21,6 +22,7 @@ pub mod chunk;
 pub mod cluster_file;
 mod cluster_id;
 pub mod clusters;
+mod encrypted_object;
 mod fetcher;
 mod file_url;
 mod frame;
@@ -31,15 +33,15 @@ pub mod key_object;
 pub mod keys;
 pub mod object_names;
 pub mod object_store;
+pub mod probe;
 #[cfg(feature = "testing")]
-pub mod reseal;
-mod sealed_object;
+pub mod reencrypt;
 pub mod snapshot_object;
 #[cfg(test)]
 mod test_server;
 mod transport;
 
-pub use chunk::{Chunk, ChunkReader, DamagedError, SealedChunk};
+pub use chunk::{Chunk, ChunkReader, DamagedError, EncryptedChunk};
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use fetcher::{Body, Fetcher, HttpSettings};
 pub use keys::{Keks, StreamKey};

@@ -13,7 +13,6 @@ mod directory;
 mod layer;
 #[cfg(feature = "testing")]
 mod memory;
-mod probe;
 mod response;
 mod retrying;
 #[cfg(feature = "s3")]
@@ -35,14 +34,13 @@ pub use self::{
     },
     directory::DirectoryStore,
     layer::{StoreLayer, StoreOperation, StoreRequest},
-    probe::{Occasion, Probe, ProbeError, ProbedStore, Property, check_access},
     response::ResponseCode,
     retrying::RetryingStore,
     settings::{
         BucketSettings, Endpoint, OpenError, Provider, SettingsError, StoreOptions, StoreSettings,
     },
 };
-use crate::{Fetcher, HttpSettings, transport::client::invalid_proxy_variable};
+use crate::transport::client::invalid_proxy_variable;
 
 impl StoreSettings {
     /// Opens the store without contacting the bucket. [`Self::probe`] checks the connection.
@@ -76,28 +74,6 @@ impl StoreSettings {
                 Provider::Azure { .. } => Err(OpenError::NotBuilt { feature: "azure" }),
             },
         }
-    }
-
-    /// Prepares a probe of `store`, which was opened from these settings, below `prefix`. A
-    /// directory needs none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the CA file is unusable.
-    pub fn probe(
-        &self,
-        store: &Arc<dyn ObjectStore>,
-        prefix: &str,
-    ) -> Result<Option<Probe>, OpenError> {
-        let Self::Bucket(BucketSettings { ca_file, .. }) = self else {
-            return Ok(None);
-        };
-        let http = HttpSettings {
-            ca_file: ca_file.clone(),
-            allows_plain_http: true,
-        };
-        let fetcher = Fetcher::new().with_http(http).map_err(OpenError::Trust)?;
-        Ok(Some(Probe::new(Arc::clone(store), fetcher, prefix)))
     }
 
     /// Opens the store for callers that never put or delete. A directory may be on a read-only
@@ -194,10 +170,8 @@ mod tests {
             std::fs::write(path, b"x").unwrap();
             memory.tamper(&key(&text), bytes("x"));
         }
-        let (by_directory, by_memory) = (
-            list_all(&directory, "p/").await,
-            list_all(&memory, "p/").await,
-        );
+        let by_directory = list_all(&directory, "p/").await;
+        let by_memory = list_all(&memory, "p/").await;
         assert_eq!(by_directory, by_memory);
         assert_eq!(by_memory.len(), 2 * LISTING_LEN_MAX + 100);
         assert!(by_memory.is_sorted_by(|a, b| a.key < b.key));

@@ -1,4 +1,4 @@
-//! A snapshot object stores an image of the Writer's whole state, sealed under a KEK.
+//! A snapshot object stores an image of the Writer's whole state, encrypted under a KEK.
 //!
 //! A recovery starts from the newest one and applies the archive. The Writer defines the content of
 //! the image.
@@ -10,9 +10,9 @@ use zeroize::Zeroizing;
 
 use crate::{
     cluster_id::ClusterId,
+    encrypted_object::{self, EncryptedObject, ObjectIdentity, ObjectKind},
     key_object::OpenError,
     keys::Keks,
-    sealed_object::{self, ObjectIdentity, ObjectKind, SealedObject},
 };
 
 /// Identifies the last log entry that a snapshot includes.
@@ -22,22 +22,22 @@ pub struct SnapshotId {
     pub term: u64,
 }
 
-/// Seals a state image. Returns `None` if the image is empty or larger than 4 GiB.
+/// Encrypts a state image. Returns `None` if the image is empty or larger than 4 GiB.
 #[must_use]
-pub fn seal(
+pub fn encrypt(
     cluster_id: ClusterId,
     id: SnapshotId,
     image: &[u8],
     keks: &Keks,
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
-    sealed_object::seal(&identity(cluster_id, id), image, keks, entropy)
+    encrypted_object::encrypt(&identity(cluster_id, id), image, keks, entropy)
 }
 
-/// Works like [`seal`] on an image of `len` bytes that is not in memory. `read` fills a buffer with
-/// its next bytes.
+/// Works like [`encrypt`] on an image of `len` bytes that is not in memory. `read` fills a buffer
+/// with its next bytes.
 #[must_use]
-pub fn seal_from(
+pub fn encrypt_from(
     cluster_id: ClusterId,
     id: SnapshotId,
     len: usize,
@@ -45,7 +45,7 @@ pub fn seal_from(
     keks: &Keks,
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
-    sealed_object::seal_from(&identity(cluster_id, id), len, read, keks, entropy)
+    encrypted_object::encrypt_from(&identity(cluster_id, id), len, read, keks, entropy)
 }
 
 /// Opens the snapshot `id`. `object` is its object key, for error messages.
@@ -61,7 +61,7 @@ pub fn open(
     id: SnapshotId,
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-    sealed_object::open(&identity(cluster_id, id), bytes, keks)
+    encrypted_object::open(&identity(cluster_id, id), bytes, keks)
         .map_err(|error| OpenError::of(object, error))
 }
 
@@ -78,8 +78,8 @@ pub fn image_sha256(
     keks: &Keks,
 ) -> Result<[u8; 32], OpenError> {
     let mut hash = Sha256::new();
-    SealedObject::open(&identity(cluster_id, id), bytes, keks)
-        .and_then(|sealed| sealed.for_each_frame(bytes, |frame| hash.update(frame)))
+    EncryptedObject::open(&identity(cluster_id, id), bytes, keks)
+        .and_then(|encrypted| encrypted.for_each_frame(bytes, |frame| hash.update(frame)))
         .map_err(|error| OpenError::of(object, error))?;
     Ok(hash.finalize().into())
 }
@@ -101,15 +101,17 @@ mod tests {
     #[test]
     fn snapshot_is_bound_to_cluster_and_log_entry() {
         let keks = Keks::parse(&Keks::generate("kek-1", &SystemEntropy)).unwrap();
-        let (cluster_id, id) = (ClusterId::new([1; 16]), SnapshotId { index: 7, term: 2 });
+        let cluster_id = ClusterId::new([1; 16]);
+        let id = SnapshotId { index: 7, term: 2 };
         let image = vec![9; 600_000];
-        let bytes = seal(cluster_id, id, &image, &keks, &SystemEntropy).unwrap();
+        let bytes = encrypt(cluster_id, id, &image, &keks, &SystemEntropy).unwrap();
         let opened = |cluster_id, id, bytes: &[u8]| {
             open("s/1", bytes, cluster_id, id, &keks).map(|image| image.to_vec())
         };
         assert_eq!(opened(cluster_id, id, &bytes), Ok(image.clone()));
         let fill = |frame: &mut [u8]| frame.fill(9);
-        let streamed = seal_from(cluster_id, id, image.len(), fill, &keks, &SystemEntropy).unwrap();
+        let streamed =
+            encrypt_from(cluster_id, id, image.len(), fill, &keks, &SystemEntropy).unwrap();
         let sha256 = image_sha256("s/1", &streamed, cluster_id, id, &keks);
         assert_eq!(sha256, Ok(Sha256::digest(&image).into()));
         let damaged = |result| matches!(result, Err(OpenError::Damaged(_)));
@@ -120,6 +122,6 @@ mod tests {
             &bytes
         )));
         assert!(damaged(opened(cluster_id, id, &bytes[..bytes.len() - 1])));
-        assert_eq!(seal(cluster_id, id, &[], &keks, &SystemEntropy), None);
+        assert_eq!(encrypt(cluster_id, id, &[], &keks, &SystemEntropy), None);
     }
 }

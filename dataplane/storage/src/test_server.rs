@@ -178,14 +178,17 @@ impl TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let received = Arc::new(Mutex::new(Vec::new()));
-        let (respond, log) = (Arc::new(respond), Arc::clone(&received));
+        let respond = Arc::new(respond);
+        let log = Arc::clone(&received);
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
                 let (socket, _) = listener.accept().await.unwrap();
                 socket.set_nodelay(true).unwrap();
-                let (tls, respond, log) = (tls.clone(), Arc::clone(&respond), Arc::clone(&log));
+                let tls = tls.clone();
+                let respond = Arc::clone(&respond);
+                let log = Arc::clone(&log);
                 connections.spawn(async move { connection(socket, tls, respond, log).await });
             }
         });
@@ -226,7 +229,8 @@ async fn connection<A>(
     A: Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static,
 {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (respond, log) = (Arc::clone(&respond), Arc::clone(&log));
+        let respond = Arc::clone(&respond);
+        let log = Arc::clone(&log);
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();

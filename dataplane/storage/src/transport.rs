@@ -378,7 +378,8 @@ fn is_allowed_v4(address: Ipv4Addr) -> bool {
 /// Returns the IPv4 address embedded in a mapped, NAT64, 6to4 or IPv4-compatible address.
 fn embedded_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let of = |high: u16, low: u16| {
-        let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
+        let [a, b] = high.to_be_bytes();
+        let [c, d] = low.to_be_bytes();
         Ipv4Addr::new(a, b, c, d)
     };
     match address.segments() {
@@ -411,8 +412,10 @@ impl FromStr for ContentRange {
         let parsed = || {
             let (range, total) = text.strip_prefix("bytes ")?.split_once('/')?;
             let (first, last) = range.split_once('-')?;
-            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
-            let (end, total_len) = (last.checked_add(1)?, total.parse().ok()?);
+            let first: u64 = first.parse().ok()?;
+            let last: u64 = last.parse().ok()?;
+            let end = last.checked_add(1)?;
+            let total_len = total.parse().ok()?;
             (first < end && end <= total_len).then_some(Self {
                 range: first..end,
                 total_len,

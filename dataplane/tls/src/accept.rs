@@ -183,7 +183,7 @@ async fn handshake(
         Err(_elapsed) => (RefusalReason::Timeout, String::new(), None),
     };
     tls.count_refusal(reason);
-    // This is logged at debug level, because any client could flood a higher one. Alerts use the
+    // Refusals are logged at debug level, or any client could flood the log. Alerts use the
     // counter.
     tracing::debug!(
         peer,

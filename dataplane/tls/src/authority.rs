@@ -504,7 +504,8 @@ impl Authority {
             lifetime,
         } = request;
         if identity.trust_domain() != self.trust_domain {
-            let (identity, trust_domain) = (identity.clone(), self.trust_domain.clone());
+            let identity = identity.clone();
+            let trust_domain = self.trust_domain.clone();
             return Err(Error::WrongTrustDomain {
                 identity,
                 trust_domain,

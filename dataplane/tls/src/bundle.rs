@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn join_removes_duplicate_roots() {
-        let (a, b) = (root(), root());
+        let a = root();
+        let b = root();
         let both = join(&[&a, &b]).unwrap();
         assert_eq!(join(&[&both, &a, &b, &b]), Ok(both.clone()));
         let fingerprint = |pem: &str| fingerprints(pem).unwrap();
@@ -160,8 +161,10 @@ mod tests {
 
     #[test]
     fn digest_depends_only_on_the_set_of_roots() {
-        let (a, b) = (root(), root());
-        let (ab, ba) = (format!("{a}{b}"), format!("# roots\n\n{b}\n# old\n{a}"));
+        let a = root();
+        let b = root();
+        let ab = format!("{a}{b}");
+        let ba = format!("# roots\n\n{b}\n# old\n{a}");
         assert_eq!(digest(&ab), digest(&ba));
         assert_ne!(digest(&ab), digest(&a));
         assert_ne!(digest(&a), digest(&b));

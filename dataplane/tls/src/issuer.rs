@@ -99,7 +99,8 @@ impl Issuer {
         let request = CertificateRequest::generate()?;
         let response = self.call(token, request.csr_pem().to_owned()).await?;
         let issued = request.into_issued(response.certificate_pem, response.not_after_ms);
-        let (directory, bundle) = (directory.to_owned(), self.bundle_pem.clone());
+        let directory = directory.to_owned();
+        let bundle = self.bundle_pem.clone();
         let clock = Arc::clone(&self.clock);
         let written = tokio::task::spawn_blocking(move || {
             write_checked_directory(&directory, &issued, &bundle, &*clock)
@@ -110,7 +111,8 @@ impl Issuer {
     async fn call(&self, token: String, csr_pem: String) -> Result<IssueResponse, Error> {
         let operator = SpiffeId::operator(&self.trust_domain)?;
         let connect = Arc::clone(&self.connect);
-        let (bundle_pem, bundle) = (&self.bundle_pem, &self.bundle);
+        let bundle_pem = &self.bundle_pem;
+        let bundle = &self.bundle;
         let connect = connect_without_identity(bundle_pem, bundle, operator, &self.clock, connect)?;
         let address = self.address.clone();
         let Ok(channel) = net::channel(Arc::new(connect), &address) else {

@@ -85,10 +85,8 @@ mod tests {
             ip_addresses: vec![],
             lifetime: lifetime / 2,
         };
-        let (request, other) = (
-            CertificateRequest::generate().unwrap(),
-            CertificateRequest::generate().unwrap(),
-        );
+        let request = CertificateRequest::generate().unwrap();
+        let other = CertificateRequest::generate().unwrap();
         let issued = authority
             .issue_csr(request.csr_pem(), &wanted, &clock)
             .unwrap();

@@ -209,7 +209,9 @@ pub(crate) fn encode<'a>(
 ) -> CheckedHeader {
     out.clear();
     out.resize(HEADER_LEN, 0);
-    let (mut frame_count, mut frames_crc, mut first_index) = (0, 0, None);
+    let mut frame_count = 0;
+    let mut frames_crc = 0;
+    let mut first_index = None;
     for frame in frames {
         let at = out.len();
         frame.encode(out);

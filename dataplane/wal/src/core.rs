@@ -523,7 +523,8 @@ impl WalCore {
                 None
             }
         });
-        let (last, end_lsn) = (self.tail.last, self.end_lsn);
+        let last = self.tail.last;
+        let end_lsn = self.end_lsn;
         let flushed = FlushResult {
             sequence,
             last,
@@ -1028,7 +1029,8 @@ mod tests {
                 block,
                 ..
             } = write.unwrap();
-            let (start, end) = (start_lsn + at, start_lsn + at + block.len() as u64);
+            let start = start_lsn + at;
+            let end = start_lsn + at + block.len() as u64;
             if end > core.end_lsn() {
                 assert!(block[4096..].iter().all(|byte| *byte == 0));
                 padded.push(start..end);

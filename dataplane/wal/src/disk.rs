@@ -328,7 +328,8 @@ mod tests {
     #[test]
     fn lock_is_exclusive_until_dropped() {
         let root = tempfile::tempdir().unwrap();
-        let (first, second) = (disk(root.path()), disk(root.path()));
+        let first = disk(root.path());
+        let second = disk(root.path());
         let lock = first.lock().unwrap();
         assert_eq!(second.lock().unwrap_err().kind(), io::ErrorKind::WouldBlock);
         drop(lock);

@@ -505,7 +505,8 @@ pub(crate) type SharedDriver = Arc<Mutex<WalDriver>>;
 pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<JoinHandle<()>>)> {
     let (sender, receiver) = mpsc::sync_channel(1);
     driver.file_worker = FileWorker::Thread(sender);
-    let (shared, disk) = (Arc::clone(&driver.shared), Arc::clone(&driver.disk));
+    let shared = Arc::clone(&driver.shared);
+    let disk = Arc::clone(&driver.disk);
     let files = std::thread::Builder::new()
         .name("wal-files".to_owned())
         .spawn(move || {

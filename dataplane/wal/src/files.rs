@@ -294,7 +294,8 @@ impl SegmentFiles {
             return None;
         };
         if kind == FileOperationKind::Fill {
-            (self.retry_at, self.is_probing) = (None, !needs_spare);
+            self.retry_at = None;
+            self.is_probing = !needs_spare;
         }
         self.in_progress = Some(FileOperation {
             number: self.next_number,
@@ -389,7 +390,8 @@ impl SegmentFiles {
                             number,
                             is_recycled: false,
                         });
-                        (self.skips_recycling, self.probe_at) = (false, None);
+                        self.skips_recycling = false;
+                        self.probe_at = None;
                     }
                     FileOperationKind::Recycle(_) => {
                         self.ready.push_back(SpareSegment {
@@ -431,7 +433,8 @@ impl SegmentFiles {
     /// Returns how many bytes appends may still write, given `left_bytes` of free space in the
     /// newest segment. Returns `None` if the budget allows another file.
     pub(super) fn append_bytes_remaining(&self, left_bytes: u64, config: &Config) -> Option<u64> {
-        let (segments, spares) = (to_u64(self.segments.len()), to_u64(self.ready.len()));
+        let segments = to_u64(self.segments.len());
+        let spares = to_u64(self.ready.len());
         let reserved = config.spares_reserved();
         if segments + spares < config.files_max() {
             return None;
@@ -445,7 +448,8 @@ impl SegmentFiles {
 
     /// Returns the writable space, given `left_bytes` of free space in the newest segment.
     pub(super) fn space(&self, left_bytes: u64, config: &Config) -> AvailableSpace {
-        let (segments, spares) = (to_u64(self.segments.len()), to_u64(self.ready.len()));
+        let segments = to_u64(self.segments.len());
+        let spares = to_u64(self.ready.len());
         // The rest of the current segment may be skipped, so it does not add to the spares.
         let with = |spares: u64| left_bytes.max(spares * config.segment_bytes);
         let is_exhausted = self.is_disk_full() || segments + spares >= config.files_max();

@@ -268,7 +268,8 @@ impl SegmentHead {
             payload.try_copy_to_slice(&mut id).ok()?;
             Some(id)
         };
-        let (wal_id, cluster_id) = (id()?, id()?);
+        let wal_id = id()?;
+        let cluster_id = id()?;
         let node_id = payload.try_get_u64_le().ok()?;
         let mut disk_id = [0; 16];
         payload.try_copy_to_slice(&mut disk_id).ok()?;
@@ -296,7 +297,8 @@ fn put_log_id(out: &mut Vec<u8>, id: Option<LogId>) {
 
 /// Returns `None` if the input is too short, and `Some(None)` if it encodes "none".
 fn get_log_id(bytes: &mut impl bytes::Buf) -> Option<Option<LogId>> {
-    let (term, index) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+    let term = bytes.try_get_u64_le().ok()?;
+    let index = bytes.try_get_u64_le().ok()?;
     Some((index != NONE).then_some(LogId { term, index }))
 }
 
@@ -307,7 +309,8 @@ fn put_vote(out: &mut Vec<u8>, vote: Option<Vote>) {
 }
 
 fn get_vote(bytes: &mut Bytes) -> Option<Option<Vote>> {
-    let (term, node_id) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+    let term = bytes.try_get_u64_le().ok()?;
+    let node_id = bytes.try_get_u64_le().ok()?;
     let committed = match bytes.try_get_u64_le().ok()? {
         0 => false,
         1 => true,

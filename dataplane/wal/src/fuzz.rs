@@ -60,7 +60,8 @@ fn frames(bytes: &[u8]) {
         is_used: false,
         is_idle: false,
     };
-    let (seed, mut block) = (block::seed(&IDENTITY.wal_id), Vec::new());
+    let seed = block::seed(&IDENTITY.wal_id);
+    let mut block = Vec::new();
     let checked = block::encode(place, seed, frames.iter(), &mut block);
     assert_eq!(BlockHeader::decode(&block, seed, 0), Some(checked));
     let end =
@@ -265,7 +266,8 @@ impl<'a> BlockWriter<'a> {
     }
 
     fn vote(&mut self) -> Frame {
-        let (term, node_id) = (self.number(), self.number());
+        let term = self.number();
+        let node_id = self.number();
         let vote = Vote {
             term,
             node_id,

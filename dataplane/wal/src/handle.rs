@@ -20,7 +20,7 @@ use crate::files::SegmentFiles;
 use crate::frame::{Frame, SegmentHead};
 use crate::log::LogicalLog;
 use crate::partial::PartialEntry;
-use crate::read::{self, ReadCursor, ReadError};
+use crate::read::{self, ReadError, ResumePoint};
 use crate::recovery::{self, OpenError, ScanReport};
 use crate::types::{
     AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, LogEntry, PurgeMark, Vote,
@@ -72,10 +72,10 @@ pub struct LogState {
     pub first_index: Option<u64>,
 }
 
-/// A handle to the log. Clones share the log, but each has its own read cursor.
+/// A handle to the log. Clones share the log, but each has its own resume point.
 pub struct Wal {
     log: Arc<OpenLog>,
-    cursor: Mutex<Option<ReadCursor>>,
+    resume_point: Mutex<Option<ResumePoint>>,
 }
 
 #[derive(Debug)]
@@ -103,7 +103,7 @@ impl Clone for Wal {
     fn clone(&self) -> Self {
         Self {
             log: Arc::clone(&self.log),
-            cursor: Mutex::new(None),
+            resume_point: Mutex::new(None),
         }
     }
 }
@@ -202,7 +202,8 @@ impl Wal {
         shared.space.send_replace(core.space());
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
         let driver = WalDriver::new(core, Arc::clone(&shared), disk);
-        let (identity, open_count) = (*identity, start.open_count);
+        let identity = *identity;
+        let open_count = start.open_count;
         let log = OpenLog {
             shared,
             identity,
@@ -215,7 +216,7 @@ impl Wal {
         Ok((
             Self {
                 log: Arc::new(log),
-                cursor: Mutex::new(None),
+                resume_point: Mutex::new(None),
             },
             opened,
             driver,
@@ -364,7 +365,8 @@ impl Wal {
     ///
     /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn mark_verified(&self, on_flushed: Callback) -> Result<(), Error> {
-        let (identity, open_count) = (self.log.identity, self.log.open_count);
+        let identity = self.log.identity;
+        let open_count = self.log.open_count;
         self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             let log = &mut inner.log;
             if log.opened_at.take().is_some() {
@@ -396,7 +398,7 @@ impl Wal {
         range: Range<u64>,
         max_bytes: Option<u64>,
     ) -> Result<Vec<LogEntry>, ReadError> {
-        let entries = read::entries(&self.log.shared, &self.cursor, range, max_bytes);
+        let entries = read::entries(&self.log.shared, &self.resume_point, range, max_bytes);
         if let Err(ReadError::Damaged { lsn }) = &entries {
             self.log.damaged_lsn.send_replace(Some(*lsn));
         }
@@ -486,9 +488,9 @@ impl Wal {
         }
     }
 
-    /// Returns how much of a budget of `max_bytes` this log would use, or [`Wal::usage`] if that is
-    /// not smaller than its own. Unusable space in this log's files does not count against another
-    /// budget, because no purge could free it.
+    /// Returns the log's usage of a smaller budget. If `max_bytes` is not below the log's own
+    /// budget, the result is [`Wal::usage`]. A smaller budget is not charged for unusable space in
+    /// the files, which no purge could free.
     #[must_use]
     pub fn usage_within(&self, max_bytes: u64) -> WalUsage {
         let own = self.usage();
@@ -529,10 +531,8 @@ impl Wal {
     /// Returns roughly the usage after a purge of the entries before `index`.
     #[must_use]
     pub fn usage_from(&self, index: u64) -> WalUsage {
-        let (usage, start) = (
-            self.usage(),
-            self.log.shared.inner.lock().log.sample_before(index),
-        );
+        let usage = self.usage();
+        let start = self.log.shared.inner.lock().log.sample_before(index);
         let needed_bytes = start.map_or(u64::MAX, |start| {
             self.flushed_lsn().saturating_sub(start.lsn)
         });

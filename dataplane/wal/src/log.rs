@@ -470,9 +470,9 @@ impl LogicalLog {
         sample.position(self.positions.get(&sample.lsn)?, index)
     }
 
-    /// Remembers where the entries of a sample are, unless all positions would then take more than
-    /// half of the cache. Older positions are not evicted: each stream reads the log from its
-    /// start, so every position would be gone just before its next use.
+    /// Caches the positions of a sample's entries. Positions may fill half of the cache, and new
+    /// ones are dropped beyond that limit. Evicting old positions would not help: every stream
+    /// scans the log from the start, so each position would be evicted just before it is needed.
     pub(crate) fn remember_positions(&mut self, sample: ScanStart, offsets: Box<[u32]>) {
         if let Some(outdated) = self.positions.remove(&sample.lsn) {
             self.positions_bytes -= positions_bytes(&outdated);

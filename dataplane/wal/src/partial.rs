@@ -35,7 +35,8 @@ pub struct PartialEntry<'a> {
 impl<'a> PartialEntry<'a> {
     pub(crate) fn find(shared: &'a WalShared, index: u64, head_len: usize) -> Option<Self> {
         let inner = shared.inner.lock();
-        let (id, position) = (inner.log.id_at(index)?, inner.log.position(index));
+        let id = inner.log.id_at(index)?;
+        let position = inner.log.position(index);
         drop(inner);
         let open = |lsn| Self::open(shared, id, lsn, head_len);
         position
@@ -76,16 +77,15 @@ impl<'a> PartialEntry<'a> {
 /// LSN of that one's frame. The walk ends early at a damaged header.
 fn locate(shared: &WalShared, index: u64) -> Option<u64> {
     let inner = shared.inner.lock();
-    let (start, next) = (
-        inner.log.sample_before(index)?,
-        inner.log.sample_after(index),
-    );
+    let start = inner.log.sample_before(index)?;
+    let next = inner.log.sample_after(index);
     drop(inner);
     let end_lsn = next.map_or_else(
         || shared.flushed_lsn.load(Ordering::Acquire),
         |next| next.lsn,
     );
-    let (mut at, mut offsets) = (start.lsn, Vec::new());
+    let mut at = start.lsn;
+    let mut offsets = Vec::new();
     while at < end_lsn
         && let Ok(Some(checked)) = shared.header_at(at)
         && let Some(entries) = block_entries(shared, &checked.header)
@@ -111,7 +111,8 @@ fn locate(shared: &WalShared, index: u64) -> Option<u64> {
 
 /// Returns the id and LSN of each entry in a block, or `None` unless all frame headers are intact.
 fn block_entries(shared: &WalShared, header: &BlockHeader) -> Option<Vec<(LogId, u64)>> {
-    let (mut entries, mut frames_crc) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut frames_crc = 0;
     let mut at = header.lsn + block::HEADER_LEN as u64;
     for _ in 0..header.frame_count {
         let bytes = shared.read(at, frame::HEADER_LEN).ok()?;

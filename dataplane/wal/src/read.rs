@@ -46,7 +46,7 @@ impl From<ReadError> for io::Error {
 
 /// The position at which the last read ended, so that a sequential read can continue there.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReadCursor {
+pub(crate) struct ResumePoint {
     /// The index of the next entry.
     index: u64,
     /// The LSN of a block at or before that entry and all later ones.
@@ -64,11 +64,11 @@ struct ReadPlan {
 
 pub(crate) fn entries(
     shared: &WalShared,
-    cursor: &Mutex<Option<ReadCursor>>,
+    resume_point: &Mutex<Option<ResumePoint>>,
     range: Range<u64>,
     max_bytes: Option<u64>,
 ) -> Result<Vec<LogEntry>, ReadError> {
-    let at = *cursor.lock();
+    let at = *resume_point.lock();
     let plan = plan(&shared.inner.lock().log, at, range, max_bytes);
     let max_bytes = max_bytes.unwrap_or(u64::MAX);
     let mut scan = BlockScan {
@@ -80,11 +80,11 @@ pub(crate) fn entries(
     let mut entries = scan.entries(&plan.stored)?;
     if entries.len() < plan.stored.len() {
         // The size limit was reached.
-        save_cursor(cursor, &entries, scan.lsn);
+        save_resume_point(resume_point, &entries, scan.lsn);
         return Ok(entries);
     }
     if !entries.is_empty() {
-        save_cursor(cursor, &entries, scan.lsn);
+        save_resume_point(resume_point, &entries, scan.lsn);
     }
     for entry in plan.cached {
         scan.read_bytes = scan.read_bytes.saturating_add(entry.payload_bytes());
@@ -96,19 +96,19 @@ pub(crate) fn entries(
     Ok(entries)
 }
 
-fn save_cursor(cursor: &Mutex<Option<ReadCursor>>, entries: &[LogEntry], lsn: u64) {
+fn save_resume_point(resume_point: &Mutex<Option<ResumePoint>>, entries: &[LogEntry], lsn: u64) {
     if let Some(last) = entries.last() {
-        let next = ReadCursor {
+        let next = ResumePoint {
             index: last.id.index + 1,
             lsn,
         };
-        *cursor.lock() = Some(next);
+        *resume_point.lock() = Some(next);
     }
 }
 
 fn plan(
     log: &LogicalLog,
-    cursor: Option<ReadCursor>,
+    resume_point: Option<ResumePoint>,
     range: Range<u64>,
     max_bytes: Option<u64>,
 ) -> ReadPlan {
@@ -137,10 +137,10 @@ fn plan(
     let sample = log
         .sample_before(range.start)
         .map_or(0, |sample| sample.lsn);
-    let cursor = cursor
-        .filter(|cursor| cursor.index <= range.start)
+    let resume_point = resume_point
+        .filter(|resume_point| resume_point.index <= range.start)
         .map_or(0, |at| at.lsn);
-    plan.start_lsn = sample.max(cursor);
+    plan.start_lsn = sample.max(resume_point);
     plan
 }
 
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn read_continues_from_the_cursor() {
+    fn read_continues_from_the_resume_point() {
         let mut log = LogicalLog::new(0);
         for index in 1..=9 {
             let id = LogId { term: 1, index };
@@ -327,8 +327,8 @@ mod tests {
         }
         log.flushed(9);
         let start_lsn = |index| {
-            let cursor = ReadCursor { index, lsn: 4096 };
-            plan(&log, Some(cursor), 7..8, None).start_lsn
+            let resume_point = ResumePoint { index, lsn: 4096 };
+            plan(&log, Some(resume_point), 7..8, None).start_lsn
         };
         assert_eq!([2, 7, 8].map(start_lsn), [4096, 4096, 0]);
     }

@@ -27,7 +27,6 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pyramid_protocol::Canary;
 
 use crate::block::{self, BlockHeader, CheckedHeader};
 use crate::disk::{self, Disk, File};
@@ -288,7 +287,8 @@ impl<'a> RecoveryScan<'a> {
                 .and_then(|file| file.len())
                 .map_err(io_error("measure", &path))
         });
-        let (mut sizes, configured) = (segments.chain(spares), self.config.segment_bytes);
+        let mut sizes = segments.chain(spares);
+        let configured = self.config.segment_bytes;
         let found = sizes.next().transpose()?.unwrap_or(configured);
         if found == configured {
             return Ok(());
@@ -655,12 +655,11 @@ impl<'a> RecoveryScan<'a> {
 
     /// Returns the end of the last page in `bytes` that starts with a header for its own LSN.
     fn find_later_blocks(&self, bytes: &Bytes, at: u64, x: u64) -> Result<Option<u64>, OpenError> {
-        // This is a deliberate bug for `make canaries`: it treats damaged data as a torn tail.
-        let hides_damage = Canary::CutsDamagedData.is_planted();
-        let (mut lsn, mut end) = (at, None);
+        let mut lsn = at;
+        let mut end = None;
         for head in bytes.chunks(block::ALIGN) {
             match BlockHeader::decode(head, self.seed, lsn) {
-                Some(later) if later.header.durable_lsn > x && !hides_damage => {
+                Some(later) if later.header.durable_lsn > x => {
                     return Err(quarantine_error(
                         x,
                         format!(
@@ -759,7 +758,7 @@ impl<'a> RecoveryScan<'a> {
         for path in std::mem::take(&mut self.unfinished_files) {
             self.disk.remove(&path).map_err(io_error("remove", &path))?;
         }
-        // This also syncs directory changes that the previous process left pending.
+        // The sync covers these removals, and any changes that the previous process left pending.
         self.disk
             .sync_dir(segment::DIR)
             .map_err(io_error("sync", segment::DIR))

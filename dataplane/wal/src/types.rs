@@ -27,7 +27,8 @@ impl WalIdentity {
     /// Generates the identity of a new volume and log.
     #[must_use]
     pub fn generate(cluster_id: [u8; 16], node_id: u64, entropy: &dyn Entropy) -> Self {
-        let (mut disk_id, mut wal_id) = ([0; 16], [0; 16]);
+        let mut disk_id = [0; 16];
+        let mut wal_id = [0; 16];
         entropy.fill(&mut disk_id);
         entropy.fill(&mut wal_id);
         Self {

@@ -19,7 +19,7 @@ use self::quota::QuotaArg;
 use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::archive;
-use crate::objects::checkpointer::CHECKPOINT_BYTES;
+use crate::objects::checkpoint::checkpointer::CHECKPOINT_BYTES;
 use crate::objects::settings::{
     CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings,
 };

@@ -38,8 +38,8 @@ use crate::log::appender::{AppenderHandle, EntryClass};
 use crate::log::raft::Consensus;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::handle::ShipperHandle;
+use crate::objects::context::handle::ShipperHandle;
+use crate::objects::store::ChunkStore;
 use crate::pool::{Pool, Share, ShareExhausted};
 
 /// The number of tenants per pool that are reported.

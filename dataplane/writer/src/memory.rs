@@ -24,10 +24,9 @@
 
 mod clients;
 
-use std::path::Path;
 use std::sync::Arc;
 
-use pyramid_runtime::net;
+use pyramid_runtime::{cgroup, net};
 use pyramid_state::{State, Tenant};
 
 pub use self::clients::{ClientMemory, MemoryAccount, MemoryReservation};
@@ -193,11 +192,9 @@ const FALLBACK_LIMIT_BYTES: u64 = 1 << 30;
 /// ancestors, or else the machine's memory.
 #[must_use]
 pub fn memory_limit() -> u64 {
-    let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_else(|| "0::/".to_owned());
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| total_memory(&text));
-    let machine = machine.unwrap_or(FALLBACK_LIMIT_BYTES);
-    cgroup_limit(&groups, read).map_or(machine, |limit| limit.min(machine))
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let machine = total_memory(&meminfo).unwrap_or(FALLBACK_LIMIT_BYTES);
+    cgroup::smallest_memory_limit().map_or(machine, |limit| limit.min(machine))
 }
 
 /// Parses the total memory in bytes from `/proc/meminfo`.
@@ -207,35 +204,6 @@ fn total_memory(meminfo: &str) -> Option<u64> {
         .find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
-}
-
-/// Returns the smallest limit of the groups in `/proc/self/cgroup` and their ancestors. In a
-/// container the path may be the host's. Only the root of the mounted tree exists then, and that is
-/// the container's own group.
-fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (controllers, group) = (fields.next()?, fields.next()?);
-        let (root, file) = if controllers.is_empty() {
-            ("/sys/fs/cgroup", "memory.max")
-        } else if controllers
-            .split(',')
-            .any(|controller| controller == "memory")
-        {
-            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-        } else {
-            return None;
-        };
-        let group = Path::new(root).join(group.trim_start_matches('/'));
-        let up_to_root = group
-            .ancestors()
-            .take_while(|directory| directory.starts_with(root));
-        // An unlimited group contains "max", which fails to parse and is skipped.
-        up_to_root
-            .filter_map(|directory| read(&directory.join(file))?.trim().parse().ok())
-            .min()
-    });
-    limits.min()
 }
 
 #[cfg(test)]
@@ -271,38 +239,6 @@ mod tests {
     #[test]
     fn state_share_is_below_the_snapshot_limit() {
         assert!(MemoryShares::of(1 << 40).state < u64::from(u32::MAX));
-    }
-
-    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
-        cgroup_limit(groups, |path| {
-            let file = files.iter().find(|(name, _)| Path::new(name) == path);
-            file.map(|(_, text)| format!("{text}\n"))
-        })
-    }
-
-    #[test]
-    fn smallest_limit_of_a_cgroup_and_its_ancestors_applies() {
-        let own = "/sys/fs/cgroup/user.slice/run.scope/memory.max";
-        let parent = "/sys/fs/cgroup/user.slice/memory.max";
-        let group = "0::/user.slice/run.scope\n";
-        assert_eq!(limit(group, &[(own, "100"), (parent, "max")]), Some(100));
-        assert_eq!(limit(group, &[(own, "100"), (parent, "70")]), Some(70));
-        assert_eq!(limit(group, &[(own, "max"), (parent, "max")]), None);
-    }
-
-    #[test]
-    fn container_limit_is_found_at_the_root() {
-        let root = [("/sys/fs/cgroup/memory.max", "100")];
-        for group in ["0::/", "0::/../../kubepods/pod1", "0::/docker/0123"] {
-            assert_eq!(limit(group, &root), Some(100), "{group}");
-        }
-    }
-
-    #[test]
-    fn cgroup_v1_limit_is_read_from_the_memory_controller() {
-        let groups = "5:cpu,cpuacct:/a\n4:memory:/a\n0::/b\n";
-        let files = [("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "100")];
-        assert_eq!(limit(groups, &files), Some(100));
     }
 
     #[test]

@@ -1,38 +1,35 @@
 //! Manages everything that is stored outside the log: chunks, index pages, keys, checkpoints,
 //! snapshots and the archive.
 //!
-//! [`leader`] starts the tasks that write and delete objects, and [`checkpointer`] runs on every
-//! replica. What they share is in [`handle`] and [`period`], which depend on no task.
+//! Each module depends only on those above it. The first five are what the tasks work with:
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | [`settings`] | sizes, ages and intervals |
+//! | [`store`] | access to the object store: KEKs, index pages, timeouts and retries |
+//! | [`archive`] | the content of the archive, and the recovery window |
+//! | [`ownership`] | the proof that this Writer may write and delete objects |
+//! | [`context`] | the state that the tasks share |
+//!
+//! The others are the tasks. Only the checkpointer also runs on followers.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | [`archiver`] | uploads the log to the archive |
+//! | [`checkpoint`] | writes checkpoints, publishes them as snapshots, and purges the log |
+//! | [`keys`] | stores and rotates the keys of streams |
+//! | [`cleanup`] | deletes garbage, and repairs lost objects |
+//! | [`chunks`] | ships and merges chunks |
+//! | [`leader`] | starts the leader's tasks, and cancels them when its term ends |
 
 pub mod archive;
-mod archive_progress;
 pub(crate) mod archiver;
 pub mod checkpoint;
-pub mod checkpointer;
-mod chunk_memory;
-pub mod chunks;
-mod cleaner;
-mod compactor;
-pub mod error;
-pub(crate) mod gaps;
-pub mod handle;
-pub mod index;
-pub mod keks;
-pub(crate) mod key_objects;
+mod chunks;
+pub(crate) mod cleanup;
+pub mod context;
+pub(crate) mod keys;
 pub(crate) mod leader;
-pub(crate) mod log_listing;
-pub(crate) mod outcomes;
-pub(crate) mod overdue;
 pub mod ownership;
-pub mod page_cache;
-mod period;
-mod pruner;
-mod rebuild;
-pub(crate) mod retry;
-mod rotation;
 pub mod settings;
-pub(crate) mod shared_volume;
-mod shipper;
-pub mod snapshot;
-mod store_monitor;
-mod window;
+pub mod store;

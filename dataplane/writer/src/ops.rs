@@ -76,10 +76,8 @@ impl Ops {
 
     /// Wraps a disk to record its metrics.
     pub(crate) fn observed_disk(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
-        let (reads, syncs) = (
-            self.health_sampler.reads.clone(),
-            self.metrics.wal_sync.clone(),
-        );
+        let reads = self.health_sampler.reads.clone();
+        let syncs = self.metrics.wal_sync.clone();
         Arc::new(ObservedDisk { disk, reads, syncs })
     }
 

@@ -205,7 +205,8 @@ impl Quotas {
     #[must_use]
     pub fn of(&self, tenant: &Tenant) -> Quota {
         let get = |key: Option<Tenant>| self.0.get(&key).copied().unwrap_or_default();
-        let (own, default) = (get(Some(tenant.clone())), get(None));
+        let own = get(Some(tenant.clone()));
+        let default = get(None);
         let share_percent = if tenant.is_local() {
             Some(100)
         } else {

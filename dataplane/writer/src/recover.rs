@@ -29,6 +29,7 @@ mod epoch;
 mod export;
 mod fence;
 mod fork;
+mod limit;
 mod listing;
 mod rebuild;
 mod replay;
@@ -67,12 +68,13 @@ use self::scan::{BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 pub use self::verify::{Finding, Verification, VerifyOptions};
 use crate::log::data_dir::{self, DataDir, DataDirState};
+use crate::objects::checkpoint::snapshot;
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
-use crate::objects::chunks::ChunkStore;
-use crate::objects::index::{PAGE_CHUNKS_MAX, Section, sections};
-use crate::objects::keks::SharedKeks;
-use crate::objects::page_cache::PageCache;
-use crate::objects::snapshot;
+use crate::objects::settings::PAGE_CHUNKS_MAX;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::index::{Section, sections};
+use crate::objects::store::keks::SharedKeks;
+use crate::objects::store::page_cache::PageCache;
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -93,11 +95,11 @@ pub struct Recovery {
     buffer_bytes: u64,
     /// `cluster.json` as it was before the fence.
     file: Option<ClusterFile>,
-    survey: Survey,
+    survey: BucketSurvey,
 }
 
 /// The result of reading the bucket once.
-struct Survey {
+struct BucketSurvey {
     listing: BucketListing,
     replay: Replay,
     report: RecoveryReport,
@@ -204,12 +206,15 @@ impl Recovery {
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
         self.check()?;
         self.scanner.start(RecoveryPhase::Claiming, 0);
-        let (place, epoch_max) = (self.fencer.generate(), self.report().epoch - 1);
+        let place = self.fencer.generate();
+        let epoch_max = self.report().epoch - 1;
         let fence = self
             .fencer
             .fence(place, epoch_max, self.options.take_over)
             .await?;
-        let (scanner, fencer, options) = (&self.scanner, &self.fencer, self.options);
+        let scanner = &self.scanner;
+        let fencer = &self.fencer;
+        let options = self.options;
         let report = &self.survey.report;
         let is_newest =
             report.is_complete() && report.tail.is_empty() && options.until_ms.is_none();
@@ -219,12 +224,13 @@ impl Recovery {
         fencer.check(&fence).await?;
         self.check()?;
 
-        let Survey {
+        let BucketSurvey {
             listing,
             mut replay,
             report,
         } = self.survey;
-        let (chunks, entropy) = (&scanner.chunks, &fencer.entropy);
+        let chunks = &scanner.chunks;
+        let entropy = &fencer.entropy;
         let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
         let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
         repair(chunks, &mut replay, shipped.rebuilt, epoch.at, &**entropy).await?;
@@ -244,7 +250,8 @@ impl Recovery {
         )?;
         scanner.start(RecoveryPhase::Writing, 0);
         fencer.check(&fence).await?;
-        let (identity, checkpoint) = (epoch.identity, store(chunks, entropy, state).await?);
+        let identity = epoch.identity;
+        let checkpoint = store(chunks, entropy, state).await?;
         let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
         directory
             .restore(&identity, checkpoint.base.covers, wal, write)
@@ -268,11 +275,12 @@ async fn survey(
     only: Option<&str>,
     file: Option<&ClusterFile>,
     mut earlier: Option<Replay>,
-) -> Result<Survey, Error> {
+) -> Result<BucketSurvey, Error> {
     let mut attempts = 1;
     loop {
         scanner.start(RecoveryPhase::Listing, 0);
-        let (mut listing, entropy) = (BucketListing::new(&scanner.chunks).await?, &*fencer.entropy);
+        let mut listing = BucketListing::new(&scanner.chunks).await?;
+        let entropy = &*fencer.entropy;
         let found = if options.from_chunks {
             rebuild::run(scanner, &mut listing, entropy).await
         } else {
@@ -299,7 +307,7 @@ async fn survey(
             Ok((replay, mut report)) if is_last || report.losses.iter().all(is_requested) => {
                 let epoch_max = listing.epoch_max().max(replay.state.epoch());
                 report.epoch = fencer.successor(file, epoch_max).epoch;
-                return Ok(Survey {
+                return Ok(BucketSurvey {
                     listing,
                     replay,
                     report,

@@ -30,12 +30,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::compression;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::net::{Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
 use pyramid_storage::ObjectStore;
-use pyramid_storage::object_store::{Occasion, ProbeError, ProbedStore, check_access};
+use pyramid_storage::probe::{ProbeError, ProbeTrigger, ProbedStore, check_access};
 use pyramid_tls::Tls;
 use pyramid_wal as wal;
 use pyramid_wal::disk::{Disk, RealDisk};
@@ -58,7 +59,7 @@ use crate::log::raft::{self, RaftPort};
 use crate::member::MemberPhase;
 use crate::member::lag::recorder;
 use crate::memory::Memory;
-use crate::objects::keks::SharedKeks;
+use crate::objects::store::keks::SharedKeks;
 use crate::ops::Ops;
 use crate::task::Task;
 
@@ -286,7 +287,8 @@ fn server_exited(served: Result<Result<(), ports::Error>, JoinError>) -> Result<
 
 /// Reloads the certificate on changes until `shutdown`.
 fn watch_certificate(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()> {
-    let (mut watches, shutdown) = (JoinSet::new(), shutdown.clone());
+    let mut watches = JoinSet::new();
+    let shutdown = shutdown.clone();
     if let Some(tls) = tls {
         watches.spawn(async move { tls.watch(pyramid_tls::WATCH_INTERVAL, shutdown).await });
     }
@@ -365,7 +367,7 @@ async fn open_store(
     );
     if let Ok(Ok(_)) = access.await
         && let Ok(Err(error @ ProbeError::Missing { .. })) =
-            timeout(PROBE_TIMEOUT, store.ensure_probed(Occasion::FirstStart)).await
+            timeout(PROBE_TIMEOUT, store.ensure_probed(ProbeTrigger::FirstStart)).await
     {
         return Err(error.into());
     }
@@ -378,13 +380,17 @@ impl Environment {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Settings`] with the flag that needs to be changed.
+    /// Returns [`Error::Settings`] with the flag that needs to be changed, or
+    /// [`Error::LenientDecoder`].
     pub async fn open(
         config: &Config,
         writer: SocketAddr,
         admin: SocketAddr,
         ops: Option<SocketAddr>,
     ) -> Result<(Self, Addresses), Error> {
+        if !compression::is_decoder_strict() {
+            return Err(Error::LenientDecoder);
+        }
         open_files::raise_limit();
         let keks = SharedKeks::load(&config.kek_file)
             .map_err(settings(format!(

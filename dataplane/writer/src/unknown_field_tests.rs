@@ -16,7 +16,7 @@ use pyramid_state::{ImageError, State};
 use pyramid_storage::key_object::{KeyObject, Origin};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{
-    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, StreamKey, index_page, reseal,
+    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, StreamKey, index_page, reencrypt,
 };
 use pyramid_wal::disk::Disk as _;
 use pyramid_wal::disk::sim::SimDisk;
@@ -24,11 +24,13 @@ use sha2::{Digest as _, Sha256};
 
 use crate::log::data_dir;
 use crate::objects::archive::Archive;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::error::Error;
-use crate::objects::keks::SharedKeks;
-use crate::objects::page_cache::PageCache;
-use crate::objects::{checkpoint, index, key_objects};
+use crate::objects::checkpoint;
+use crate::objects::context::error::Error;
+use crate::objects::keys::key_objects;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::index;
+use crate::objects::store::keks::SharedKeks;
+use crate::objects::store::page_cache::PageCache;
 
 const NO_FIELD: &[u8] = &[];
 
@@ -211,7 +213,8 @@ fn archive(change: Change) -> bool {
 }
 
 fn key_object(change: Change) -> bool {
-    let (entropy, stream_id) = (SeededEntropy::new(1), id(ORDERS));
+    let entropy = SeededEntropy::new(1);
+    let stream_id = id(ORDERS);
     let object = KeyObject {
         stream_id,
         name: "orders".into(),
@@ -219,8 +222,8 @@ fn key_object(change: Change) -> bool {
         settings: Some(stored::StreamSettings::default()),
         origin: Origin::default(),
     };
-    let bytes = object.seal(CLUSTER, &keks(), &entropy);
-    let bytes = reseal::with_keks(&bytes, &keks(), &entropy, |it| change.apply(it)).unwrap();
+    let bytes = object.encrypt(CLUSTER, &keks(), &entropy);
+    let bytes = reencrypt::with_keks(&bytes, &keks(), &entropy, |it| change.apply(it)).unwrap();
     let chunks = store_with(&names().key_object(stream_id, 1), bytes);
     let verified = block_on(key_objects::verify(&chunks, stream_id, 1));
     assert!(
@@ -241,8 +244,8 @@ fn page(change: Change) -> bool {
         ..Default::default()
     };
     let (bytes, mut page) =
-        index_page::seal(CLUSTER, id(ORDERS), 1, &[chunk], &key, &entropy).unwrap();
-    let bytes = reseal::with_stream_key(&bytes, &key, &entropy, |it| change.apply(it)).unwrap();
+        index_page::encrypt(CLUSTER, id(ORDERS), 1, &[chunk], &key, &entropy).unwrap();
+    let bytes = reencrypt::with_stream_key(&bytes, &key, &entropy, |it| change.apply(it)).unwrap();
     page.size = u32::try_from(bytes.len()).unwrap();
     page.sha256 = Sha256::digest(&bytes).to_vec().into();
     let chunks = store_with(&names().page_of(id(ORDERS), &page), bytes);

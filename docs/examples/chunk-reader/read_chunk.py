@@ -27,9 +27,9 @@ ChunkHeader = namedtuple(
     " next_offset batch_count frame_count intent generation codec cipher zero first_time_ms"
     " last_time_ms plain_bytes total_len wrapped_key digest_before digest_after writer_mac",
 )
-SEALED_HEADER = struct.Struct("<8sHHI 16s 16s I BBH QQ 32s 40s")
-SealedHeader = namedtuple(
-    "SealedHeader",
+ENCRYPTED_HEADER = struct.Struct("<8sHHI 16s 16s I BBH QQ 32s 40s")
+EncryptedHeader = namedtuple(
+    "EncryptedHeader",
     "magic version header_len kind cluster_id ident frame_count codec cipher zero plain_bytes"
     " total_len kek_id wrapped_key",
 )
@@ -81,7 +81,7 @@ def decrypt(key, iv, ciphertext):
 
 
 def open_frames(data, header_len, frame_count, object_key, kind, context):
-    """Verifies a whole chunk or sealed object, and returns the content of its frames."""
+    """Verifies a whole chunk or encrypted object, and returns the content of its frames."""
     encryption_key = derive(object_key, f"pyramid {kind} enc v1")
     mac_key = derive(object_key, f"pyramid {kind} mac v1")
     table_end = header_len + frame_count * FRAME_ROW.size
@@ -123,10 +123,10 @@ def read_keks(path):
 
 def open_key_object(data, keks, cluster_id, stream_id):
     """Returns the generations of a stream's key, oldest first."""
-    check(len(data) >= SEALED_HEADER.size, "the file is truncated")
-    header = SealedHeader._make(SEALED_HEADER.unpack_from(data))
+    check(len(data) >= ENCRYPTED_HEADER.size, "the file is truncated")
+    header = EncryptedHeader._make(ENCRYPTED_HEADER.unpack_from(data))
     known = (header.magic, header.version, header.header_len, header.kind)
-    check(known == (b"PYRSEAL1", 1, SEALED_HEADER.size, 1), "not a version 1 key object")
+    check(known == (b"PYRSEAL1", 1, ENCRYPTED_HEADER.size, 1), "not a version 1 key object")
     check((header.codec, header.cipher) == (1, 1), "it has an unknown codec or cipher")
     ident = struct.pack("<QQ", stream_id, 0)
     check((header.cluster_id, header.ident) == (cluster_id, ident), "it belongs to another stream")
@@ -201,7 +201,9 @@ def fields(message):
         tag, position = varint(message, position)
         value, position = varint(message, position)
         if tag & 7 == 2:  # Length-delimited: the varint is the length.
-            value, position = message[position : position + value], position + value
+            end = position + value
+            value = message[position:end]
+            position = end
         yield tag >> 3, value
 
 
@@ -210,7 +212,8 @@ def varint(message, position):
     while True:
         byte = message[position]
         number |= (byte & 0x7F) << shift
-        position, shift = position + 1, shift + 7
+        position = position + 1
+        shift = shift + 7
         if byte < 0x80:
             return number, position
 

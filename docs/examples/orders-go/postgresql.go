@@ -52,7 +52,8 @@ func (c *postgresqlConsumer) Push(ctx context.Context, push *pb.PushRequest) (*p
 	}
 	defer transaction.Rollback(ctx) // This is a no-op after the commit.
 
-	base, next := push.Base, push.Next
+	base := push.Base
+	next := push.Next
 	query := `INSERT INTO positions VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
 	values := []any{push.Cursor, next.StreamId, next.Epoch, next.Offset}
 	if base != nil {

@@ -62,7 +62,8 @@ def main():
     if args.database.startswith("postgresql://"):
         import postgresql
 
-        consumer, threads = postgresql.Consumer(args.database), postgresql.CONNECTIONS
+        consumer = postgresql.Consumer(args.database)
+        threads = postgresql.CONNECTIONS
     else:
         # Disable implicit transactions, so that `Push` controls them.
         database = sqlite3.connect(args.database, isolation_level=None, check_same_thread=False)
@@ -70,7 +71,8 @@ def main():
         database.execute("PRAGMA synchronous = FULL")
         database.executescript(TABLES)
         # Use one thread, because the connection does not support concurrent use.
-        consumer, threads = Consumer(database), 1
+        consumer = Consumer(database)
+        threads = 1
 
     # Disable SO_REUSEPORT, so that a port conflict is an error.
     server = grpc.server(futures.ThreadPoolExecutor(threads), options=[("grpc.so_reuseport", 0)])

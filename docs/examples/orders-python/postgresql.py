@@ -31,7 +31,8 @@ class Consumer(push_pb2_grpc.ConsumerServicer):
             database.execute(TABLES)
 
     def Push(self, push, context):
-        base, end = push.base, push.next
+        base = push.base
+        end = push.next
         # The transaction commits at the end of the block, or rolls back on an exception.
         with self.pool.connection() as database:
             if push.HasField("base"):

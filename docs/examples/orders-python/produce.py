@@ -25,8 +25,11 @@ class Producer:
     """Appends to one stream. The Writer tracks how many records each producer has written."""
 
     def __init__(self, writer, stream, name):
-        self.writer, self.stream, self.name = writer, stream, name
-        self.id, self.written = None, 0
+        self.writer = writer
+        self.stream = stream
+        self.name = name
+        self.id = None
+        self.written = 0
         self.take_over()
 
     def take_over(self):
@@ -42,14 +45,16 @@ class Producer:
                 wait_or_exit(refusal_of(error))
         if reply.next_sequence < self.written:
             sys.exit("a recovery of the Writer has lost the last lines; rerun this program")
-        self.id, self.epoch, self.written = reply.id, reply.epoch, reply.next_sequence
+        self.id = reply.id
+        self.instance = reply.instance
+        self.written = reply.next_sequence
 
     def append(self, values):
         """Returns once all values are written."""
         records = types_pb2.Records(records=[types_pb2.Record(value=value) for value in values])
         end = self.written + len(values)
         while self.written < end:
-            producer = types_pb2.Producer(id=self.id, epoch=self.epoch, sequence=self.written)
+            producer = types_pb2.Producer(id=self.id, instance=self.instance, sequence=self.written)
             request = writer_pb2.AppendRequest(
                 stream=self.stream, records=records, producer=producer
             )

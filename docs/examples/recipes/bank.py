@@ -79,7 +79,8 @@ def execute(command, changes):
         elif has_caught_up:
             return False
         else:  # The projection may lack a deposit, so decline only after it has reached the end.
-            wait_for, has_caught_up = send("GET", "")["next"], True
+            wait_for = send("GET", "")["next"]
+            has_caught_up = True
         send("GET", "/applied", params={"position": wait_for})
 
 

@@ -17,7 +17,9 @@ headers = {"Pyramid-Version": "1", "Pyramid-Cursor": "outbox", "Content-Type": "
 pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1/streams/orders", headers=headers, timeout=60)
 db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
 db.execute("SELECT pg_advisory_lock(7410);" + TABLE)  # Other copies of this program wait here.
-lines, move = [], {}  # Without these, the request only reads the cursor: the mark of the last row in the stream.
+# Without these, the request only reads the cursor: the mark of the last row in the stream.
+lines = []
+move = {}
 while True:
     response = pyramid.post("/records", content="\n".join(lines), headers=move)
     if "cursor_value" not in response.json():

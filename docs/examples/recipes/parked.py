@@ -22,7 +22,7 @@ PARKING_STREAM = os.environ.get("PARKING_STREAM", "orders-parked")
 START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
 ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
 STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
-SEAL = 9007199254740000  # The offset of a seal is this plus the number of shards.
+SPLIT_MARKER = 9007199254740000  # The offset of a marker is this plus the number of shards.
 
 
 def stored(db, cursor):
@@ -34,7 +34,7 @@ def position_of_shard(db, stream, record):
     """Returns the position of the shard of `stream` that has the record's key."""
     key = record["key"].encode() if "key" in record else b64decode(record.get("key_base64", ""))
     position = stored(db, stream)
-    while position and (shards := int(position.split(":")[2]) - SEAL) > 0:
+    while position and (shards := int(position.split(":")[2]) - SPLIT_MARKER) > 0:
         position = stored(db, f"{stream}#{sha256(key).digest()[0] % shards}/{shards}")
     return position
 

@@ -18,7 +18,8 @@ CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, 
 
 if len(sys.argv) != 3:
     sys.exit(__doc__)
-stream, directory = f"/streams/{quote(sys.argv[1], safe='')}", sys.argv[2]
+stream = f"/streams/{quote(sys.argv[1], safe='')}"
+directory = sys.argv[2]
 
 
 def exit_on_error(response):

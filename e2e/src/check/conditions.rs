@@ -195,7 +195,8 @@ impl<'h> EpochChecker<'h, '_> {
         if append.records.is_empty() {
             return;
         }
-        let (offset, count) = (self.offset_of(append), append.records.len() as u64);
+        let offset = self.offset_of(append);
+        let count = append.records.len() as u64;
         if append
             .acknowledgements()
             .any(|acknowledged| Some(acknowledged) != offset)
@@ -228,9 +229,10 @@ impl<'h> EpochChecker<'h, '_> {
 
     /// Checks `unchanged_since`. A needless refusal is allowed.
     fn check_condition(&mut self, append: &Append, epochs: &[Epoch]) {
-        let (epoch, Some(since)) = (self.epoch, append.unchanged_since) else {
+        let Some(since) = append.unchanged_since else {
             return;
         };
+        let epoch = self.epoch;
         for attempt in &append.attempts {
             if let Outcome::KeyChanged(wait_for) = attempt.outcome
                 && (wait_for <= since.offset || wait_for > epoch.end.log.len() as u64)
@@ -310,7 +312,8 @@ impl<'h> EpochChecker<'h, '_> {
         contents: &StreamContents,
         is_recovered: bool,
     ) -> BTreeMap<&'h str, Vec<CursorMove<'h>>> {
-        let (epoch, end) = (self.epoch, contents.log.len() as u64);
+        let epoch = self.epoch;
+        let end = contents.log.len() as u64;
         let when = if is_recovered {
             "after the recovery"
         } else {
@@ -326,7 +329,8 @@ impl<'h> EpochChecker<'h, '_> {
             .map(|name| (name, self.chain(name, contents)))
             .collect();
 
-        let (mut expected, mut stored_values) = (epoch.start.cursors.clone(), BTreeSet::new());
+        let mut expected = epoch.start.cursors.clone();
+        let mut stored_values = BTreeSet::new();
         for (_, update) in chains.values().flatten() {
             expected.insert(update.name.clone(), update.next.clone());
             expected.extend(update.others.clone());
@@ -368,7 +372,8 @@ impl<'h> EpochChecker<'h, '_> {
             .into_iter()
             .filter(|(_, update)| update.name == name);
         let mut by_next: BTreeMap<_, _> = moves.map(|it| (it.1.next.clone(), it)).collect();
-        let (mut value, mut chain) = (cursor_value(contents, name).to_owned(), Vec::new());
+        let mut value = cursor_value(contents, name).to_owned();
+        let mut chain = Vec::new();
         while let Some((append, update)) = by_next.remove(&value) {
             chain.push((append, update));
             value.clone_from(&update.base);

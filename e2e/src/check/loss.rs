@@ -93,7 +93,8 @@ fn truncate_call(call: Invocation, cut: u64) -> Invocation {
             next,
             mut records,
         } => {
-            let (base, next) = (base.map(|base| base.min(cut)), next.min(cut));
+            let base = base.map(|base| base.min(cut));
+            let next = next.min(cut);
             let count = next.saturating_sub(base.unwrap_or(next));
             records.truncate(usize::try_from(count).unwrap_or(usize::MAX));
             Invocation::Push {

@@ -186,7 +186,8 @@ fn pair_operations(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, Malforme
                     return Err(MalformedHistory::DuplicateInvoke { line, op: *op });
                 }
                 open.insert(*op, all.len());
-                let (end, ended) = (Completion::Unknown, usize::MAX);
+                let end = Completion::Unknown;
+                let ended = usize::MAX;
                 all.push(Operation {
                     op: *op,
                     process,

@@ -554,11 +554,11 @@ struct WrittenAppend<'a, 'h> {
     append: &'a AppendGroup<'h>,
     sequence: u64,
     first: u64,
-    /// The epochs of all attempts. The oldest one may have written the append.
-    epochs: BTreeSet<u32>,
+    /// The instances of all attempts. The oldest one may have written the append.
+    instances: BTreeSet<u32>,
 }
 
-/// C8: a producer writes each sequence once and in order, and older epochs are fenced.
+/// C8: a producer writes each sequence once and in order, and older instances are fenced.
 pub(super) fn check_producers(
     operations: &OperationIndex<'_>,
     logs: &FinalLogs<'_>,
@@ -616,7 +616,7 @@ fn check_retry_offsets(append: &AppendGroup<'_>, report: &mut Report) {
     }
 }
 
-/// Checks that sequence, offset and epoch order agree, with no gap below an acknowledged append.
+/// Checks that sequence, offset and instance order agree, with no gap below an acknowledged append.
 fn check_sequence_order(
     stream: &str,
     id: u64,
@@ -629,13 +629,16 @@ fn check_sequence_order(
         .filter_map(|append| {
             let first = *log.offsets_of(*append.records.first()?).first()?;
             let producers = append.attempts.iter().filter_map(producer_of);
-            let epochs: BTreeSet<u32> = producers.clone().map(|producer| producer.epoch).collect();
+            let instances: BTreeSet<u32> = producers
+                .clone()
+                .map(|producer| producer.instance)
+                .collect();
             let sequence = producers.map(|producer| producer.sequence).min()?;
             Some(WrittenAppend {
                 append,
                 sequence,
                 first,
-                epochs,
+                instances,
             })
         })
         .collect();
@@ -646,7 +649,7 @@ fn check_sequence_order(
         .rposition(|written| written.append.is_acknowledged());
     let mut before: Option<&WrittenAppend<'_, '_>> = None;
     let mut expected_next = 0;
-    let mut min_epoch = 0;
+    let mut min_instance = 0;
     for (position, now) in written.iter().enumerate() {
         if now.sequence != expected_next && Some(position) <= acknowledged {
             report.add_violation(
@@ -670,44 +673,45 @@ fn check_sequence_order(
                 ),
             );
         }
-        let newest = now.epochs.last().copied().unwrap_or(0);
-        if newest < min_epoch {
+        let newest = now.instances.last().copied().unwrap_or(0);
+        if newest < min_instance {
             report.add_violation(
                 Rule::Producer,
                 stream,
                 format!(
-                    "producer {id}: sequence {} of epoch {newest} follows epoch {min_epoch}",
+                    "producer {id}: sequence {} of instance {newest} follows instance {min_instance}",
                     now.sequence
                 ),
             );
         }
-        min_epoch = min_epoch.max(now.epochs.first().copied().unwrap_or(0));
+        min_instance = min_instance.max(now.instances.first().copied().unwrap_or(0));
         expected_next = now.sequence.saturating_add(now.append.len());
         before = Some(now);
     }
 }
 
-/// Checks that an append sent with an old epoch is not written once a newer one is acknowledged.
+/// Checks that an append sent with an old instance is not written once a newer one is acknowledged.
 fn check_fencing(operations: &OperationIndex<'_>, report: &mut Report) {
-    // An epoch is known once its `InitProducer` or its first append has completed.
+    // An instance is known once its `InitProducer` or its first append has completed.
     let mut known: BTreeMap<(u64, u32), usize> = BTreeMap::new();
     for operation in &operations.all {
         let Completion::Ok(result) = operation.end else {
             continue;
         };
-        let epoch = match (operation.call, result) {
-            (Invocation::InitProducer { .. }, OperationResult::InitProducer { id, epoch, .. }) => {
-                (*id, *epoch)
-            }
+        let instance = match (operation.call, result) {
+            (
+                Invocation::InitProducer { .. },
+                OperationResult::InitProducer { id, instance, .. },
+            ) => (*id, *instance),
             _ => match producer_of(operation) {
-                Some(producer) => (producer.id, producer.epoch),
+                Some(producer) => (producer.id, producer.instance),
                 None => continue,
             },
         };
-        let since = known.entry(epoch).or_insert(usize::MAX);
+        let since = known.entry(instance).or_insert(usize::MAX);
         *since = operation.completed_at.min(*since);
     }
-    // Replace each entry with the earliest line at which this or any newer epoch was known.
+    // Replace each entry with the earliest line at which this or any newer instance was known.
     let mut newest: Option<(u64, usize)> = None;
     for ((id, _), since) in known.iter_mut().rev() {
         if let Some((newer, earliest)) = newest
@@ -722,7 +726,8 @@ fn check_fencing(operations: &OperationIndex<'_>, report: &mut Report) {
             let Some(producer) = producer_of(attempt) else {
                 continue;
             };
-            let newer = (producer.id, producer.epoch.saturating_add(1))..=(producer.id, u32::MAX);
+            let newer =
+                (producer.id, producer.instance.saturating_add(1))..=(producer.id, u32::MAX);
             let Some((_, since)) = known.range(newer).next() else {
                 continue;
             };
@@ -731,9 +736,9 @@ fn check_fencing(operations: &OperationIndex<'_>, report: &mut Report) {
                     Rule::Producer,
                     append.stream,
                     format!(
-                        "producer {}: operation {} of epoch {} was written after a newer epoch \
+                        "producer {}: operation {} of instance {} was written after a newer instance \
                          was known",
-                        producer.id, attempt.op, producer.epoch
+                        producer.id, attempt.op, producer.instance
                     ),
                 );
             }

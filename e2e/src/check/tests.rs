@@ -880,7 +880,8 @@ fn only_first_violations_are_reported_in_full() {
 
 fn push(history: HistoryBuilder, base: u64, records: &[u64]) -> HistoryBuilder {
     let next = base + records.len() as u64;
-    let (subscription, stream) = ("till".to_owned(), STREAM.to_owned());
+    let subscription = "till".to_owned();
+    let stream = STREAM.to_owned();
     let call = Invocation::Push {
         subscription,
         stream,
@@ -893,7 +894,8 @@ fn push(history: HistoryBuilder, base: u64, records: &[u64]) -> HistoryBuilder {
 
 /// Adds the initial push to an application that has no position yet.
 fn first_push(history: HistoryBuilder) -> HistoryBuilder {
-    let (subscription, stream) = ("till".to_owned(), STREAM.to_owned());
+    let subscription = "till".to_owned();
+    let stream = STREAM.to_owned();
     let call = Invocation::Push {
         subscription,
         stream,

@@ -302,7 +302,9 @@ fn expand_rule(rule: &PolicyRule, template: &RbacGrant) -> Vec<RbacGrant> {
     for group in &rule.api_groups {
         for resource in &rule.resources {
             for verb in &rule.verbs {
-                let (group, resource, verb) = (group.clone(), resource.clone(), verb.clone());
+                let group = group.clone();
+                let resource = resource.clone();
+                let verb = verb.clone();
                 grants.push(RbacGrant {
                     group,
                     resource,

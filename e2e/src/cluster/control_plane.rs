@@ -76,7 +76,8 @@ pub(super) fn flags(flags: &[(&str, String)]) -> Vec<String> {
 /// Returns the arguments of an etcd that listens on loopback.
 pub(super) fn etcd_args(data: &Path, ports: EtcdPorts) -> Vec<String> {
     let EtcdPorts { client, peer } = ports;
-    let (client, peer) = (loopback_url(client), loopback_url(peer));
+    let client = loopback_url(client);
+    let peer = loopback_url(peer);
     flags(&[
         ("data-dir", path_string(data)),
         // Test data does not need to survive a power failure.

@@ -26,7 +26,8 @@ pub(super) async fn create_network(layout: &ClusterLayout) -> anyhow::Result<()>
     batch(None, &namespaces).await?;
 
     let plane = layout.control_plane_namespace();
-    let (host, link) = (layout.host(), layout.host_link());
+    let host = layout.host();
+    let link = layout.host_link();
     let on_host = format!(
         "link add {link} type veth peer name host netns {plane}\n\
          addr add {host}/30 dev {link}\n\

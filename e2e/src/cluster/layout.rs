@@ -302,7 +302,8 @@ mod tests {
     #[test]
     fn layout_is_derived_from_the_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (one, two) = (dir.path().join("one"), dir.path().join("two"));
+        let one = dir.path().join("one");
+        let two = dir.path().join("two");
         let layout = ClusterLayout::from_state_dir(&one).unwrap();
         assert_eq!(
             layout,

@@ -15,7 +15,7 @@ use crate::cluster::unit::{ProcessUnit, UnitProgram, shell_quote};
 /// The number of `PersistentVolume`s per node. Spare ones replace volumes that a claim has lost.
 pub(super) const VOLUMES_PER_NODE: u8 = 12;
 
-/// The sandbox image, as tagged by `e2e/cluster/images.sh`.
+/// The sandbox image, as tagged by `e2e/tools/cluster/images.sh`.
 const PAUSE_IMAGE: &str = "localhost/pause:1";
 
 /// The containerd socket as seen from inside the node.

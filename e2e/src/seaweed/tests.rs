@@ -26,7 +26,8 @@ async fn objects_survive_a_kill_and_drop_cleans_up() {
         (StatusCode::OK, Bytes::from_static(b"content"))
     );
 
-    let (dir, address) = (server.dir.clone(), server.address());
+    let dir = server.dir.clone();
+    let address = server.address();
     assert!(dir.is_dir());
     drop(server);
     assert!(!dir.exists());

@@ -1,11 +1,12 @@
 //! Runs the commands of `docs/start/kubernetes.md` verbatim, with stand-ins for Docker and kind.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::{DEADLINE, log_line, program};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::scenarios::replicas::ReplicatedWriter;
 use crate::scenarios::shop::Shop;
@@ -93,7 +94,7 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
                     .await?,
             );
         }
-        let script = format!("PATH=$PWD/e2e/cluster/kind-stand-ins:$PATH\n{lines}");
+        let script = format!("PATH=$PWD/e2e/tools/cluster/kind-stand-ins:$PATH\n{lines}");
         let output = cluster
             .shell(&script)
             .await

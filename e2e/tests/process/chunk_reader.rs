@@ -39,10 +39,8 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     }
     env.running.writer.take().unwrap().kill().await.unwrap();
 
-    let (python, pyramid) = (
-        example("python/bin/python").unwrap(),
-        program("pyramid").unwrap(),
-    );
+    let python = example("python/bin/python").unwrap();
+    let pyramid = program("pyramid").unwrap();
     let kek_file = env.dir.join("kek").display().to_string();
     let stored = read_files_recursively(&env.dir.join("objects"));
     let mut record_count = 0;

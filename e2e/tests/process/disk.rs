@@ -152,7 +152,8 @@ async fn acknowledged_records_survive_power_loss() {
 
 /// Cuts the power once. The fault counts only if unsynced data was actually lost.
 async fn cut_power(run: &mut TestRun) -> anyhow::Result<()> {
-    let (env, recorder) = (&mut run.env, &run.recorder);
+    let env = &mut run.env;
+    let recorder = &run.recorder;
     let disk = env
         .disk
         .as_ref()

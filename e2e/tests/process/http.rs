@@ -1,4 +1,4 @@
-//! Runs the Python tests in `e2e/http`, each file in a private network.
+//! Runs the Python tests in `e2e/tests/http`, each file in a private network.
 
 use std::io::{Write as _, stderr};
 use std::process::Stdio;
@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use crate::languages::{Postgresql, example};
 
-/// Runs a file of tests, with this value of `DATABASE_URL`.
+/// Runs a file or a class of tests, with this value of `DATABASE_URL`.
 async fn run_python(module: &str, database_url: &str) {
     let programs = program("pyramid").unwrap().with_file_name("");
     let python = example("python/bin/python").unwrap();
@@ -29,7 +29,7 @@ async fn run_python(module: &str, database_url: &str) {
         &script,
     ]);
     shell
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/http"))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http"))
         .env("DATABASE_URL", database_url);
     let output = shell
         .stdin(Stdio::null())
@@ -91,7 +91,14 @@ async fn example_proxy_forwards_only_appends_with_a_token() {
 #[tokio::test(flavor = "multi_thread")]
 async fn console_works_in_a_browser() {
     if network::isolate().await.unwrap() {
-        run_python("test_console", "").await;
+        run_python("test_console.Pages", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_shows_hostile_records_as_text() {
+    if network::isolate().await.unwrap() {
+        run_python("test_console.Security", "").await;
     }
 }
 

@@ -373,7 +373,8 @@ pub(crate) struct Postgresql {
 impl Postgresql {
     /// Starts a server with its data in this directory.
     pub(crate) async fn start(dir: &TestDir) -> anyhow::Result<Self> {
-        let (programs, port) = (programs()?, free_port()?);
+        let programs = programs()?;
+        let port = free_port()?;
         let data = dir.join("postgresql");
         fs::create_dir(&data)?;
         chown(&data, Some(POSTGRESQL_UID), Some(POSTGRESQL_UID))?;

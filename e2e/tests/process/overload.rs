@@ -128,9 +128,11 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
     peaks.sample(ops).await?;
     let in_flight_max = peaks.get("in_flight")?.max;
     let appends = OVERLOAD_FACTOR * in_flight_max / APPEND_BYTES as u64 / CONNECTIONS;
-    let (mut flood, responses) = (JoinSet::new(), Arc::<ResponseCounts>::default());
+    let mut flood = JoinSet::new();
+    let responses = Arc::<ResponseCounts>::default();
     for _ in 0..CONNECTIONS {
-        let (endpoint, responses) = (run.env.writer_endpoint(), Arc::clone(&responses));
+        let endpoint = run.env.writer_endpoint();
+        let responses = Arc::clone(&responses);
         flood.spawn(send_flood(endpoint, usize::try_from(appends)?, responses));
     }
     let regular = *run.load.acknowledged.borrow() + REGULAR_RECORDS;
@@ -248,7 +250,8 @@ async fn catch_up(
     responses: Streaming<ReadResponse>,
     end: u64,
 ) -> anyhow::Result<()> {
-    let (mut responses, mut next_offset) = (Ok(responses), 0);
+    let mut responses = Ok(responses);
+    let mut next_offset = 0;
     while let Err(error) = read_until(responses, end, &mut next_offset).await {
         let lost = error.downcast::<Status>()?;
         ensure!(

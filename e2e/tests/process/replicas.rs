@@ -140,7 +140,8 @@ impl<'a> FaultInjector<'a> {
     async fn start(run: &'a mut TestRun) -> anyhow::Result<Self> {
         run.env.api.put_streams([SCRATCH_STREAM]).await?;
         let producer = Arc::new(SteadyProducer::default());
-        let (client, load) = (run.env.api.client.clone(), Arc::clone(&run.load));
+        let client = run.env.api.client.clone();
+        let load = Arc::clone(&run.load);
         run.tasks
             .spawn(Arc::clone(&producer).run(client, ORDERS, load, run.rng.random()));
         Ok(Self {
@@ -315,7 +316,8 @@ impl<'a> FaultInjector<'a> {
     async fn fill_leader_disk(&mut self, leader: Host) -> anyhow::Result<bool> {
         const HANDOVER_MESSAGE: &str = "handing over leadership";
         let before = self.count_log_lines(leader, HANDOVER_MESSAGE)?;
-        let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
+        let cluster = self.cluster();
+        let mut filler = self.filler_producer().await?;
         wait_until("another replica leads", PROGRESS_TIMEOUT, async || {
             cluster.replica(leader).disk.fill()?;
             append_filler(&mut filler).await?;
@@ -329,7 +331,8 @@ impl<'a> FaultInjector<'a> {
 
     /// Keeps a follower's disk full until it refuses entries.
     async fn fill_follower_disk(&mut self, follower: Host) -> anyhow::Result<()> {
-        let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
+        let cluster = self.cluster();
+        let mut filler = self.filler_producer().await?;
         let mut filled_index = 0;
         wait_until(
             "the follower refuses entries",
@@ -380,7 +383,8 @@ impl<'a> FaultInjector<'a> {
             .await;
         self.cluster_mut().take(leader)?.kill().await?;
         self.wait_for_failover(leader).await?;
-        let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
+        let cluster = self.cluster();
+        let mut filler = self.filler_producer().await?;
         append_filler(&mut filler).await?;
         wait_until(
             "the leader reports the outage",
@@ -428,7 +432,8 @@ impl<'a> FaultInjector<'a> {
         for host in survivor.others() {
             self.cluster_mut().take(host)?.kill().await?;
         }
-        let (killed_at, mut refusal) = (Instant::now(), Refusal::default());
+        let killed_at = Instant::now();
+        let mut refusal = Refusal::default();
         let refused = wait_until(
             "the refusal names both replicas",
             PROGRESS_TIMEOUT,
@@ -543,8 +548,8 @@ impl<'a> FaultInjector<'a> {
         for host in Host::ALL {
             let log = self.cluster().replica(host).log()?;
             let count = |text| log.lines().filter(|line| line.contains(text)).count();
-            let (number, [info, warn, error]) =
-                (host.number(), [" INFO ", " WARN ", " ERROR "].map(count));
+            let number = host.number();
+            let [info, warn, error] = [" INFO ", " WARN ", " ERROR "].map(count);
             log_line(&format!(
                 "three replicas: replica {number} logged {info} info, {warn} warn, {error} error"
             ));

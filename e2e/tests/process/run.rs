@@ -74,7 +74,8 @@ impl SuiteConfig {
         self,
         faults: impl AsyncFnOnce(&mut TestRun) -> anyhow::Result<()>,
     ) -> Report {
-        let (name, seed) = (self.name, SystemEntropy.u64());
+        let name = self.name;
+        let seed = SystemEntropy.u64();
         log_line(&format!(
             "{name}: seed {seed} (determines the load but not the timing)"
         ));
@@ -176,7 +177,8 @@ impl TestRun {
                 ..AppendSizes::default()
             },
         );
-        let (tasks, readers) = (JoinSet::new(), JoinSet::new());
+        let tasks = JoinSet::new();
+        let readers = JoinSet::new();
         let mut rng = StdRng::seed_from_u64(seed);
         let audit = AuditConsumer::new(&recorder, rng.random());
         let reader_config = env.reader_config()?;
@@ -205,12 +207,13 @@ impl TestRun {
     }
 
     fn start_appenders(&mut self) {
-        let (writer, local) = (self.env.writer_endpoint(), self.env.local_endpoint());
+        let writer = self.env.writer_endpoint();
+        let local = self.env.local_endpoint();
         let lasting = AppenderKind::Producer {
-            sessions_per_epoch: u32::MAX,
+            sessions_per_instance: u32::MAX,
         };
         let fencing = AppenderKind::Producer {
-            sessions_per_epoch: 4,
+            sessions_per_instance: 4,
         };
         let appenders = [
             ("producer", ORDERS, &writer, lasting),

@@ -170,7 +170,8 @@ fn generate_records() -> Records {
 /// Reads the batches of the whole stream from the Writer.
 async fn read(env: &TestEnv) -> anyhow::Result<Vec<Batch>> {
     let options = Options::new(STREAM.parse()?, Start::Offset(Offset::START));
-    let (mut reader, mut batches) = (Reader::new(env.api.client.clone(), options), Vec::new());
+    let mut reader = Reader::new(env.api.client.clone(), options);
+    let mut batches = Vec::new();
     while let Some(event) = reader.try_next().await? {
         if let ReadEvent::Batches(read) = event {
             batches.extend(read.batches.iter().cloned());

@@ -134,7 +134,9 @@ impl TestEnv {
             )
         };
         let mut writer = writer_spec(&dir, ports, &identities)?.flags(flags);
-        let (mut proxy, mut disk, mut cluster) = (None, None, None);
+        let mut proxy = None;
+        let mut disk = None;
+        let mut cluster = None;
         if has_bucket {
             let server = Seaweed::shared().await?;
             let new = FaultProxy::start_on(own_ip, server.address(), 0).await?;

@@ -191,7 +191,8 @@ impl<'a> TrimWorkload<'a> {
         let trim = async {
             if with_trim {
                 self.first_offset += 1;
-                let (stream, first_offset) = (TRIM_STREAM.to_owned(), self.first_offset);
+                let stream = TRIM_STREAM.to_owned();
+                let first_offset = self.first_offset;
                 self.client
                     .trim(pb::TrimRequest {
                         stream,
@@ -229,7 +230,8 @@ impl SimulatedPusher {
         streams: &[String],
         end: u64,
     ) -> anyhow::Result<Self> {
-        let (subscription, pod) = (SUBSCRIPTION.to_owned(), format!("pod-{number}"));
+        let subscription = SUBSCRIPTION.to_owned();
+        let pod = format!("pod-{number}");
         let hello = pb::AttachHello {
             subscription,
             pod,
@@ -241,10 +243,8 @@ impl SimulatedPusher {
         let requests = messages.map(|message| pb::AttachRequest {
             message: Some(message),
         });
-        let (stream, start) = (
-            TRIM_STREAM.to_owned(),
-            Some(pb::read_request::Start::Offset(end)),
-        );
+        let stream = TRIM_STREAM.to_owned();
+        let start = Some(pb::read_request::Start::Offset(end));
         let read = pb::ReadRequest {
             stream,
             start,

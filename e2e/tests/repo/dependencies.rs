@@ -11,8 +11,8 @@ use crate::{RepoFile, assert_no_problems, checkout, root};
 /// The end-to-end crate. Other crates may use it only as a dev-dependency.
 const E2E_CRATE: &str = "pyramid-e2e";
 
-/// Features that must be off by default, because they add planted bugs and fuzzing entry points.
-const TEST_ONLY_FEATURES: [&str; 2] = ["canary", "fuzz"];
+/// The feature that adds the entry points for fuzzing. It must be off by default.
+const FUZZ_FEATURE: &str = "fuzz";
 
 /// Packages that the CLI needs only with its default features.
 const OPTIONAL_IN_CLI: [&str; 6] = [
@@ -74,17 +74,15 @@ fn e2e_crate_dependents(metadata: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns the packages that enable a test-only feature by default.
-fn test_feature_violations(metadata: &Value) -> Vec<&str> {
+/// Returns the packages that enable the fuzz feature by default.
+fn packages_with_fuzzing(metadata: &Value) -> Vec<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().unwrap().iter();
-    let is_special = |node: &&Value| {
+    let has_feature = |node: &&Value| {
         let features = node["features"].as_array().unwrap();
-        TEST_ONLY_FEATURES
-            .iter()
-            .any(|special| features.contains(&(*special).into()))
+        features.contains(&FUZZ_FEATURE.into())
     };
     nodes
-        .filter(is_special)
+        .filter(has_feature)
         .map(|node| node["id"].as_str().unwrap())
         .collect()
 }
@@ -149,17 +147,15 @@ fn e2e_crate_is_only_a_dev_dependency() {
 }
 
 #[test]
-fn testing_features_are_off_by_default() {
+fn fuzz_feature_is_off_by_default() {
     let metadata = metadata();
-    assert_eq!(test_feature_violations(&metadata), Vec::<&str>::new());
+    assert_eq!(packages_with_fuzzing(&metadata), Vec::<&str>::new());
     let packages = metadata["packages"].as_array().unwrap();
-    for special in TEST_ONLY_FEATURES {
-        let has_it = |package: &Value| !package["features"][special].is_null();
-        assert!(
-            packages.iter().any(has_it),
-            "no package has the feature {special}"
-        );
-    }
+    let has_feature = |package: &Value| !package["features"][FUZZ_FEATURE].is_null();
+    assert!(
+        packages.iter().any(has_feature),
+        "no package has the feature {FUZZ_FEATURE}"
+    );
 }
 
 #[test]
@@ -187,6 +183,8 @@ fn programs_are_built_without_test_support() {
     );
     let has_support = |line: &&String| line.starts_with("pyramid") && line.contains("testing");
     assert_eq!(tree.iter().find(has_support), None);
+    let tokio = tree.iter().find(|line| line.starts_with("tokio ")).unwrap();
+    assert!(!tokio.contains("test-util"), "{tokio}");
 }
 
 #[test]

@@ -21,7 +21,8 @@ fn unknown_files(files: &[RepoFile]) -> (usize, Vec<String>) {
             dir.is_some_and(|dir| dir.is_empty() || dir.ends_with('/'))
         })
     };
-    let (mut named, mut problems) = (0, Vec::new());
+    let mut named = 0;
+    let mut problems = Vec::new();
     for file in files.iter().filter(|file| !file.has_extension(&["md"])) {
         for (number, line) in (1..).zip(file.text().lines()) {
             for name in file_references(line) {
@@ -127,7 +128,8 @@ fn string_literal_lines(files: &[RepoFile]) -> String {
         .filter(|file| !file.path.contains("/tests"));
     let mut texts = String::new();
     for file in sources {
-        let (mut text, mut joined) = (String::new(), false);
+        let mut text = String::new();
+        let mut joined = false;
         let is_comment = |line: &&str| line.trim_start().starts_with("//");
         for line in strip_tests(file.text())
             .lines()
@@ -255,7 +257,8 @@ fn unknown_metrics(files: &[RepoFile]) -> (usize, Vec<String>) {
         file.path.starts_with("helm/")
             || file.path.starts_with("docs/") && file.has_extension(&["md"])
     };
-    let (mut count, mut problems) = (0, Vec::new());
+    let mut count = 0;
+    let mut problems = Vec::new();
     for file in files.iter().filter(mentions_metrics) {
         for name in metric_names(file.text()) {
             count += 1;

@@ -37,6 +37,71 @@ fn no_file_has_a_machine_specific_path() {
     assert_no_problems(&machine_paths(&checkout()));
 }
 
+/// Returns the Rust statements that build a tuple or an array only to take it apart.
+fn packed_bindings(files: &[RepoFile]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for file in files.iter().filter(|it| it.has_extension(&["rs", "md"])) {
+        let mut rest = file.text();
+        for (number, line) in (1..).zip(file.text().split_inclusive('\n')) {
+            if after_packed_binding(rest).is_some_and(|after| after.starts_with(';')) {
+                problems.push(format!(
+                    "{}:{number} needs one statement per value",
+                    file.path
+                ));
+            }
+            rest = &rest[line.len()..];
+        }
+    }
+    problems
+}
+
+/// Skips a leading `(…) = (…)`, which may have `let` and a type.
+fn after_packed_binding(code: &str) -> Option<&str> {
+    let pattern = code.trim_start_matches(' ').trim_start_matches("let ");
+    let mut rest = after_brackets(pattern)?;
+    if let Some(annotation) = rest.strip_prefix(": ") {
+        rest = after_brackets(annotation)?;
+    }
+    after_brackets(rest.strip_prefix(" =")?.trim_start())
+}
+
+/// Skips a leading `(…)` or `[…]`.
+fn after_brackets(code: &str) -> Option<&str> {
+    let inner = code.strip_prefix(['(', '['])?;
+    let mut depth = 1;
+    let (_, rest) = inner.split_once(|character: char| {
+        match character {
+            '(' | '[' => depth += 1,
+            ')' | ']' => depth -= 1,
+            _ => {}
+        }
+        depth == 0
+    })?;
+    Some(rest)
+}
+
+#[test]
+fn each_statement_binds_one_value() {
+    assert_no_problems(&packed_bindings(&checkout()));
+}
+
+#[test]
+fn only_packed_bindings_are_reported() {
+    for (code, count) in [
+        ("\n    let (a, mut b) = (x(1), y[2]);", 1),
+        ("let (a, b): (u8, u8) =\n    (1, 2);", 1),
+        ("(self.a, self.b) = (\n    1,\n    2,\n);", 1),
+        ("let [a, b] = [x, y];", 1),
+        ("let (sender, receiver) = channel();", 0),
+        ("let [a, b] = [x, y].map(parse);", 0),
+        ("let (Some(a), Some(b)) = (x, y) else { return };", 0),
+        ("let pair: (u8, u8) = (1, 2);", 0),
+    ] {
+        let problems = packed_bindings(&[RepoFile::new("a.rs", code)]);
+        assert_eq!(problems.len(), count, "{code}");
+    }
+}
+
 const TEMPLATES_DIR: &str = "helm/pyramid/templates/";
 const LABELS_INCLUDE: &str = "include \"pyramid.labels\"";
 

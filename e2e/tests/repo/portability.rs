@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The starts of the paths of the scripts that these targets run.
-const SCRIPTS: [&str; 2] = ["docs/examples/orders/demo", "e2e/run-if-changed.sh"];
+const SCRIPTS: [&str; 2] = ["docs/examples/orders/demo", "e2e/tools/run-if-changed.sh"];
 
 const NEWER_BASH: &[&str] = &[
     "mapfile",

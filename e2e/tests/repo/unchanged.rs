@@ -9,10 +9,10 @@ fn passed_test_reruns_after_each_kind_of_change() {
     let dir = tempfile::tempdir().unwrap();
     let at = |path: &str| dir.path().join(path);
     fs::create_dir_all(at("target/deps")).unwrap();
-    fs::create_dir(at("e2e")).unwrap();
+    fs::create_dir_all(at("e2e/tools")).unwrap();
     fs::copy(
-        crate::root().join("e2e/run-if-changed.sh"),
-        at("e2e/run-if-changed.sh"),
+        crate::root().join("e2e/tools/run-if-changed.sh"),
+        at("e2e/tools/run-if-changed.sh"),
     )
     .unwrap();
     // A newly written file can fail with ETXTBSY while another test forks, so link a shell instead.
@@ -20,22 +20,23 @@ fn passed_test_reruns_after_each_kind_of_change() {
         symlink("/bin/sh", at("target/deps").join(program)).unwrap();
     }
 
-    let run_as = |program: &str, script: &str, code: Option<&str>| {
+    let run_as = |program: &str, script: &str, variable: Option<(&str, &str)>| {
         let mut command = Command::new("bash");
         command
-            .arg(at("e2e/run-if-changed.sh"))
+            .arg(at("e2e/tools/run-if-changed.sh"))
             .arg(at("target/deps").join(program))
             .args(["-c", script]);
         command
             .env("CARGO_PKG_NAME", "started")
-            .envs(code.map(|code| ("PYRAMID_CODE", code)));
+            .env_remove("CI")
+            .envs(variable);
         command.env("PATH", format!("{}:{}", at("bin").display(), env!("PATH")));
         let output = command.output().unwrap();
         (output.status.code(), output.stdout == b"ran\n")
     };
-    let run = |script, code| run_as("it-1", script, code);
+    let run = |script, variable| run_as("it-1", script, variable);
     let script = "echo ran; exit ${PYRAMID_CODE:-0}";
-    assert_eq!(run(script, Some("3")), (Some(3), true));
+    assert_eq!(run(script, Some(("PYRAMID_CODE", "3"))), (Some(3), true));
     let changes: [&dyn Fn(); 7] = [
         &|| {},
         &|| fs::write(at("golden"), "1").unwrap(),
@@ -50,6 +51,7 @@ fn passed_test_reruns_after_each_kind_of_change() {
         assert_eq!(run(script, None), (Some(0), true), "change {number}");
         assert_eq!(run(script, None), (Some(0), false), "change {number}");
     }
+    assert_eq!(run(script, Some(("CI", "true"))), (Some(0), true));
     assert_eq!(run_as("repo-1", script, None), (Some(0), true));
     for file in ["source.rs", "README.md"] {
         fs::write(at(file), "").unwrap();

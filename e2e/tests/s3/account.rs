@@ -16,8 +16,9 @@ use futures::{FutureExt, StreamExt, stream};
 use pyramid_e2e::process::log_line;
 use pyramid_storage::object_store::{
     Condition, Error, ListedObject, Listing, Object, ObjectKey, RetryingStore, StoreOptions,
-    StoreSettings, Version, check_access, contract,
+    StoreSettings, Version, contract,
 };
+use pyramid_storage::probe::check_access;
 use pyramid_storage::{MemoryStore, ObjectStore};
 use tokio::time::timeout;
 
@@ -159,7 +160,7 @@ async fn passes(check: LocalBoxFuture<'_, ()>) -> bool {
     let limited = async {
         timeout(CHECK_TIMEOUT, check)
             .await
-            .expect("the check has timed out")
+            .expect("the check has timed out");
     };
     AssertUnwindSafe(limited).catch_unwind().await.is_ok()
 }

@@ -37,7 +37,8 @@ pub(crate) async fn check_recovery_is_refused(config: StoreConfig) {
     installation.bootstrap().await;
     installation.ship_chunk().await;
     installation.lose_data_directory().await;
-    let (from, to) = (original.open().await, config.open().await);
+    let from = original.open().await;
+    let to = config.open().await;
     let objects = list_all(&*from, "").await;
     for object in &objects {
         let content = get_whole_object(&*from, object.key.as_str()).await.unwrap();

@@ -30,7 +30,8 @@ pub(crate) struct DevProcess {
 
 impl DevProcess {
     pub(crate) async fn start(bucket: &Bucket) -> Self {
-        let (dir, store) = (TestDir::new().unwrap(), bucket.flags().collect());
+        let dir = TestDir::new().unwrap();
+        let store = bucket.flags().collect();
         let mut dev = Self {
             dir,
             store,
@@ -111,7 +112,8 @@ fn input() -> String {
 async fn verify_detects_chunks_missing_from_the_bucket() {
     let bucket = Bucket::https().await;
     let dev = DevProcess::start(&bucket).await;
-    let (input, file) = (input(), dev.dir.join("input"));
+    let input = input();
+    let file = dev.dir.join("input");
     std::fs::write(&file, &input).unwrap();
     dev.run_ok(&["stream", "create", "orders"]).await;
     dev.run_ok(&[

@@ -77,7 +77,8 @@ impl<'a> RecordingAppender<'a> {
 
     /// Ships everything, verifies both read paths and returns the number of chunks.
     async fn check(&self) -> anyhow::Result<u64> {
-        let (env, mut chunks) = (self.env, 0);
+        let env = self.env;
+        let mut chunks = 0;
         for (stream, values) in STREAMS.iter().zip(&self.values) {
             chunks += env.api.ship(stream).await?.chunk_count;
             env.assert_values(stream, values, false).await?;

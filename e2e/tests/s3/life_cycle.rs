@@ -47,7 +47,8 @@ impl Installation {
     /// Prepares an installation without starting its Writer. Each variable is `NAME=VALUE`.
     pub(crate) fn new(store: StoreConfig, variables: Vec<String>) -> Self {
         let unset = UNSET_PROXY_VARIABLES.split(' ').map(str::to_owned);
-        let (environment, dir) = (unset.chain(variables).collect(), TestDir::new().unwrap());
+        let environment = unset.chain(variables).collect();
+        let dir = TestDir::new().unwrap();
         Self {
             writer: None,
             store,
@@ -240,7 +241,8 @@ struct CollectingConsumer {
 #[tonic::async_trait]
 impl Consumer for CollectingConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
-        let (push, mut stored) = (request.into_inner(), self.stored.lock());
+        let push = request.into_inner();
+        let mut stored = self.stored.lock();
         let (positions, values) = &mut *stored;
         let position = positions.get(&push.cursor).copied();
         let result = if position == push.base {

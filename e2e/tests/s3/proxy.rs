@@ -24,7 +24,8 @@ impl ForwardProxy {
     async fn start(server: SocketAddr) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (requests, mut serving) = (Arc::default(), JoinSet::new());
+        let requests = Arc::default();
+        let mut serving = JoinSet::new();
         let recorded = Arc::clone(&requests);
         serving.spawn(async move {
             let mut connections = JoinSet::new();
@@ -45,7 +46,8 @@ async fn forward(
     server: SocketAddr,
     requests: Arc<Mutex<Vec<String>>>,
 ) -> std::io::Result<()> {
-    let (mut client, mut line) = (BufReader::new(client), String::new());
+    let mut client = BufReader::new(client);
+    let mut line = String::new();
     if client.read_line(&mut line).await? == 0 {
         return Ok(());
     }
@@ -75,7 +77,8 @@ fn closed_address() -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn https_store_is_reached_through_a_tunnel() {
-    let (mut bucket, address) = (Bucket::https().await, closed_address());
+    let mut bucket = Bucket::https().await;
+    let address = closed_address();
     let proxy = ForwardProxy::start(bucket.server.https_address()).await;
     bucket.options.endpoint = Some(format!("https://{address}"));
     ship_and_replay(&bucket, vec![format!("HTTPS_PROXY={}", proxy.url)]).await;
@@ -86,7 +89,8 @@ async fn https_store_is_reached_through_a_tunnel() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn http_store_is_reached_through_the_proxy() {
-    let (mut bucket, address) = (Bucket::http().await, closed_address());
+    let mut bucket = Bucket::http().await;
+    let address = closed_address();
     let proxy = ForwardProxy::start(bucket.server.address()).await;
     bucket.options.endpoint = Some(format!("http://{address}"));
     ship_and_replay(&bucket, vec![format!("HTTP_PROXY={}", proxy.url)]).await;

@@ -221,7 +221,8 @@ async fn replay_bypasses_the_writer() {
 
     let history = u64::try_from(record_count * RECORD_BYTES).unwrap();
     // The Writer makes no significant requests to the store during the replay.
-    let (sent, fetched) = (between.sent_by_server(), store.sent_by_server() - stored);
+    let sent = between.sent_by_server();
+    let fetched = store.sent_by_server() - stored;
     log_line(&format!(
         "replay: {history} bytes, written in {written:?}, replayed in {replayed:?}; {sent} bytes \
          from the Writer, {fetched} bytes from the store"

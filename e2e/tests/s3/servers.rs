@@ -49,7 +49,8 @@ pub(crate) struct Server {
 impl Server {
     /// Starts an empty server and waits until it can create buckets.
     pub(crate) async fn start(kind: ServerKind) -> Self {
-        let (dir, secret) = (TestDir::new().unwrap(), rand::random());
+        let dir = TestDir::new().unwrap();
+        let secret = rand::random();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
         let mut process = spec(kind, address, &secret, &dir).spawn().unwrap();
         let is_listening = async || {
@@ -132,7 +133,8 @@ impl Server {
     /// Builds a request that is signed with Azure's Shared Key scheme.
     fn create_container_request(&self, name: &str) -> anyhow::Result<http::Request<Full<Bytes>>> {
         // The method is followed by eleven standard headers, which are all empty here.
-        let (empty, path) = ("\n".repeat(11), format!("/{AZURE_ACCOUNT}/{name}"));
+        let empty = "\n".repeat(11);
+        let path = format!("/{AZURE_ACCOUNT}/{name}");
         let text = format!(
             "PUT\n{empty}x-ms-version:{AZURE_API_VERSION}\n\
              /{AZURE_ACCOUNT}{path}\nrestype:container"
@@ -160,7 +162,8 @@ fn tool(name: &str) -> PathBuf {
 
 fn spec(kind: ServerKind, address: SocketAddr, secret: &[u8; 32], dir: &TestDir) -> ProcessSpec {
     let spec = |name| ProcessSpec::new(name, tool(name), "", dir);
-    let (host, port) = (address.ip().to_string(), address.port().to_string());
+    let host = address.ip().to_string();
+    let port = address.port().to_string();
     match kind {
         ServerKind::Minio => {
             let variables = [

@@ -78,10 +78,8 @@ impl TestEnv {
     pub(crate) fn enable_tls(&mut self) -> anyhow::Result<Identities> {
         let identities = Identities::generate(&self.dir.join("tls"))?;
         self.spec.set("--tls", identities.writer.display());
-        let (addresses, admins) = (
-            self.api.addresses.clone(),
-            slice::from_ref(&self.admin_address),
-        );
+        let addresses = self.api.addresses.clone();
+        let admins = slice::from_ref(&self.admin_address);
         self.api = WriterApi::new(addresses, admins, Some(identities.clone()))?;
         Ok(identities)
     }

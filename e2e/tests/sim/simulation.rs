@@ -52,7 +52,9 @@ mod stalls;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::os::unix::process::CommandExt as _;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
+use std::process::Command;
 use std::sync::Once;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -204,7 +206,8 @@ pub(crate) fn simulate_with(
         let report = env.run().await?;
         let compared_offsets = env.check_contents()?;
         let report = report.verdict().map_err(|report| anyhow!("\n{report}"))?;
-        let (faults, takeovers) = (env.faults().clone(), env.takeovers());
+        let faults = env.faults().clone();
+        let takeovers = env.takeovers();
         Ok(RunReport {
             report,
             faults,
@@ -274,6 +277,7 @@ thread_local! {
 
 /// Runs a future on a seeded runtime whose clock advances only when all tasks are waiting.
 fn run_simulated<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    stop_real_clock()?;
     install_panic_hook();
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -290,6 +294,21 @@ fn run_simulated<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> 
     let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run)));
     let ended = ended.unwrap_or_else(|_| Err(anyhow!(LAST_PANIC.take().unwrap_or_default())));
     ended.with_context(|| format!("seed {seed}"))
+}
+
+/// Restarts the test program under `faketime`, unless it already runs there.
+///
+/// h2 forgets a reset stream after one second of real time, and then responds to its late frames.
+/// With a running clock, the order of events would depend on the speed of the machine.
+fn stop_real_clock() -> anyhow::Result<()> {
+    if std::env::var_os("FAKETIME").is_some() {
+        return Ok(());
+    }
+    let error = Command::new("faketime")
+        .args(["-m", "-f", "2027-01-01 00:00:00"])
+        .args(std::env::args_os())
+        .exec();
+    Err(error).context("start faketime (on Debian: apt-get install faketime)")
 }
 
 /// Installs a hook that stores each panic in [`LAST_PANIC`], and clears panics of earlier runs.

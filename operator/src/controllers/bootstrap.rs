@@ -69,10 +69,8 @@ struct CachedCa {
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
-    let (queue, store) = (
-        Arc::clone(&cache.queues.namespaces),
-        cache.stores.namespaces.clone(),
-    );
+    let queue = Arc::clone(&cache.queues.namespaces);
+    let store = cache.stores.namespaces.clone();
     let reconciler = Arc::new(BootstrapReconciler {
         cache: Arc::clone(&cache),
         object_store_cas: Mutex::default(),

@@ -103,10 +103,12 @@ impl DeletedObjects {
     /// Waits until the set is not empty, and removes a few objects of each namespace.
     pub(crate) async fn take(&self) -> Vec<ObjectKey> {
         loop {
-            let (mut namespace, mut count) = (String::new(), 0);
+            let mut namespace = String::new();
+            let mut count = 0;
             let has_turn = |name: &ObjectKey| {
                 if name.namespace != namespace {
-                    (namespace, count) = (name.namespace.clone(), 0);
+                    namespace = name.namespace.clone();
+                    count = 0;
                 }
                 count += 1;
                 count <= CLEANUPS_PER_TURN

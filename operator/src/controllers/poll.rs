@@ -264,7 +264,7 @@ mod tests {
         let states = PollStates::default();
         let all = || vec![writer("quick"), writer("slow")];
         states.change(&writer("slow"), |state| {
-            state.last_slow_at = Some(Instant::now())
+            state.last_slow_at = Some(Instant::now());
         });
         let lanes =
             || [PollLane::Quick, PollLane::Slow].map(|lane| states.writers_in_lane(lane, all()));

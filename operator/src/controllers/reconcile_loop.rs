@@ -82,7 +82,10 @@ pub(super) async fn run<K>(
 ) where
     K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
 {
-    let (cache, queue, store, reconcile) = (&cache, &queue, &store, &reconcile);
+    let cache = &cache;
+    let queue = &queue;
+    let store = &store;
+    let reconcile = &reconcile;
     stream::unfold((), |()| async move { Some((queue.next().await, ())) })
         .take_until(shutdown.cancelled_owned())
         .for_each_concurrent(usize::from(concurrency), |name| async move {

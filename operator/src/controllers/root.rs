@@ -268,7 +268,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn outdated_secret_and_silent_replica_are_blockers() {
-        let (old, new) = (authority(), authority());
+        let old = authority();
+        let new = authority();
         let both = bundle::join(&[new.bundle_pem(), old.bundle_pem()]).unwrap();
         let secret = |trust: &CaSecretData| {
             let key = pki::WriterKey {
@@ -280,8 +281,10 @@ mod tests {
         };
         let [mut old, mut new] = [old, new].map(CaSecretData::from_authority);
         let old_bundle = secret(&new);
-        (old.bundle_pem, new.bundle_pem) = (both.clone(), both);
-        let (old_signer, current) = (secret(&old), secret(&new));
+        old.bundle_pem = both.clone();
+        new.bundle_pem = both;
+        let old_signer = secret(&old);
+        let current = secret(&new);
         let trust = Arc::new(new);
         for outdated in [old_bundle, old_signer] {
             let expected = [Blocker::Secret("shop/main-writer-tls".to_owned())];
@@ -293,7 +296,8 @@ mod tests {
 
     #[test]
     fn replica_must_have_both_the_bundle_and_the_certificate() {
-        let (root, other) = (authority(), authority());
+        let root = authority();
+        let other = authority();
         let info = pb::GetInfoResponse {
             trust_bundle_sha256: bundle::hex(&bundle::digest(root.bundle_pem()).unwrap()),
             serving_certificate_serial: "41".to_owned(),
@@ -307,9 +311,12 @@ mod tests {
 
     #[test]
     fn order_of_roots_matters_to_pushers_but_not_to_the_webhook() {
-        let (old, new) = (authority(), authority());
-        let (old, new) = (old.bundle_pem(), new.bundle_pem());
-        let (wanted, reversed) = ([new, old].concat(), [old, new].concat());
+        let old = authority();
+        let new = authority();
+        let old = old.bundle_pem();
+        let new = new.bundle_pem();
+        let wanted = [new, old].concat();
+        let reversed = [old, new].concat();
         for (stored, expected) in [
             (&*wanted, (true, true)),
             (&*reversed, (false, true)),

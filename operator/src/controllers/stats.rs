@@ -105,7 +105,8 @@ async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterRe
                 && let Ok(stream) = &guarded.0
                 && let Some(numbers) = changed_stats(cache, stream, &writers_by_name(cache))
             {
-                let (status, fields) = (json!(stream.status), stream_fields(numbers));
+                let status = json!(stream.status);
+                let fields = stream_fields(numbers);
                 throttle.prune();
                 write_stats(cache, &mut throttle, stream, status, fields).await;
             }

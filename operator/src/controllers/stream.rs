@@ -53,10 +53,8 @@ const CONDITION_TYPES: [&str; 5] = [
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
-    let (queue, store) = (
-        Arc::clone(&cache.queues.streams),
-        cache.stores.streams.clone(),
-    );
+    let queue = Arc::clone(&cache.queues.streams);
+    let store = cache.stores.streams.clone();
     let reconcile = |object, cache| reconcile(object, cache).boxed();
     reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }

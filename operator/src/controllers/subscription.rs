@@ -46,10 +46,8 @@ const CONDITION_TYPES: [&str; 5] = [
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
-    let (queue, store) = (
-        Arc::clone(&cache.queues.subscriptions),
-        cache.stores.subscriptions.clone(),
-    );
+    let queue = Arc::clone(&cache.queues.subscriptions);
+    let store = cache.stores.subscriptions.clone();
     let reconcile = |object, cache| reconcile(object, cache).boxed();
     reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
@@ -259,7 +257,8 @@ impl<'a> SubscriptionReconciliation<'a> {
         // The statistics controller owns these conditions but runs later. Initialize them on that
         // controller's behalf, so that all conditions exist after the first reconciliation.
         if find(conditions, types::DELIVERING).is_none() {
-            let (types, desired) = (&DELIVERY_TYPES, &DeliverySummary::pending().conditions());
+            let types = &DELIVERY_TYPES;
+            let desired = &DeliverySummary::pending().conditions();
             let update = StatusUpdate {
                 manager: STATS_MANAGER,
                 fields: Vec::new(),

@@ -128,7 +128,8 @@ pub(crate) async fn run(
     controller
         .reconcile_all_on(trusts)
         .reconcile_all_on(throttled(move || {
-            let (bound, context) = (Arc::clone(&bound), Arc::clone(&context));
+            let bound = Arc::clone(&bound);
+            let context = Arc::clone(&context);
             async move {
                 tokio::select! {
                     () = bound.changed() => {}
@@ -183,9 +184,10 @@ async fn reconcile(
     found: Arc<WatchedWriter>,
     reconciler: Arc<WriterReconciler>,
 ) -> Result<Action, Error> {
-    let (Some(namespace), name) = (found.namespace(), found.name_any()) else {
+    let Some(namespace) = found.namespace() else {
         return Ok(Action::await_change());
     };
+    let name = found.name_any();
     let key = ObjectRef::new(&name).within(&namespace);
     let start = Instant::now();
     let result = match &found.invalid {
@@ -268,7 +270,8 @@ impl WriterReconciler {
     ) -> Result<Action, Error> {
         let api = Api::<Writer>::namespaced(self.context.client.clone(), namespace);
         let applied = Arc::clone(self.state.lock().applied.entry(key.clone()).or_default());
-        let (mut pass, mut election_polls) = (PassProgress::default(), 0);
+        let mut pass = PassProgress::default();
+        let mut election_polls = 0;
         for steps_left in (0..STEPS_MAX).rev() {
             let read = api
                 .get_opt(name)
@@ -564,7 +567,8 @@ mod tests {
     fn new_writer() -> Writer {
         let mut writer = fixture::writer();
         let status = writer.status.as_mut().unwrap();
-        (status.members, status.epoch) = (Vec::new(), None);
+        status.members = Vec::new();
+        status.epoch = None;
         writer
     }
 
@@ -629,7 +633,9 @@ mod tests {
     /// Returns the applied `StatefulSet`s.
     async fn reconcile_with_change(changed: &Writer) -> Vec<Value> {
         let sets = Arc::new(Mutex::new(Vec::<Value>::new()));
-        let (applied, first, changed) = (Arc::clone(&sets), json!(new_writer()), json!(changed));
+        let applied = Arc::clone(&sets);
+        let first = json!(new_writer());
+        let changed = json!(changed);
         let client = fake_client(move |method, path, sent| {
             if path.contains("/writers/billing") {
                 let is_first = applied.lock().is_empty();
@@ -664,8 +670,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writer_that_changes_during_a_reconciliation_is_applied_again() {
-        let (mut edited, mut replaced, mut same) = (new_writer(), new_writer(), new_writer());
-        (edited.metadata.generation, edited.spec.image) = (Some(4), Some("new:2".to_owned()));
+        let mut edited = new_writer();
+        let mut replaced = new_writer();
+        let mut same = new_writer();
+        edited.metadata.generation = Some(4);
+        edited.spec.image = Some("new:2".to_owned());
         replaced.metadata.uid = Some("w2".to_owned());
         same.metadata.resource_version = Some("11".to_owned());
         for (changed, pointer, expected) in [

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `tls.crt` | the signing root in PEM, which names the trust domain |
 //! | `tls.key` | its key in PKCS#8 PEM |
-//! | `next.crt`, `previous.crt` | additional trusted roots during a [`rotation`] |
+//! | `next.crt`, `previous.crt` | additional trusted roots during a [rotation](super::rotation) |
 //! | `next.key` | the key of `next.crt`, if the operator generated it |
 //!
 //! The first replica to start creates the Secret. It has no owner, and the operator never deletes
@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::kubernetes::{FIELD_MANAGER, PAGE_LEN, error_message, watch_backoff, watch_config};
-use crate::pki::rotation;
+use crate::pki::root_state;
 use crate::settings::Settings;
 
 /// The name of the webhook configuration.
@@ -304,7 +304,7 @@ pub(super) fn build_secret(authority: &Authority) -> Secret {
         ),
         (
             annotation::ROOT_STATE.to_owned(),
-            rotation::initial_state(authority),
+            root_state::initial_state(authority),
         ),
     ];
     let metadata = ObjectMeta {
@@ -369,7 +369,8 @@ async fn find_writer_secret(
     settings: &Settings,
 ) -> Result<Option<PriorCaEvidence>, Error> {
     let action = "check for existing Writer certificates";
-    let (mut writers, mut page) = (Vec::new(), ListParams::default().limit(PAGE_LEN));
+    let mut writers = Vec::new();
+    let mut page = ListParams::default().limit(PAGE_LEN);
     loop {
         let list = match Api::<Writer>::all(client.clone())
             .list_metadata(&page)
@@ -553,7 +554,7 @@ mod tests {
             ),
             (
                 "pyramid.dev/root-state".to_owned(),
-                rotation::initial_state(&generated.authority),
+                root_state::initial_state(&generated.authority),
             ),
         ];
         let metadata = ObjectMeta {
@@ -675,7 +676,8 @@ mod tests {
 
     #[test]
     fn rotation_roots_are_trusted() {
-        let (old, new) = (authority(), authority());
+        let old = authority();
+        let new = authority();
         let mut secret = build_secret(&new);
         let settings = Settings::for_tests();
         let alone = CaSecretData::read(&secret, &settings).unwrap();
@@ -709,7 +711,8 @@ mod tests {
 
     #[test]
     fn root_of_another_trust_domain_is_refused() {
-        let (own, settings) = (authority(), settings(""));
+        let own = authority();
+        let settings = settings("");
         let foreign = Authority::generate("cluster.local", DAY, &SystemClock).unwrap();
         let secret = build_secret(&own);
         let (sender, trust) = watch::channel(Arc::new(CaSecretData::from_authority(own)));
@@ -736,7 +739,8 @@ mod tests {
 
     #[test]
     fn invalid_secret_update_is_ignored() {
-        let (old, new) = (authority(), authority());
+        let old = authority();
+        let new = authority();
         let settings = Settings::for_tests();
         let (sender, mut trust) = watch::channel(Arc::new(CaSecretData::from_authority(old)));
         apply_update(&build_secret(&new), &settings, &sender);

@@ -129,7 +129,8 @@ async fn renew(
     settings: Settings,
     clock: &Arc<dyn Clock>,
 ) -> Result<(), Error> {
-    let (directory, namespace) = (tls.directory().to_owned(), namespace.to_owned());
+    let directory = tls.directory().to_owned();
+    let namespace = namespace.to_owned();
     let clock = Arc::clone(clock);
     tokio::task::spawn_blocking(move || {
         let location = IdentityLocation {

@@ -92,7 +92,8 @@ pub async fn serve(
     shutdown: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     let metrics = issuer.metrics.clone();
-    let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
+    let limit = RateLimiter::default();
+    let requests = FairLimit::new(REQUESTS_MAX);
     let service = IssuerServer::new(IssuerService {
         issuer,
         limit,
@@ -663,7 +664,8 @@ mod tests {
 
     #[test]
     fn refusal_carries_retry_advice() {
-        let (namespace, name) = ("shop".to_owned(), "web-0".to_owned());
+        let namespace = "shop".to_owned();
+        let name = "web-0".to_owned();
         let errors = [
             (
                 Error::Token {
@@ -815,7 +817,8 @@ mod tests {
             clock: Arc::new(SystemClock),
             metrics: Metrics::default(),
         };
-        let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
+        let limit = RateLimiter::default();
+        let requests = FairLimit::new(REQUESTS_MAX);
         let service = Arc::new(IssuerService {
             issuer,
             limit,

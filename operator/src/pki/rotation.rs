@@ -25,15 +25,14 @@ use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, millis};
 use pyramid_tls::authority::{ROOT_BACKDATE, ROOT_EXPIRY_MARGIN};
 use pyramid_tls::{Authority, Timestamp};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use crate::kubernetes::FIELD_MANAGER;
 use crate::pki::authority::{
     CA_SECRET_NAME, CERTIFICATE_FILE, CaSecretData, Error, NEXT_KEY_FILE, NEXT_ROOT_FILE,
     PREVIOUS_ROOT_FILE, PRIVATE_KEY_FILE,
 };
+use crate::pki::root_state::{RotationState, StepProgress, digest};
 use crate::pki::secret_text;
 use crate::settings::Settings;
 
@@ -65,53 +64,6 @@ impl fmt::Display for Blocker {
             Self::ConfigMap(namespace) => write!(f, "ConfigMap {namespace}/pyramid-bootstrap"),
         }
     }
-}
-
-/// The content of the annotation [`ROOT_STATE`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct RotationState {
-    /// The digests of the roots that the operator generated. It replaces no others.
-    generated: Vec<String>,
-    /// The last value of [`ROTATE_ROOT`] that started a rotation.
-    request: Option<String>,
-    /// Whether a user requested the rotation that is under way.
-    is_requested: bool,
-    step: Option<StepProgress>,
-}
-
-/// The progress of the current step. Times are in milliseconds since the Unix epoch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct StepProgress {
-    /// The digest of the trust bundle that the times refer to, including the order of its roots.
-    bundle: String,
-    started_ms: u64,
-    /// When the step first had no blockers. A later one delays the step, but does not reset this.
-    published_ms: Option<u64>,
-}
-
-impl RotationState {
-    /// A missing or invalid annotation marks no root as generated, so none is replaced.
-    fn read(secret: &Secret) -> Self {
-        let text = secret.annotations().get(ROOT_STATE);
-        text.and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default()
-    }
-}
-
-/// Returns the value of [`ROOT_STATE`] for a new Secret with this generated root.
-pub(super) fn initial_state(root: &Authority) -> String {
-    let generated = vec![digest(root.bundle_pem())];
-    json!(RotationState {
-        generated,
-        ..RotationState::default()
-    })
-    .to_string()
-}
-
-fn digest(pem: &str) -> String {
-    hex::encode(Sha256::digest(pem.trim()))
 }
 
 /// The roots that the Secret has besides the one that signs.
@@ -277,7 +229,8 @@ pub fn plan(
                 .map_err(Error::Generate)?;
             state.generated = vec![current, digest(next.bundle_pem())];
             if let Some(request) = planner.new_request {
-                (state.request, state.is_requested) = (Some(request.to_owned()), true);
+                state.request = Some(request.to_owned());
+                state.is_requested = true;
             }
             let data = json!({
                 NEXT_ROOT_FILE: bytes(next.bundle_pem()),
@@ -302,7 +255,8 @@ pub fn plan(
             )
         }
         Decision::RemovePrevious => {
-            (state.generated, state.is_requested) = (vec![current], false);
+            state.generated = vec![current];
+            state.is_requested = false;
             let message = format!("{}. Back up this Secret again.", Phase::Single.title());
             (
                 RootStatus::normal(message),
@@ -427,7 +381,8 @@ impl<'a> Planner<'a> {
             Phase::Previous if self.is_generated => Decision::RemovePrevious,
             Phase::Previous => ask("remove previous.crt"),
             Phase::Single => {
-                (state.step, state.is_requested) = (None, false);
+                state.step = None;
+                state.is_requested = false;
                 Decision::Wait(self.idle_status())
             }
         }
@@ -440,7 +395,8 @@ impl<'a> Planner<'a> {
         blockers: &[Blocker],
         is_urgent: bool,
     ) -> Option<RootStatus> {
-        let (pki, title) = (self.settings.pki, self.phase.title());
+        let pki = self.settings.pki;
+        let title = self.phase.title();
         let to_ms = |seconds: u32| u64::from(seconds) * 1000;
         // After a certificate's lifetime, its holder has either renewed it or lost access anyway. A
         // request waits only for token holders, because all others follow the trust bundle.

@@ -217,7 +217,8 @@ async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpReque
             error = &error as &dyn std::error::Error,
             "admission review failed"
         );
-        let (code, text) = (error.code(), error.to_string());
+        let code = error.code();
+        let text = error.to_string();
         if matches!(error, ReviewError::Overloaded) {
             // This header makes the API server retry.
             (

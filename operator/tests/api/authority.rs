@@ -183,7 +183,8 @@ async fn ca_that_appears_between_two_reads_is_loaded() {
     let _shared = WEBHOOK_LOCK.read().await;
     let env = TestEnv::new("authority-late").await;
     install_crds(&env.client).await;
-    let (connection, held) = (env.connection(), Arc::new(Barrier::new(2)));
+    let connection = env.connection();
+    let held = Arc::new(Barrier::new(2));
     connection.set_fault(ClientFault::LateResponse(Arc::clone(&held)));
     let settings = settings(&[]);
     let other_replica = async {
@@ -332,7 +333,8 @@ impl Clock for HoursAhead {
 async fn two_operators_take_each_rotation_step_once() {
     let _shared = WEBHOOK_LOCK.read().await;
     let env = TestEnv::new("authority-rotated").await;
-    let (settings, secrets) = (settings(&[]), env.api::<Secret>());
+    let settings = settings(&[]);
+    let secrets = env.api::<Secret>();
     let old = load(&env, &env.connection(), &settings).await.unwrap();
     let request = json!({"metadata": {"annotations": {"pyramid.dev/rotate-root": "leak"}}});
     env.patch::<Secret>(CA_SECRET_NAME, request).await;
@@ -342,7 +344,8 @@ async fn two_operators_take_each_rotation_step_once() {
         let trust = load(&env, &env.connection(), &settings).await.unwrap();
         let read = secret(&env).await.unwrap();
         let plan = || rotation::plan(&read, &trust, &[], &settings, &HoursAhead(hours));
-        let (first, second) = (plan().unwrap().unwrap(), plan().unwrap().unwrap());
+        let first = plan().unwrap().unwrap();
+        let second = plan().unwrap().unwrap();
         first.write(&secrets).await.unwrap();
         let written = secret(&env).await.unwrap();
         let error = second.write(&secrets).await.unwrap_err().to_string();

@@ -118,7 +118,8 @@ fn checksum_follows_the_images_and_matches_the_deployment() {
         );
         checksum
     };
-    let (before, next) = (checksum(json!({})), json!({"image": {"tag": "next"}}));
+    let before = checksum(json!({}));
+    let next = json!({"image": {"tag": "next"}});
     assert_ne!(checksum(json!({"writer": next})), before);
     assert_ne!(checksum(json!({"operator": next})), before);
     assert_eq!(checksum(json!({"operator": {"replicas": 3}})), before);

@@ -87,13 +87,11 @@ async fn pod_of_the_example_proxy_is_restricted() {
     // pusher is restricted too.
     let spec = &find("Deployment")["spec"]["template"]["spec"];
     let mut pod = json!({"metadata": {"name": "proxy"}, "spec": spec});
-    let (pods, dry_run) = (
-        env.api::<Pod>(),
-        PostParams {
-            dry_run: true,
-            field_manager: None,
-        },
-    );
+    let pods = env.api::<Pod>();
+    let dry_run = PostParams {
+        dry_run: true,
+        field_manager: None,
+    };
     let create = async |pod: Value| {
         pods.create(&dry_run, &serde_json::from_value(pod).unwrap())
             .await

@@ -203,7 +203,8 @@ async fn pod_token_yields_service_account_certificate() {
     let trust = Arc::clone(&service.trust.borrow());
     assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
     let issued = request.into_issued(response.certificate_pem, response.not_after_ms);
-    let (key, chain) = (issued.key_pem.as_bytes(), issued.chain_pem.as_bytes());
+    let key = issued.key_pem.as_bytes();
+    let chain = issued.chain_pem.as_bytes();
     let found = trust.authority.recognize(key, chain, &SystemClock).unwrap();
     let namespaces: Api<Namespace> = Api::all(env.client.clone());
     let namespace_uid = namespaces.get("issuer-pod").await.unwrap().uid().unwrap();
@@ -339,10 +340,8 @@ async fn token_of_a_deleted_account_is_refused() {
     let first = env.create_account().await;
     let service = TestIssuer::open(&env).await;
     let pod = env.create_pod("web-0", &[APPEND_ANNOTATION]).await;
-    let (old, other) = (
-        env.token(AUDIENCE, Some(&pod)).await,
-        env.token(AUDIENCE, Some(&pod)).await,
-    );
+    let old = env.token(AUDIENCE, Some(&pod)).await;
+    let other = env.token(AUDIENCE, Some(&pod)).await;
     assert_eq!(service.outcome(&old).await, (IssueOutcome::Pod, None));
     env.delete::<ServiceAccount>("web").await;
     let message = "[invalid bearer token, serviceaccounts \"web\" not found]";
@@ -461,7 +460,8 @@ async fn holder_is_rate_limited_after_five_requests() {
         loop {
             let mut requests = JoinSet::new();
             for token in [&token, &other_token].into_iter().cycle().take(12) {
-                let (service, token) = (Arc::clone(&service), token.clone());
+                let service = Arc::clone(&service);
+                let token = token.clone();
                 requests.spawn(async move { service.request_certificate(&token).await.map(drop) });
             }
             // On a busy machine, twelve requests may take so long that all are allowed.

@@ -238,7 +238,8 @@ impl Installation {
     }
 
     async fn set_status<K: TestObject>(&self, object: &K, status: Value) {
-        let (api, patch) = (self.env.api::<K>(), Patch::Merge(json!({"status": status})));
+        let api = self.env.api::<K>();
+        let patch = Patch::Merge(json!({"status": status}));
         api.patch_status(&object.name_any(), &PatchParams::default(), &patch)
             .await
             .unwrap();
@@ -375,8 +376,10 @@ impl Installation {
     /// duration of the slowest revocation.
     async fn wait_for_metric(&self, name: &str, labels: &[(&str, &str)], goal: usize) -> Duration {
         let start = Instant::now();
-        let (mut slowest, mut last) = (Duration::ZERO, 0);
-        let (mut progress_at, mut logged_at) = (start, start);
+        let mut slowest = Duration::ZERO;
+        let mut last = 0;
+        let mut progress_at = start;
+        let mut logged_at = start;
         loop {
             slowest = slowest.max(self.revoke().await);
             let value = self.metric(name, labels).await;
@@ -392,7 +395,8 @@ impl Installation {
             }
             // The revocations cause a few reconciliations themselves.
             if value > last + goal / 100 {
-                (last, progress_at) = (value, Instant::now());
+                last = value;
+                progress_at = Instant::now();
             }
             assert!(
                 progress_at.elapsed() < DEADLINE,

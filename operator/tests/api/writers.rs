@@ -40,7 +40,8 @@ fn start_operator(env: &TestEnv, directory: &TestDir) -> Child {
         "pusher": {"image": "pusher:1"},
         "waits": {"leaseSeconds": 140, "progressSeconds": 1, "statsSeconds": 1},
     });
-    let (kubeconfig, settings) = (&env.server.kubeconfig(), &settings.to_string());
+    let kubeconfig = &env.server.kubeconfig();
+    let settings = &settings.to_string();
     OperatorProcess {
         namespace: &env.namespace,
         kubeconfig,
@@ -199,7 +200,8 @@ async fn pod_settings_are_limited() {
 #[tokio::test]
 async fn pod_with_every_setting_is_restricted() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("restricted").await, TestDir::new().unwrap());
+    let env = new_env("restricted").await;
+    let directory = TestDir::new().unwrap();
     let enforce =
         json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
     let namespaces = Api::<Namespace>::all(env.client.clone());
@@ -257,7 +259,8 @@ async fn pod_with_every_setting_is_restricted() {
 #[tokio::test]
 async fn template_of_refused_pods_is_not_applied() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("refused-pods").await, TestDir::new().unwrap());
+    let env = new_env("refused-pods").await;
+    let directory = TestDir::new().unwrap();
     let _operator = start_operator(&env, &directory);
     env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}})))
         .await;
@@ -332,7 +335,8 @@ async fn template_of_refused_pods_is_not_applied() {
 #[tokio::test]
 async fn service_account_must_opt_in() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("accounts").await, TestDir::new().unwrap());
+    let env = new_env("accounts").await;
+    let directory = TestDir::new().unwrap();
     let _operator = start_operator(&env, &directory);
     let account = |name: &str, value: Option<&str>| json!({"metadata": {"name": name, "labels": {"pyramid.dev/allow-writers": value}}});
     let stalled = async |text: &str| {
@@ -387,7 +391,8 @@ async fn service_account_must_opt_in() {
 #[tokio::test]
 async fn paused_writer_renews_but_applies_nothing() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("paused-writer").await, TestDir::new().unwrap());
+    let env = new_env("paused-writer").await;
+    let directory = TestDir::new().unwrap();
     let _operator = start_operator(&env, &directory);
     let spec = json!({"objectStore": {"bucket": "abc"}, "storage": {"deletionPolicy": "Delete"}});
     env.create::<Writer>(object("a", &spec)).await;
@@ -423,7 +428,8 @@ async fn paused_writer_renews_but_applies_nothing() {
 #[tokio::test]
 async fn subscription_reports_unknown_lag_and_its_parking_target() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("parking").await, TestDir::new().unwrap());
+    let env = new_env("parking").await;
+    let directory = TestDir::new().unwrap();
     let spec = json!({"streamSelector": {}, "onReject": {"parkTo": {"name": "parked"}}});
     env.create::<Subscription>(object("a", &spec)).await;
     let _operator = start_operator(&env, &directory);
@@ -464,7 +470,8 @@ async fn server_side_apply_keeps_the_skips_of_others() {
         let mut manifest = json!({"apiVersion": "pyramid.dev/v1", "kind": "Subscription",
             "metadata": {"name": "a"}, "spec": {"streams": [{"name": "a"}]}});
         json_patch::merge(&mut manifest, &json!({"spec": {"skips": skips}}));
-        let (params, manifest) = (PatchParams::apply("git").force(), Patch::Apply(manifest));
+        let params = PatchParams::apply("git").force();
+        let manifest = Patch::Apply(manifest);
         let applied = env
             .api::<Subscription>()
             .patch("a", &params, &manifest)
@@ -487,7 +494,8 @@ async fn server_side_apply_keeps_the_skips_of_others() {
 #[tokio::test]
 async fn release_check_ends_when_the_key_exists() {
     let _exclusive = WEBHOOK_LOCK.write().await;
-    let (env, directory) = (new_env("release-check").await, TestDir::new().unwrap());
+    let env = new_env("release-check").await;
+    let directory = TestDir::new().unwrap();
     let check = async |settings: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid-operator"));
         command

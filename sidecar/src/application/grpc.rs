@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, root_cause};
-use crate::negotiation::truncate_reason;
+use crate::application::negotiation::truncate_reason;
 
 /// Connecting to localhost either succeeds immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +43,9 @@ impl GrpcClient {
         let address: Arc<str> = address.into();
         let to = Arc::clone(&address);
         let connector = tower::service_fn(move |_: Uri| {
-            let (connect, to, counter) = (Arc::clone(&connect), Arc::clone(&to), counter.clone());
+            let connect = Arc::clone(&connect);
+            let to = Arc::clone(&to);
+            let counter = counter.clone();
             async move {
                 let io = connect.connect(&to).await?;
                 Ok::<_, io::Error>(TokioIo::new(Connection::new(io, DisconnectGuard(counter))))

@@ -23,7 +23,7 @@ use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
 
 use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, Target, root_cause};
-use crate::negotiation::{REASON_BYTES_MAX, truncate_reason};
+use crate::application::negotiation::{REASON_BYTES_MAX, truncate_reason};
 
 /// The rest of a longer response is not read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -128,7 +128,8 @@ impl HttpClient {
 
     pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
         let mut request = Request::new(Full::new(body));
-        (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.uri.clone());
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.uri.clone();
         request
             .headers_mut()
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -141,7 +142,8 @@ impl HttpClient {
             .await
             .map_err(|error| self.error(&error))?;
         let (head, mut frames) = response.into_parts();
-        let (mut body, mut shortener) = (Vec::new(), StringShortener::default());
+        let mut body = Vec::new();
+        let mut shortener = StringShortener::default();
         while body.len() < RESPONSE_BYTES_MAX
             && let Some(frame) = frames.frame().await
         {
@@ -171,7 +173,8 @@ impl HttpClient {
                 } else {
                     words.join(" ")
                 };
-                let (address, status) = (self.uri.to_string(), status_text(head.status, &message));
+                let address = self.uri.to_string();
+                let status = status_text(head.status, &message);
                 Err(Error::Failed {
                     address,
                     status,
@@ -376,7 +379,8 @@ mod tests {
 
     /// Returns the reason of a rejection whose body arrives in small pieces.
     fn shortened(escaped_reason: &str) -> String {
-        let (mut body, mut shortener) = (Vec::new(), StringShortener::default());
+        let mut body = Vec::new();
+        let mut shortener = StringShortener::default();
         for data in format!(r#"{{"reason":"{escaped_reason}","offset":3}}"#)
             .as_bytes()
             .chunks(7)

@@ -15,19 +15,19 @@ use pyramid_client::append;
 use pyramid_protocol::append_request::validate_encoded;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use pyramid_runtime::Reservation;
 use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::connection::BusyGuard;
-use super::limits::{APPEND_COPIES, too_many_calls};
-use super::pool::Share;
+use super::limits::{APPEND_COPIES, STALL_TIMEOUT, too_many_calls};
 use super::upload::{self, Upload};
 use super::{AppendSessions, ResponseStream, invalid_argument};
 
-/// The share up to which the memory of the call covers what an append leaves in its session.
-const COVERED_SHARE_BYTES_MAX: usize = APPEND_COPIES * (16 << 10);
+/// The reservation up to which the memory of the call covers what an append leaves in its session.
+const COVERED_BYTES_MAX: usize = APPEND_COPIES * (16 << 10);
 
 /// Starts the call, and returns its responses in the order of the requests.
 pub(super) async fn start(
@@ -36,7 +36,7 @@ pub(super) async fn start(
     busy: BusyGuard,
 ) -> Result<ResponseStream<pb::AppendResponse>, Status> {
     let limits = upload.limits();
-    let share = limits.admit_append_call().await?;
+    let reservation = limits.admit_append_call().await?;
     let (sender, responses) = mpsc::channel(append::Options::default().in_flight_max);
     let mut call = AppendCall {
         sessions,
@@ -45,8 +45,9 @@ pub(super) async fn start(
     };
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let (_busy, mut share) = (busy, share);
-        let ended = call.forward(upload, sender, &mut share).await;
+        let _busy = busy;
+        let mut reservation = reservation;
+        let ended = call.forward(upload, sender, &mut reservation).await;
         // The status says that requests without a response had no effect.
         call.drain().await;
         ended
@@ -66,31 +67,32 @@ pub(super) async fn start(
 struct AppendCall {
     sessions: AppendSessions,
     in_flight: FuturesOrdered<BoxFuture<'static, CompletedAppend>>,
-    /// The share of the largest completed append. tonic keeps a buffer of that size for as long as
-    /// the session is open.
-    largest: Option<Share>,
+    /// The reservation of the largest completed append. tonic keeps a buffer of that size for as
+    /// long as the session is open.
+    largest: Option<Reservation>,
 }
 
 struct CompletedAppend {
     stream: String,
     result: Result<pb::Appended, Refusal>,
     slot: OwnedPermit<pb::AppendResponse>,
-    share: Share,
+    reservation: Reservation,
 }
 
 impl AppendCall {
-    /// Forwards requests until they end, or until the idle call loses its memory, `call_share`.
+    /// Forwards requests until they end, or until the idle call loses its memory,
+    /// `call_reservation`.
     async fn forward(
         &mut self,
         mut upload: Upload,
         responses: mpsc::Sender<pb::AppendResponse>,
-        call_share: &mut Share,
+        call_reservation: &mut Reservation,
     ) -> Result<(), Status> {
         loop {
             if self
                 .largest
                 .as_ref()
-                .is_some_and(|largest| largest.pool().is_contended())
+                .is_some_and(|largest| largest.budget().is_contended())
             {
                 self.drain().await;
                 self.close_sessions();
@@ -103,7 +105,8 @@ impl AppendCall {
             };
             let reclaimed = async {
                 self.drain().await;
-                self.settle_during(call_share.reclaimed()).await;
+                self.settle_during(call_reservation.reclaimed_after(STALL_TIMEOUT))
+                    .await;
             };
             let (slot, has_data) = tokio::select! {
                 biased;
@@ -114,16 +117,16 @@ impl AppendCall {
                 return Ok(());
             };
             let received = self.settle_during(upload.receive_message()).await;
-            let (message, mut share) = received.map_err(|error| self.refuse_upload(error))?;
+            let (message, mut reservation) = received.map_err(|error| self.refuse_upload(error))?;
             let (stream, request) = decode(message).map_err(|error| {
                 invalid_argument(&format!("the request cannot be decoded: {error}"))
             })?;
             let pending = match request {
                 Ok(request) => {
                     if request.cursor.is_some() {
-                        let covered = Box::pin(upload.cover_cursor(share, &request));
+                        let covered = Box::pin(upload.cover_cursor(reservation, &request));
                         let covered = self.settle_during(covered).await;
-                        share = covered.map_err(|error| self.refuse_upload(error))?;
+                        reservation = covered.map_err(|error| self.refuse_upload(error))?;
                     }
                     self.sessions.append(request).await?
                 }
@@ -134,7 +137,7 @@ impl AppendCall {
                     stream,
                     result: pending.into_result().await,
                     slot,
-                    share,
+                    reservation,
                 }
             }));
         }
@@ -158,7 +161,7 @@ impl AppendCall {
         let settle = async {
             self.drain().await;
             if let Some(largest) = &self.largest {
-                largest.pool().contended().await;
+                largest.budget().contended().await;
                 self.close_sessions();
             }
         };
@@ -177,18 +180,18 @@ impl AppendCall {
                 stream,
                 result,
                 slot,
-                share,
+                reservation,
             } = completed;
             if result.is_err() {
                 self.sessions.mark_refused(&stream);
             }
-            if share.bytes()
+            if reservation.bytes()
                 > self
                     .largest
                     .as_ref()
-                    .map_or(COVERED_SHARE_BYTES_MAX, Share::bytes)
+                    .map_or(COVERED_BYTES_MAX, Reservation::bytes)
             {
-                self.largest = Some(share);
+                self.largest = Some(reservation);
             }
             let result = result.map_or_else(AppendResult::Refused, AppendResult::Appended);
             slot.send(pb::AppendResponse {

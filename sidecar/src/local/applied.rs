@@ -17,9 +17,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use super::{LocalService, invalid_argument};
+use crate::application::cursor_request;
 use crate::application::{ApplicationClient, Target};
-use crate::cursor_request;
-use crate::status::{PushStatus, SubscribedStream};
+use crate::status::PushStatus;
+use crate::subscribed_stream::SubscribedStream;
 
 /// The timeout of a call that sets none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -90,8 +91,10 @@ enum Obstacle {
 
 impl Waiter<'_> {
     async fn run(mut self, stream: &str, timeout: Duration) -> Result<Position, Status> {
-        let (board, started) = (&self.service.board, Instant::now());
-        let (deadline, query_deadline) = (started + timeout, started + timeout.max(QUERY_TIME_MIN));
+        let board = &self.service.board;
+        let started = Instant::now();
+        let deadline = started + timeout;
+        let query_deadline = started + timeout.max(QUERY_TIME_MIN);
         let mut changes = board.changes();
         let mut cause = "the application did not respond".to_owned();
         loop {
@@ -185,17 +188,18 @@ impl Waiter<'_> {
     }
 
     /// Returns the stored position of a cursor's records if it has reached that of the call. The
-    /// database may be split less or more than the subscription, so this follows its seals.
+    /// database may be split less or more than the subscription, so this follows its markers.
     async fn query(&self, key: &SubscribedStream) -> Result<Position, String> {
         let querier = self.service.querier(&key.subscription)?;
         let wanted = key.cursor.shard;
-        let (mut shards, mut reached) = (vec![Shard::WHOLE], Vec::new());
+        let mut shards = vec![Shard::WHOLE];
+        let mut reached = Vec::new();
         while let Some(shard) = shards.pop() {
             let row = key.with_shard(shard);
             let stored = querier.query(&row, self.position.stream_id).await;
             let stored = stored.map_err(|error| error.to_string())?;
             let stored = stored.ok_or_else(|| format!("{} has no position", row.cursor))?;
-            match ShardCount::of_seal(stored) {
+            match ShardCount::of_split_marker(stored) {
                 Some(count) if count > shard.count() => {
                     shards.extend(shard.split(count).filter(|child| {
                         child.ancestor(wanted.count()) == wanted.ancestor(count)

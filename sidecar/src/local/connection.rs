@@ -17,14 +17,14 @@ use axum::response::Response;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::Refusal;
+use pyramid_runtime::Reservation;
 use pyramid_runtime::net::AcceptedConnection;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 
 use super::http::header_bytes;
-use super::limits::Limits;
-use super::pool::{STALL_TIMEOUT, Share};
+use super::limits::{Limits, STALL_TIMEOUT};
 use super::upload::Upload;
 
 /// The time from the first byte of a request to the end of its headers.
@@ -68,8 +68,8 @@ pub(super) struct Call {
     busy: BusyGuard,
     is_read: bool,
     /// The memory of an HTTP/2 call. That of an HTTP/1.1 request is part of its connection.
-    share: Option<Share>,
-    _wait: Option<OwnedSemaphorePermit>,
+    reservation: Option<Reservation>,
+    _wait: Option<Reservation>,
 }
 
 impl Activity {
@@ -93,7 +93,7 @@ impl Activity {
             self.limits
                 .admit_call(head_bytes + header_bytes(&head.headers))
         };
-        let share = is_http2.then(admit_call).transpose()?;
+        let reservation = is_http2.then(admit_call).transpose()?;
         let name = head.uri.path().rsplit('/').next().unwrap_or_default();
         // The path of a stream ends with its name, which can be that of an operation.
         let is_stream = head.uri.path().strip_prefix("/v1/streams/") == Some(name);
@@ -103,7 +103,7 @@ impl Activity {
             limits: Arc::clone(&self.limits),
             busy: self.busy(),
             is_read: name == "Read" || (name == "records" && head.method == Method::GET),
-            share,
+            reservation,
             _wait: is_wait.then(|| self.limits.admit_wait()).transpose()?,
         };
         // A reflection call may be idle between its requests, and does not keep the connection busy.
@@ -120,15 +120,15 @@ impl Activity {
         Ok((call, Request::from_parts(head, body)))
     }
 
-    /// Completes when the connection is idle and has lost its `share` to another client.
-    pub(super) async fn evicted(&self, share: &mut Share) {
+    /// Completes when the connection is idle and has lost its `reservation` to another client.
+    pub(super) async fn evicted(&self, reservation: &mut Reservation) {
         let mut requests = self.requests.subscribe();
         loop {
             drop(requests.wait_for(|requests| *requests == 0).await);
             tokio::select! {
                 biased;
                 _changed = requests.changed() => {}
-                () = share.reclaimed() => return,
+                () = reservation.reclaimed_after(STALL_TIMEOUT) => return,
             }
         }
     }
@@ -162,13 +162,13 @@ impl Call {
     /// connection busy for that long: reads are limited in number, and unread responses are not.
     pub(super) fn finish(self, mut response: Response) -> Response {
         // This frees a connection without any risk for its client.
-        if self.share.is_none() && self.limits.clients.is_contended() {
+        if self.reservation.is_none() && self.limits.clients().is_contended() {
             response
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let is_read = self.is_read && response.status().is_success();
-        let guards = (self.share, is_read.then_some(self.busy));
+        let guards = (self.reservation, is_read.then_some(self.busy));
         // Unlike other adapters, this one keeps the length of the body.
         let keep_guards = move |error: axum::Error| {
             let _guards = &guards;

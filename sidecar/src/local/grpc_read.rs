@@ -93,12 +93,15 @@ impl Format for GrpcFormat {
     ) -> impl Iterator<Item = Result<Message, Refusal>> + Send {
         let mut batches = batches.into_iter().peekable();
         std::iter::from_fn(move || {
-            let (mut next, mut group, mut group_bytes) = (batches.peek()?.base_offset, vec![], 0);
+            let mut next = batches.peek()?.base_offset;
+            let mut group = vec![];
+            let mut group_bytes = 0;
             while let Some(batch) = batches
                 .next_if(|it| group.is_empty() || group_bytes + it.encoded_len() <= GROUP_BYTES_MAX)
             {
                 if limit.admit(batch.record_count, batch.encoded_len()) {
-                    (next, group_bytes) = (batch.next_offset(), group_bytes + batch.encoded_len());
+                    next = batch.next_offset();
+                    group_bytes += batch.encoded_len();
                     group.push(batch.encode());
                 }
             }

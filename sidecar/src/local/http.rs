@@ -31,6 +31,7 @@ use pyramid_protocol::json::{VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1::local_server::Local;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{PositionToken, Records};
+use pyramid_runtime::Reservation;
 use pyramid_runtime::net;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -39,8 +40,6 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use self::problem::Problem;
-use super::limits::Limits;
-use super::pool::Share;
 use super::session_pool::SessionPool;
 use super::upload::{self, Upload};
 use super::{LocalService, check_name_len, strip_redirect};
@@ -52,7 +51,6 @@ const HEADERS_BYTES_MAX: usize = 16 << 10;
 #[derive(Clone)]
 struct HttpApi {
     service: LocalService,
-    limits: Arc<Limits>,
     sessions: Arc<SessionPool>,
 }
 
@@ -72,7 +70,6 @@ type PathResult<T> = Result<Path<T>, PathRejection>;
 pub(super) fn router(
     service: LocalService,
     hosts: Vec<String>,
-    limits: Arc<Limits>,
     sessions: Arc<SessionPool>,
 ) -> Router {
     let no_path = async || {
@@ -96,11 +93,7 @@ pub(super) fn router(
             refuse_forgery,
         ))
         .layer(middleware::from_fn(close_after_unread_body))
-        .with_state(HttpApi {
-            service,
-            limits,
-            sessions,
-        })
+        .with_state(HttpApi { service, sessions })
 }
 
 pub(super) fn refusal_response(refusal: Refusal) -> Response {
@@ -203,6 +196,15 @@ fn token(stream_id: u64, epoch: u32, offset: u64) -> Option<PositionToken> {
     .map(PositionToken)
 }
 
+/// Returns the value of a cursor, or null if it does not exist.
+fn cursor_json(value: &str) -> Value {
+    if value.is_empty() {
+        Value::Null
+    } else {
+        value.into()
+    }
+}
+
 async fn get_stream(
     State(api): State<HttpApi>,
     stream: PathResult<String>,
@@ -228,17 +230,17 @@ struct AppendQuery {
     key: Option<IgnoredAny>,
 }
 
-/// The value of `Pyramid-Producer`, which is `ID:EPOCH`.
+/// The value of `Pyramid-Producer`, which is `ID:INSTANCE`.
 struct ProducerToken(pb::Producer);
 
 impl FromStr for ProducerToken {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (id, epoch) = text.split_once(':').unwrap_or_default();
+        let (id, instance) = text.split_once(':').unwrap_or_default();
         Ok(Self(pb::Producer {
             id: id.parse()?,
-            epoch: epoch.parse()?,
+            instance: instance.parse()?,
             sequence: 0,
         }))
     }
@@ -309,7 +311,7 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
 }
 
 /// Receives a body. One that is refused is discarded, so that the client reads the response.
-async fn receive_body(upload: &mut Upload) -> Result<(Bytes, Share), upload::Error> {
+async fn receive_body(upload: &mut Upload) -> Result<(Bytes, Reservation), upload::Error> {
     let received = upload.receive_body().await;
     if matches!(received, Err(upload::Error::Busy | upload::Error::TooLarge)) {
         upload.discard().await;
@@ -321,17 +323,17 @@ async fn receive_body(upload: &mut Upload) -> Result<(Bytes, Share), upload::Err
 async fn receive(
     mut upload: Upload,
     headers: &HeaderMap,
-) -> Result<(Option<Records>, Share), Problem> {
-    let (bytes, share) = receive_body(&mut upload).await?;
+) -> Result<(Option<Records>, Reservation), Problem> {
+    let (bytes, reservation) = receive_body(&mut upload).await?;
     let records = body::parse(headers, bytes.clone())?;
     let len = records.as_ref().map_or(0, |records| records.bytes().len());
-    if Upload::fits_records(&share, len) {
-        return Ok((records, share));
+    if Upload::fits_records(&reservation, len) {
+        return Ok((records, reservation));
     }
     // The request's headers, which each record gets, have multiplied the size of the body.
-    drop((records, share));
-    let share = upload.reserve(len, bytes.len()).await?;
-    Ok((body::parse(headers, bytes)?, share))
+    drop((records, reservation));
+    let reservation = upload.reserve(len, bytes.len()).await?;
+    Ok((body::parse(headers, bytes)?, reservation))
 }
 
 async fn append(
@@ -339,8 +341,9 @@ async fn append(
     stream: PathResult<String>,
     request: Request,
 ) -> Result<Json<Value>, Problem> {
-    let (stream, (head, body)) = (stream?.0, request.into_parts());
-    let mut upload = Upload::http(body, head.version, Arc::clone(&api.limits));
+    let stream = stream?.0;
+    let (head, body) = request.into_parts();
+    let mut upload = Upload::http(body, head.version, Arc::clone(&api.service.limits));
     let options = parse_query(&head.uri).and_then(|AppendQuery { key }| match key {
         Some(_) => Err(Problem::invalid(
             "an append has no parameter key; use the header Pyramid-Key",
@@ -351,7 +354,7 @@ async fn append(
         upload.discard().await;
     }
     let options = options?;
-    let (records, _share) = receive(upload, &head.headers)
+    let (records, _reservation) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
     let (stream, upstream) = api.route(&stream)?;
@@ -370,7 +373,7 @@ async fn append(
     let cursor_value = options
         .cursor
         .as_ref()
-        .map(|update| cursor::to_json(&update.next));
+        .map(|update| cursor_json(&update.next));
     let request = with_records(pb::AppendRequest { stream, ..options }, records);
     let appended = api
         .sessions
@@ -393,7 +396,8 @@ fn with_records(request: pb::AppendRequest, records: Option<Records>) -> pb::App
     let Some(records) = records else {
         return request;
     };
-    let (records_crc32c, records) = (Some(records.crc32c()), records.bytes().clone());
+    let records_crc32c = Some(records.crc32c());
+    let records = records.bytes().clone();
     pb::AppendRequest {
         records,
         records_crc32c,
@@ -415,13 +419,11 @@ async fn init_producer(
     path: PathResult<(String, String)>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
-    let (
-        (stream, name),
-        ProducerQuery {
-            resume,
-            allow_restart,
-        },
-    ) = (path?.0, parse_query(&uri)?);
+    let (stream, name) = path?.0;
+    let ProducerQuery {
+        resume,
+        allow_restart,
+    } = parse_query(&uri)?;
     let invalid = |_| Problem::invalid("invalid resume; expected the `producer` of a response");
     let resume = resume
         .as_deref()
@@ -437,12 +439,12 @@ async fn init_producer(
     });
     let pb::InitProducerResponse {
         id,
-        epoch,
+        instance,
         next_sequence,
         existed,
         ..
     } = api.service.init_producer(request).await?.into_inner();
-    let producer = format!("{id}:{epoch}");
+    let producer = format!("{id}:{instance}");
     Ok(Json(
         json!({ "producer": producer, "next_sequence": next_sequence, "existed": existed }),
     ))

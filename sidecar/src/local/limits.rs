@@ -1,45 +1,14 @@
-//! The memory of the local port. `docs/reference/limits.md` shows the same sum.
+//! [`Limits`]: what each connection, call and append of the local port costs, and its admission.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::limits::{MESSAGE_BYTES_MAX, PUSHER_BYTES_MAX};
+use pyramid_client::ReadBudget;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::LOCAL_STREAM_WINDOW_BYTES;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use pyramid_runtime::{Budget, Reservation};
 use tokio::time::timeout;
 
-use super::pool::{Pool, Share};
-
-/// The default memory limit of the pusher's container.
-const CONTAINER_BYTES: usize = 128 << 20;
-/// The memory of an idle pusher, with the connections of its port for probes and metrics.
-const PROCESS_BYTES: usize = 7 << 20;
-
-/// The memory of all connections and calls. Appends that wait and reused sessions may borrow what is
-/// unused.
-const CLIENTS_BYTES: usize = 32 << 20;
-/// The amount by which clients may exceed [`CLIENTS_BYTES`] while idle ones are being closed.
-const CLIENTS_OVERDRAFT_BYTES: usize = 2 << 20;
-/// The receive windows of the `Append` calls that wait for [`CLIENTS_BYTES`].
-const CLIENTS_QUEUE_BYTES: usize = 1 << 20;
-/// The memory of small appends. It is separate, so that they never wait for large ones.
-const SMALL_APPENDS_BYTES: usize = 4 << 20;
-/// The data that has arrived for small appends that wait.
-const SMALL_QUEUE_BYTES: usize = 2 << 20;
-/// The memory of large appends. The largest request fits.
-const LARGE_APPENDS_BYTES: usize = APPEND_COPIES * MESSAGE_BYTES_MAX;
-/// The data that has arrived for large appends that wait.
-const LARGE_QUEUE_BYTES: usize = 4 << 20;
-
-const _: () = assert!(
-    PROCESS_BYTES
-        + PUSHER_BYTES_MAX
-        + (CLIENTS_BYTES + CLIENTS_OVERDRAFT_BYTES + CLIENTS_QUEUE_BYTES)
-        + (SMALL_APPENDS_BYTES + SMALL_QUEUE_BYTES)
-        + (LARGE_APPENDS_BYTES + LARGE_QUEUE_BYTES)
-        <= CONTAINER_BYTES
-);
+use crate::memory::{MemoryShares, RequestShare};
 
 /// The buffers and the task of a connection, and for HTTP/1.1 also its request.
 const CONNECTION_BYTES: usize = 32 << 10;
@@ -53,81 +22,153 @@ const APPEND_CALL_BYTES: usize = WINDOW_BYTES + (64 << 10);
 const SMALL_APPEND_BYTES_MAX: usize = 64 << 10;
 /// An append exists as a request, as parsed records and as the message to the Writer.
 pub(super) const APPEND_COPIES: usize = 3;
+/// Local reads leave half of the calls of their connection to the Writer for the pushed streams.
+const READS_MAX: usize = 2_048;
 
-/// The maximum number of concurrent `WaitApplied` calls, which would otherwise take all connections.
-const WAITS_MAX: usize = 256;
-/// The time after which a new connection uses the overdraft, because all other clients are busy.
-const CONNECTION_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time without progress after which a client loses what others are waiting for.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that a request may wait for memory.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The time after which a new connection exceeds the budget, because all other clients are busy.
+const CONNECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What all clients of the port share.
+/// The budgets that all clients of the port share. Pushes use none of them.
 #[derive(Debug)]
-pub(super) struct Limits {
-    pub(super) clients: Arc<Pool>,
-    small_appends: Arc<Pool>,
-    large_appends: Arc<Pool>,
-    waits: Arc<Semaphore>,
+pub(crate) struct Limits {
+    clients: RequestBudgets,
+    clients_excess_bytes: usize,
+    /// Small appends are separate, so that they never wait for large ones.
+    small_appends: RequestBudgets,
+    large_appends: RequestBudgets,
+    /// The part of `clients` that reads may occupy, because they never yield their connections.
+    reads: Budget,
+    /// The part of `clients` that `WaitApplied` calls may occupy, for the same reason.
+    waits: Budget,
+    /// The records and chunks of all reads.
+    pub(super) records: ReadBudget,
+}
+
+#[derive(Debug)]
+struct RequestBudgets {
+    admitted: Budget,
+    waiting: Budget,
+}
+
+impl From<RequestShare> for RequestBudgets {
+    fn from(share: RequestShare) -> Self {
+        Self {
+            admitted: Budget::new(share.admitted),
+            waiting: Budget::new(share.waiting),
+        }
+    }
 }
 
 impl Limits {
-    pub(super) fn new() -> Arc<Self> {
-        let clients = Pool::new(CLIENTS_BYTES, CLIENTS_QUEUE_BYTES, None);
-        let appends =
-            |bytes, queue_bytes| Pool::new(bytes, queue_bytes, Some(Arc::clone(&clients)));
-        Arc::new(Self {
-            small_appends: appends(SMALL_APPENDS_BYTES, SMALL_QUEUE_BYTES),
-            large_appends: appends(LARGE_APPENDS_BYTES, LARGE_QUEUE_BYTES),
-            clients,
-            waits: Arc::new(Semaphore::new(WAITS_MAX)),
-        })
+    pub(crate) fn new(shares: MemoryShares) -> Self {
+        Self {
+            clients: shares.clients.into(),
+            clients_excess_bytes: shares.clients_excess,
+            small_appends: shares.small_appends.into(),
+            large_appends: shares.large_appends.into(),
+            reads: Budget::new((shares.clients.admitted / 2).min(READS_MAX * CONNECTION_BYTES)),
+            waits: Budget::new(shares.clients.admitted / 4),
+            records: shares.local_read_budget(),
+        }
+    }
+
+    /// Returns the budget of connections and calls.
+    pub(super) fn clients(&self) -> &Budget {
+        &self.clients.admitted
     }
 
     /// Waits for room for a connection. It is never refused, because a client cannot tell a closed
     /// connection from a lost response.
-    pub(super) async fn admit_connection(&self) -> Share {
+    pub(super) async fn admit_connection(&self) -> Reservation {
         loop {
-            let queued = self.clients.acquire(CONNECTION_BYTES, 0);
-            let share = timeout(CONNECTION_QUEUE_TIMEOUT, queued)
-                .await
-                .ok()
-                .flatten();
-            let overdraw = || {
-                self.clients
-                    .try_acquire(CONNECTION_BYTES, CLIENTS_OVERDRAFT_BYTES)
-            };
-            if let Some(share) = share.or_else(overdraw) {
-                return share;
+            let waited = timeout(
+                CONNECTION_WAIT_MAX,
+                self.clients().reserve(CONNECTION_BYTES),
+            )
+            .await;
+            if let Some(memory) = waited.ok().or_else(|| self.try_overdraw(CONNECTION_BYTES)) {
+                return memory;
             }
         }
     }
 
     /// Admits an HTTP/2 call. It cannot wait, because its receive window would fill.
-    pub(super) fn admit_call(&self, header_bytes: usize) -> Result<Share, Refusal> {
-        let share = self
-            .clients
-            .try_acquire(CALL_BYTES + header_bytes, CLIENTS_OVERDRAFT_BYTES);
-        share.ok_or_else(too_many_calls)
-    }
-
-    pub(super) async fn admit_append_call(&self) -> Result<Share, Refusal> {
-        self.clients
-            .acquire(APPEND_CALL_BYTES, WINDOW_BYTES)
-            .await
+    pub(super) fn admit_call(&self, header_bytes: usize) -> Result<Reservation, Refusal> {
+        self.try_overdraw(CALL_BYTES + header_bytes)
             .ok_or_else(too_many_calls)
     }
 
-    pub(super) fn admit_wait(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        Arc::clone(&self.waits)
-            .try_acquire_owned()
-            .map_err(|_| too_many_calls())
+    pub(super) async fn admit_append_call(&self) -> Result<Reservation, Refusal> {
+        let admitted = self.admit(&self.clients, APPEND_CALL_BYTES, WINDOW_BYTES);
+        admitted.await.ok_or_else(too_many_calls)
     }
 
-    /// Returns the pool for an append of `len` bytes.
-    pub(super) fn appends(&self, len: usize) -> &Arc<Pool> {
-        if len <= SMALL_APPEND_BYTES_MAX {
+    /// Admits an append of `len` bytes, which needs `overhead_bytes` besides their copies.
+    pub(super) async fn admit_append(
+        &self,
+        len: usize,
+        overhead_bytes: usize,
+        waiting_bytes: usize,
+    ) -> Option<Reservation> {
+        let budgets = if len <= SMALL_APPEND_BYTES_MAX {
             &self.small_appends
         } else {
             &self.large_appends
+        };
+        let bytes = APPEND_COPIES * len + overhead_bytes;
+        self.admit(budgets, bytes, waiting_bytes).await
+    }
+
+    pub(super) fn admit_read(&self) -> Result<Reservation, Refusal> {
+        self.reads.try_reserve(CONNECTION_BYTES).ok_or_else(|| {
+            let count = self.reads.capacity() / CONNECTION_BYTES;
+            let message = format!("this pusher already serves {count} reads; close some, or retry");
+            Refusal::new(Reason::ResourceExhausted, message)
+        })
+    }
+
+    pub(super) fn admit_wait(&self) -> Result<Reservation, Refusal> {
+        self.waits
+            .try_reserve(CONNECTION_BYTES)
+            .ok_or_else(too_many_calls)
+    }
+
+    /// Reserves memory that connections and calls do not use, and leaves a sixteenth for new ones.
+    pub(super) fn try_reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        let clients = self.clients();
+        if clients.free() < bytes + clients.capacity() / 16 {
+            return None;
         }
+        clients.try_reserve(bytes)
+    }
+
+    fn try_overdraw(&self, bytes: usize) -> Option<Reservation> {
+        self.clients()
+            .try_overdraw(bytes, self.clients_excess_bytes)
+    }
+
+    /// Waits for `bytes`, while the request occupies `waiting_bytes`. Returns `None` if there is no
+    /// room to wait, or after [`REQUEST_WAIT_MAX`].
+    async fn admit(
+        &self,
+        budgets: &RequestBudgets,
+        bytes: usize,
+        waiting_bytes: usize,
+    ) -> Option<Reservation> {
+        let RequestBudgets { admitted, waiting } = budgets;
+        if let Some(memory) = admitted.try_reserve(bytes.min(admitted.capacity())) {
+            return Some(memory);
+        }
+        let _waiting = waiting
+            .try_reserve(waiting_bytes)
+            .or_else(|| self.try_reserve_spare(waiting_bytes))?;
+        timeout(REQUEST_WAIT_MAX, admitted.reserve(bytes))
+            .await
+            .ok()
     }
 }
 
@@ -136,4 +177,48 @@ pub(super) fn too_many_calls() -> Refusal {
         Reason::ResourceExhausted,
         "the pusher has too many open calls; retry",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::from_fn;
+
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::memory::DEFAULT_MEMORY_BYTES;
+
+    #[test]
+    fn more_memory_admits_more_calls_reads_and_waits() {
+        for (mib, expected) in [
+            (16, [161, 38, 19]),
+            (128, [2_176, 512, 256]),
+            (256, [4_477, 1_053, 526]),
+            (1024, [18_289, 2_048, 2_151]),
+        ] {
+            let limits = Limits::new(MemoryShares::of(mib << 20));
+            let admitted: [Vec<_>; 3] = [
+                from_fn(|| limits.admit_call(0).ok()).collect(),
+                from_fn(|| limits.admit_read().ok()).collect(),
+                from_fn(|| limits.admit_wait().ok()).collect(),
+            ];
+            assert_eq!(admitted.map(|it| it.len()), expected, "{mib} MiB");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_of_an_append_is_limited_in_bytes_and_time() {
+        let limits = Limits::new(MemoryShares::of(DEFAULT_MEMORY_BYTES));
+        let _all = limits.admit_append(4 << 20, 0, 0).await.unwrap();
+        let spare_bytes = 30 << 20;
+        for (waiting_bytes, waited) in [
+            (spare_bytes, REQUEST_WAIT_MAX),
+            (spare_bytes + 1, Duration::ZERO),
+        ] {
+            let started_at = Instant::now();
+            let admitted = limits.admit_append(1 << 20, 0, waiting_bytes).await;
+            assert!(admitted.is_none());
+            assert_eq!(started_at.elapsed(), waited);
+        }
+    }
 }

@@ -5,62 +5,32 @@
 //! new reader continues at the same byte of the response, so the client notices nothing.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use pyramid_client::read::{self, Batches, ReadEvent};
-use pyramid_client::{ByteBudget, Client, Reader};
+use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
+use pyramid_runtime::Reservation;
 use tokio::sync::mpsc::{self, OwnedPermit};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::LocalService;
-use super::queue::{Turn, TwoEndedQueue};
 
-/// The memory for the records that all local reads have not sent yet.
-pub(crate) const READS_BYTES_MAX: usize = 6 << 20;
-/// The maximum number of local reads. A stalled one keeps a few parts in the server's buffers.
-const READS_MAX: usize = 512;
 /// The maximum size of a part of a response.
 pub(super) const PART_BYTES: usize = 16 << 10;
 /// The total time that a read may wait for its client before it releases what other reads need.
 const CLIENT_WAIT_MAX: Duration = Duration::from_millis(500);
-/// The time after which a read without records joins the queue, if the budget is contended.
-const QUEUE_AFTER: Duration = Duration::from_millis(250);
-/// The time after which a read without records lets the next one in the queue start.
-const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a read leaves out records before it reports its position.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// The time without progress after which a read fails. Appends are retried for as long.
 const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a read with `follow`, whose caller expects to wait.
 const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// What all local reads share. Pushes use none of it.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadResources {
-    budget: ByteBudget,
-    slots: Arc<Semaphore>,
-    /// The reads that wait for their first records while the budget is contended.
-    queue: TwoEndedQueue,
-}
-
-impl Default for ReadResources {
-    fn default() -> Self {
-        let budget = ByteBudget::new(u32::try_from(READS_BYTES_MAX).unwrap_or(u32::MAX));
-        Self {
-            budget,
-            slots: Arc::new(Semaphore::new(READS_MAX)),
-            queue: TwoEndedQueue::default(),
-        }
-    }
-}
 
 /// The encoding of a response.
 pub(super) trait Format: Clone + Send + Sync + 'static {
@@ -105,7 +75,8 @@ pub(super) struct ReadLimit {
 
 impl ReadLimit {
     pub(super) fn new(records: Option<u64>, bytes: Option<u64>) -> Self {
-        let (records, bytes) = (records.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX));
+        let records = records.unwrap_or(u64::MAX);
+        let bytes = bytes.unwrap_or(u64::MAX);
         Self {
             records,
             bytes,
@@ -115,14 +86,16 @@ impl ReadLimit {
 
     /// Counts an item if it fits. Otherwise the limit is exhausted.
     pub(super) fn admit(&mut self, records: u32, bytes: usize) -> bool {
-        let (records, bytes) = (u64::from(records), bytes as u64);
+        let records = u64::from(records);
+        let bytes = bytes as u64;
         let fits = self.is_first || (records <= self.records && bytes <= self.bytes);
         self.records = if fits {
             self.records.saturating_sub(records)
         } else {
             0
         };
-        (self.bytes, self.is_first) = (self.bytes.saturating_sub(bytes), false);
+        self.bytes = self.bytes.saturating_sub(bytes);
+        self.is_first = false;
         fits
     }
 
@@ -136,8 +109,7 @@ pub(super) struct LocalRead {
     client: Client,
     options: read::Options,
     reader: Reader,
-    slot: OwnedSemaphorePermit,
-    queue: TwoEndedQueue,
+    admission: Reservation,
 }
 
 impl LocalRead {
@@ -150,27 +122,17 @@ impl LocalRead {
         (request.stream, upstream) = service.route(&request.stream)?;
         let options = read::Options {
             fetcher: upstream.fetcher.clone(),
-            budget: service.reads.budget.clone(),
+            budget: service.limits.records.clone(),
             ..read_options(request)?
         };
-        let slot = Arc::clone(&service.reads.slots)
-            .try_acquire_owned()
-            .map_err(|_full| {
-                let message =
-                    format!("this pusher already serves {READS_MAX} reads; close some, or retry");
-                Refusal::new(Reason::ResourceExhausted, message)
-            })?;
+        let admission = service.limits.admit_read()?;
         let client = upstream.client.clone();
-        let (reader, queue) = (
-            Reader::new(client.clone(), options.clone()),
-            service.reads.queue.clone(),
-        );
+        let reader = Reader::new(client.clone(), options.clone());
         Ok(Self {
             client,
             options,
             reader,
-            slot,
-            queue,
+            admission,
         })
     }
 
@@ -208,15 +170,13 @@ impl LocalRead {
             client,
             options,
             reader,
-            slot,
-            queue,
+            admission,
         } = self;
         let (parts, receiver) = mpsc::channel(1);
         let sender = ResponseSender {
             client,
             options,
             format,
-            queue,
             parts,
             position,
             limit,
@@ -228,8 +188,8 @@ impl LocalRead {
         let mut task = JoinSet::new();
         task.spawn(sender.run(reader));
         stream::unfold(
-            (receiver, task, slot),
-            async |(mut receiver, mut task, slot)| {
+            (receiver, task, admission),
+            async |(mut receiver, mut task, admission)| {
                 let part = match receiver.recv().await {
                     Some(part) => Ok(part),
                     None if task.join_next().await?.is_ok_and(|sent| sent.is_ok()) => return None,
@@ -239,7 +199,7 @@ impl LocalRead {
                         Err(io::ErrorKind::ConnectionAborted.into())
                     }
                 };
-                Some((part, (receiver, task, slot)))
+                Some((part, (receiver, task, admission)))
             },
         )
     }
@@ -303,7 +263,6 @@ struct ResponseSender<F> {
     client: Client,
     options: read::Options,
     format: F,
-    queue: TwoEndedQueue,
     parts: mpsc::Sender<Bytes>,
     /// The position of the first record that has not been sent completely.
     position: Position,
@@ -328,8 +287,6 @@ struct PartialMessage {
 enum Interruption {
     /// The client is slow, and other reads need what this one holds.
     Stalled,
-    /// The read has not started in time, and continues in the queue.
-    Queued,
     Failed(Refusal),
     /// The client has closed the response.
     Closed,
@@ -340,9 +297,8 @@ struct Aborted;
 
 impl<F: Format> ResponseSender<F> {
     async fn run(mut self, mut reader: Reader) -> Result<(), Aborted> {
-        let mut turn = None;
         loop {
-            match self.send_all(reader, turn.take()).await {
+            match self.send_all(reader).await {
                 Ok(()) | Err(Interruption::Closed) => return Ok(()),
                 Err(Interruption::Failed(_)) if self.partial.is_some() => return Err(Aborted),
                 Err(Interruption::Failed(refusal)) => {
@@ -353,7 +309,6 @@ impl<F: Format> ResponseSender<F> {
                 Err(Interruption::Stalled) => {
                     drop(self.parts.reserve().await.map_err(|_closed| Aborted)?);
                 }
-                Err(Interruption::Queued) => turn = Some(self.queue.turn().await),
             }
             reader = self.reopen();
         }
@@ -378,30 +333,15 @@ impl<F: Format> ResponseSender<F> {
     }
 
     /// Sends the reader's records until the read is complete.
-    async fn send_all(
-        &mut self,
-        mut reader: Reader,
-        mut turn: Option<Turn>,
-    ) -> Result<(), Interruption> {
-        let mut is_starting = true;
+    async fn send_all(&mut self, mut reader: Reader) -> Result<(), Interruption> {
         while !self.limit.is_exhausted() {
             if self.progress_due.is_some_and(|due| due <= Instant::now()) {
                 self.send_progress().await?;
             }
-            let wait = match (&turn, is_starting) {
-                (Some(_), _) => TURN_TIMEOUT,
-                (None, true) => QUEUE_AFTER,
-                (None, false) if self.progress_due.is_some() => PROGRESS_DELAY,
-                (None, false) => Duration::MAX,
+            let wait = self.progress_due.map_or(Duration::MAX, |_| PROGRESS_DELAY);
+            let Ok(event) = timeout(wait, reader.next()).await else {
+                continue;
             };
-            let event = timeout(wait, reader.next()).await;
-            if event.is_err() && wait == QUEUE_AFTER && self.options.budget.is_contended() {
-                return Err(Interruption::Queued);
-            }
-            if !matches!(event, Ok(Some(Ok(ReadEvent::Started { .. })))) {
-                (turn, is_starting) = (None, false);
-            }
-            let Ok(event) = event else { continue };
             let Some(event) = event else { break };
             match event.map_err(|error| Interruption::Failed(into_refusal(error)))? {
                 // The caller would store positions of the old epoch, which are refused later.
@@ -465,7 +405,8 @@ impl<F: Format> ResponseSender<F> {
                 let refusal = Refusal::new(Reason::Internal, "a batch has changed its size");
                 return Err(Interruption::Failed(refusal));
             }
-            let (slot, mut part) = (self.wait_for_client().await?, Vec::new());
+            let slot = self.wait_for_client().await?;
+            let mut part = Vec::new();
             while let Some(Ok(message)) = messages.peek()
                 && self.copy(message, &mut part)
             {
@@ -485,7 +426,9 @@ impl<F: Format> ResponseSender<F> {
         let rest = message.bytes.get(sent_bytes..).unwrap_or_default();
         if part.len() + rest.len() <= PART_BYTES {
             part.extend_from_slice(rest);
-            (self.position.offset, self.limit, self.partial) = (message.next, message.limit, None);
+            self.position.offset = message.next;
+            self.limit = message.limit;
+            self.partial = None;
             let due = || {
                 self.progress_due
                     .unwrap_or_else(|| Instant::now() + PROGRESS_DELAY)
@@ -495,7 +438,8 @@ impl<F: Format> ResponseSender<F> {
         }
         if part.is_empty() {
             part.extend_from_slice(rest.get(..PART_BYTES).unwrap_or(rest));
-            let (sent_bytes, len_bytes) = (sent_bytes + PART_BYTES, message.bytes.len());
+            let sent_bytes = sent_bytes + PART_BYTES;
+            let len_bytes = message.bytes.len();
             self.partial = Some(PartialMessage {
                 sent_bytes,
                 len_bytes,
@@ -506,7 +450,8 @@ impl<F: Format> ResponseSender<F> {
 
     /// Waits until the client can take another part, unless other reads need its resources first.
     async fn wait_for_client(&mut self) -> Result<OwnedPermit<Bytes>, Interruption> {
-        let (started_at, budget) = (Instant::now(), &self.options.budget);
+        let started_at = Instant::now();
+        let budget = &self.options.budget;
         let contended = async {
             sleep(CLIENT_WAIT_MAX.saturating_sub(self.waited)).await;
             tokio::select! {

@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use pyramid_client::AppendSession;
 use pyramid_client::append::{AppendResult, Options};
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
+use pyramid_runtime::Reservation;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::pool::{Pool, Share};
-use crate::append_health::AppendHealth;
+use super::limits::Limits;
 use crate::routes::Upstream;
+use crate::status::append_health::AppendHealth;
 
 /// The time after which an idle session is closed. It is short because the Writer reserves memory
 /// for each session of each pod. It is also shorter than an election, so that no append is sent to a
@@ -41,8 +42,7 @@ pub(super) struct SessionPool {
     idle: Mutex<VecDeque<(Instant, PooledSession)>>,
     /// Is notified when a session becomes idle.
     released: Notify,
-    /// The pool whose unused memory the sessions borrow.
-    lender: Arc<Pool>,
+    limits: Arc<Limits>,
     health: AppendHealth,
 }
 
@@ -50,8 +50,8 @@ struct PooledSession {
     session: AppendSession,
     upstream: Arc<Upstream>,
     append_count: usize,
-    /// The borrowed memory. The share of its first append covers a new session.
-    share: Option<Share>,
+    /// The borrowed memory. The reservation of its first append covers a new session.
+    reservation: Option<Reservation>,
 }
 
 impl PooledSession {
@@ -61,17 +61,17 @@ impl PooledSession {
             session,
             upstream,
             append_count: 0,
-            share: None,
+            reservation: None,
         }
     }
 }
 
 impl SessionPool {
-    pub(super) fn new(lender: Arc<Pool>, health: AppendHealth) -> Self {
+    pub(super) fn new(limits: Arc<Limits>, health: AppendHealth) -> Self {
         Self {
             idle: Mutex::default(),
             released: Notify::new(),
-            lender,
+            limits,
             health,
         }
     }
@@ -98,7 +98,8 @@ impl SessionPool {
         mut pooled: PooledSession,
         request: pb::AppendRequest,
     ) -> AppendResult {
-        let (observer, is_reusable) = (self.health.track(&request), is_small(&request));
+        let observer = self.health.track(&request);
+        let is_reusable = is_small(&request);
         let pending = pooled.session.append_observed(request, observer).await;
         let appended = pending.await?;
         pooled.append_count += 1;
@@ -120,11 +121,11 @@ impl SessionPool {
     /// Keeps the session if there is unused memory for it, and closes the oldest of too many.
     fn release(&self, mut session: PooledSession) {
         // Borrowing again after each append returns the memory when its owners need it.
-        drop(session.share.take());
-        let Some(share) = self.lender.lend(SESSION_BYTES) else {
+        drop(session.reservation.take());
+        let Some(reservation) = self.limits.try_reserve_spare(SESSION_BYTES) else {
             return;
         };
-        session.share = Some(share);
+        session.reservation = Some(reservation);
         let mut idle = self.idle.lock();
         if idle.len() == IDLE_SESSIONS_MAX {
             idle.pop_front();
@@ -145,7 +146,8 @@ impl SessionPool {
 
     /// Returns when the next of the remaining sessions expires.
     fn close_expired(&self) -> Option<Instant> {
-        let (mut idle, now) = (self.idle.lock(), Instant::now());
+        let mut idle = self.idle.lock();
+        let now = Instant::now();
         idle.retain(|(expires_at, _)| *expires_at > now);
         idle.front().map(|(expires_at, _)| *expires_at)
     }

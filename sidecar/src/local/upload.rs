@@ -15,12 +15,12 @@ use http_body_util::BodyExt as _;
 use prost::Message as _;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_runtime::Reservation;
 use pyramid_runtime::net::LOCAL_SOCKET_BUFFER_BYTES;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::limits::{APPEND_COPIES, Limits};
-use super::pool::{STALL_TIMEOUT, Share};
+use super::limits::{APPEND_COPIES, Limits, STALL_TIMEOUT};
 
 /// The time that a request may take to arrive if no other client waits.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -125,27 +125,27 @@ impl Upload {
     }
 
     /// Receives the whole body as one append.
-    pub(super) async fn receive_body(&mut self) -> Result<(Bytes, Share), Error> {
+    pub(super) async fn receive_body(&mut self) -> Result<(Bytes, Reservation), Error> {
         let len = self.body.size_hint().exact();
         let len = len.map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-        let (bytes, share) = self.receive(len).await?;
+        let (bytes, reservation) = self.receive(len).await?;
         // A connection can be reused only after the end of the body was read.
-        if len.is_some() && self.fill(share.as_ref()).await? {
+        if len.is_some() && self.fill(reservation.as_ref()).await? {
             return Err(Error::TooLarge);
         }
-        self.ensure_reserved(bytes, share).await
+        self.ensure_reserved(bytes, reservation).await
     }
 
     /// Receives the next gRPC message as one append, and returns it without its prefix.
-    pub(super) async fn receive_message(&mut self) -> Result<(Bytes, Share), Error> {
+    pub(super) async fn receive_message(&mut self) -> Result<(Bytes, Reservation), Error> {
         self.restart_timers();
         let (prefix, _) = self.receive(Some(PREFIX_LEN)).await?;
         let [0, a, b, c, d] = prefix[..] else {
             return Err(Error::Malformed);
         };
         let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-        let (bytes, share) = self.receive(Some(len)).await?;
-        self.ensure_reserved(bytes, share).await
+        let (bytes, reservation) = self.receive(Some(len)).await?;
+        self.ensure_reserved(bytes, reservation).await
     }
 
     /// Discards the rest of the body, within [`UPLOAD_TIMEOUT`] and [`DISCARDED_BYTES_MAX`]. Many
@@ -163,27 +163,27 @@ impl Upload {
         }
     }
 
-    /// Returns whether `share` has room for records of `len` bytes and for their copy in the message
-    /// to the Writer, once the request is dropped.
-    pub(super) fn fits_records(share: &Share, len: usize) -> bool {
-        (APPEND_COPIES - 1) * len <= share.bytes()
+    /// Returns whether `reservation` has room for records of `len` bytes and for their copy in the
+    /// message to the Writer, once the request is dropped.
+    pub(super) fn fits_records(reservation: &Reservation, len: usize) -> bool {
+        (APPEND_COPIES - 1) * len <= reservation.bytes()
     }
 
-    /// Returns `share`, or exchanges it for a larger one if the cursor of `request` needs more memory
-    /// than it did in the body.
+    /// Returns `reservation`, or exchanges it for a larger one if the cursor of `request` needs
+    /// more memory than it did in the body.
     pub(super) async fn cover_cursor(
         &mut self,
-        share: Share,
+        reservation: Reservation,
         request: &pb::AppendRequest,
-    ) -> Result<Share, Error> {
+    ) -> Result<Reservation, Error> {
         let Some(cursor) = &request.cursor else {
-            return Ok(share);
+            return Ok(reservation);
         };
         let len = request.encoded_len() + cursor.others.len() * OTHER_CURSOR_BYTES;
-        if Self::fits_records(&share, len) {
-            return Ok(share);
+        if Self::fits_records(&reservation, len) {
+            return Ok(reservation);
         }
-        drop(share);
+        drop(reservation);
         self.reserve(len, len).await
     }
 
@@ -192,11 +192,13 @@ impl Upload {
         &mut self,
         len: usize,
         waiting_bytes: usize,
-    ) -> Result<Share, Error> {
-        let bytes = APPEND_COPIES * len + self.overhead_bytes;
-        let share = self.limits.appends(len).acquire(bytes, waiting_bytes).await;
+    ) -> Result<Reservation, Error> {
+        let reservation = self
+            .limits
+            .admit_append(len, self.overhead_bytes, waiting_bytes)
+            .await;
         self.restart_timers();
-        share.ok_or(Error::Busy)
+        reservation.ok_or(Error::Busy)
     }
 
     /// Waits for data without a time limit. Returns false at the end of the body. This method is
@@ -221,22 +223,24 @@ impl Upload {
     }
 
     /// Works like [`Self::wait_for_data`], but fails if the upload times out, or if it stalls while
-    /// others wait for its call or for `share`.
-    async fn fill(&mut self, share: Option<&Share>) -> Result<bool, Error> {
+    /// others wait for its call or for `reservation`.
+    async fn fill(&mut self, reservation: Option<&Reservation>) -> Result<bool, Error> {
         if !self.data.is_empty() {
             return Ok(true);
         }
         if self.progress_bytes >= PROGRESS_BYTES_MIN {
-            (self.stalls_at, self.progress_bytes) = (Instant::now() + STALL_TIMEOUT, 0);
+            self.stalls_at = Instant::now() + STALL_TIMEOUT;
+            self.progress_bytes = 0;
         }
-        let (limits, stalls_at, deadline) =
-            (Arc::clone(&self.limits), self.stalls_at, self.deadline);
+        let limits = Arc::clone(&self.limits);
+        let stalls_at = self.stalls_at;
+        let deadline = self.deadline;
         let blocks_others = async {
             sleep_until(stalls_at).await;
             tokio::select! {
                 biased;
-                () = limits.clients.contended() => {}
-                () = share.map_or(&*limits.clients, Share::pool).contended() => {}
+                () = limits.clients().contended() => {}
+                () = reservation.map_or(limits.clients(), Reservation::budget).contended() => {}
             }
         };
         tokio::select! {
@@ -247,14 +251,17 @@ impl Upload {
         }
     }
 
-    /// Receives `len` bytes, or else the rest of the body. Only very short ones have no share.
-    async fn receive(&mut self, len: Option<usize>) -> Result<(Bytes, Option<Share>), Error> {
+    /// Receives `len` bytes, or else the rest of the body. Only very short ones have no
+    /// reservation.
+    async fn receive(&mut self, len: Option<usize>) -> Result<(Bytes, Option<Reservation>), Error> {
         if len.is_some_and(|len| len > MESSAGE_BYTES_MAX) {
             return Err(Error::TooLarge);
         }
-        let (mut bytes, mut share, mut reserved) = (Vec::new(), None, UNRESERVED_BYTES_MAX);
+        let mut bytes = Vec::new();
+        let mut reservation = None;
+        let mut reserved = UNRESERVED_BYTES_MAX;
         while Some(bytes.len()) != len {
-            if !self.fill(share.as_ref()).await? {
+            if !self.fill(reservation.as_ref()).await? {
                 if len.is_some() {
                     return Err(Error::Malformed);
                 }
@@ -266,31 +273,32 @@ impl Upload {
                 }
                 reserved = len.unwrap_or((reserved * GROWTH_FACTOR).min(MESSAGE_BYTES_MAX));
                 let unread = (len.unwrap_or(usize::MAX) - bytes.len()).min(self.unread_bytes_max);
-                drop(share.take());
-                share = Some(self.reserve(reserved, bytes.len() + unread).await?);
+                drop(reservation.take());
+                reservation = Some(self.reserve(reserved, bytes.len() + unread).await?);
                 bytes.reserve_exact(reserved - bytes.len());
             }
             let missing = len.unwrap_or(reserved).min(reserved) - bytes.len();
             bytes.extend_from_slice(&self.data.split_to(missing.min(self.data.len())));
         }
-        Ok((bytes.into(), share))
+        Ok((bytes.into(), reservation))
     }
 
     async fn ensure_reserved(
         &mut self,
         bytes: Bytes,
-        share: Option<Share>,
-    ) -> Result<(Bytes, Share), Error> {
-        let share = match share {
-            Some(share) => share,
+        reservation: Option<Reservation>,
+    ) -> Result<(Bytes, Reservation), Error> {
+        let reservation = match reservation {
+            Some(reservation) => reservation,
             None => self.reserve(bytes.len(), 0).await?,
         };
-        Ok((bytes, share))
+        Ok((bytes, reservation))
     }
 
     fn restart_timers(&mut self) {
         let now = Instant::now();
-        (self.deadline, self.stalls_at) = (now + UPLOAD_TIMEOUT, now + STALL_TIMEOUT);
+        self.deadline = now + UPLOAD_TIMEOUT;
+        self.stalls_at = now + STALL_TIMEOUT;
         self.progress_bytes = 0;
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX};
 use crate::health::Readiness;
+use crate::memory::memory_limit;
 use crate::{config, graceful_stop};
 
 /// The maximum number of streams in the `append` annotation.
@@ -104,6 +105,8 @@ pub struct Config {
     pub identity: PathBuf,
     /// The maximum number of concurrent pushes to one application, at least 1.
     pub pushes_max: usize,
+    /// The memory limit, from which all budgets are sized.
+    pub memory_bytes: usize,
     /// The timeouts and intervals for pushing.
     pub timing: config::Timing,
     /// The intervals for configuration and certificate updates.
@@ -183,7 +186,7 @@ impl TryFrom<Args> for Config {
         }
         let grace = Duration::from_secs(args.grace_seconds.into());
         let timing = config::Timing {
-            graceful_stop: graceful_stop::push_wait(grace),
+            graceful_stop: graceful_stop::push_wait_at_stop(grace),
             ..config::Timing::DEFAULT
         };
         Ok(Self {
@@ -199,6 +202,7 @@ impl TryFrom<Args> for Config {
             token: args.token,
             identity: args.identity_dir,
             pushes_max: DEFAULT_PUSHES_MAX,
+            memory_bytes: memory_limit(),
             timing,
             pod_timing: Timing::DEFAULT,
         })
@@ -272,6 +276,7 @@ mod tests {
             token: "/var/run/pyramid/token/token".into(),
             identity: "/var/run/pyramid/identity".into(),
             pushes_max: DEFAULT_PUSHES_MAX,
+            memory_bytes: memory_limit(),
             timing: config::Timing::DEFAULT,
             pod_timing: Timing::DEFAULT,
         };

@@ -122,7 +122,8 @@ impl CertificateManager {
     }
 
     async fn open(&self) -> Result<CurrentCertificate, TlsError> {
-        let (directory, clock) = (self.directory.clone(), Arc::clone(&self.clock));
+        let directory = self.directory.clone();
+        let clock = Arc::clone(&self.clock);
         let opened = tokio::task::spawn_blocking(move || {
             let bundle_pem = std::fs::read_to_string(directory.join(TRUST_BUNDLE_KEY));
             let has_first_root = is_from_first_root(&directory, &*clock);
@@ -187,7 +188,8 @@ impl CertificateManager {
         if current.bundle_pem == loaded.trust_bundle_pem {
             return;
         }
-        let (directory, clock) = (self.directory.clone(), Arc::clone(&self.clock));
+        let directory = self.directory.clone();
+        let clock = Arc::clone(&self.clock);
         let bundle = loaded.trust_bundle_pem.clone();
         let replaced =
             tokio::task::spawn_blocking(move || replace_bundle(&directory, &bundle, &*clock)).await;

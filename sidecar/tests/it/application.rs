@@ -41,7 +41,8 @@ async fn assert_retries(fault: ApplicationFault, expected_text: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn unreachable_application_is_retried() {
-    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let mut application = FakeApplication::start().await;
     application.stop().await;
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
@@ -67,7 +68,8 @@ async fn timed_out_push_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_application_gets_smaller_pushes() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::HangAboveSize(10)));
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.push_timeout = SHORT_TIMEOUT;
@@ -78,10 +80,8 @@ async fn slow_application_gets_smaller_pushes() {
 
 #[tokio::test(start_paused = true)]
 async fn pushes_stop_growing_before_they_reach_the_timeout() {
-    let (writer, application) = (
-        FakeWriter::with_streams(&["a"]).await,
-        FakeApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let application = FakeApplication::start().await;
     for _ in 0..8 {
         writer.append("a", &["x"; 500]);
     }
@@ -96,7 +96,8 @@ async fn pushes_stop_growing_before_they_reach_the_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn single_record_gets_more_time_after_a_timeout() {
-    let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
+    let writer = FakeWriter::start().await;
+    let application = FakeApplication::start().await;
     writer.create("a");
     writer.append("a", &["large"]);
     writer.assign("s", &["a"]);
@@ -115,7 +116,8 @@ async fn single_record_gets_more_time_after_a_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn poison_record_is_isolated_and_reported() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::FailAt(17)));
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_report(&writer, "a", "a push of this record alone", |report| {
@@ -264,7 +266,8 @@ async fn protocol_violations_are_reported_and_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn unstored_first_position_is_reported() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let none = Some(PushResult::WrongOffset(pb::WrongOffset { stored: None }));
     application.set_fault("a", Some(ApplicationFault::RespondWith(Box::new(none))));
     let _pusher = TestPusher::start(&writer, &application).await;
@@ -277,7 +280,8 @@ async fn unstored_first_position_is_reported() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_stream_does_not_hold_up_others() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.create("b");
     writer.assign("s", &["a", "b"]);
     let opened = CancellationToken::new();
@@ -298,7 +302,8 @@ async fn slow_stream_does_not_hold_up_others() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_application_does_not_starve_another() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let hanging = FakeApplication::start().await;
     let names: Vec<_> = (0..16).map(|n| format!("large {n}")).collect();
     let large = "x".repeat(1_000_000);

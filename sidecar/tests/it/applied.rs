@@ -23,7 +23,8 @@ const ODD_KEY: &str = "customer-17";
 
 /// Starts a pusher of an Exclusive subscription that holds only these cursors.
 async fn start(shards: u32, leased: &[&str]) -> (FakeWriter, FakeApplication, TestPusher) {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.assign_shards("s", &["a"], shards);
     writer.lease("s", leased, 3_600_000);
     let pusher = TestPusher::start(&writer, &application).await;
@@ -44,10 +45,10 @@ fn at(offset: u64) -> pb::Position {
     }
 }
 
-fn seal(shards: u32) -> pb::Position {
+fn marker(shards: u32) -> pb::Position {
     ShardCount::new(shards)
         .unwrap()
-        .seal(at(0).try_into().unwrap())
+        .split_marker(at(0).try_into().unwrap())
         .into()
 }
 
@@ -61,8 +62,10 @@ fn store(application: &FakeApplication, rows: &[(&str, pb::Position)]) {
 
 /// Waits for [`END`], and returns the applied offset.
 async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, Status> {
-    let (stream, key) = ("a".to_owned(), key.to_owned().into());
-    let (position, timeout_ms) = (Some(at(END)), Some(timeout_ms));
+    let stream = "a".to_owned();
+    let key = key.to_owned().into();
+    let position = Some(at(END));
+    let timeout_ms = Some(timeout_ms);
     let request = pb::WaitAppliedRequest {
         stream,
         position,
@@ -110,7 +113,8 @@ async fn standby_pod_queries_the_application() {
         store(&application, &[("a", behind)]);
         assert_times_out(&pusher, "", "a is at ").await;
     }
-    let (started, delay) = (Instant::now(), Duration::from_secs(3));
+    let started = Instant::now();
+    let delay = Duration::from_secs(3);
     let (applied, ()) = tokio::join!(wait(&pusher, "", 60_000), async {
         sleep(delay).await;
         store(&application, &[("a", at(END + 1))]);
@@ -132,11 +136,15 @@ async fn paused_pod_without_a_position_queries_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seals_are_followed_to_fewer_and_to_more_shards() {
+async fn markers_are_followed_to_fewer_and_to_more_shards() {
     let (_writer, application, pusher) = start(4, &[]).await;
     store(
         &application,
-        &[("a", seal(2)), ("a#0/2", at(END + 2)), ("a#1/2", seal(8))],
+        &[
+            ("a", marker(2)),
+            ("a#0/2", at(END + 2)),
+            ("a#1/2", marker(8)),
+        ],
     );
     store(
         &application,
@@ -156,9 +164,9 @@ async fn seals_are_followed_to_fewer_and_to_more_shards() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seal_of_a_shard_for_its_own_number_is_no_position() {
+async fn marker_of_a_shard_for_its_own_number_is_no_position() {
     let (_writer, application, pusher) = start(2, &[]).await;
-    store(&application, &[("a", seal(2)), ("a#0/2", seal(2))]);
+    store(&application, &[("a", marker(2)), ("a#0/2", marker(2))]);
     assert_times_out(&pusher, EVEN_KEY, "a#0/2 is at ").await;
 }
 
@@ -174,7 +182,8 @@ async fn call_waits_for_own_shards_and_those_of_other_pods() {
 
 #[tokio::test(start_paused = true)]
 async fn halted_shard_delays_only_its_own_keys() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.assign_shards("s", &["a"], 4);
     application.set_fault("a#3/4", Some(ApplicationFault::RejectAt(7)));
     let pusher = TestPusher::start(&writer, &application).await;
@@ -205,7 +214,7 @@ async fn calls_share_20_queries_per_second_of_a_cursor() {
 #[tokio::test(start_paused = true)]
 async fn subscription_sends_at_most_200_queries_per_second() {
     let (_writer, application, pusher) = start(64, &[]).await;
-    store(&application, &[("a", seal(64))]);
+    store(&application, &[("a", marker(64))]);
     let keys: Vec<_> = (0..30).map(|number| format!("key-{number}")).collect();
     let queries = count_queries(&pusher, &application, &keys).await;
     assert!((200..=402).contains(&queries), "{queries}");
@@ -230,7 +239,7 @@ async fn http_query_selects_the_shard_of_a_key() {
     let (_writer, application, pusher) = start(2, &[]).await;
     store(
         &application,
-        &[("a", seal(2)), ("a#0/2", at(END)), ("a#1/2", at(END - 1))],
+        &[("a", marker(2)), ("a#0/2", at(END)), ("a#1/2", at(END - 1))],
     );
     for (key, expected) in [("&key=%61", 200), ("&key=customer-17", 504), ("", 504)] {
         let request =

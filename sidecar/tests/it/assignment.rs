@@ -54,7 +54,8 @@ async fn streams_are_added_and_removed_without_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_stream_is_pushed_once_it_exists() {
-    let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
+    let writer = FakeWriter::start().await;
+    let application = FakeApplication::start().await;
     writer.assign("s", &["a"]);
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
@@ -71,8 +72,12 @@ async fn missing_stream_is_pushed_once_it_exists() {
 #[tokio::test(start_paused = true)]
 async fn unknown_mode_or_start_position_pushes_nothing() {
     for (mode, start_from, setting) in [(99, 1, "delivery mode"), (1, 99, "start position")] {
-        let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-        writer.change_assignment("s", |it| (it.mode, it.start_from) = (mode, start_from));
+        let writer = writer_with_stream().await;
+        let application = FakeApplication::start().await;
+        writer.change_assignment("s", |it| {
+            it.mode = mode;
+            it.start_from = start_from;
+        });
         let pusher = TestPusher::start(&writer, &application).await;
         assert_eq!(
             wait_for_state(&writer, "a", PushState::Retrying).await,
@@ -85,7 +90,8 @@ async fn unknown_mode_or_start_position_pushes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn unassigned_missing_stream_loses_its_status() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.assign("s", &["a", "missing"]);
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "missing", PushState::Retrying).await;
@@ -101,7 +107,8 @@ async fn unassigned_missing_stream_loses_its_status() {
 
 #[tokio::test(start_paused = true)]
 async fn paused_subscription_pushes_nothing() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.change_assignment("s", |assignment| assignment.paused = true);
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Paused).await;
@@ -121,7 +128,8 @@ async fn paused_subscription_pushes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn each_subscription_has_its_own_application() {
-    let (writer, first) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let first = FakeApplication::start().await;
     let second = FakeApplication::start().await;
     writer.assign("t", &["a"]);
     let config = config(&writer, &[("s", &first), ("t", &second)]);
@@ -135,7 +143,8 @@ async fn each_subscription_has_its_own_application() {
 
 #[tokio::test(start_paused = true)]
 async fn unknown_subscription_is_retried() {
-    let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
+    let writer = FakeWriter::start().await;
+    let application = FakeApplication::start().await;
     writer.create("a");
     writer.append("a", &["1"]);
     let _pusher = TestPusher::start(&writer, &application).await;
@@ -149,7 +158,8 @@ async fn unknown_subscription_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_is_followed() {
-    let (leader, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let leader = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let follower = FakeWriter::start().await;
     follower.change(|state| state.leader = Some(leader.address.to_string()));
     let mut config = config(&leader, &[("s", &application)]);
@@ -189,7 +199,8 @@ async fn revoked_subscription_stops_until_it_is_restored() {
 
 #[tokio::test(start_paused = true)]
 async fn denied_read_is_reported_and_retried() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     for reason in [Reason::NotFound, Reason::Denied] {
         let refusal = Refusal::new(reason, "missing read permission");
         writer.change(|state| state.refuse_reads.extend(vec![refusal; 2]));
@@ -226,7 +237,8 @@ fn set_leased(writer: &FakeWriter, lease_ms: Option<u32>) {
 
 #[tokio::test(start_paused = true)]
 async fn pusher_without_a_lease_stands_by() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_leased(&writer, None);
     let readiness = Readiness::CaughtUp;
     let config = Config {
@@ -250,7 +262,8 @@ async fn pusher_without_a_lease_stands_by() {
 /// A Writer only grants leases to pushers that reported within the last three seconds.
 #[tokio::test(start_paused = true)]
 async fn every_exclusive_assignment_triggers_a_report() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_leased(&writer, None);
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Standby).await;
@@ -278,7 +291,8 @@ async fn every_exclusive_assignment_triggers_a_report() {
 
 #[tokio::test(start_paused = true)]
 async fn revoked_lease_only_finishes_the_push_in_flight() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_leased(&writer, Some(LONG_LEASE_MS));
     let pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -325,7 +339,8 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn unrenewed_lease_expires() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_leased(&writer, Some(LONG_LEASE_MS));
     let pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -343,7 +358,8 @@ async fn unrenewed_lease_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn lease_renewal_needs_no_position_check() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_leased(&writer, Some(LONG_LEASE_MS));
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.idle_check = LONG_TIMEOUT;
@@ -383,8 +399,8 @@ async fn wait_for_health(writer: &FakeWriter, health: ApplicationHealth) -> u64 
 #[tokio::test(start_paused = true)]
 async fn standby_and_idle_holder_report_their_health() {
     for lease_ms in [None, Some(LONG_LEASE_MS)] {
-        let (writer, mut application) =
-            (writer_with_stream().await, FakeApplication::start().await);
+        let writer = writer_with_stream().await;
+        let mut application = FakeApplication::start().await;
         set_leased(&writer, lease_ms);
         let mut config = config(&writer, &[("s", &application)]);
         config.timing.idle_check = LONG_TIMEOUT;
@@ -418,7 +434,8 @@ async fn only_a_fault_that_also_fails_probes_is_an_outage() {
         (ApplicationFault::FailAt(0), ApplicationHealth::Healthy),
         (ApplicationFault::RejectAt(0), ApplicationHealth::Healthy),
     ] {
-        let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+        let writer = writer_with_stream().await;
+        let application = FakeApplication::start().await;
         application.set_fault("a", Some(fault.clone()));
         set_leased(&writer, Some(LONG_LEASE_MS));
         change_exclusive(&writer, |assignment| assignment.push_timeout_ms = 20_000);
@@ -448,7 +465,8 @@ async fn broadcast_and_paused_subscriptions_are_not_probed() {
 
 #[tokio::test(start_paused = true)]
 async fn revoked_stream_is_released_at_once() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_leased(&writer, Some(LONG_LEASE_MS));
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
@@ -465,14 +483,15 @@ async fn revoked_stream_is_released_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_are_claimed_after_a_reconnect() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let failovers = Some(pb::Failovers {
         count: 1,
         failed_next_offset: 7,
     });
     set_leased(&writer, Some(LONG_LEASE_MS));
     change_exclusive(&writer, |assignment| {
-        assignment.streams[0].failovers = failovers
+        assignment.streams[0].failovers = failovers;
     });
     let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;

@@ -46,7 +46,8 @@ async fn position_check_detects_a_lost_database() {
 
 #[tokio::test(start_paused = true)]
 async fn restored_database_resumes_from_its_position() {
-    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let mut application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::Partial(4)));
     let _pusher = TestPusher::start(&writer, &application).await;
     application
@@ -64,7 +65,8 @@ async fn restored_database_resumes_from_its_position() {
 
 #[tokio::test(start_paused = true)]
 async fn pusher_is_stateless_across_restarts() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::Partial(1)));
     for taken in [5, 12, 33] {
         let pusher = TestPusher::start(&writer, &application).await;
@@ -81,7 +83,8 @@ async fn pusher_is_stateless_across_restarts() {
 
 #[tokio::test(start_paused = true)]
 async fn partial_accept_resumes_inside_a_batch() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::Partial(2)));
     let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -90,7 +93,8 @@ async fn partial_accept_resumes_inside_a_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_response_causes_no_duplicates() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let mut config = config(&writer, &[("s", &application)]);
     // A position check would detect the progress before the push is retried.
     config.timing.idle_check = LONG_TIMEOUT;
@@ -140,7 +144,8 @@ async fn broken_connections_lose_and_repeat_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn pushes_fit_the_default_grpc_message_limit() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let large = "x".repeat(1_000_000);
     for _ in 0..4 {
         writer.append("a", &[&large]);
@@ -156,9 +161,10 @@ async fn pushes_fit_the_default_grpc_message_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn subscription_can_start_at_the_latest_record() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.change_assignment("s", |assignment| {
-        assignment.set_start_from(StartFrom::Latest)
+        assignment.set_start_from(StartFrom::Latest);
     });
     let _pusher = TestPusher::start(&writer, &application).await;
     application
@@ -171,9 +177,10 @@ async fn subscription_can_start_at_the_latest_record() {
 
 #[tokio::test(start_paused = true)]
 async fn stored_position_overrides_start_from() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.change_assignment("s", |assignment| {
-        assignment.set_start_from(StartFrom::Latest)
+        assignment.set_start_from(StartFrom::Latest);
     });
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position {
@@ -205,7 +212,8 @@ async fn idle_application_gets_position_checks() {
 
 #[tokio::test(start_paused = true)]
 async fn new_epoch_below_the_safe_offset_does_not_halt() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::NotReady(1)));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position {
@@ -235,7 +243,8 @@ async fn new_epoch_below_the_safe_offset_does_not_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn two_pushers_on_one_database_repeat_nothing() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let mut second = config(&writer, &[("s", &application)]);
     second.timing.idle_check = Duration::from_secs(5);
     let _first = TestPusher::start(&writer, &application).await;

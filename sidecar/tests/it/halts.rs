@@ -56,7 +56,8 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
 
 #[tokio::test(start_paused = true)]
 async fn deleting_the_position_ends_a_halt() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     store_position(
         &application,
         pb::Position {
@@ -74,7 +75,8 @@ async fn deleting_the_position_ends_a_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_replica_does_not_cause_a_halt() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.change(|writer| {
         let replaced = refusal(Reason::StreamRecreated).with_detail(Detail::NewStreamId(8));
         let beyond = refusal(Reason::AheadOfStream).with_detail(Detail::NextOffset(0));
@@ -87,7 +89,8 @@ async fn stale_replica_does_not_cause_a_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     // The position is beyond this Writer's end, but valid in the Writer that has replaced it.
     let stored = position(&writer, 2, 41);
     store_position(&application, stored);
@@ -108,7 +111,8 @@ async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_position_below_the_first_offset_halts() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.trim("a", 7);
     store_position(&application, position(&writer, 1, 6));
     let _pusher = TestPusher::start(&writer, &application).await;
@@ -127,7 +131,8 @@ async fn only_a_position_below_the_first_offset_halts() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_position_past_the_end_halts() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     store_position(&application, position(&writer, 1, 41));
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedAheadOfStream).await;
@@ -168,7 +173,8 @@ async fn only_a_position_above_the_safe_offset_halts() {
 
 #[tokio::test(start_paused = true)]
 async fn rejected_record_halts_until_a_position_is_stored() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
@@ -194,7 +200,8 @@ async fn rejected_record_halts_until_a_position_is_stored() {
 
 #[tokio::test(start_paused = true)]
 async fn rejected_record_is_retried_after_a_restart() {
-    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let mut application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
@@ -207,7 +214,8 @@ async fn rejected_record_is_retried_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_ends_a_halt_while_waiting_for_a_slot() {
-    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let mut application = FakeApplication::start().await;
     let other = FakeApplication::start().await;
     for stream in ["b", "c"] {
         writer.create(stream);

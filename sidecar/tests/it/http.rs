@@ -1,4 +1,4 @@
-//! Tests pushes over HTTP and the limits of a push. `e2e/http` tests the HTTP API with real clients.
+//! Tests pushes over HTTP and the limits of a push. `e2e/tests/http` tests the HTTP API with real clients.
 
 use std::io;
 use std::sync::Arc;
@@ -136,7 +136,8 @@ async fn start_pusher_over_tcp(writer: &FakeWriter, application: Target) -> Test
 
 #[tokio::test(start_paused = true)]
 async fn closed_connections_cause_no_position_checks() {
-    let (writer, application) = (writer_with_stream().await, HttpApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = HttpApplication::start().await;
     let _pusher = start_pusher(&writer, application.target.clone()).await;
     application.wait_for_all(&writer).await;
     writer.append("a", &["more"]);
@@ -173,7 +174,8 @@ async fn skip_is_suggested_if_a_record_breaks_the_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn bare_200_and_redirects_acknowledge_nothing() {
-    let (writer, application) = (writer_with_stream().await, HttpApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = HttpApplication::start().await;
     let _pusher = start_pusher(&writer, application.target.clone()).await;
     application.wait_for_all(&writer).await;
     for (status, advice) in [
@@ -198,10 +200,8 @@ async fn pushes_stay_within_their_limits() {
         (None, Some(241), 1),
         (None, Some(1), 1),
     ] {
-        let (writer, application) = (
-            FakeWriter::with_streams(&["a"]).await,
-            HttpApplication::start().await,
-        );
+        let writer = FakeWriter::with_streams(&["a"]).await;
+        let application = HttpApplication::start().await;
         writer.assign("s", &["a"]);
         writer.append("a", &vec!["x".repeat(100); 12]);
         let limits = PushLimits {
@@ -225,10 +225,8 @@ async fn pushes_stay_within_their_limits() {
 
 #[tokio::test(start_paused = true)]
 async fn push_over_http_has_at_most_4096_records() {
-    let (writer, application) = (
-        FakeWriter::with_streams(&["a"]).await,
-        HttpApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let application = HttpApplication::start().await;
     writer.assign("s", &["a"]);
     let _pusher = start_pusher(&writer, application.target.clone()).await;
     // The size doubles from 256, and would reach 8,192 with these records.

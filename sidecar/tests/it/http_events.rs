@@ -5,13 +5,15 @@ use std::time::Duration;
 use pyramid_client::fake_writer::FakeWriter;
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_pusher::config::Timing;
 use pyramid_runtime::net::BoxIo;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::fake_application::FakeApplication;
 use crate::local_limits::send;
-use crate::{TestPusher, start_all};
+use crate::{TestPusher, config, start_all, writer_with_stream};
 
 /// The default timeout of httpx.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,7 +77,9 @@ impl<'a> EventSource<'a> {
 
     /// Receives one event or comment.
     async fn receive(&mut self) {
-        let (mut name, mut id, mut data) = (None, None, None);
+        let mut name = None;
+        let mut id = None;
+        let mut data = None;
         loop {
             let Some(line) = read_line(self.response.as_mut().unwrap()).await else {
                 self.response = None;
@@ -198,9 +202,20 @@ async fn empty_last_event_id_counts_as_absent() {
     assert_eq!(source.received, ["start"]);
 }
 
+/// Starts a pusher with the default interval between position checks. With that of the other tests,
+/// an idle hour would have 18,000 checks.
+async fn start_with_rare_checks() -> (FakeWriter, FakeApplication, TestPusher) {
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
+    let mut config = config(&writer, &[("s", &application)]);
+    config.timing.idle_check = Timing::DEFAULT.idle_check;
+    let pusher = TestPusher::start_with(&writer, config).await;
+    (writer, application, pusher)
+}
+
 #[tokio::test(start_paused = true)]
 async fn response_stays_open_for_an_idle_hour() {
-    let (writer, _application, pusher) = start_all().await;
+    let (writer, _application, pusher) = start_with_rare_checks().await;
     let mut source = EventSource::new(&pusher, "last=0");
     source.listen(3_600).await;
     writer.append("a", &["late"]);
@@ -210,13 +225,11 @@ async fn response_stays_open_for_an_idle_hour() {
 
 #[tokio::test(start_paused = true)]
 async fn long_outage_of_the_writer_loses_nothing() {
-    let (writer, _application, pusher) = start_all().await;
+    let (writer, _application, pusher) = start_with_rare_checks().await;
     let mut before = EventSource::new(&pusher, "last=0");
     before.listen(10).await;
-    let (id, values) = (
-        writer.inspect(|state| state.streams["a"].id),
-        writer.values("a"),
-    );
+    let id = writer.inspect(|state| state.streams["a"].id);
+    let values = writer.values("a");
     let address = writer.stop().await;
     let mut during = EventSource::new(&pusher, "offset=40");
     tokio::join!(before.listen(600), during.listen(600));

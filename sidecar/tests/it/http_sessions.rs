@@ -167,8 +167,10 @@ async fn http2_body_that_ends_with_a_reset_is_not_appended() {
     };
     // In HPACK: POST, http, and then the authority, the path and one header as literals.
     let head = b"\x83\x86\x01\x09localhost\x04\x15/v1/streams/a/records\0\x0fpyramid-version\x011";
-    let (settings, headers) = (frame(4, 0, 0, b""), frame(1, 4, 1, head));
-    let (reset_without_error, end_stream) = (frame(3, 0, 1, &[0; 4]), frame(0, 1, 1, b""));
+    let settings = frame(4, 0, 0, b"");
+    let headers = frame(1, 4, 1, head);
+    let reset_without_error = frame(3, 0, 1, &[0; 4]);
+    let end_stream = frame(0, 1, 1, b"");
     let (writer, pusher) = start().await;
     for (value, end) in [("whole", end_stream), ("cut", reset_without_error)] {
         let mut connection = send(&pusher, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;

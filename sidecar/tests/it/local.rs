@@ -78,7 +78,7 @@ async fn producer_append_survives_a_lost_response() {
     };
     let pb::InitProducerResponse {
         id,
-        epoch,
+        instance,
         next_sequence: 0,
         ..
     } = local.init_producer(producer).await.unwrap().into_inner()
@@ -90,7 +90,7 @@ async fn producer_append_survives_a_lost_response() {
     writer.change(|state| state.lose_response_after = Some(1));
     let producer = pb::Producer {
         id,
-        epoch,
+        instance,
         sequence: 0,
     };
     let request = pb::AppendRequest {
@@ -174,7 +174,9 @@ async fn conditions_and_cursors_are_forwarded() {
         let others = (0..count)
             .map(|index| (index.to_string(), "1".to_owned()))
             .collect();
-        let (name, base, next) = ("c".to_owned(), String::new(), "2".to_owned());
+        let name = "c".to_owned();
+        let base = String::new();
+        let next = "2".to_owned();
         let cursor = Some(pb::CursorUpdate {
             name,
             base,
@@ -232,10 +234,8 @@ async fn get_stream_is_forwarded() {
 
 #[tokio::test(start_paused = true)]
 async fn pusher_and_its_appends_continue_at_the_new_leader() {
-    let (old, application) = (
-        FakeWriter::with_streams(&["a"]).await,
-        FakeApplication::start().await,
-    );
+    let old = FakeWriter::with_streams(&["a"]).await;
+    let application = FakeApplication::start().await;
     let new = FakeWriter::with_streams(&["a"]).await;
     for writer in [&old, &new] {
         writer.assign("s", &["a"]);
@@ -377,7 +377,8 @@ async fn next(items: &mut Streaming<pb::ReadResponse>) -> Item {
 #[tokio::test(start_paused = true)]
 async fn large_append_is_compressed_only_beyond_the_pusher() {
     let (writer, application, pusher) = start_all().await;
-    let (mut local, large) = (local_client(&pusher), records(&["x".repeat(100_000)]));
+    let mut local = local_client(&pusher);
+    let large = records(&["x".repeat(100_000)]);
     assert_eq!(append(&mut local, vec![large.request("a")]).await, [Ok(40)]);
     assert_eq!(writer.inspect(|state| state.compressed_appends), 1);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -532,7 +533,8 @@ async fn wait_applied_timeout_reports_the_position() {
     let (writer, _application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
     let mut local = local_client(&pusher);
-    let (started, request) = (Instant::now(), wait(41, 0));
+    let started = Instant::now();
+    let request = wait(41, 0);
     let by_default = pb::WaitAppliedRequest {
         timeout_ms: None,
         ..request
@@ -649,7 +651,8 @@ async fn stop_waits_for_the_push_and_keeps_appends_open() {
         .await;
     let expected = writer.values("a");
 
-    let (mut stopping, mut local) = (local_client(&pusher), local_client(&pusher));
+    let mut stopping = local_client(&pusher);
+    let mut local = local_client(&pusher);
     let stop_pushes = stopping.stop_pushes(pb::StopPushesRequest {});
     let during_stop = async {
         wait_for_response(&pusher, "/readyz", (503, "no: shutting down\n")).await;
@@ -687,7 +690,8 @@ async fn stop_waits_for_the_push_and_keeps_appends_open() {
 
 #[tokio::test(start_paused = true)]
 async fn stop_is_bounded_by_the_grace_period() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.graceful_stop = Duration::from_millis(100);
     let pusher = TestPusher::start_with(&writer, config).await;

@@ -23,7 +23,7 @@ use tower::ServiceExt as _;
 
 use crate::fake_application::FakeApplication;
 use crate::local::{append, local_channel, local_client};
-use crate::{TestPusher, connect, start_all};
+use crate::{TestPusher, config, connect, start_all};
 
 const CONNECTIONS_MAX: usize = 1024;
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -131,7 +131,8 @@ async fn half_open_connections_lock_nobody_out() {
         partial_post(5 << 20, 0).as_str(),
     ] {
         let (_writer, _application, pusher) = start().await;
-        let (started_at, mut stalled) = (Instant::now(), Vec::new());
+        let started_at = Instant::now();
+        let mut stalled = Vec::new();
         for _ in 0..2 * CONNECTIONS_MAX {
             stalled.push(send(&pusher, start_of_request).await);
         }
@@ -321,6 +322,22 @@ async fn bursts_of_parallel_appends_succeed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn more_memory_admits_a_larger_burst() {
+    for (mib, fits) in [(32, false), (64, true)] {
+        let writer = FakeWriter::with_streams(&["b"]).await;
+        writer.change(|state| state.append_delay = TICK);
+        let mut config = config(&writer, &[]);
+        config.memory_bytes = mib << 20;
+        let pusher = TestPusher::start_with(&writer, config).await;
+        let request = post(100_000);
+        let all = join_all((0..100).map(|_| exchange(&pusher, &request))).await;
+        let refused = all.iter().filter(|(status, _)| *status == 429).count();
+        assert_eq!(refused == 0, fits, "{refused} refusals with {mib} MiB");
+        assert_eq!(writer.values("b").len(), 100 - refused);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_append_does_not_wait_for_all_stalled_ones() {
     let (_writer, _application, pusher) = start().await;
     let stalled = partial_post(4 << 20, 10_000);
@@ -335,7 +352,8 @@ async fn records_that_headers_multiply_need_their_full_memory() {
     let (writer, _application, pusher) = start().await;
     let _stalled = send(&pusher, &partial_post(4 << 20, 10_000)).await;
     sleep(TICK).await;
-    let (value, lines) = ("x".repeat(1_000), "1\n".repeat(1_000));
+    let value = "x".repeat(1_000);
+    let lines = "1\n".repeat(1_000);
     let multiplied = format!(
         "POST /v1/streams/b/records {HEADERS}Content-Type: application/jsonl\r\n\
          Pyramid-Header-A: {value}\r\nContent-Length: 2000\r\n\r\n{lines}"
@@ -455,7 +473,8 @@ async fn stalled_calls_do_not_block_their_connection() {
     let stalled = (0..100).map(|_| stalled_call(channel.clone(), "Append", 4 << 20, 100_000));
     let small = async {
         sleep(TICK).await;
-        let (start, mut local) = (Instant::now(), LocalClient::new(channel.clone()));
+        let start = Instant::now();
+        let mut local = LocalClient::new(channel.clone());
         let responses = append(&mut local, vec![request("b", &"x".repeat(60_000))]).await;
         (responses, start.elapsed().as_secs())
     };
@@ -467,7 +486,8 @@ async fn stalled_calls_do_not_block_their_connection() {
 #[tokio::test(start_paused = true)]
 async fn calls_beyond_the_memory_are_refused() {
     let (_writer, _application, pusher) = start().await;
-    let (channel, start) = (local_channel(&pusher), Instant::now());
+    let channel = local_channel(&pusher);
+    let start = Instant::now();
     let stalled = (0..2_200).map(|_| async {
         assert_exhausted(&stalled_call(channel.clone(), "GetStream", 100, 50).await);
         start.elapsed().as_secs()
@@ -485,7 +505,8 @@ async fn calls_beyond_the_memory_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn idle_append_call_makes_room_for_a_new_one() {
     let (_writer, _application, pusher) = start().await;
-    let (mut local, mut calls) = (local_client(&pusher), Vec::new());
+    let mut local = local_client(&pusher);
+    let mut calls = Vec::new();
     // 32 MiB hold one connection and 227 calls of 144 KiB.
     for _ in 0..227 {
         calls.push(open_append(&mut local).await);

@@ -96,6 +96,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         object_store_ca: None,
         object_store_http: false,
         pushes_max: 16,
+        memory_bytes: pyramid_pusher::DEFAULT_MEMORY_BYTES,
         timing: TIMING,
     }
 }
@@ -229,7 +230,8 @@ async fn writer_with_stream() -> FakeWriter {
 
 /// Starts [`writer_with_stream`], an application, and a pusher between them.
 async fn start_all() -> (FakeWriter, FakeApplication, TestPusher) {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let pusher = TestPusher::start(&writer, &application).await;
     (writer, application, pusher)
 }

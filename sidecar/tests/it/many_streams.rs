@@ -39,10 +39,8 @@ async fn wait_for_all(writer: &FakeWriter, state: PushState) {
 
 #[tokio::test(start_paused = true)]
 async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
-    let (writer, application) = (
-        writer_with_streams("s").await,
-        FakeApplication::start().await,
-    );
+    let writer = writer_with_streams("s").await;
+    let application = FakeApplication::start().await;
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.idle_check = Duration::from_millis(1);
     config.timing.check_gap = LONG_TIMEOUT;
@@ -110,7 +108,8 @@ async fn unreachable_application_is_logged_once() {
 
 #[tokio::test(start_paused = true)]
 async fn pusher_without_changes_reports_every_ten_seconds() {
-    let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
+    let writer = FakeWriter::start().await;
+    let application = FakeApplication::start().await;
     writer.assign("s", &[]);
     let _pusher = TestPusher::start(&writer, &application).await;
     sleep(Duration::from_secs(5)).await;

@@ -108,7 +108,8 @@ const OK_RESPONSE: (u16, &str) = (200, "ok\n");
 #[tokio::test(start_paused = true)]
 async fn unattached_pusher_is_only_ready_in_local_mode() {
     // The subscription does not exist, so nothing is assigned.
-    let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
+    let writer = FakeWriter::start().await;
+    let application = FakeApplication::start().await;
     let table = [
         (Readiness::Local, OK_RESPONSE),
         (Readiness::Connected, NOT_ATTACHED_RESPONSE),
@@ -124,7 +125,8 @@ async fn unattached_pusher_is_only_ready_in_local_mode() {
 
 #[tokio::test(start_paused = true)]
 async fn connected_mode_ignores_an_unreachable_application() {
-    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let mut application = FakeApplication::start().await;
     application.stop().await;
     let pusher = start(Readiness::Connected, &writer, &application).await;
     assert_started(&pusher).await;
@@ -139,7 +141,8 @@ async fn connected_mode_ignores_an_unreachable_application() {
 
 #[tokio::test(start_paused = true)]
 async fn caught_up_pusher_stays_ready_after_a_halt() {
-    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let mut application = FakeApplication::start().await;
     // Reject the second-to-last existing record.
     let last = writer.values("a").len() as u64 - 2;
     application.set_fault("a", Some(ApplicationFault::RejectAt(last)));
@@ -163,7 +166,8 @@ async fn caught_up_pusher_stays_ready_after_a_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn pushes_and_reads_are_counted() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     let values = writer.values("a");
     let pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &values).await;
@@ -214,7 +218,8 @@ async fn pushes_and_reads_are_counted() {
 
 #[tokio::test(start_paused = true)]
 async fn failing_record_is_exported_with_offset_and_reason() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     application.set_fault("a", Some(ApplicationFault::FailAt(17)));
     let pusher = TestPusher::start(&writer, &application).await;
     let series = "stream_retrying_offset{subscription=\"s\",stream=\"a\",reason=\"error\"}";
@@ -228,10 +233,8 @@ async fn failing_record_is_exported_with_offset_and_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn hanging_push_and_its_waiters_are_reported() {
-    let (writer, application) = (
-        FakeWriter::with_streams(&["a", "b"]).await,
-        FakeApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&["a", "b"]).await;
+    let application = FakeApplication::start().await;
     writer.assign("s", &["a", "b"]);
     let config = pyramid_pusher::Config {
         pushes_max: 1,

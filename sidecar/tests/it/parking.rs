@@ -103,7 +103,7 @@ async fn failed_or_unknown_append_is_retried_before_the_skip() {
     writer.change(|state| {
         state
             .refuse_appends
-            .extend(vec![refusal(Reason::Internal); 1000])
+            .extend(vec![refusal(Reason::Internal); 1000]);
     });
     let (application, _pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(17)).await;
     let report = wait_for_message(&writer, "record at offset 17: failed to park it in p").await;
@@ -128,7 +128,7 @@ async fn refusal_halts_until_the_assignment_changes() {
     let writer = writer_with_parking(1).await;
     let set_refusal = |text: &str| {
         writer.change_assignment("s", |all| {
-            text.clone_into(&mut all.streams[0].parking_refusal)
+            text.clone_into(&mut all.streams[0].parking_refusal);
         });
     };
     set_refusal("more readers");

@@ -35,7 +35,8 @@ async fn writer_with_orders(env: &mut TestEnv, application: &FakeApplication) ->
 
 /// Starts an application, a Writer and an issuer, and publishes their configuration.
 async fn start_published_env() -> (TestEnv, FakeApplication, FakeWriter, FakeIssuer) {
-    let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
+    let mut env = TestEnv::new();
+    let application = FakeApplication::start().await;
     let writer = writer_with_orders(&mut env, &application).await;
     let issuer = FakeIssuer::start(&mut env).await;
     env.publish();
@@ -52,7 +53,7 @@ async fn pod_parks_without_an_append_annotation() {
         max_in_a_row: 1,
     };
     writer.change_assignment("shop/projector", |assignment| {
-        assignment.parking = Some(parking)
+        assignment.parking = Some(parking);
     });
     application.set_fault(ORDERS_STREAM, Some(ApplicationFault::RejectAt(1)));
     let config = pod::Config {
@@ -68,7 +69,8 @@ async fn pod_parks_without_an_append_annotation() {
 
 #[tokio::test(start_paused = true)]
 async fn pod_may_start_before_anything_else() {
-    let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
+    let mut env = TestEnv::new();
+    let application = FakeApplication::start().await;
     let config = env.config(&["projector"]);
     let pusher = env.pusher(config).await;
     wait_for_response(&pusher, "/startupz", OK_RESPONSE).await;
@@ -179,10 +181,12 @@ async fn certificate_is_renewed_at_half_its_lifetime() {
 
 #[tokio::test(start_paused = true)]
 async fn trust_bundle_follows_the_configuration() {
-    let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
+    let mut env = TestEnv::new();
+    let application = FakeApplication::start().await;
     let writer = writer_with_orders(&mut env, &application).await;
     let issuer = FakeIssuer::start(&mut env).await;
-    let (old, new) = (env.authority.bundle_pem().to_owned(), authority());
+    let old = env.authority.bundle_pem().to_owned();
+    let new = authority();
     env.publish();
     let pusher = env.pusher(env.config(&["projector"])).await;
     let (first, bundle) = env
@@ -218,7 +222,8 @@ async fn trust_bundle_follows_the_configuration() {
 async fn certificate_is_renewed_until_the_first_root_signs_it() {
     let mut env = TestEnv::new();
     let issuer = FakeIssuer::start(&mut env).await;
-    let (new, directory) = (authority(), env.path("identity"));
+    let new = authority();
+    let directory = env.path("identity");
     let switched = bundle::join(&[new.bundle_pem(), env.authority.bundle_pem()]).unwrap();
     env.publish_with_bundle(&switched);
     // The issuer still signs with the old root.
@@ -319,7 +324,8 @@ async fn token_is_only_sent_to_the_operator() {
 
 #[tokio::test(start_paused = true)]
 async fn appends_go_to_the_writer_of_their_stream() {
-    let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
+    let mut env = TestEnv::new();
+    let application = FakeApplication::start().await;
     let default = writer_with_orders(&mut env, &application).await;
     let other = env.writer("other", &["stock/items"]).await;
     // A wildcard entry covers all streams of a namespace.
@@ -429,7 +435,8 @@ async fn unknown_stream_stays_refused_until_a_new_session() {
 
 #[tokio::test(start_paused = true)]
 async fn changes_of_the_configuration_need_no_restart() {
-    let (mut env, first) = (TestEnv::new(), FakeApplication::start().await);
+    let mut env = TestEnv::new();
+    let first = FakeApplication::start().await;
     let second = FakeApplication::start().await;
     let writer = writer_with_orders(&mut env, &first).await;
     let _issuer = FakeIssuer::start(&mut env).await;
@@ -486,7 +493,8 @@ async fn changes_of_the_configuration_need_no_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_configuration_is_ignored() {
-    let (mut env, application) = (TestEnv::new(), FakeApplication::start().await);
+    let mut env = TestEnv::new();
+    let application = FakeApplication::start().await;
     let writer = writer_with_orders(&mut env, &application).await;
     let _issuer = FakeIssuer::start(&mut env).await;
     env.publish_with_bundle("not a bundle");

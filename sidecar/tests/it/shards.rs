@@ -63,10 +63,10 @@ async fn start(shards: u32, batches: usize) -> (FakeWriter, FakeApplication) {
     (writer, FakeApplication::start().await)
 }
 
-fn seal(writer: &FakeWriter, shards: u32) -> pb::Position {
+fn marker(writer: &FakeWriter, shards: u32) -> pb::Position {
     ShardCount::new(shards)
         .unwrap()
-        .seal(position(writer, 1, 0).try_into().unwrap())
+        .split_marker(position(writer, 1, 0).try_into().unwrap())
         .into()
 }
 
@@ -76,7 +76,7 @@ fn store_shards(writer: &FakeWriter, application: &FakeApplication, offsets: [u6
         .into_iter()
         .zip(offsets.map(|offset| position(writer, 1, offset)));
     let rows = shards
-        .chain([("a", seal(writer, 4))])
+        .chain([("a", marker(writer, 4))])
         .map(|(name, at)| (name.to_owned(), at));
     application.change(|state| state.database.positions = rows.collect());
 }
@@ -151,7 +151,7 @@ async fn latest_is_decided_once_for_all_shards() {
 
     lease(&SHARDS);
     wait_for_all_except(&writer, &application, &[0, 1, 2, 3, 4, 5, 6, 7]).await;
-    assert_eq!(database(&application).positions["a"], seal(&writer, 4));
+    assert_eq!(database(&application).positions["a"], marker(&writer, 4));
     assert_eq!(application.inspect(|state| state.splits), 1);
     application.check();
 }
@@ -205,10 +205,10 @@ async fn number_is_raised_under_a_backlog_and_with_two_pushers() {
     application.restart().await;
     wait_for_all(&writer, &application).await;
     let positions = database(&application).positions;
-    let seals = [positions["a"], positions["a#0/2"], positions["a#1/2"]];
+    let markers = [positions["a"], positions["a#0/2"], positions["a#1/2"]];
     assert_eq!(
-        (seals, positions.len()),
-        ([2, 8, 8].map(|count| seal(&writer, count)), 11)
+        (markers, positions.len()),
+        ([2, 8, 8].map(|count| marker(&writer, count)), 11)
     );
 }
 
@@ -307,7 +307,8 @@ async fn restore_and_replay_split_again() {
 
     // The handler is rolled back with its database.
     application.change(|state| {
-        (state.database, state.mistake) = (unsplit.clone(), Some(HandlerMistake::IgnoresCursor));
+        state.database = unsplit.clone();
+        state.mistake = Some(HandlerMistake::IgnoresCursor);
     });
     for cursor in SHARDS {
         wait_for_state(&writer, cursor, PushState::HaltedShardMismatch).await;
@@ -511,7 +512,7 @@ async fn one_move_ends_the_halts_of_all_trimmed_shards() {
     }
     add_move(&writer, 6, position(&writer, 1, 8));
     wait_for_all_except(&writer, &application, &[0, 1, 2, 3, 4, 5, 6, 7, 11]).await;
-    assert_eq!(database(&application).positions["a"], seal(&writer, 4));
+    assert_eq!(database(&application).positions["a"], marker(&writer, 4));
 }
 
 #[tokio::test(start_paused = true)]
@@ -606,7 +607,7 @@ async fn stopping_shard_stores_the_position_that_it_has_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleted_seal_halts_until_all_positions_are_deleted() {
+async fn deleted_marker_halts_until_all_positions_are_deleted() {
     let (writer, application) = start(4, 1).await;
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_all(&writer, &application).await;

@@ -43,7 +43,8 @@ fn append(writer: &FakeWriter, records: &Records) {
 async fn start(writer: &FakeWriter, application: &FakeApplication, count: u32) -> TestPusher {
     writer.assign_shards("s", &["a"], count);
     let mut config = config(writer, &[("s", application)]);
-    (config.pushes_max, config.timing.idle_check) = (DEFAULT_PUSHES_MAX, LONG_TIMEOUT);
+    config.pushes_max = DEFAULT_PUSHES_MAX;
+    config.timing.idle_check = LONG_TIMEOUT;
     TestPusher::start_with(writer, config).await
 }
 
@@ -94,10 +95,8 @@ async fn check_one_live_read(
 
 #[tokio::test(start_paused = true)]
 async fn shards_fetch_each_chunk_once_and_share_the_live_read() {
-    let (writer, application) = (
-        FakeWriter::with_streams(&["a"]).await,
-        FakeApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let application = FakeApplication::start().await;
     let records = one_record_per_shard(SHARDS_MAX, 100);
     for _ in 0..4 {
         append(&writer, &records);
@@ -117,10 +116,8 @@ async fn shards_fetch_each_chunk_once_and_share_the_live_read() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_shard_stops_no_other_and_rejoins_the_live_read() {
-    let (writer, application) = (
-        FakeWriter::with_streams(&["a"]).await,
-        FakeApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let application = FakeApplication::start().await;
     let records = one_record_per_shard(4, 250_000);
     for _ in 0..4 {
         (0..4).for_each(|_| append(&writer, &records));
@@ -141,10 +138,8 @@ async fn hung_shard_stops_no_other_and_rejoins_the_live_read() {
 
 #[tokio::test(start_paused = true)]
 async fn all_shards_of_a_stream_are_pushed_at_once() {
-    let (writer, application) = (
-        FakeWriter::with_streams(&["a"]).await,
-        FakeApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let application = FakeApplication::start().await;
     append(&writer, &one_record_per_shard(SHARDS_MAX, 30_000));
     let gate = CancellationToken::new();
     for index in 0..SHARDS_MAX {

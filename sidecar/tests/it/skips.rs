@@ -111,7 +111,8 @@ async fn one_skip_passes_a_run_but_not_the_end_of_the_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn skip_needs_the_exact_position_of_an_existing_record() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     add_skip(&writer, position(&writer, 2, 5), None);
     add_skip(
         &writer,
@@ -283,7 +284,8 @@ async fn follow_advice(writer: &FakeWriter, state: PushState) -> [String; 2] {
 
 #[tokio::test(start_paused = true)]
 async fn suggested_move_ends_each_halt() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     store_position(&application, position(&writer, 1, 50));
     let _pusher = TestPusher::start(&writer, &application).await;
     let followed = follow_advice(&writer, PushState::HaltedAheadOfStream).await;
@@ -325,7 +327,8 @@ fn set_lost(writer: &FakeWriter, offsets: std::ops::Range<u64>) {
 
 #[tokio::test(start_paused = true)]
 async fn suggested_move_gets_past_a_known_loss() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_lost(&writer, 15..18);
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRecordsLost).await;
@@ -347,7 +350,8 @@ async fn suggested_move_gets_past_a_known_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn restoring_lost_records_ends_the_halt() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     set_lost(&writer, 15..30);
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRecordsLost).await;
@@ -359,7 +363,8 @@ async fn restoring_lost_records_ends_the_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn move_needs_a_halt_and_a_target_in_the_stream() {
-    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
     writer.trim("a", 7);
     store_position(&application, position(&writer, 1, 6));
     add_skip(

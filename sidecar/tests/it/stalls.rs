@@ -66,8 +66,18 @@ async fn writer_with_backlogs(count: usize, is_shipped: bool) -> (FakeWriter, Ve
 }
 
 async fn start_pusher(writer: &FakeWriter, application: &FakeApplication) -> TestPusher {
+    start_with_memory(writer, application, pyramid_pusher::DEFAULT_MEMORY_BYTES).await
+}
+
+async fn start_with_memory(
+    writer: &FakeWriter,
+    application: &FakeApplication,
+    memory_bytes: usize,
+) -> TestPusher {
     let mut config = config(writer, &[("s", application)]);
-    (config.pushes_max, config.timing.idle_check) = (64, LONG_TIMEOUT);
+    config.memory_bytes = memory_bytes;
+    config.pushes_max = 64;
+    config.timing.idle_check = LONG_TIMEOUT;
     TestPusher::start_with(writer, config).await
 }
 
@@ -92,7 +102,8 @@ async fn check_healthy(writer: &FakeWriter, application: &FakeApplication, pushe
 async fn hung_pushes_give_up_their_memory_and_chunks() {
     for (count, is_shipped) in [(48, false), (12, true)] {
         let (writer, backlogs) = writer_with_backlogs(count, is_shipped).await;
-        let (application, gate) = (FakeApplication::start().await, CancellationToken::new());
+        let application = FakeApplication::start().await;
+        let gate = CancellationToken::new();
         for name in &backlogs {
             application.set_fault(name, Some(ApplicationFault::Gate(gate.clone())));
         }
@@ -119,17 +130,16 @@ async fn hung_pushes_give_up_their_memory_and_chunks() {
 #[tokio::test(start_paused = true)]
 async fn streams_that_time_out_leave_half_of_the_slots() {
     let names = ["a", "b", "c", "d", "e", "f", "healthy"];
-    let (writer, application) = (
-        FakeWriter::with_streams(&names).await,
-        FakeApplication::start().await,
-    );
+    let writer = FakeWriter::with_streams(&names).await;
+    let application = FakeApplication::start().await;
     for name in &names[..6] {
         writer.append(name, &["1", "2"]);
         application.set_fault(name, Some(ApplicationFault::Hang));
     }
     writer.assign("s", &names);
     let mut config = config(&writer, &[("s", &application)]);
-    (config.pushes_max, config.timing.push_timeout) = (2, Duration::from_secs(30));
+    config.pushes_max = 2;
+    config.timing.push_timeout = Duration::from_secs(30);
     config.timing.idle_check = LONG_TIMEOUT;
     let _pusher = TestPusher::start_with(&writer, config).await;
     sleep(Duration::from_secs(100)).await;
@@ -173,8 +183,34 @@ async fn hung_large_records_stay_within_the_memory_of_pushes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn more_memory_admits_more_large_pushes() {
+    for (mib, pushes) in [(64, 6), (256, 29)] {
+        let (writer, application) = hanging_large_records().await;
+        let pusher = start_with_memory(&writer, &application, mib << 20).await;
+        sleep(RELEASE_TIME).await;
+        assert_eq!(application.inspect(|state| state.pushes.len()), pushes);
+        check_healthy(&writer, &application, &pusher).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_larger_than_each_budget_still_pass() {
+    let (writer, _) = writer_with_backlogs(0, false).await;
+    fill(&writer, "healthy", 3, 1_000_000);
+    writer.ship("healthy").await;
+    let application = FakeApplication::start().await;
+    let pusher = start_with_memory(&writer, &application, 16 << 20).await;
+    let requests = vec![request("healthy", &"x".repeat(1_000_000)); 2];
+    let appended = append(&mut local_client(&pusher), requests).await;
+    assert_eq!(appended, [Ok(3), Ok(4)]);
+    check_healthy(&writer, &application, &pusher).await;
+    assert!(http_values(http_read(&pusher, "healthy").await).await == writer.values("healthy"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn record_is_parked_although_its_slow_push_released_it() {
-    let ((writer, application), gate) = (hanging_large_records().await, CancellationToken::new());
+    let (writer, application) = hanging_large_records().await;
+    let gate = CancellationToken::new();
     application.set_fault("healthy", Some(ApplicationFault::RejectAfter(gate.clone())));
     writer.append("healthy", &["bad"]);
     writer.create("parked");
@@ -275,7 +311,9 @@ async fn stalled_readers_release_all_and_continue_at_the_same_byte() {
         }
         let application = FakeApplication::start().await;
         let pusher = start_pusher(&writer, &application).await;
-        let (mut grpc, mut calls, mut connections) = (small_window_client(&pusher), vec![], vec![]);
+        let mut grpc = small_window_client(&pusher);
+        let mut calls = vec![];
+        let mut connections = vec![];
         for _ in 0..25 {
             calls.push(grpc.read(read("feed")).await.unwrap().into_inner());
             connections.push(http_read(&pusher, "feed").await);
@@ -297,13 +335,35 @@ async fn stalled_readers_release_all_and_continue_at_the_same_byte() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_read_does_not_wait_for_all_stalled_ones() {
+    for is_shipped in [false, true] {
+        let (writer, backlogs) = writer_with_backlogs(1, is_shipped).await;
+        fill(&writer, "healthy", 2, 256 << 10);
+        if is_shipped {
+            writer.ship("healthy").await;
+        }
+        let pusher = TestPusher::start_with(&writer, config(&writer, &[])).await;
+        let mut grpc = small_window_client(&pusher);
+        let mut stalled = Vec::new();
+        for _ in 0..200 {
+            stalled.push(grpc.read(read(&backlogs[0])).await.unwrap());
+        }
+        sleep(Duration::from_millis(100)).await;
+        let values = http_values(http_read(&pusher, "healthy").await);
+        let values = timeout(Duration::from_secs(3), values).await;
+        assert!(values.unwrap() == writer.values("healthy"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn read_that_cannot_continue_inside_a_record_is_aborted() {
     let (writer, _) = writer_with_backlogs(0, false).await;
     writer.create("feed");
     fill(&writer, "feed", 2, 1_000_000);
     let application = FakeApplication::start().await;
     let pusher = start_pusher(&writer, &application).await;
-    let (mut grpc, mut calls) = (small_window_client(&pusher), Vec::new());
+    let mut grpc = small_window_client(&pusher);
+    let mut calls = Vec::new();
     for _ in 0..12 {
         calls.push(grpc.read(read("feed")).await.unwrap().into_inner());
     }
@@ -321,7 +381,8 @@ async fn local_reads_are_limited_to_512() {
     let (writer, _) = writer_with_backlogs(0, false).await;
     let application = FakeApplication::start().await;
     let pusher = start_pusher(&writer, &application).await;
-    let (mut local, mut calls) = (local_client(&pusher), Vec::new());
+    let mut local = local_client(&pusher);
+    let mut calls = Vec::new();
     let follow = pb::ReadRequest {
         follow: true,
         ..read("healthy")
@@ -348,13 +409,11 @@ async fn read_without_a_leader_ends_with_the_cause() {
     let pusher = start_pusher(&writer, &application).await;
     let cause = Refusal::new(Reason::Unavailable, refusal(Reason::NotLeader).message);
     for (follow, seconds) in [(false, 30..=32), (true, 60..=62)] {
-        let (started, request) = (
-            Instant::now(),
-            pb::ReadRequest {
-                follow,
-                ..read("healthy")
-            },
-        );
+        let started = Instant::now();
+        let request = pb::ReadRequest {
+            follow,
+            ..read("healthy")
+        };
         let mut items = local_client(&pusher)
             .read(request)
             .await

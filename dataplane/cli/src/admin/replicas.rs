@@ -217,7 +217,8 @@ impl ReplicaClients {
 
     /// Remembers where the peers of the replica at `address` may respond. Returns the new addresses.
     fn derive(&self, address: &str, info: &pb::GetInfoResponse) -> Vec<Candidate> {
-        let (mut derived, mut new) = (self.derived.lock(), Vec::new());
+        let mut derived = self.derived.lock();
+        let mut new = Vec::new();
         for peer in &info.peers {
             let addresses = admin_addresses(&peer.writer_address, &info.writer_address, address);
             if self
@@ -535,7 +536,8 @@ mod tests {
                 } else {
                     DataState::Empty
                 };
-                let (data_state, voters) = (state.into(), vec![1, 2, 3]);
+                let data_state = state.into();
+                let voters = vec![1, 2, 3];
                 Ok(pb::GetInfoResponse {
                     node_id,
                     data_state,

@@ -175,7 +175,8 @@ pub(super) fn value(len: usize) -> Vec<u8> {
 /// Returns the indexes of the stream and of the records of the append with number `turn`.
 /// Neighbours differ both in the log and in a stream, so that compression finds no repetition.
 fn place_append(turn: usize, streams: usize, appends: usize) -> Option<(usize, usize)> {
-    let (round, stream) = (turn.checked_div(streams)?, turn.checked_rem(streams)?);
+    let round = turn.checked_div(streams)?;
+    let stream = turn.checked_rem(streams)?;
     Some((stream, (stream + round).checked_rem(appends)?))
 }
 
@@ -297,10 +298,8 @@ impl BenchProducer {
             streams,
             ..
         } = self;
-        let (stream, options) = (
-            streams.first().context("no stream")?.clone(),
-            options.clone(),
-        );
+        let stream = streams.first().context("no stream")?.clone();
+        let options = options.clone();
         let Some(name) = name else {
             return Ok(BenchSession::Plain(AppendSession::new(
                 client.clone(),
@@ -435,7 +434,8 @@ async fn create_streams(
 ) -> anyhow::Result<()> {
     let mut permissions = pb::StreamPermissions::default();
     grant_to_creator(&mut permissions, admin.caller())?;
-    let (mut names, mut requests) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut requests = Vec::new();
     for _ in 0..count {
         let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
         requests.push(create_request(

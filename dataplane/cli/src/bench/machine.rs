@@ -12,7 +12,7 @@ use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Records, StreamId};
 use pyramid_runtime::SystemEntropy;
-use pyramid_storage::chunk::{ChunkIdentity, DIGEST_START, seal};
+use pyramid_storage::chunk::{ChunkIdentity, DIGEST_START, encrypt};
 use pyramid_storage::{Chunk, ClusterId, ObjectNames, StreamKey};
 use serde_json::json;
 use tokio::time::Instant;
@@ -50,17 +50,17 @@ pub(super) fn run(args: &Args) -> anyhow::Result<BenchResult> {
     let synced =
         measure_synced_writes(args).with_context(|| format!("write to {}", args.dir.display()))?;
     let round_trips = measure_round_trips().context("measure loopback round trips")?;
-    let (sealed, opened) = measure_chunk_throughput()?;
+    let (encrypted, opened) = measure_chunk_throughput()?;
     let text = format!(
         "synced write of 4 KiB: {synced}\n\
          loopback round trip:   {round_trips}\n\
-         chunks sealed:         {sealed:.0} MB/s, single-threaded\n\
+         chunks encrypted:      {encrypted:.0} MB/s, single-threaded\n\
          chunks opened:         {opened:.0} MB/s, single-threaded"
     );
     let json = json!({
         "synced_write_ms": synced.to_json(),
         "round_trip_ms": round_trips.to_json(),
-        "chunks_sealed_megabytes_per_second": sealed.round(),
+        "chunks_encrypted_megabytes_per_second": encrypted.round(),
         "chunks_opened_megabytes_per_second": opened.round(),
     });
     Ok(BenchResult { text, json })
@@ -70,7 +70,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<BenchResult> {
 fn measure_latency(
     mut once: impl FnMut(u64) -> std::io::Result<()>,
 ) -> std::io::Result<LatencySummary> {
-    let (start, mut times) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut times = Vec::new();
     for number in 0.. {
         let before = Instant::now();
         once(number)?;
@@ -122,7 +123,7 @@ fn measure_round_trips() -> std::io::Result<LatencySummary> {
     })
 }
 
-/// Returns the throughput of sealing and of opening chunks, in MB/s of records.
+/// Returns the throughput of encrypting and of opening chunks, in MB/s of records.
 fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
     let record = || pb::Record {
         value: value(RECORD_BYTES).into(),
@@ -151,7 +152,8 @@ fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
         digest_before: DIGEST_START,
     };
     let rate = |once: &mut dyn FnMut() -> anyhow::Result<()>| {
-        let (start, mut bytes) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut bytes = 0;
         while start.elapsed() < MEASUREMENT_DURATION {
             once()?;
             bytes += BATCHES_PER_CHUNK * (RECORDS_PER_BATCH * RECORD_BYTES) as u64;
@@ -159,15 +161,15 @@ fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
         anyhow::Ok(bytes as f64 / start.elapsed().as_secs_f64() / 1e6)
     };
     let mut latest = Bytes::new();
-    let sealed = rate(&mut || {
-        let sealed = seal(&identity, &batches, &SystemEntropy)?;
-        sealed.verify(&identity)?;
-        latest = sealed.bytes().clone();
+    let encrypted = rate(&mut || {
+        let encrypted = encrypt(&identity, &batches, &SystemEntropy)?;
+        encrypted.verify(&identity)?;
+        latest = encrypted.bytes().clone();
         Ok(())
     })?;
     let opened = rate(&mut || {
         Chunk::open("bench", &stream_key, &latest)?.open_all(&latest)?;
         Ok(())
     })?;
-    Ok((sealed, opened))
+    Ok((encrypted, opened))
 }

@@ -127,7 +127,8 @@ pub(super) async fn run(
     let pushed = application.latencies(schedule);
     let latency =
         |times| LatencySummary::from_samples(times).context("no latency samples were recorded");
-    let (acknowledged, pushed) = (latency(acknowledged)?, latency(pushed)?);
+    let acknowledged = latency(acknowledged)?;
+    let pushed = latency(pushed)?;
     let text = format!(
         "{} of {record_bytes} B, {rate} per second\nacknowledged: {acknowledged}\n\
          pushed:       {pushed}",
@@ -253,7 +254,7 @@ struct ApplicationState {
 }
 
 impl BenchApplication {
-    /// Also returns a receiver of the application's offset, which is `None` before the first push.
+    /// Returns the application and a receiver of its offset, which is `None` before the first push.
     fn new() -> (Self, watch::Receiver<Option<u64>>) {
         let (reached, receiver) = watch::channel(None);
         (

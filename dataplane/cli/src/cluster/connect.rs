@@ -173,7 +173,8 @@ impl AccountCredentials {
     }
 
     async fn open(&self) -> Result<Tls, pyramid_tls::Error> {
-        let (directory, clock) = (self.directory.clone(), Arc::clone(&self.issuer.clock));
+        let directory = self.directory.clone();
+        let clock = Arc::clone(&self.issuer.clock);
         let opened = tokio::task::spawn_blocking(move || Tls::open(&directory, clock)).await;
         opened.expect("reading a directory does not panic")
     }

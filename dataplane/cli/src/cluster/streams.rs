@@ -211,7 +211,8 @@ impl Cluster {
             listed.map_err(|error| format!("list namespace {}: {error:#}", cluster.namespace))
         });
         let mut lists = futures::stream::iter(lists).buffered(CONCURRENT_NAMESPACES_MAX);
-        let (mut streams, mut errors) = (Vec::new(), Vec::new());
+        let mut streams = Vec::new();
+        let mut errors = Vec::new();
         while let Some(listed) = lists.next().await {
             match listed {
                 Ok(found) => streams.extend(found),
@@ -479,7 +480,8 @@ fn retention_patch(retention: Option<&Retention>) -> Value {
 }
 
 fn to_json(stream: &Stream) -> Value {
-    let (meta, status) = (&stream.metadata, stream.status.clone().unwrap_or_default());
+    let meta = &stream.metadata;
+    let status = stream.status.clone().unwrap_or_default();
     let name = [&meta.namespace, &meta.name].map(|part| part.as_deref().unwrap_or_default());
     json!({
         "name": name.join("/"),

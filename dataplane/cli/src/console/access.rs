@@ -12,8 +12,7 @@ use pyramid_storage::Fetcher;
 use pyramid_storage::chunk::READABLE_VERSIONS;
 use tokio::time::Instant;
 
-use crate::connection::{AccessMethod, ChunkArgs, WriterTarget};
-use crate::stream::control::get_stream;
+use crate::connection::{AccessMethod, ChunkArgs, WriterTarget, get_stream};
 
 /// The age at which a connection is replaced, so that it gets a renewed certificate.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
@@ -57,8 +56,10 @@ impl StreamAccess {
 
     /// Shares the connection with another stream of the same Writer.
     pub(super) fn for_stream(&self, name: StreamName) -> Self {
-        let (writers, client) = (self.writers.clone(), self.client.clone());
-        let (fetcher, compression) = (self.fetcher.clone(), Mutex::new(None));
+        let writers = self.writers.clone();
+        let client = self.client.clone();
+        let fetcher = self.fetcher.clone();
+        let compression = Mutex::new(None);
         Self {
             name,
             writers,

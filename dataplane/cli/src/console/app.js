@@ -59,7 +59,8 @@ const worstFirst = (all) =>
 
 /** Explains a failing stream. The commands are built here, because a message can quote a record. */
 function failure(subscription, row, record) {
-  const [name, offset] = [[subscription.name], row.accepted_offset];
+  const name = [subscription.name];
+  const offset = row.accepted_offset;
   if (!hasBadRecord(row)) return h("p", h("strong", row.cursor, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
   const reason = row.message.replace(/^[a-z ]*record at offset \d+: /, "").replace(/; [^;]*`pyramid sub [^]*$/, "");
   const isRejected = row.state === "HALTED_REJECTED";
@@ -80,7 +81,8 @@ function failure(subscription, row, record) {
 }
 
 function advice(it) {
-  const [name, failing] = [[it.name], it.streams.find(isFailing)];
+  const name = [it.name];
+  const failing = it.streams.find(isFailing);
   const loss = expiring(it) > 0 && h("p", h("strong", `Retention has removed or will soon remove ${count(expiring(it), "unread record")}.`), " Raise it first.");
   if (failing) return [loss, failure(it, failing), !hasBadRecord(failing) && command("sub status", name)];
   if (it.state === "PAUSED") return [loss, command("sub resume", name)];
@@ -199,7 +201,8 @@ function streams(query, signal) {
     if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("stream create", ["orders"]), notes);
     if (!found.matches) return h("section.card", h("p", `None of the ${count(found.count, "stream")} has this in its name.`));
     if (!found.streams.length) return h("section.card", link("Back to the first page", "streams", { ...query, page: null }));
-    const [first, last] = [page * found.page_len, page * found.page_len + found.streams.length];
+    const first = page * found.page_len;
+    const last = page * found.page_len + found.streams.length;
     const numbers = [["Rate", "rate"], ["Records", "records"], ["Size", "size"]].map((it) => ({ number: sorted(...it) }));
     return h("section.card",
       table([sorted("Name", "name"), ...numbers, ">Compression", { number: sorted("Last append", "recent") }, ">Subscriptions", ">Records behind", "Retention"],
@@ -232,7 +235,8 @@ function axisTop(peak) {
 function chart(points) {
   if (points.every(([, lag]) => lag == null)) return h("p.muted", "The lag is unknown.");
   if (points.every(([, lag]) => lag === 0)) return null;
-  const [start, end] = [points[0][0], Math.max(Date.now(), points.at(-1)[0] + 1)];
+  const start = points[0][0];
+  const end = Math.max(Date.now(), points.at(-1)[0] + 1);
   const top = axisTop(Math.max(...points.map(([, lag]) => lag)));
   const x = (ms) => (1000 * (ms - start)) / (end - start);
   // A point lasts until the next one.
@@ -302,7 +306,8 @@ function subscriptions({ name }, signal) {
 }
 
 const PAGES = new Map(Object.entries({ overview, streams, stream: streamPage, subscriptions }));
-let [leaving, shownPage] = [new AbortController(), null];
+let leaving = new AbortController();
+let shownPage = null;
 
 function show() {
   leaving.abort();

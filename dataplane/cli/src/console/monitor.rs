@@ -309,7 +309,8 @@ impl Monitor {
             Some(neighbour) => neighbour.for_stream(full_name),
             None => StreamAccess::open(&target, full_name, self.chunks.clone()).await?,
         };
-        let (access, mut open) = (Arc::new(access), self.open_streams.lock());
+        let access = Arc::new(access);
+        let mut open = self.open_streams.lock();
         if open.len() >= OPEN_STREAMS_MAX {
             open.clear();
         }

@@ -4,7 +4,10 @@
 /** The number of nested messages that are decoded. Deeper ones are shown as bytes. */
 const DEPTH_MAX = 32;
 const FIELD_NUMBER_MAX = 2 ** 29 - 1;
-const [VARINT, FIXED64, LENGTH_DELIMITED, FIXED32] = [0, 1, 2, 5];
+const VARINT = 0;
+const FIXED64 = 1;
+const LENGTH_DELIMITED = 2;
+const FIXED32 = 5;
 
 export const hex = (bytes) => Array.from(bytes, (it) => it.toString(16).padStart(2, "0")).join(" ");
 
@@ -23,7 +26,8 @@ function parse(bytes) {
   const fields = [];
   while (at < bytes.length) {
     const tag = varint() ?? 0n;
-    const [number, type] = [Number(tag >> 3n), Number(tag & 7n)];
+    const number = Number(tag >> 3n);
+    const type = Number(tag & 7n);
     const value = readers[type]?.();
     if (number === 0 || number > FIELD_NUMBER_MAX || value == null) return null;
     fields.push([number, type, value]);

@@ -18,8 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::access::StreamAccess;
 use super::monitor::Monitor;
 use super::or_error;
-use crate::connection::explain_refusal;
-use crate::stream::control::get_stream;
+use crate::connection::{explain_refusal, get_stream};
 use crate::stream::cursor;
 use crate::stream::selection::{HeaderFilter, RecordFilter, Selection};
 
@@ -111,7 +110,8 @@ impl RecordPage<'_> {
             if self.is_full() {
                 break;
             }
-            let ((offset, record), time_ms) = (record?, batch.append_time_ms);
+            let (offset, record) = record?;
+            let time_ms = batch.append_time_ms;
             if contains(&record.value, self.text) && self.selection.admit(offset, time_ms, &record)
             {
                 self.bytes += record.encoded_len();
@@ -136,12 +136,12 @@ fn contains(value: &[u8], text: &str) -> bool {
 /// The same request cannot succeed later.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct PermanentError(String);
 
 /// Returns a page, or an error that is marked if a retry cannot help.
 pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
     match read_page(monitor, query).await {
-        Err(error) if error.is::<Refused>() => {
+        Err(error) if error.is::<PermanentError>() => {
             Ok(json!({ "error": error.to_string(), "refused": true }))
         }
         other => other,
@@ -154,7 +154,7 @@ async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Va
         .as_deref()
         .map(str::parse::<HeaderFilter>)
         .transpose();
-    let headers = Vec::from_iter(header.map_err(|error| Refused(error.to_owned()))?);
+    let headers = Vec::from_iter(header.map_err(|error| PermanentError(error.to_owned()))?);
     let filter = RecordFilter {
         key: query.key.clone().map(Bytes::from),
         headers,
@@ -240,7 +240,7 @@ async fn next_event(
     };
     let event = timeout(READ_TIMEOUT, event).await.ok();
     event.context(cause)?.map_err(|error| match error {
-        Error::Refused(refusal) => Refused(format!(
+        Error::Refused(refusal) => PermanentError(format!(
             "{:#}",
             explain_refusal(&stream.name, stream.access, &refusal)
         ))

@@ -111,12 +111,16 @@ function startOf(query) {
 
 /** Fills one page, with as many requests as a search needs. */
 async function browse(query, { rows, state }, signal) {
-  const [name, filter, isFiltered] = [query.name, filterOf(query), hasFilter(query)];
+  const name = query.name;
+  const filter = filterOf(query);
+  const isFiltered = hasFilter(query);
   const cancelled = new AbortController();
   const progress = h("progress");
   const note = h("span.muted", "Reading…");
   state.replaceChildren(progress, note, h("button", { onclick: () => cancelled.abort() }, "Cancel"));
-  let [start, first, page] = [startOf(query), null, null];
+  let start = startOf(query);
+  let first = null;
+  let page = null;
   if (!start) return state.replaceChildren("Start at an offset, a position, an age such as 15m, or a time such as 2026-11-24 18:30 UTC.");
   try {
     do {
@@ -130,7 +134,8 @@ async function browse(query, { rows, state }, signal) {
         continue;
       }
       page = response;
-      [start, first] = [{ from: page.next }, first ?? page.start_offset];
+      start = { from: page.next };
+      first = first ?? page.start_offset;
       rows.append(...page.records.map((it) => recordRow(name, it, `${it.offset}` === query.record?.split(":").at(-1))));
       Object.assign(progress, { value: page.next_offset - first, max: page.end_offset - first || 1 });
       note.textContent = `Searched ${number(page.next_offset - first)} of ${number(page.end_offset - first)} records`;
@@ -154,8 +159,13 @@ async function browse(query, { rows, state }, signal) {
 
 /** Shows the newest records first. On a busy stream it jumps ahead, unless it filters. */
 async function follow(query, { rows, state }, signal) {
-  const [name, filter, isFiltered] = [query.name, filterOf(query), hasFilter(query)];
-  let [start, isPaused, seen, gap] = [startOf(query), false, 0, null];
+  const name = query.name;
+  const filter = filterOf(query);
+  const isFiltered = hasFilter(query);
+  let start = startOf(query);
+  let isPaused = false;
+  let seen = 0;
+  let gap = null;
   const onclick = ({ target }) => (target.textContent = (isPaused = !isPaused) ? "Resume" : "Pause");
   const note = h("span");
   state.replaceChildren(h("button", { onclick }, "Pause"), note);
@@ -164,7 +174,8 @@ async function follow(query, { rows, state }, signal) {
     const behind = page.end_offset - page.next_offset;
     const problem = page.error ? `Retrying: ${page.error}` : page.is_stale && NO_LEADER;
     if (page.refused && start.from) {
-      [start, gap] = [startOf(query), page.error];
+      start = startOf(query);
+      gap = page.error;
       rows.replaceChildren();
     } else if (!page.error) {
       seen += page.records.length;

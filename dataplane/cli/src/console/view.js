@@ -89,7 +89,8 @@ export function restoreFocus() {
 
 /** Changes only the nodes that differ, so that the focus, the selection and the scrolling survive. */
 function patch(shown, next) {
-  const [before, after] = [[...shown.childNodes], [...next.childNodes]];
+  const before = [...shown.childNodes];
+  const after = [...next.childNodes];
   before.slice(after.length).forEach((node) => node.remove());
   after.forEach((node, index) => {
     const old = before[index];
@@ -232,7 +233,8 @@ function download(record) {
 /** Shows the key, the headers and the value of a record, and buttons that copy or save all of it. */
 export function recordBody(record) {
   const whole = record.value ?? bytesOf(record);
-  const [shown, fields] = [whole.slice(0, VALUE_LEN_MAX), protobuf(record, VALUE_LEN_MAX)];
+  const shown = whole.slice(0, VALUE_LEN_MAX);
+  const fields = protobuf(record, VALUE_LEN_MAX);
   const source = record.headers.findLast((it) => it.name === "parked-stream")?.value;
   const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", source && it.name === "parked-position" && isPosition(it.value)
     ? link(it.value, "stream", { name: source, record: it.value })

@@ -61,7 +61,8 @@ struct Objects {
 
 impl Manifests {
     pub(super) fn new(args: &PlanArgs) -> Self {
-        let (paths, namespace) = (args.files.clone(), args.namespace.clone());
+        let paths = args.files.clone();
+        let namespace = args.namespace.clone();
         let mut manifests = Self {
             paths,
             namespace,
@@ -104,10 +105,8 @@ impl Manifests {
 
     /// Returns what the manifests declare, and prints what is ignored.
     pub(super) fn plan(&self) -> anyhow::Result<Plan> {
-        let (mut objects, local) = (
-            self.objects()?,
-            self.namespace.as_deref().unwrap_or_default(),
-        );
+        let mut objects = self.objects()?;
+        let local = self.namespace.as_deref().unwrap_or_default();
         objects.remove_repeated(local);
         if !objects.ignored.is_empty() {
             let ignored: Vec<_> = objects.ignored.iter().map(String::as_str).collect();
@@ -302,7 +301,8 @@ impl Objects {
                 .and_then(Value::as_str)
                 .unwrap_or_default()
         };
-        let (kind, api_version) = (text("/kind"), text("/apiVersion"));
+        let kind = text("/kind");
+        let api_version = text("/apiVersion");
         if let Some(item_kind) = kind.strip_suffix("List")
             && let Some(items) = document.get("items").and_then(Value::as_array)
         {
@@ -378,7 +378,8 @@ impl Objects {
     }
 
     fn delivery(&self, object: &Subscription, local: &str) -> anyhow::Result<Delivery> {
-        let (spec, own) = (&object.spec, namespace_of(object, local));
+        let spec = &object.spec;
+        let own = namespace_of(object, local);
         let resolve = |it: &StreamRef| local_name(local, it.namespace_or(&own), &it.name);
         let parking = spec.on_reject.as_ref().map(|it| {
             let max_in_a_row = positive("onReject.maxInARow", it.max_in_a_row)?;
@@ -440,7 +441,8 @@ impl Objects {
 
 /// Removes each object whose name occurs again later, and returns these names.
 fn keep_last<T: ResourceExt>(objects: &mut Vec<T>, local: &str) -> Vec<String> {
-    let (mut names, mut repeated) = (BTreeSet::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut repeated = Vec::new();
     objects.reverse();
     objects.retain(|it| {
         let earlier = names.replace(local_name(local, &namespace_of(it, local), &it.name_any()));
@@ -480,7 +482,8 @@ fn settings(stream: &Stream) -> anyhow::Result<pb::StreamSettings> {
 }
 
 fn target(object: &Subscription) -> anyhow::Result<Target> {
-    let (target, delivery) = (&object.spec.target, object.spec.delivery);
+    let target = &object.spec.target;
+    let delivery = object.spec.delivery;
     let port: u16 = positive("target.port", target.port)?;
     let text = match (target.http_path(), &target.path) {
         (Some(path), _) if path.starts_with('/') => format!("http://127.0.0.1:{port}{path}"),
@@ -575,10 +578,8 @@ mod tests {
         };
         let ours = format!("{GROUP}/{VERSION}");
         let [a, b, c] = ["a", "b", "c"].map(|name| object(&ours, "Stream", name));
-        let (typo, writer) = (
-            object("pyramid.io/v1", "Stream", "d"),
-            object(&ours, "Writer", "w"),
-        );
+        let typo = object("pyramid.io/v1", "Stream", "d");
+        let writer = object(&ours, "Writer", "w");
         let mut objects = Objects::default();
         objects.parse(&format!("\u{feff}{a}\n{b}{typo}")).unwrap();
         let list =

@@ -200,7 +200,8 @@ impl Plan {
                          target,
                          ..
                      }: &Delivery| {
-            let (name, application) = (subscription.name.clone(), target.clone());
+            let name = subscription.name.clone();
+            let application = target.clone();
             pyramid_pusher::config::Subscription { name, application }
         };
         self.deliveries.iter().map(route).collect()
@@ -235,7 +236,8 @@ impl Delivery {
     }
 
     fn check_beside(&self, other: &Self) -> anyhow::Result<()> {
-        let (name, other_name) = (&self.subscription.name, &other.subscription.name);
+        let name = &self.subscription.name;
+        let other_name = &other.subscription.name;
         ensure!(name != other_name, "two subscriptions are named {name}");
         let mut streams = self.subscription.streams.iter();
         if self.target.to_string() == other.target.to_string()

@@ -136,13 +136,15 @@ impl DevPusher {
                 subscriptions: reloader.plan.routes(),
                 ..self.config.clone()
             };
-            let (local, ops) = (self.local.lend(), self.ops.lend());
+            let local = self.local.lend();
+            let ops = self.ops.lend();
             let ports = Ports {
                 local,
                 ops,
                 local_hosts: hosts.clone(),
             };
-            let (replace, (ready, _)) = (stop.child_token(), oneshot::channel());
+            let replace = stop.child_token();
+            let (ready, _) = oneshot::channel();
             let environment = self.environment.clone();
             let pusher =
                 pyramid_pusher::run_with(config, environment, ports, ready, replace.clone());

@@ -131,7 +131,8 @@ async fn declare_stream(
             if new == old {
                 return Ok(false);
             }
-            let (object, permissions) = (config.object, config.permissions);
+            let object = config.object;
+            let permissions = config.permissions;
             update_request(
                 stream,
                 Some(new),
@@ -172,7 +173,8 @@ fn keep_longer_retention(new: &mut pb::StreamSettings, old: &pb::StreamSettings)
     if saved.is_empty() {
         return None;
     }
-    (new.retention_ms, new.retention_bytes) = (old.retention_ms, old.retention_bytes);
+    new.retention_ms = old.retention_ms;
+    new.retention_bytes = old.retention_bytes;
     Some(saved.join(" or "))
 }
 

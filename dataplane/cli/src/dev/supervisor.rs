@@ -57,7 +57,8 @@ pub(super) async fn run_child(
     config: Config,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (hand_over, stop) = (CancellationToken::new(), CancellationToken::new());
+    let hand_over = CancellationToken::new();
+    let stop = CancellationToken::new();
     let stop_requested = stop.clone();
     std::thread::spawn(move || {
         while std::io::stdin().read_exact(&mut [0]).is_ok() {
@@ -102,7 +103,9 @@ impl Supervisor {
     ) -> anyhow::Result<()> {
         let program = std::env::current_exe().context("find the path of this program")?;
         let count = u8::try_from(self.replicas.len())?;
-        let (mut children, mut starts, mut turns) = (JoinSet::new(), Vec::new(), Vec::new());
+        let mut children = JoinSet::new();
+        let mut starts = Vec::new();
+        let mut turns = Vec::new();
         for replica in self.replicas.iter().cloned() {
             let spec = ChildSpec {
                 replica,
@@ -165,11 +168,14 @@ impl Supervisor {
     }
 
     async fn report_leaders(&self, ready: oneshot::Sender<()>) -> Infallible {
-        let (mut ready, mut term, mut is_leaderless) = (Some(ready), 0, false);
+        let mut ready = Some(ready);
+        let mut term = 0;
+        let mut is_leaderless = false;
         loop {
             match self.clients.leader().await {
                 Ok((_, leader)) if leader.term > term || is_leaderless => {
-                    (term, is_leaderless) = (leader.term, false);
+                    term = leader.term;
+                    is_leaderless = false;
                     match ready.take() {
                         // The receiver is gone if startup was interrupted.
                         Some(ready) => ready.send(()).unwrap_or_default(),
@@ -273,7 +279,8 @@ struct ReplicaProcess {
 impl ReplicaProcess {
     /// Restarts the process until `stop`, unless it fails with an error that a restart cannot fix.
     async fn supervise(self, started: oneshot::Sender<()>) -> anyhow::Result<()> {
-        let (id, mut started) = (self.id, Some(started));
+        let id = self.id;
+        let mut started = Some(started);
         loop {
             let status = self.run_once(&mut started).await;
             let status = status.with_context(|| format!("run replica {id}"))?;
@@ -355,7 +362,8 @@ impl ReplicaProcess {
 
     /// Copies the child's log to standard error, and adds the replica's id to each line.
     async fn forward_log(&self, stderr: ChildStderr) {
-        let (id, mut lines) = (self.id, BufReader::new(stderr).lines());
+        let id = self.id;
+        let mut lines = BufReader::new(stderr).lines();
         while let Ok(Some(line)) = lines.next_line().await {
             // During a shutdown, replicas are expected to warn that their peers are unreachable.
             if self.stop.is_cancelled() && line.contains("pyramid_writer::log::raft::") {

@@ -514,7 +514,8 @@ mod tests {
     fn startup_renews_certificates_past_half_life() {
         let fixture = Fixture::new();
         fixture.open().unwrap();
-        let (root, first) = (fixture.read("tls/ca/ca.crt"), fixture.serials());
+        let root = fixture.read("tls/ca/ca.crt");
+        let first = fixture.serials();
         fixture.advance(days(45) - Duration::from_secs(1));
         fixture.open().unwrap();
         assert_eq!(fixture.serials(), first);
@@ -539,7 +540,8 @@ mod tests {
         let fixture = Fixture::new();
         fixture.advance(days(1));
         fixture.open().unwrap();
-        let (root, ahead) = (fixture.read("tls/ca/ca.crt"), fixture.serials());
+        let root = fixture.read("tls/ca/ca.crt");
+        let ahead = fixture.serials();
         fixture.rewind_clock(days(1));
         fixture.open().unwrap();
         let renewed = fixture.serials();

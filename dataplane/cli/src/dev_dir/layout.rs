@@ -274,7 +274,8 @@ mod tests {
     #[test]
     fn count_and_membership_ports_are_remembered() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, free) = (dir.path(), listen_addresses("127.0.0.1:0"));
+        let dir = dir.path();
+        let free = listen_addresses("127.0.0.1:0");
         assert_eq!(plan_replicas(dir, None, free).unwrap(), []);
         let first = plan_replicas(dir, Some(3), free).unwrap();
         write_membership(dir, &first).unwrap();

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pyramid_storage::ObjectStore;
-use pyramid_storage::object_store::{Error, Occasion, Probe, ProbeError, check_access};
+use pyramid_storage::object_store::Error;
+use pyramid_storage::probe::{Probe, ProbeError, ProbeTrigger, check_access};
 use pyramid_writer::config::ObjectArgs;
 use pyramid_writer::replica::check_prefix_is_unused;
 use tokio::time::timeout;
@@ -270,7 +271,7 @@ impl SelectedStore {
         }
         let checking = async {
             match probe {
-                Some(probe) => probe.run(Occasion::FirstStart).await,
+                Some(probe) => probe.run(ProbeTrigger::FirstStart).await,
                 None => check_access(store, &self.objects.store_prefix)
                     .await
                     .map(drop),

@@ -105,7 +105,8 @@ fn writer_problem(writer: &Writer, checksum: Option<&str>) -> Option<UpdateProbl
             "the operator has not seen the latest change".to_owned(),
         ),
     };
-    let (namespace, name) = (writer.namespace().unwrap_or_default(), writer.name_any());
+    let namespace = writer.namespace().unwrap_or_default();
+    let name = writer.name_any();
     let fix = format!("kubectl describe pwr {name} --namespace {namespace}");
     let finding = CheckFinding::failed(CHECK_NAME, format!("{namespace}/{name}: {cause}"), fix);
     Some(UpdateProblem { is_final, finding })

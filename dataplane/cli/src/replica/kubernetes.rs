@@ -119,7 +119,8 @@ impl Cluster {
         output: &mut Output,
     ) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
-        let (namespace, name) = (writer.namespace().unwrap_or_default(), writer.name_any());
+        let namespace = writer.namespace().unwrap_or_default();
+        let name = writer.name_any();
         let members = writer
             .status
             .clone()
@@ -170,8 +171,8 @@ impl Cluster {
             drained.then_some(annotation::TRUE),
         )
         .await?;
-        let (namespace, mut notices) =
-            (writer.namespace().unwrap_or_default(), DelayNotices::new());
+        let namespace = writer.namespace().unwrap_or_default();
+        let mut notices = DelayNotices::new();
         let started = Instant::now();
         loop {
             let status = self
@@ -214,8 +215,8 @@ impl Cluster {
         let token = before.recovery_window_token.context(NO_LEADER)?;
         self.annotate(&writer, annotation::END_RECOVERY_WINDOW, Some(&token))
             .await?;
-        let (namespace, mut notices) =
-            (writer.namespace().unwrap_or_default(), DelayNotices::new());
+        let namespace = writer.namespace().unwrap_or_default();
+        let mut notices = DelayNotices::new();
         loop {
             let current = self.read_writer(&namespace, &writer.name_any()).await?;
             let is_same_object = current.uid() == writer.uid();
@@ -460,7 +461,8 @@ mod tests {
             let status = status_with(conditions);
             json!([problems(&status), warnings(&status)])
         };
-        let (ready, stalled) = (["Ready", "True", "Ready"], ["Stalled", "True", "KeyLost"]);
+        let ready = ["Ready", "True", "Ready"];
+        let stalled = ["Stalled", "True", "KeyLost"];
         assert_eq!(
             report(&[ready, ["KeyBackedUp", "True", "BackupConfirmed"]]),
             json!([[], []])

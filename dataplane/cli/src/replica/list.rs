@@ -82,7 +82,8 @@ pub(crate) async fn report(target: &WriterTarget) -> anyhow::Result<WriterReport
     let tenants = shares
         .map(|it| share_json(&it.tenant, &it.pool, it.used_percent.into()))
         .collect();
-    let (store, store_error) = (target.object_store(), leader.map(|it| it.shipping_error));
+    let store = target.object_store();
+    let store_error = leader.map(|it| it.shipping_error);
     Ok(WriterReport {
         replicas: json!(replicas),
         notes,
@@ -121,8 +122,10 @@ async fn fetch(
         .flatten()
         .max_by_key(|it| (it.leader, it.config_index))
         .cloned();
-    let (advice, has_failures) = (no_leader_advice(&infos), infos.iter().any(Result::is_err));
-    let (mut members, mut notes) = (Vec::new(), Vec::new());
+    let advice = no_leader_advice(&infos);
+    let has_failures = infos.iter().any(Result::is_err);
+    let mut members = Vec::new();
+    let mut notes = Vec::new();
     for (address, info) in clients.addresses().zip(infos) {
         match info {
             Ok(info) if info.data_state() == DataState::Empty && advice.is_some() => {

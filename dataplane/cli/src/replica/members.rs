@@ -134,7 +134,8 @@ impl PortArgs {
     /// Completes the Writer addresses of replicas.
     fn complete(&self, writers: &[String]) -> anyhow::Result<Vec<ReplicaAddresses>> {
         for (what, listed) in [("Raft", &self.raft), ("Admin", &self.new_admin)] {
-            let (count, expected) = (listed.len(), writers.len());
+            let count = listed.len();
+            let expected = writers.len();
             ensure!(
                 count == 0 || count == expected,
                 "list one {what} address for each of the {expected} replicas, not {count}"
@@ -146,10 +147,8 @@ impl PortArgs {
                     .cloned()
                     .map_or_else(|| shift_port(writer, offset), Ok)
             };
-            let (raft, admin) = (
-                listed(&self.raft, RAFT_PORT_OFFSET)?,
-                listed(&self.new_admin, ADMIN_PORT_OFFSET)?,
-            );
+            let raft = listed(&self.raft, RAFT_PORT_OFFSET)?;
+            let admin = listed(&self.new_admin, ADMIN_PORT_OFFSET)?;
             Ok(ReplicaAddresses {
                 writer: writer.clone(),
                 raft,
@@ -215,7 +214,8 @@ pub(super) async fn bootstrap(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (clients, _) = target.replica_clients().await?;
-    let (admins, writers) = (clients.len(), target.writers().len());
+    let admins = clients.len();
+    let writers = target.writers().len();
     ensure!(
         [1, 3, 5].contains(&admins) && writers == admins,
         "list the same 1, 3 or 5 replicas in each flag: --admin has {admins}, --writer {writers}"
@@ -300,7 +300,8 @@ async fn join(
         let info =
             info.with_context(|| format!("query the replica at {admin}; see --new-admin"))?;
         probe(target, writer, &info.disk_id).await?;
-        let (id, is_empty) = (info.node_id, info.data_state() == DataState::Empty);
+        let id = info.node_id;
+        let is_empty = info.data_state() == DataState::Empty;
         ensure!(
             is_empty || info.cluster_id == leader.cluster_id,
             "the replica at {writer} belongs to another cluster; use an empty data directory"
@@ -362,7 +363,8 @@ fn own_addresses(
     writers: &[String],
     new: &[ReplicaAddresses],
 ) -> anyhow::Result<pb::Replica> {
-    let (node_id, is_local) = (leader.node_id, new.iter().all(|it| is_loopback(&it.writer)));
+    let node_id = leader.node_id;
+    let is_local = new.iter().all(|it| is_loopback(&it.writer));
     let own: Vec<_> = writers
         .iter()
         .filter(|address| new.iter().all(|it| it.writer != **address))
@@ -438,7 +440,8 @@ fn find_member(leader: &pb::GetInfoResponse, id: u64) -> anyhow::Result<Option<p
 
 fn print_members(leader: &pb::GetInfoResponse, output: &mut Output) -> anyhow::Result<()> {
     let cluster_id = ClusterId::new(leader.cluster_id[..].try_into()?);
-    let (count, id) = (leader.voters.len(), leader.node_id);
+    let count = leader.voters.len();
+    let id = leader.node_id;
     if count.is_multiple_of(2) {
         print_notice(&format!(
             "{count} voters tolerate no more failures than {}; add or remove one",

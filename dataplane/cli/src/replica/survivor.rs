@@ -176,7 +176,8 @@ fn print_survivors(
             .collect()
     };
     let rows: Vec<Vec<String>> = survivors.iter().map(row).collect();
-    let (id, time) = (best.node_id, format_time(best.log_time_ms));
+    let id = best.node_id;
+    let time = format_time(best.log_time_ms);
     let advice = format!(
         "replica {id} is the most advanced; records that were acknowledged after {time} may be lost\n\
          to continue from it, run `pyramid replica continue-from {id}`"
@@ -202,7 +203,8 @@ fn print_result(
     was_refused: bool,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (id, epoch) = (info.node_id, info.epoch);
+    let id = info.node_id;
+    let epoch = info.epoch;
     let pb::Recovery {
         streams,
         stream_count,

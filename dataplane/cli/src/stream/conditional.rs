@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
 use pyramid_protocol::{PositionToken, Records, StreamName};
 
-use super::append::{AppendTotals, LineBatcher};
+use super::batch::{AppendTotals, LineBatcher};
 use crate::connection::{AccessMethod, explain_refusal};
 use crate::output::shell_quote;
 
@@ -96,7 +96,8 @@ pub(super) async fn append(
 /// Joins the batches, or returns `None` if the input is empty. Stops reading at the limits of an
 /// append.
 async fn read_all(batches: &mut LineBatcher) -> anyhow::Result<Option<Records>> {
-    let (mut bytes, mut count) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut count = 0;
     while let Some(batch) = batches.next().await? {
         bytes.extend_from_slice(batch.records.bytes());
         count += batch.records.count();
@@ -114,7 +115,8 @@ async fn read_all(batches: &mut LineBatcher) -> anyhow::Result<Option<Records>> 
 
 /// Converts a refusal into an error that says which flag to change.
 fn explain(name: &StreamName, access: AccessMethod, refusal: &pb::Refusal) -> anyhow::Error {
-    let (message, quoted) = (&refusal.message, shell_quote(name.as_str()));
+    let message = &refusal.message;
+    let quoted = shell_quote(name.as_str());
     match (refusal.effect(), refusal.reason(), &refusal.detail) {
         (Effect::Unknown, ..) => anyhow!(
             "{message}; repeat this command unchanged, which writes the records at most once; if \

@@ -16,7 +16,7 @@ use super::permissions::{PermissionArgs, update_stream};
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
-use crate::connection::{AccessMethod, explain, explain_missing};
+use crate::connection::{AccessMethod, explain, explain_missing, get_stream};
 use crate::exit::UsageError;
 use crate::output::{
     Output, confirm, format_bytes, format_table, format_time, ignore_closed, known_time, pluralize,
@@ -197,21 +197,6 @@ impl ErrorList {
     }
 }
 
-/// Fetches a stream, and fails with a hint if it does not exist.
-pub(crate) async fn get_stream(
-    client: &Client,
-    name: &StreamName,
-    access: AccessMethod,
-) -> anyhow::Result<pb::StreamInfo> {
-    let request = pb::GetStreamRequest {
-        stream: name.to_string(),
-    };
-    client
-        .get_stream(request)
-        .await
-        .map_err(|error| explain(name, access, error))
-}
-
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -233,7 +218,8 @@ pub(super) async fn seal(
 ) -> anyhow::Result<()> {
     let SealArgs { name, wait } = args;
     let (target, name) = backend.resolve_stream(name).await?;
-    let (access, client) = (target.access(), target.client().await?);
+    let access = target.access();
+    let client = target.client().await?;
     let sealed = seal_stream(&client, &name, access, wait).await?;
     let text = if wait {
         format!("sealed and uploaded {name} up to offset {sealed}")
@@ -266,7 +252,8 @@ pub(crate) async fn seal_stream(
     if !wait {
         return Ok(sealed);
     }
-    let (mut shipped, mut deadline) = (None, Instant::now() + SHIP_TIMEOUT);
+    let mut shipped = None;
+    let mut deadline = Instant::now() + SHIP_TIMEOUT;
     loop {
         let info = get_stream(client, name, access).await?;
         if info.stream_id != stream_id || info.shipped_offset >= sealed {
@@ -319,7 +306,8 @@ pub(super) async fn trim(
         yes,
     } = args;
     let (target, name) = backend.resolve_stream(name).await?;
-    let (access, client) = (target.access(), target.client().await?);
+    let access = target.access();
+    let client = target.client().await?;
     let info = get_stream(&client, &name, access).await?;
     let first_offset = first_offset.in_epoch(&client, &name, info.epoch, 0).await;
     let first_offset = first_offset.resolve(info.stream_id, info.epoch)?;
@@ -353,10 +341,8 @@ fn trim_question(info: &pb::StreamInfo, first_offset: u64) -> String {
             .min(info.next_offset)
             .saturating_sub(info.first_offset)
     };
-    let (discarded, all) = (
-        before(first_offset),
-        pluralize(before(info.next_offset), "record"),
-    );
+    let discarded = before(first_offset);
+    let all = pluralize(before(info.next_offset), "record");
     format!(
         "Trim {} to offset {first_offset}, which discards {discarded} of {all}?",
         info.name

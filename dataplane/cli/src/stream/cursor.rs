@@ -14,10 +14,9 @@ use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::control::get_stream;
 use crate::admin::AdminConnection;
 use crate::backend::{Backend, BackendArgs};
-use crate::connection::{AccessMethod, WriterTarget, explain, explain_missing};
+use crate::connection::{AccessMethod, WriterTarget, explain, explain_missing, get_stream};
 use crate::dev_dir::certificates::IdentityArg;
 use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
 
@@ -386,7 +385,8 @@ impl CursorClient {
     }
 
     async fn writer(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
-        let (access, client) = (target.access(), target.client().await?);
+        let access = target.access();
+        let client = target.client().await?;
         let has_lost_cursors = get_stream(&client, &name, access).await?.has_lost_cursors;
         Ok(Self {
             name,

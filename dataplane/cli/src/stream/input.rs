@@ -261,7 +261,8 @@ impl LineRules {
         if self.is_json()
             && let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&line)
         {
-            let (reason, column) = (without_location(&error), error.column());
+            let reason = without_location(&error);
+            let column = error.column();
             return Err(anyhow!(
                 "line {number} is not JSON: {reason}, at column {column}"
             ));
@@ -351,7 +352,8 @@ impl<R: Read> LineSplitter<R> {
     /// Waits for one line and returns it with all further buffered lines. Also returns the final
     /// result if the input ends or fails after them.
     fn read_block(&mut self) -> (Vec<InputLine>, Option<anyhow::Result<()>>) {
-        let (mut lines, is_first_block) = (Vec::new(), self.number == 0);
+        let mut lines = Vec::new();
+        let is_first_block = self.number == 0;
         while lines.is_empty() || self.input.buffer().contains(&b'\n') {
             match self.read_line() {
                 Ok(Some(line)) if self.rules.skips(&line) => {}
@@ -443,7 +445,8 @@ mod tests {
 
     fn line(number: u64, value: &[u8]) -> InputLine {
         let input_len = value.len() + 1;
-        let (key, value) = (Bytes::new(), Bytes::copy_from_slice(value));
+        let key = Bytes::new();
+        let value = Bytes::copy_from_slice(value);
         InputLine {
             number,
             key,

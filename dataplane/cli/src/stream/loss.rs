@@ -5,9 +5,8 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
 
-use super::control::get_stream;
 use crate::backend::BackendArgs;
-use crate::connection::explain;
+use crate::connection::{explain, get_stream};
 use crate::output::{Output, confirm, pluralize};
 
 #[derive(Debug, clap::Args)]
@@ -35,7 +34,8 @@ pub(super) async fn accept(
 ) -> anyhow::Result<()> {
     let AcceptArgs { name, yes } = args;
     let (target, name) = backend.resolve_stream(name).await?;
-    let (access, client) = (target.access(), target.client().await?);
+    let access = target.access();
+    let client = target.client().await?;
     let info = get_stream(&client, &name, access).await?;
     let json = json!({ "stream": name.as_str(), "accepted_record_count": info.lost_records });
     let Some(lost) = describe(&info) else {
@@ -69,9 +69,7 @@ pub(super) async fn accept(
 
 /// Describes the known losses of a stream that are not accepted, if it has any.
 pub(super) fn describe(info: &pb::StreamInfo) -> Option<String> {
-    let (records, first) = (
-        pluralize(info.lost_records, "record"),
-        info.first_lost_offset,
-    );
+    let records = pluralize(info.lost_records, "record");
+    let first = info.first_lost_offset;
     (info.lost_records > 0).then(|| format!("{records} in total, the first at offset {first}"))
 }

@@ -127,10 +127,8 @@ mod tests {
             connect: Arc::new(FakeConnect),
             ..options
         };
-        let (client, stream) = (
-            Client::new(options).unwrap(),
-            "a".parse::<StreamName>().unwrap(),
-        );
+        let client = Client::new(options).unwrap();
+        let stream = "a".parse::<StreamName>().unwrap();
         for (text, records, expected) in [
             ("1:1:1", 1, Some(1)),
             ("1:1:2", 1, None),

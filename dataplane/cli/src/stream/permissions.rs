@@ -268,7 +268,9 @@ mod tests {
             ..pb::StreamPermissions::default()
         };
         grant_all(&mut permissions, &"spiffe://td/a".parse().unwrap());
-        let (appenders, readers, managers) = (ids(&["a"]), ids(&["a"]), ids(&["a"]));
+        let appenders = ids(&["a"]);
+        let readers = ids(&["a"]);
+        let managers = ids(&["a"]);
         assert_eq!(
             permissions,
             pb::StreamPermissions {

@@ -82,7 +82,8 @@ pub(super) async fn remove(
         // On a cluster, only the operator may call the Admin service.
         Backend::Cluster(cluster) => {
             let (target, full_name) = cluster.open().await?.resolve_stream(&stream).await?;
-            let (access, client) = (target.access(), target.client().await?);
+            let access = target.access();
+            let client = target.client().await?;
             let request = pb::RemoveProducersRequest {
                 stream: full_name.to_string(),
                 ..request

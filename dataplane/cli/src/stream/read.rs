@@ -9,13 +9,12 @@ use pyramid_protocol::{Offset, StreamName};
 use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::timeout;
 
-use super::control::get_stream;
 use super::key;
 use super::offset::OffsetArg;
 use super::scan::Scanner;
 use super::selection::{HeaderFilter, RecordFilter, Selection};
 use crate::backend::BackendArgs;
-use crate::connection::ChunkArgs;
+use crate::connection::{ChunkArgs, get_stream};
 use crate::exit::UsageError;
 use crate::output::{Output, OutputClosed, parse_time};
 use crate::signals::{InterruptedError, ShutdownSignal};

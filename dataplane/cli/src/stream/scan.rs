@@ -23,7 +23,8 @@ const SILENT_RECORDS_MAX: u64 = 10_000;
 /// is twice as long.
 const FIRST_SEARCH_RECORDS: u64 = 1_000;
 
-/// A cursor in a stream. After the first response, it is pinned to the stream's id and epoch.
+/// A read position in a stream. After the first response, it is pinned to the stream's id and
+/// epoch.
 pub(super) struct Scanner {
     client: Client,
     /// The options of the next read. `start` advances with each batch.
@@ -73,7 +74,8 @@ impl Scanner {
     }
 
     pub(super) fn stop_following(&mut self) {
-        (self.options.follow, self.notices.follow) = (false, false);
+        self.options.follow = false;
+        self.notices.follow = false;
     }
 
     /// Returns the offset at which the next scan starts, if it is known yet.
@@ -85,8 +87,8 @@ impl Scanner {
         }
     }
 
-    /// Moves the cursor and adjusts `selection`, so that the next scan starts with the last `count`
-    /// matching records. It only counts matches, because they may not fit into memory.
+    /// Moves the position and adjusts `selection`, so that the next scan starts with the last
+    /// `count` matching records. It only counts matches, because they may not fit into memory.
     pub(super) async fn seek_last(
         &mut self,
         count: u64,
@@ -120,11 +122,14 @@ impl Scanner {
             self.options.start = Start::Offset(before(end, count));
             return Ok(());
         }
-        let (mut start, mut matches) = (end, 0);
-        let (mut unsearched_end, mut range_len) = (end, FIRST_SEARCH_RECORDS);
+        let mut start = end;
+        let mut matches = 0;
+        let mut unsearched_end = end;
+        let mut range_len = FIRST_SEARCH_RECORDS;
         while matches < count && unsearched_end > bounds.first {
             let from = before(unsearched_end, range_len);
-            let (filter, end_offset) = (selection.filter.clone(), Some(unsearched_end));
+            let filter = selection.filter.clone();
+            let end_offset = Some(unsearched_end);
             let mut range = Selection {
                 filter,
                 end_offset,
@@ -132,19 +137,18 @@ impl Scanner {
             };
             self.options.start = Start::Offset(from);
             self.scan(&mut range, None).await?;
-            (start, matches) = (
-                range.first_selected.unwrap_or(start),
-                matches + range.selected,
-            );
-            (unsearched_end, range_len) = (from, range_len.saturating_mul(2));
+            start = range.first_selected.unwrap_or(start);
+            matches += range.selected;
+            unsearched_end = from;
+            range_len = range_len.saturating_mul(2);
         }
         selection.records_to_skip = matches.saturating_sub(count);
         self.options.start = Start::Offset(start);
         Ok(())
     }
 
-    /// Reads from the cursor to the end of `selection`, and prints the selected records if there is
-    /// an `output`. This method is cancel safe: the next scan continues after the last record.
+    /// Reads from the position to the end of `selection`, and prints the selected records if there
+    /// is an `output`. This method is cancel safe: the next scan continues after the last record.
     pub(super) async fn scan(
         &mut self,
         selection: &mut Selection,

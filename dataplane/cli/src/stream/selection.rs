@@ -148,7 +148,8 @@ mod tests {
 
     /// Returns the selected offsets, and the offset at which the read stops.
     fn select(mut selection: Selection) -> (Vec<u64>, u64) {
-        let (mut selected, mut next) = (Vec::new(), 0);
+        let mut selected = Vec::new();
+        let mut next = 0;
         for headers in HEADERS {
             if selection.is_complete_at(Offset::new(next)) {
                 break;
@@ -220,7 +221,8 @@ mod tests {
             ..Selection::default()
         };
         assert_eq!(select(by_offset), (vec![0, 1], 2));
-        let (start_time_ms, end_time_ms) = (Some(101), Some(103));
+        let start_time_ms = Some(101);
+        let end_time_ms = Some(103);
         let by_time = Selection {
             start_time_ms,
             end_time_ms,

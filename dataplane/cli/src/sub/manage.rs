@@ -240,7 +240,8 @@ pub(super) async fn scale(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let mut client = SubscriptionClient::open(backend).await?;
-    let (name, shards) = (client.resolve(&args.name), args.shards.get());
+    let name = client.resolve(&args.name);
+    let shards = args.shards.get();
     let summary = client.get(&name, 1).await?.summary;
     if is_raise(&name, summary.shards, shards)? {
         check_total(&summary, shards)?;

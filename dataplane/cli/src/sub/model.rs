@@ -292,7 +292,7 @@ impl Skip {
     }
 
     /// Returns `prefix` and the key as an argument of a command, or nothing without a key.
-    pub(super) fn key_after(&self, prefix: &str) -> String {
+    pub(super) fn key_argument(&self, prefix: &str) -> String {
         let key = self
             .key_text()
             .map(|key| format!("{prefix}{}", argument(&key)));
@@ -301,11 +301,9 @@ impl Skip {
 
     /// Returns the command that removes this entry, in backticks.
     pub(super) fn unskip_command(&self, name: &SubscriptionName) -> String {
-        let (stream, at, key) = (
-            argument(&self.stream),
-            token(self.at),
-            self.key_after(" --key "),
-        );
+        let stream = argument(&self.stream);
+        let at = token(self.at);
+        let key = self.key_argument(" --key ");
         format!("`pyramid sub unskip {name} --stream {stream} --offset {at}{key}`")
     }
 
@@ -463,7 +461,8 @@ pub(super) mod tests {
     }
 
     pub(in crate::sub) fn skip(offset: u64) -> Skip {
-        let (stream, reason) = ("orders".to_owned(), "bad".to_owned());
+        let stream = "orders".to_owned();
+        let reason = "bad".to_owned();
         Skip {
             stream,
             at: at(offset),
@@ -594,7 +593,9 @@ pub(super) mod tests {
             key: key.into(),
             ..skip(1)
         };
-        let (all, a, b) = (range(""), range("a"), range("b"));
+        let all = range("");
+        let a = range("a");
+        let b = range("b");
         let skips = [a.clone(), skip(5)];
         assert_eq!(
             added(&skips, &b).unwrap(),
@@ -762,7 +763,10 @@ pub(super) mod tests {
         assert_eq!(state(|it| it.paused = true), "PAUSED");
         assert_eq!(state(|it| it.is_not_ready = true), "NOT_READY");
         assert_eq!(
-            state(|it| (it.paused, it.has_halted_stream) = (true, true)),
+            state(|it| {
+                it.paused = true;
+                it.has_halted_stream = true;
+            }),
             "HALTED"
         );
     }

@@ -180,7 +180,8 @@ pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow
 /// Builds a merge patch with only the fields that differ. It replaces the whole list of skips, so
 /// it must fail if the object has changed since it was read.
 fn settings_patch(object: &DynamicObject, old: &Settings, new: &Settings) -> Value {
-    let (mut metadata, mut spec) = (Map::new(), Map::new());
+    let mut metadata = Map::new();
+    let mut spec = Map::new();
     metadata.insert(
         "resourceVersion".to_owned(),
         json!(object.resource_version()),
@@ -255,7 +256,8 @@ fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
 fn to_settings(object: &Object) -> anyhow::Result<Settings> {
     let own = object.namespace().unwrap_or_default();
     let position = |stream_id: i64, epoch: i64, offset: i64| {
-        let (stream_id, epoch) = (stream_id.try_into().ok()?, epoch.try_into().ok()?);
+        let stream_id = stream_id.try_into().ok()?;
+        let epoch = epoch.try_into().ok()?;
         Some(pb::Position {
             stream_id,
             epoch,
@@ -348,10 +350,8 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
 }
 
 fn to_progress(stream: &StreamLag) -> StreamProgress {
-    let (accepted_offset, lag_records) = (
-        to_count(stream.accepted_offset),
-        to_count(stream.lag_records),
-    );
+    let accepted_offset = to_count(stream.accepted_offset);
+    let lag_records = to_count(stream.lag_records);
     let name = format!("{}/{}", stream.namespace, stream.name);
     let mut progress = StreamProgress {
         cursor: stream
@@ -451,7 +451,8 @@ mod tests {
 
     #[test]
     fn conditions_give_the_state_and_the_message() {
-        let (none, ready) = (json!([]), ("Ready", "True", ""));
+        let none = json!([]);
+        let ready = ("Ready", "True", "");
         let halted = json!([
             {"name": "x", "namespace": "shop", "state": "HALTED_REJECTED", "message": "bad"},
         ]);
@@ -556,7 +557,8 @@ mod tests {
     fn patch_has_a_precondition_and_only_the_changes() {
         let object = untyped_object(&json!({}), &Value::Null);
         let patch = |old: &Settings, new: Settings| settings_patch(&object, old, &new);
-        let (none, metadata) = (Settings::default(), json!({"resourceVersion": "41"}));
+        let none = Settings::default();
+        let metadata = json!({"resourceVersion": "41"});
         assert_eq!(
             patch(
                 &none,

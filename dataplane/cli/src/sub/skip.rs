@@ -349,7 +349,7 @@ impl SubscribedStream {
             subscription,
             stream,
         } = self;
-        // It may have another key, and is then delivered.
+        // The last record may have another key, and is then delivered.
         let last = if has_key {
             "last record of the range"
         } else {
@@ -493,7 +493,8 @@ pub(super) async fn skip(
         skips,
         ..
     } = &target.subscription;
-    let (name, stream) = (summary.name.clone(), target.stream.to_string());
+    let name = summary.name.clone();
+    let stream = target.stream.to_string();
     let only_key = key.clone().or(first_key.filter(|_| to_offset.is_none()));
     let cursors = affected_cursors(
         &stream,
@@ -568,11 +569,9 @@ pub(super) async fn move_position(
         subscription,
         stream,
     } = &target;
-    let (name, at, resume_at) = (
-        subscription.summary.name.clone(),
-        from.0.into(),
-        to.0.into(),
-    );
+    let name = subscription.summary.name.clone();
+    let at = from.0.into();
+    let resume_at = to.0.into();
     let skip = Skip {
         stream: stream.to_string(),
         at,
@@ -755,7 +754,7 @@ fn range_notice(range: &Skip, existing: &[Skip]) -> String {
 
 /// Returns the offsets of a skip, and its key if it has one.
 fn extent(skip: &Skip) -> String {
-    format!("{}{}", skip.offsets(), skip.key_after(" with key "))
+    format!("{}{}", skip.offsets(), skip.key_argument(" with key "))
 }
 
 /// Lists the other skips that can cover some of the same records, if there are any.
@@ -1090,7 +1089,8 @@ mod tests {
             shard_warning(&reports, &cursors, 5).unwrap_or_default()
         };
         assert_eq!(warning(&[5, 3]), "");
-        let (passed, omitted) = (warning(&[5, 6]), warning(&[5]));
+        let passed = warning(&[5, 6]);
+        let omitted = warning(&[5]);
         assert!(
             passed.contains("#1/2") && passed.contains("already at offset 6;"),
             "{passed}"
@@ -1167,7 +1167,8 @@ mod tests {
     #[test]
     fn unreadable_record_needs_a_rejection_or_a_skip_there() {
         let position = |state, accepted, skips: &[Skip]| {
-            let (streams, skips) = (vec![progress(state, accepted)], skips.to_vec());
+            let streams = vec![progress(state, accepted)];
+            let skips = skips.to_vec();
             let subscription = Subscription {
                 skips,
                 streams,

@@ -295,7 +295,7 @@ fn describe_skip(skip: &Skip) -> String {
             "{stream} {} ({}){}: {reason}",
             skip.offsets(),
             token(*at),
-            skip.key_after(", key ")
+            skip.key_argument(", key ")
         ),
         Some(to) => format!("{stream} {} to {}: {reason}", skip.origin(), token(*to)),
     }

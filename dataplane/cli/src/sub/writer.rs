@@ -36,7 +36,8 @@ pub(super) async fn list(
     name: &str,
     streams_max: u32,
 ) -> anyhow::Result<Vec<Subscription>> {
-    let (name, after) = (name.to_owned(), String::new());
+    let name = name.to_owned();
+    let after = String::new();
     let request = pb::ListSubscriptionStatsRequest {
         after,
         name,

@@ -371,7 +371,7 @@ impl Probe {
         self.send_until(what, push, |_| false).await
     }
 
-    /// Also sends it again after errors that `is_transient` accepts.
+    /// Sends a push, and retries after errors that `is_transient` accepts.
     pub(super) async fn send_until(
         &self,
         what: &str,

@@ -44,12 +44,12 @@ pub(super) enum Verdict {
     NotApplicable,
 }
 
-type Checked = Result<Verdict, Failure>;
+type CheckResult = Result<Verdict, Failure>;
 
 pub(super) struct Rule {
     pub(super) name: &'static str,
     pub(super) fix: &'static str,
-    pub(super) check: for<'a> fn(&'a mut Probe, &'a Args) -> LocalBoxFuture<'a, Checked>,
+    pub(super) check: for<'a> fn(&'a mut Probe, &'a Args) -> LocalBoxFuture<'a, CheckResult>,
 }
 
 const COMPARE: &str = "Unless the stored position equals `base`, change nothing and return the \
@@ -117,10 +117,10 @@ pub(super) const RULES: [Rule; 19] = [
         check: |probe, _| Box::pin(splits(probe)),
     },
     Rule {
-        name: "A sealed position accepts nothing",
+        name: "A split marker accepts nothing",
         fix: "Store the entry of `positions` for the push's own cursor like any other, and do not \
               store `next` after it.",
-        check: |probe, _| Box::pin(seal(probe)),
+        check: |probe, _| Box::pin(marker(probe)),
     },
     Rule {
         name: "A shard's records can have keys and gaps",
@@ -161,7 +161,7 @@ pub(super) const RULES: [Rule; 19] = [
     },
 ];
 
-async fn first_push(probe: &mut Probe) -> Checked {
+async fn first_push(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.new_stream();
     let early = probe.records(&stream, position(0), 1)?;
     probe
@@ -183,7 +183,7 @@ async fn first_push(probe: &mut Probe) -> Checked {
     Ok(Verdict::Pass)
 }
 
-async fn records(probe: &mut Probe) -> Checked {
+async fn records(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.started_stream(1).await?;
     probe.advance(&mut stream, LARGE_PUSH_RECORDS).await?;
     probe.expect_position(&stream).await?;
@@ -191,20 +191,20 @@ async fn records(probe: &mut Probe) -> Checked {
 }
 
 /// Pushes `count` records from `offset` to an application that has accepted four.
-async fn refused(probe: &mut Probe, what: &str, offset: u64, count: u64) -> Checked {
+async fn refused(probe: &mut Probe, what: &str, offset: u64, count: u64) -> CheckResult {
     let stream = probe.started_stream(4).await?;
     let push = probe.records(&stream, position(offset), count)?;
     probe.expect_refusal(what, &push, &stream).await?;
     Ok(Verdict::Pass)
 }
 
-async fn stale_and_gap(probe: &mut Probe) -> Checked {
+async fn stale_and_gap(probe: &mut Probe) -> CheckResult {
     refused(probe, "offset 1 after 0 to 3", 1, 1).await?;
     refused(probe, "a check of an old position", 1, 0).await?;
     refused(probe, "offset 5 after 0 to 3", 5, 1).await
 }
 
-async fn epoch(probe: &mut Probe) -> Checked {
+async fn epoch(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.started_stream(1).await?;
     let recovered = pb::Position {
         epoch: 2,
@@ -224,7 +224,7 @@ async fn epoch(probe: &mut Probe) -> Checked {
     move_to(probe, "a new epoch in `next`", &mut stream, recovered).await
 }
 
-async fn skip(probe: &mut Probe) -> Checked {
+async fn skip(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.started_stream(1).await?;
     move_to(probe, "a skip of offset 1", &mut stream, position(2)).await
 }
@@ -235,7 +235,7 @@ async fn move_to(
     what: &str,
     stream: &mut TestStream,
     to: pb::Position,
-) -> Checked {
+) -> CheckResult {
     let skipped = pb::Omitted {
         cause: pb::OmissionCause::Skipped.into(),
         position: Some(stream.at),
@@ -254,7 +254,7 @@ async fn move_to(
     Ok(Verdict::Pass)
 }
 
-async fn two_streams(probe: &mut Probe) -> Checked {
+async fn two_streams(probe: &mut Probe) -> CheckResult {
     for stream in [
         probe.started_stream(0).await?,
         probe.started_stream(0).await?,
@@ -264,7 +264,7 @@ async fn two_streams(probe: &mut Probe) -> Checked {
     Ok(Verdict::Pass)
 }
 
-async fn large_offsets(probe: &mut Probe) -> Checked {
+async fn large_offsets(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.started_stream(0).await?;
     move_to(
         probe,
@@ -275,7 +275,7 @@ async fn large_offsets(probe: &mut Probe) -> Checked {
     .await
 }
 
-async fn unknown_shard(probe: &mut Probe) -> Checked {
+async fn unknown_shard(probe: &mut Probe) -> CheckResult {
     let stream = probe.started_stream(1).await?;
     let shard = stream.with_shard(Shard::new(0, 2).context("name a shard")?);
     probe.expect_stored(&shard, None).await?;
@@ -285,22 +285,22 @@ async fn unknown_shard(probe: &mut Probe) -> Checked {
 /// A split that the application has accepted.
 struct Split {
     push: pb::PushRequest,
-    seal: pb::Position,
+    marker: pb::Position,
     shards: Vec<TestStream>,
 }
 
 /// Splits `parent` for a stream of `count` shards, and checks the positions of the new shards.
 async fn split(probe: &Probe, parent: &TestStream, count: u32) -> Result<Split, Failure> {
     let count = ShardCount::new(count).context("count the shards")?;
-    let at = Position::try_from(parent.at).context("seal a position")?;
-    let seal = pb::Position::from(count.seal(at));
+    let at = Position::try_from(parent.at).context("build a split marker")?;
+    let marker = pb::Position::from(count.split_marker(at));
     let shards: Vec<_> = parent
         .shard
         .split(count)
         .map(|it| parent.with_shard(it))
         .collect();
     let mut push = probe.empty(parent, Some(parent.at), parent.at);
-    push.positions.insert(parent.cursor(), seal);
+    push.positions.insert(parent.cursor(), marker);
     push.positions
         .extend(shards.iter().map(|shard| (shard.cursor(), shard.at)));
     probe
@@ -309,7 +309,11 @@ async fn split(probe: &Probe, parent: &TestStream, count: u32) -> Result<Split, 
     for shard in &shards {
         probe.expect_stored(shard, Some(shard.at)).await?;
     }
-    Ok(Split { push, seal, shards })
+    Ok(Split {
+        push,
+        marker,
+        shards,
+    })
 }
 
 /// Moves the shards far apart, because two of them never receive the same offset.
@@ -324,7 +328,7 @@ async fn move_apart(probe: &mut Probe, shards: &mut [TestStream]) -> Result<(), 
     Ok(())
 }
 
-async fn splits(probe: &mut Probe) -> Checked {
+async fn splits(probe: &mut Probe) -> CheckResult {
     let stream = probe.started_stream(1).await?;
     // Such a position remains if a replay has deleted only that of the whole stream.
     let shard = stream.with_shard(Shard::new(0, 2).context("name a shard")?);
@@ -339,16 +343,16 @@ async fn splits(probe: &mut Probe) -> Checked {
     Ok(Verdict::Pass)
 }
 
-async fn seal(probe: &mut Probe) -> Checked {
+async fn marker(probe: &mut Probe) -> CheckResult {
     let stream = probe.started_stream(1).await?;
     let Split {
         push: repeated,
-        seal,
+        marker,
         mut shards,
     } = split(probe, &stream, 2)
         .await
         .map_err(Failure::unprepared)?;
-    probe.expect_stored(&stream, Some(seal)).await?;
+    probe.expect_stored(&stream, Some(marker)).await?;
     move_apart(probe, &mut shards).await?;
     for shard in &mut shards {
         probe.advance(shard, 1).await?;
@@ -365,7 +369,7 @@ async fn seal(probe: &mut Probe) -> Checked {
         ("the same split again", repeated),
     ] {
         probe
-            .expect(what, &push, Reply::WrongOffset(Some(seal)))
+            .expect(what, &push, Reply::WrongOffset(Some(marker)))
             .await?;
     }
     for shard in &shards {
@@ -374,14 +378,14 @@ async fn seal(probe: &mut Probe) -> Checked {
     Ok(Verdict::Pass)
 }
 
-async fn gaps(probe: &mut Probe) -> Checked {
+async fn gaps(probe: &mut Probe) -> CheckResult {
     let stream = probe.started_stream(1).await?;
-    let Split { seal, shards, .. } = split(probe, &stream, 2)
+    let Split { marker, shards, .. } = split(probe, &stream, 2)
         .await
         .map_err(Failure::unprepared)?;
     // A handler with one position per stream seems to accept the split.
     probe
-        .expect_stored(&stream, Some(seal))
+        .expect_stored(&stream, Some(marker))
         .await
         .map_err(Failure::unprepared)?;
     for mut shard in shards {
@@ -407,7 +411,7 @@ async fn gaps(probe: &mut Probe) -> Checked {
 /// Posts pushes in the ways that a page can: to its own name, which it has pointed at the handler,
 /// and to the handler's address, with a type that needs no preflight or as a lax CORS policy
 /// allows.
-async fn web_page(probe: &mut Probe, target: &Target) -> Checked {
+async fn web_page(probe: &mut Probe, target: &Target) -> CheckResult {
     // Browsers cannot speak gRPC.
     let Some(path) = &target.http_path else {
         return Ok(Verdict::NotApplicable);
@@ -465,7 +469,7 @@ async fn send_raw(address: &str, request: &str, wait: Duration) -> anyhow::Resul
     Ok(())
 }
 
-async fn rejection(probe: &mut Probe, bad: Option<&str>) -> Checked {
+async fn rejection(probe: &mut Probe, bad: Option<&str>) -> CheckResult {
     let Some(bad) = bad else {
         return Ok(Verdict::NotSeen(
             "pass --bad-record and --count-command to check this".to_owned(),
@@ -523,7 +527,7 @@ async fn settle(
     }
 }
 
-async fn races(probe: &mut Probe) -> Checked {
+async fn races(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.started_stream(0).await?;
     for _ in 0..RACES {
         let push = probe.records(&stream, stream.at, 1)?;
@@ -545,7 +549,7 @@ async fn races(probe: &mut Probe) -> Checked {
     )))
 }
 
-async fn parallel_shards(probe: &mut Probe) -> Checked {
+async fn parallel_shards(probe: &mut Probe) -> CheckResult {
     let stream = probe.started_stream(0).await?;
     let mut shards = split(probe, &stream, 4)
         .await
@@ -574,8 +578,9 @@ async fn parallel_shards(probe: &mut Probe) -> Checked {
     )))
 }
 
-async fn cancellations(probe: &mut Probe) -> Checked {
-    let (mut stream, mut cancelled) = (probe.started_stream(0).await?, 0);
+async fn cancellations(probe: &mut Probe) -> CheckResult {
+    let mut stream = probe.started_stream(0).await?;
+    let mut cancelled = 0;
     for (milliseconds, rival) in CANCEL_AFTER_MS
         .into_iter()
         .zip(probe.rivals.clone().iter().cycle())
@@ -593,7 +598,7 @@ async fn cancellations(probe: &mut Probe) -> Checked {
     )))
 }
 
-async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
+async fn restart(probe: &mut Probe, command: Option<&str>) -> CheckResult {
     let Some(command) = command else {
         return Ok(Verdict::NotSeen("pass --restart to check this".to_owned()));
     };
@@ -604,8 +609,8 @@ async fn restart(probe: &mut Probe, command: Option<&str>) -> Checked {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    let (interrupted, has_restarted) =
-        (probe.rivals.first().context("no client")?, Cell::new(false));
+    let interrupted = probe.rivals.first().context("no client")?;
+    let has_restarted = Cell::new(false);
     let restarted = async { (restarted.await, has_restarted.set(true)).0 };
     // The push is repeated until it fails, which shows that the command has stopped the application.
     let outage = async {

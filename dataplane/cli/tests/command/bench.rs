@@ -83,7 +83,7 @@ fn machine_benchmark_needs_no_writer() {
     let result = measure(dir.path()).json().remove(0);
     assert_positive(&result["synced_write_ms"]["p50"]);
     assert_positive(&result["round_trip_ms"]["p50"]);
-    assert_positive(&result["chunks_sealed_megabytes_per_second"]);
+    assert_positive(&result["chunks_encrypted_megabytes_per_second"]);
     assert_positive(&result["chunks_opened_megabytes_per_second"]);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     let error = measure(&dir.path().join("missing")).expect_failure(1);

@@ -166,10 +166,8 @@ async fn closed_stdout_does_not_stop_dev() {
 fn second_instance_on_the_same_directory_fails() {
     let dev = DevProcess::start();
     let error = run(&mut dev.dev()).expect_failure(1);
-    let (pid, writer) = (
-        &dev.startup_info["pid"],
-        dev.startup_info["writer"].as_str().unwrap(),
-    );
+    let pid = &dev.startup_info["pid"];
+    let writer = dev.startup_info["writer"].as_str().unwrap();
     assert!(
         error.contains(&format!("is in use by process {pid} at {writer}")),
         "{error}"
@@ -260,7 +258,8 @@ async fn load_stays_within_the_smallest_memory_limit() {
     let _readers = readers.map(|stream| start(&["tail", "--follow", stream]));
     let import = |stream| start(&["stream", "append", stream, "--file", path_str(&file)]);
     let mut imports = streams.map(import);
-    let (mut peak, mut ticks) = (0, tokio::time::interval(Duration::from_millis(10)));
+    let mut peak = 0;
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
     for import in &mut imports {
         let outcome = loop {
             peak = peak.max(anonymous_bytes(&dev.startup_info["pid"]));
@@ -363,7 +362,8 @@ async fn subscribed_streams_are_created_and_pushed() {
     let subscribe = |stream: &str, application: usize| {
         format!("--subscribe={stream}={}", applications[application].0)
     };
-    let (orders, clicks) = (subscribe("orders", 0), subscribe("clicks", 1));
+    let orders = subscribe("orders", 0);
+    let clicks = subscribe("clicks", 1);
     let dev = DevProcess::start_with(&[&orders, &clicks]);
     dev.run(["stream", "append", "orders", "tea", "coffee"])
         .ok();

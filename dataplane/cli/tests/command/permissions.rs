@@ -230,7 +230,8 @@ fn denied_stream_looks_like_a_missing_one() {
             let mut command = dev.command(["stream", name, stream]);
             run(command.args(rest).args(["--tls", &reports])).expect_failure(1)
         };
-        let (denied, missing) = (error_for("orders"), error_for("missing"));
+        let denied = error_for("orders");
+        let missing = error_for("missing");
         assert!(
             denied.starts_with("error: stream \"orders\" does not exist, or spiffe://dev-"),
             "{denied}"

@@ -431,10 +431,8 @@ fn interrupted_append_reports_pending_records() {
         count.parse::<usize>().unwrap()
     };
     // This line is just too short to be compressed, so all of its bytes are sent.
-    let (line, before) = (
-        "m".repeat(COMPRESSED_APPEND_BYTES_MIN - 100),
-        written_bytes(),
-    );
+    let line = "m".repeat(COMPRESSED_APPEND_BYTES_MIN - 100);
+    let before = written_bytes();
     writeln!(append.0.stdin.as_mut().unwrap(), "{line}").unwrap();
     wait_until("the append to be sent", || {
         (written_bytes() >= before + line.len()).then_some(())

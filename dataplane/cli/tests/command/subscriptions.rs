@@ -48,7 +48,8 @@ impl Consumer for RejectingConsumer {
                 let (offset, record) = record.unwrap();
                 let value = String::from_utf8(record.value.to_vec()).unwrap();
                 if value.starts_with(database.rejected_prefix) {
-                    let (offset, reason) = (offset.get(), format!("cannot parse {value}"));
+                    let offset = offset.get();
+                    let reason = format!("cannot parse {value}");
                     return respond(PushResult::Rejected(pb::Rejected { offset, reason }));
                 }
                 values.push(value);

@@ -64,7 +64,8 @@ fn records_are_escaped_only_on_a_terminal() {
     dev.run_with_input(["stream", "append", "orders", "--binary"], b"\x9b2J\xff")
         .ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    let (chunk, kek) = (dev.objects("pyc").remove(0), dev.data_dir().join("kek"));
+    let chunk = dev.objects("pyc").remove(0);
+    let kek = dev.data_dir().join("kek");
     let inspect = [
         "chunk",
         "inspect",
@@ -139,7 +140,8 @@ fn line_breaks_of_the_cli_itself_are_not_escaped() {
     dev.run(["stream", "grant", "orders", "--read", "reports"])
         .ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    let (chunk, kek) = (dev.objects("pyc").remove(0), dev.data_dir().join("kek"));
+    let chunk = dev.objects("pyc").remove(0);
+    let kek = dev.data_dir().join("kek");
     for arguments in [
         &["stream", "permissions", "orders"][..],
         &["chunk", "inspect", path_str(&chunk)],

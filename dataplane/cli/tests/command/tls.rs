@@ -38,7 +38,8 @@ fn certificates_are_created_once() {
         [0o600; 3]
     );
     let content = |path: &str| std::fs::read(tls.join(path)).unwrap();
-    let (root, user) = (content("ca/ca.crt"), content("user/tls.crt"));
+    let root = content("ca/ca.crt");
+    let user = content("user/tls.crt");
     restart(&mut dev);
     assert_eq!(
         (content("ca/ca.crt"), content("user/tls.crt")),

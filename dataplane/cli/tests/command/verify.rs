@@ -184,8 +184,10 @@ fn backup_is_verified_without_the_data_directory() {
         "{error}"
     );
 
-    let (url, kek) = (format!("file:{}", path_str(&copy)), data_dir.join("kek"));
-    let (url, kek) = (url.as_str(), path_str(&kek));
+    let url = format!("file:{}", path_str(&copy));
+    let kek = data_dir.join("kek");
+    let url = url.as_str();
+    let kek = path_str(&kek);
     let on_copy = |more: &[&str]| {
         let mut command = command();
         command.args([
@@ -266,12 +268,11 @@ fn unreadable_store_is_not_reported_as_damage() {
 #[test]
 fn missing_directory_is_an_unreadable_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (kek, missing) = (dir.path().join("kek"), dir.path().join("missing"));
+    let kek = dir.path().join("kek");
+    let missing = dir.path().join("missing");
     fs::write(&kek, format!("k = {}\n", "0f".repeat(32))).unwrap();
-    let (url, data_dir) = (
-        format!("file:{}", path_str(&missing)),
-        dir.path().join("data"),
-    );
+    let url = format!("file:{}", path_str(&missing));
+    let data_dir = dir.path().join("data");
     for name in ["verify", "recover"] {
         let mut command = command();
         command.args([name, "--object-store", &url, "--kek-file", path_str(&kek)]);
@@ -548,7 +549,8 @@ fn old_key_decrypts_nothing_after_a_rotation() {
 
     // Verify the object store with each key on its own.
     let both = fs::read_to_string(&kek_file).unwrap();
-    let (old, new) = (dev.data_dir().join("old"), dev.data_dir().join("new"));
+    let old = dev.data_dir().join("old");
+    let new = dev.data_dir().join("new");
     fs::write(&old, &before).unwrap();
     fs::write(&new, both.lines().last().unwrap()).unwrap();
     let store = format!("file:{}", dev.data_dir().join("objects").display());

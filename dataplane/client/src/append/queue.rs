@@ -294,7 +294,7 @@ mod tests {
             .starts_with(char::is_uppercase)
             .then_some(pb::Producer {
                 id: 1,
-                epoch: 1,
+                instance: 1,
                 sequence: 0,
             });
         let request = pb::AppendRequest {

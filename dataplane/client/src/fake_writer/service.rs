@@ -229,10 +229,10 @@ impl Writer for FakeWriterService {
             let id = known.unwrap_or(100 + u64::try_from(stream.producers.len()).unwrap());
             let producer = stream.producers.entry(id).or_default();
             producer.name = name;
-            producer.epoch += 1;
+            producer.instance += 1;
             Ok(Response::new(pb::InitProducerResponse {
                 id,
-                epoch: producer.epoch,
+                instance: producer.instance,
                 next_sequence: producer.next_sequence,
                 existed: known.is_some(),
                 max_in_flight: u32::try_from(PRODUCER_BATCHES_MAX).unwrap(),
@@ -442,7 +442,7 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
     };
     if let Some(pb::Producer {
         id,
-        epoch,
+        instance,
         sequence,
     }) = request.producer
     {
@@ -457,7 +457,7 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         if let Some((_, _, first)) = same {
             return Ok(appended(*first, true));
         }
-        if epoch < producer.epoch {
+        if instance < producer.instance {
             return Err(refusal(Reason::ProducerFenced));
         }
         if sequence != producer.next_sequence {
@@ -565,7 +565,8 @@ impl ReadCall {
             let batch = batch
                 .skip_to(batch.base_offset.max(Offset::new(cursor)))
                 .unwrap();
-            let (bytes, window_bytes) = (batch.encoded_len() as u64, self.request.window_bytes);
+            let bytes = batch.encoded_len() as u64;
+            let window_bytes = self.request.window_bytes;
             if window_bytes > 0 && self.sent_bytes + bytes > window_bytes {
                 if batches.is_empty() {
                     return continue_at(cursor, bytes);

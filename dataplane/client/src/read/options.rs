@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyramid_protocol::{Offset, Position, StreamId, StreamName};
 use pyramid_storage::Fetcher;
 
-use crate::budget::ByteBudget;
+use crate::budget::ReadBudget;
 
 /// Where a read starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Options {
     pub fetcher: Option<Fetcher>,
     /// The memory limit, which readers may share. Batches count against it from before
     /// the Writer sends them until they are dropped. There is none by default.
-    pub budget: ByteBudget,
+    pub budget: ReadBudget,
     /// Fails with [`Error::NoAnswer`](super::Error::NoAnswer) after this long without
     /// progress. `None` retries forever.
     pub give_up_after: Option<Duration>,
@@ -60,7 +60,7 @@ impl Options {
             max_records: 0,
             max_bytes: 0,
             fetcher: None,
-            budget: ByteBudget::unlimited(),
+            budget: ReadBudget::unlimited(),
             give_up_after: None,
         }
     }

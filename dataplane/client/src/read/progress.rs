@@ -35,7 +35,7 @@ pub(crate) fn decode_batches(
         .map(StoredBatch::decode)
         .collect::<Result<Vec<_>, _>>()?;
     if batches.iter().any(StoredBatch::is_compressed) {
-        // They would keep the frames in memory too, which no budget counts.
+        // The plain batches would keep the compressed frames in memory, which no budget counts.
         batches
             .iter_mut()
             .filter(|it| !it.is_compressed())
@@ -146,7 +146,8 @@ impl ReadProgress {
         if let Some(expected) = stream_id
             && expected != position.stream_id
         {
-            let (expected, got) = (expected.get(), position.stream_id.get());
+            let expected = expected.get();
+            let got = position.stream_id.get();
             return Err(ReadProtocolViolation::OtherStream { expected, got });
         }
         let offset = match (self.position, self.options.start) {
@@ -261,7 +262,8 @@ mod tests {
         let decode = |batches: &[StoredBatch]| {
             decode_batches(batches.iter().map(StoredBatch::encode).collect())
         };
-        let (plain, half) = (StoredBatch::from(batch(10, 1)), MESSAGE_BYTES_MAX / 2);
+        let plain = StoredBatch::from(batch(10, 1));
+        let half = MESSAGE_BYTES_MAX / 2;
         let rest = half - plain.plain_len();
         let largest = vec![compressed(half), plain.clone(), compressed(rest)];
         assert_eq!(decode(&largest), Ok((largest.clone(), MESSAGE_BYTES_MAX)));

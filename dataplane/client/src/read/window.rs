@@ -90,7 +90,8 @@ impl Window {
 
     /// Gives the reservation back, because the Writer sends no batches after a chunk location.
     pub(super) fn release(&mut self) {
-        (self.reserved, self.left_bytes) = (None, 0);
+        self.reserved = None;
+        self.left_bytes = 0;
     }
 
     /// Returns the request for the next call after the Writer has held back a batch of

@@ -34,7 +34,8 @@ async fn abandoned_call_does_not_write_unsent_appends() {
     };
     let session = AppendSession::new(client(&writer), options);
     let large = incompressible_text();
-    let (mut filling, mut patient) = (Vec::new(), Vec::new());
+    let mut filling = Vec::new();
+    let mut patient = Vec::new();
     for _ in 0..WINDOW_FILLING_APPENDS {
         filling.push(session.append(request("large", &large)).await);
     }

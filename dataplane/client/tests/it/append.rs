@@ -40,7 +40,8 @@ async fn pipelined_appends_are_written_in_order() {
     let values: Vec<_> = (0..500).map(|n| n.to_string()).collect();
     let appends: Vec<_> = values.iter().map(|value| ("a", value.as_str())).collect();
     let session = session(&writer);
-    let (sent, results) = (appends.len(), append_all(&session, &appends[..200]).await);
+    let sent = appends.len();
+    let results = append_all(&session, &appends[..200]).await;
     assert_eq!(offsets(&results), (0..200).collect::<Vec<_>>());
     append_all(&session, &appends[200..]).await;
     assert_eq!(
@@ -171,7 +172,7 @@ async fn appends_of_a_refused_session_are_sent_again() {
     writer.change(|state| {
         state
             .refuse_sessions
-            .push_back(refusal(Reason::ResourceExhausted))
+            .push_back(refusal(Reason::ResourceExhausted));
     });
     let session = session(&writer);
     let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
@@ -248,7 +249,7 @@ async fn late_refusal_does_not_abort_later_appends() {
     writer.change(|state| {
         state
             .refuse_appends
-            .push_back(refusal(Reason::ResourceExhausted))
+            .push_back(refusal(Reason::ResourceExhausted));
     });
     let results = join_all(last).await;
     assert_eq!(

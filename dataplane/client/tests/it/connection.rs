@@ -59,7 +59,8 @@ async fn leader_from_a_redirect_is_remembered() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_redirects_cause_no_busy_loop() {
-    let (one, other) = (FakeWriter::start().await, FakeWriter::start().await);
+    let one = FakeWriter::start().await;
+    let other = FakeWriter::start().await;
     one.change(|state| state.leader = Some(other.address.to_string()));
     other.change(|state| state.leader = Some(one.address.to_string()));
     let give_up_after = Some(Duration::from_millis(300));
@@ -148,7 +149,8 @@ async fn error_names_the_replica_that_has_no_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn addresses_can_be_changed_at_runtime() {
-    let (old, new) = (FakeWriter::start().await, FakeWriter::start().await);
+    let old = FakeWriter::start().await;
+    let new = FakeWriter::start().await;
     old.create("a");
     new.create("a");
     new.append("a", &["only here"]);

@@ -95,17 +95,23 @@ async fn idle_client_follows_many_replacements() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_lists_are_bounded_and_displace_no_member() {
-    let (stale, leader, follower) = (start().await, start().await, start().await);
+    let stale = start().await;
+    let leader = start().await;
+    let follower = start().await;
     form_cluster(&[&leader, &follower]);
     stale.change(|state| state.leader = Some(leader.address.to_string()));
     let client = client(&stale);
     client.get_stream(get()).await.unwrap();
     sleep(REFRESH).await;
     leader.stop().await;
-    follower.change(|state| (state.leader, state.members) = (Some(String::new()), Vec::new()));
+    follower.change(|state| {
+        state.leader = Some(String::new());
+        state.members = Vec::new();
+    });
     for group in 0..3 {
         stale.change(|state| {
-            (state.leader, state.members) = (Some(String::new()), gone(MEMBERS_MAX, group));
+            state.leader = Some(String::new());
+            state.members = gone(MEMBERS_MAX, group);
         });
         sleep(REFRESH).await;
     }
@@ -118,7 +124,8 @@ async fn stale_lists_are_bounded_and_displace_no_member() {
 
 #[tokio::test(start_paused = true)]
 async fn removed_addresses_do_not_delay_a_failover() {
-    let (first, second) = (start().await, start().await);
+    let first = start().await;
+    let second = start().await;
     form_cluster(&[&first, &second]);
     let client = hanging_client([first.addresses(), gone(3, 0)].concat());
     client.get_stream(get()).await.unwrap();
@@ -146,7 +153,8 @@ async fn unreachable_members_do_not_displace_a_proxy() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_is_found_behind_its_proxy() {
-    let (follower, leader) = (start().await, start().await);
+    let follower = start().await;
+    let leader = start().await;
     follower.change(|state| state.leader = Some("advertised:1".to_owned()));
     leader.change(|state| state.members = vec!["advertised:1".to_owned()]);
     let client = client_of([follower.addresses(), leader.addresses()].concat());
@@ -155,7 +163,9 @@ async fn leader_is_found_behind_its_proxy() {
 
 #[tokio::test(start_paused = true)]
 async fn new_addresses_keep_the_members_of_the_same_writer() {
-    let (leader, follower, other) = (start().await, start().await, start().await);
+    let leader = start().await;
+    let follower = start().await;
+    let other = start().await;
     form_cluster(&[&leader, &follower]);
     let client = client(&leader);
     client.get_stream(get()).await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use pyramid_client::read::{Batches, Error, Options, ReadEvent, Start};
-use pyramid_client::{ByteBudget, Reader};
+use pyramid_client::{ReadBudget, Reader};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId};
 use pyramid_storage::object_store::{Fault, StoreOperation};
@@ -173,7 +173,7 @@ async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
 
 #[tokio::test(start_paused = true)]
 async fn chunks_of_a_newer_version_arrive_through_the_writer() {
-    for budget in [ByteBudget::unlimited(), ByteBudget::new(1 << 20)] {
+    for budget in [ReadBudget::unlimited(), ReadBudget::new(1 << 20)] {
         let writer = writer_with_chunks(5).await;
         writer.change(|state| {
             for number in [1, 3] {
@@ -240,7 +240,7 @@ async fn queued_readers_share_one_timeout() {
     let writer = writer_with_chunks(1).await;
     writer.store.lose(&writer.store.objects().pop().unwrap().0);
     let shared = Options {
-        budget: ByteBudget::new(64 << 20).partition(1, 1),
+        budget: ReadBudget::new(64 << 20).partition(1, 1),
         ..options(&writer)
     };
     let start = tokio::time::Instant::now();
@@ -464,7 +464,8 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
 #[tokio::test(start_paused = true)]
 async fn small_chunks_are_fetched_in_parallel() {
     let writer = writer_with_chunks(12).await;
-    let (mut reader, before) = (reader(&writer, options(&writer)), writer.store.calls());
+    let mut reader = reader(&writer, options(&writer));
+    let before = writer.store.calls();
     read_records(&mut reader, 1).await;
     // The reader is not polled any further, so only requests that were made ahead can follow.
     sleep(Duration::from_secs(1)).await;
@@ -480,7 +481,7 @@ async fn expired_location_is_refreshed() {
     let writer = writer_with_chunks(14).await;
     let all = expected_records(&writer, 0);
     // Expire a location that was issued at the start of the read, but is too far ahead to prefetch.
-    let budget = ByteBudget::new(1 << 20).partition(1, 1);
+    let budget = ReadBudget::new(1 << 20).partition(1, 1);
     let mut reader = reader(
         &writer,
         Options {
@@ -540,7 +541,7 @@ async fn transient_refusals_are_retried() {
 #[tokio::test(start_paused = true)]
 async fn readers_hold_no_more_than_their_budget() {
     let writer = writer_with_chunks(4).await;
-    let budget = ByteBudget::new(4_000);
+    let budget = ReadBudget::new(4_000);
     let mut reader = reader(
         &writer,
         Options {
@@ -588,7 +589,7 @@ async fn compressed_batches_are_delivered_as_plain_records() {
 #[tokio::test(start_paused = true)]
 async fn writer_sends_only_what_is_reserved_and_nothing_twice() {
     let writer = writer_with_backlog(50).await;
-    let budget = ByteBudget::new(4 << 20);
+    let budget = ReadBudget::new(4 << 20);
     let mut reader = reader(
         &writer,
         Options {
@@ -611,7 +612,7 @@ async fn writer_sends_only_what_is_reserved_and_nothing_twice() {
 #[tokio::test(start_paused = true)]
 async fn idle_follower_gives_its_window_back() {
     let writer = writer_with_backlog(1).await;
-    let budget = ByteBudget::new(4 << 20);
+    let budget = ReadBudget::new(4 << 20);
     let options = Options {
         follow: true,
         budget: budget.clone(),

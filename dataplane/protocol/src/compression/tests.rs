@@ -98,7 +98,8 @@ fn appends_from_8_kib_to_2_mib_are_compressed() {
 fn frame_is_kept_if_it_saves_an_eighth() {
     // The header and the two blocks add 16 bytes.
     let is_kept = |len: u32| {
-        let (raw, body) = (len - 16, vec![0; len as usize - 16]);
+        let raw = len - 16;
+        let body = vec![0; len as usize - 16];
         let frame = forge(16_000, &[(RAW, raw, &body), (RLE, 16_000 - raw, b"x")]);
         Frame::parse(frame.into()).unwrap().is_worth_keeping()
     };
@@ -226,6 +227,16 @@ fn frames_that_only_some_decoders_read_are_refused() {
     );
     assert!(at_once(&long_code));
     assert_eq!(content_len(long_code), Err(Error::Damaged));
+}
+
+#[test]
+fn extra_bits_in_a_huffman_stream_are_refused() {
+    assert!(is_decoder_strict());
+    // The highest bit of a stream's last byte marks its end.
+    let exact = FRAME_WITH_EXTRA_BITS
+        .iter()
+        .map(|&byte| if byte == 0b10 { 0b01 } else { byte });
+    assert_eq!(content_len(exact.collect()), Ok(256));
 }
 
 /// This test fails if libzstd is built without the flags in `.cargo/config.toml`.

@@ -181,7 +181,8 @@ impl From<api::Skip> for stored::Skip {
             to_offset,
             key,
         } = message;
-        let (at, resume_at) = (at.map(Into::into), resume_at.map(Into::into));
+        let at = at.map(Into::into);
+        let resume_at = resume_at.map(Into::into);
         Self {
             stream,
             at,
@@ -203,7 +204,8 @@ impl From<stored::Skip> for api::Skip {
             to_offset,
             key,
         } = message;
-        let (at, resume_at) = (at.map(Into::into), resume_at.map(Into::into));
+        let at = at.map(Into::into);
+        let resume_at = resume_at.map(Into::into);
         Self {
             stream,
             at,

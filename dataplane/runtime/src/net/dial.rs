@@ -86,7 +86,8 @@ impl Dialer {
         let Some(ResolvedName { addresses, lookup }) = known else {
             return self.look_up(name).await;
         };
-        let (dialer, owned_name) = (self.clone(), name.to_owned());
+        let dialer = self.clone();
+        let owned_name = name.to_owned();
         let task = tokio::spawn(async move {
             let _turn = timeout(LOOKUP_WAIT, lookup.lock()).await.ok()?;
             Some(dialer.look_up(&owned_name).await)
@@ -343,7 +344,8 @@ mod tests {
     }
 
     fn new_dialer() -> (Dialer, Arc<FakeNetwork>) {
-        let (dns, lookups) = (Mutex::new(Resolves(LIVE, 0)), Mutex::new(0));
+        let dns = Mutex::new(Resolves(LIVE, 0));
+        let lookups = Mutex::new(0);
         let network = Arc::new(FakeNetwork { dns, lookups });
         (
             Dialer::new(Arc::clone(&network) as Arc<dyn Network>),

@@ -23,10 +23,8 @@ async fn file_descriptors_are_reserved_for_process_and_probes() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, LIMIT, hard).unwrap();
     let listen = || TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into());
-    let (clients, probes) = (
-        listen().await.unwrap(),
-        listen().await.unwrap().for_probes(),
-    );
+    let clients = listen().await.unwrap();
+    let probes = listen().await.unwrap().for_probes();
     let mut connections = Vec::new();
     let refusal = loop {
         match connect(&clients).await {

@@ -34,7 +34,9 @@ fn append(records: Records) -> Append {
 }
 
 fn cursors() -> [stored::CursorMove; 2] {
-    let (identity, name, next) = ("local".into(), "c".into(), "1".into());
+    let identity = "local".into();
+    let name = "c".into();
+    let next = "1".into();
     let first = stored::CursorMove {
         identity,
         name,
@@ -83,12 +85,11 @@ fn batch_with_cursors() -> Bytes {
 
 /// Returns the batch that the golden file contains.
 fn batch() -> Bytes {
-    let (one, two) = (records(&[b"one"]), records(&[b"two", b"three"]));
+    let one = records(&[b"one"]);
+    let two = records(&[b"two", b"three"]);
     let len = batch_len(2, one.bytes().len() + two.bytes().len());
-    let (expectation, producer) = (
-        Expectation::new(2, Offset::new(99)),
-        Producer::new(77, 5, 1000),
-    );
+    let expectation = Expectation::new(2, Offset::new(99));
+    let producer = Producer::new(77, 5, 1000);
     let one = Append {
         stream_id: id(0x11_2233_4455),
         stream_revision: 4,
@@ -225,7 +226,8 @@ fn records_are_slices_of_the_payload() {
 
 #[test]
 fn cursors_follow_the_records_of_all_appends() {
-    let (payload, [first, second]) = (batch_with_cursors(), cursors());
+    let payload = batch_with_cursors();
+    let [first, second] = cursors();
     let Entry::Batch {
         ops,
         cursors: decoded,
@@ -503,7 +505,7 @@ proptest! {
             let records = records(&values);
             let expectation = expectation
                 .and_then(|(epoch, offset)| Expectation::new(epoch, Offset::new(offset)));
-            let producer = producer.and_then(|(id, epoch, first)| Producer::new(id, epoch, first));
+            let producer = producer.and_then(|(id, instance, first)| Producer::new(id, instance, first));
             let stream_id = id(stream_id);
             expected.push(Append { stream_id, stream_revision, expectation, producer, ..append(records) });
         }

@@ -32,7 +32,8 @@ fn written_batch(
     record_count: u32,
     len_bytes: u32,
 ) -> WrittenBatch {
-    let (stream_id, base) = (id(stream), Offset::new(base));
+    let stream_id = id(stream);
+    let base = Offset::new(base);
     WrittenBatch {
         stream_id,
         op,
@@ -247,7 +248,8 @@ fn append_uses_about_six_bytes_of_index() {
 
     let mut live = LiveIndex::default();
     for number in 0..20_000 {
-        let (stream, base) = (number % 10 + 1, number / 10);
+        let stream = number % 10 + 1;
+        let base = number / 10;
         let written = WrittenBatch {
             time_ms: number * 3,
             ..written_batch(stream, 0, base, 1, 1030)
@@ -425,13 +427,17 @@ impl ReferenceIndex {
 
 #[test]
 fn index_matches_the_reference_index() {
-    let (mut ships, mut deletes, mut longest) = (0, 0, 0);
+    let mut ships = 0;
+    let mut deletes = 0;
+    let mut longest = 0;
     for seed in 0..60 {
         let entropy = SeededEntropy::new(seed);
         let below = |end: u64| entropy.u64() % end;
         let small = |end: u64| u32::try_from(below(end)).unwrap();
-        let (mut live, mut reference) = (LiveIndex::default(), ReferenceIndex::default());
-        let (mut index, mut time_ms) = (0, 0);
+        let mut live = LiveIndex::default();
+        let mut reference = ReferenceIndex::default();
+        let mut index = 0;
+        let mut time_ms = 0;
         let largest = 1 + below(40);
         for _ in 0..150 {
             index += 1 + below(3) * below(200);

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use pyramid_protocol::pb::stored::v1 as stored;
 use stored::change_cursors::Change;
 
-use crate::{ControlOutcome, ControlRefusal, Cursor, CursorRefusal};
+use crate::{ControlOutcome, ControlRefusal, CursorRefusal, ProducerCursor};
 
 #[derive(Clone, Default)]
 pub(crate) struct ModelCursors {
-    pub(super) by_name: BTreeMap<String, Cursor>,
+    pub(super) by_name: BTreeMap<String, ProducerCursor>,
     pub(super) has_lost: bool,
 }
 
@@ -56,10 +56,11 @@ impl ModelCursors {
             return Err(CursorRefusal::Lost);
         }
         for (name, value) in values {
-            let (value, owner) = (value.clone(), update.identity.clone());
+            let value = value.clone();
+            let owner = update.identity.clone();
             self.by_name.insert(
                 name.clone(),
-                Cursor {
+                ProducerCursor {
                     value,
                     owner,
                     time_ms,
@@ -81,7 +82,7 @@ impl ModelCursors {
                 return Err(ControlRefusal::NoCursor);
             }
             Change::Put(put) => {
-                let new = Cursor {
+                let new = ProducerCursor {
                     value: String::new(),
                     owner: String::new(),
                     time_ms,
@@ -93,12 +94,14 @@ impl ModelCursors {
                     cursor.value.clone_from(value);
                 }
                 if let Some(owner) = &put.owner {
-                    (cursor.owner, cursor.epoch) = (owner.clone(), epoch);
+                    cursor.owner = owner.clone();
+                    cursor.epoch = epoch;
                 }
                 1
             }
             Change::Remove(parent) => {
-                let (before, shards) = (self.by_name.len(), format!("{parent}#"));
+                let before = self.by_name.len();
+                let shards = format!("{parent}#");
                 self.by_name
                     .retain(|name, _| name != parent && !name.starts_with(&shards));
                 (before - self.by_name.len()) as u64

@@ -276,7 +276,8 @@ impl TestCase {
         image.epoch += 1;
         image.applied_term = self.at.term - 1;
         image.applied_index = self.at.index;
-        (image.entry_term, image.entry_number) = (self.at.term - 1, 0);
+        image.entry_term = self.at.term - 1;
+        image.entry_number = 0;
         for stream in &mut image.streams {
             stream.next_offset = stream.shipped_offset;
             stream.first_offset = stream.first_offset.min(stream.next_offset);
@@ -323,7 +324,8 @@ impl TestCase {
 
     /// Compares every query on State and the live index with the model.
     fn compare(&self) {
-        let (state, model) = (&self.state, &self.model);
+        let state = &self.state;
+        let model = &self.model;
         assert_eq!(*state, self.unrestored_state);
         assert_eq!(state.time_ms(), model.time_ms());
         assert_eq!(state.running_ms(), model.running_ms());
@@ -513,8 +515,8 @@ fn compare_producers(producers: &Producers, model: &ModelStream) {
             (&producer.owner.0, &producer.owner.1)
         );
         assert_eq!(
-            (held.epoch, held.last_used_ms),
-            (producer.epoch, producer.used_ms)
+            (held.instance, held.last_used_ms),
+            (producer.instance, producer.used_ms)
         );
         assert_eq!(held.next_sequence, model.next_sequence(producer));
         assert_eq!(held.batches.len(), model.written_by(producer).len().min(16));
@@ -654,10 +656,8 @@ impl EntryGenerator {
             passed_ms
         };
         let behind_ms = if self.one_in(10) { 700 } else { 0 };
-        let (time_ms, running_ms) = (
-            self.time_ms - behind_ms,
-            self.running_ms.saturating_sub(behind_ms),
-        );
+        let time_ms = self.time_ms - behind_ms;
+        let running_ms = self.running_ms.saturating_sub(behind_ms);
         let stamp = Stamp {
             time_ms,
             running_ms,
@@ -765,14 +765,15 @@ impl EntryGenerator {
         };
         let written = stream.written_by(producer);
         let next = stream.next_sequence(producer);
-        let (mut epoch, mut sequence) = (producer.epoch, next);
+        let mut instance = producer.instance;
+        let mut sequence = next;
         match self.random_below(10) {
-            // Resend an earlier append, in its original epoch or in the current one.
+            // Resend an earlier append, in its original instance or in the current one.
             again @ (0 | 1) => {
                 if let Some(batch) = self.pick(&written) {
-                    let (_, epoch_then, sequence_then) = batch.producer.unwrap();
+                    let (_, instance_then, sequence_then) = batch.producer.unwrap();
                     if again == 0 {
-                        epoch = epoch_then;
+                        instance = instance_then;
                     }
                     sequence = sequence_then;
                     op.record_count = u32::try_from(batch.count).unwrap();
@@ -785,10 +786,10 @@ impl EntryGenerator {
             // Resend the oldest append, which may be forgotten by now.
             2 => sequence = 0,
             3 => sequence = self.random_near(next),
-            4 => epoch = u32::try_from(self.random_near(epoch.into())).unwrap(),
+            4 => instance = u32::try_from(self.random_near(instance.into())).unwrap(),
             _ => {}
         }
-        op.producer = Producer::new(producer.id, epoch, sequence);
+        op.producer = Producer::new(producer.id, instance, sequence);
         op
     }
 
@@ -814,7 +815,8 @@ impl EntryGenerator {
                     retention_bytes: [0, 0, 500, 2_000][self.random_index(4)],
                     ..StreamSettings::default()
                 };
-                let (settings, permissions) = (Some(settings), None);
+                let settings = Some(settings);
+                let permissions = None;
                 let opens_for_another = self.one_in(2);
                 Command::PutStream(stored::PutStream {
                     object,
@@ -896,7 +898,8 @@ impl EntryGenerator {
                     id,
                 }
             });
-        let (producers, only_idle) = (producers.collect(), self.one_in(2));
+        let producers = producers.collect();
+        let only_idle = self.one_in(2);
         Command::RemoveProducers(stored::RemoveProducers {
             producers,
             only_idle,
@@ -1074,7 +1077,8 @@ impl EntryGenerator {
             (seal.base, seal.next, seal.intent)
         });
         if self.one_in(12) {
-            (base, next) = (self.random_near(base), self.random_near(next));
+            base = self.random_near(base);
+            next = self.random_near(next);
         }
         let other = vec![u8::try_from(self.random_below(200)).unwrap(); 32];
         let digest_before = if self.one_in(10) {

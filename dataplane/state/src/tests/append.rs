@@ -229,7 +229,7 @@ fn closed_stream_refuses_appends_until_reopened() {
 fn checks_run_in_the_documented_order() {
     let mut log = TestLog::with_orders(5);
     let producer = log.producer("p", 70);
-    let from = |op, epoch, sequence| from_producer(op, producer.id, epoch, sequence);
+    let from = |op, instance, sequence| from_producer(op, producer.id, instance, sequence);
     log.appended(from(op(ORDERS, 2), 1, 0));
     log.command(set_closed(ORDERS, true));
     // The duplicate check comes first, even if every other check would fail.
@@ -257,7 +257,7 @@ fn checks_run_in_the_documented_order() {
     };
     assert_eq!(
         log.assert_not_written(wrong),
-        AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 1 })
+        AppendOutcome::Refused(AppendRefusal::Fenced { instance: 1 })
     );
     let wrong = Op {
         stream_revision: 3,
@@ -500,12 +500,13 @@ fn out_of_order_entry_panics() {
 
 const PRODUCER_ID: u64 = 70;
 
-fn from(count: u32, epoch: u32, sequence: u64) -> Op {
-    from_producer(op(ORDERS, count), PRODUCER_ID, epoch, sequence)
+fn from(count: u32, instance: u32, sequence: u64) -> Op {
+    from_producer(op(ORDERS, count), PRODUCER_ID, instance, sequence)
 }
 
 fn duplicate_at(first: u64, next: u64) -> AppendOutcome {
-    let (first, next) = (Offset::new(first), Offset::new(next));
+    let first = Offset::new(first);
+    let next = Offset::new(next);
     AppendOutcome::Duplicate(Some(AppendPosition {
         first,
         next,
@@ -519,10 +520,10 @@ fn out_of_order(expected: u64) -> AppendOutcome {
 }
 
 /// Returns the state of a new producer. All records in these tests have the checksum 0.
-fn producer_session(id: u64, epoch: u32, next_sequence: u64) -> ProducerSession {
+fn producer_session(id: u64, instance: u32, next_sequence: u64) -> ProducerSession {
     ProducerSession {
         id,
-        epoch,
+        instance,
         next_sequence,
         known: false,
         written_crc32c: 0,
@@ -584,7 +585,7 @@ fn sixteen_batches_are_remembered() {
 }
 
 #[test]
-fn new_epoch_fences_old_one_and_continues_the_sequence() {
+fn new_instance_fences_old_one_and_continues_the_sequence() {
     let mut log = TestLog::with_orders(0);
     log.producer("p", PRODUCER_ID);
     log.appended(from(2, 1, 0));
@@ -595,13 +596,13 @@ fn new_epoch_fences_old_one_and_continues_the_sequence() {
             ..producer_session(PRODUCER_ID, 2, 2)
         }
     );
-    let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
-    // The old epoch's own appends are still duplicates. All its other appends are fenced.
+    let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { instance: 2 });
+    // The old instance's own appends are still duplicates. All its other appends are fenced.
     assert_eq!(log.assert_not_written(from(2, 1, 0)), duplicate_at(0, 2));
     for sequence in [0, 1, 2, 3] {
         assert_eq!(log.assert_not_written(from(1, 1, sequence)), fenced);
     }
-    // The new epoch may resend that append, but nothing else below its next sequence.
+    // The new instance may resend that append, but nothing else below its next sequence.
     assert_eq!(log.assert_not_written(from(2, 2, 0)), duplicate_at(0, 2));
     assert_eq!(log.assert_not_written(from(1, 2, 0)), out_of_order(2));
     assert_eq!(
@@ -609,7 +610,7 @@ fn new_epoch_fences_old_one_and_continues_the_sequence() {
         AppendOutcome::Refused(AppendRefusal::UnknownProducer)
     );
     assert_eq!(log.appended(from(1, 2, 2)), 2);
-    // Once its batch is forgotten, the old epoch is fenced instead of getting a duplicate.
+    // Once its batch is forgotten, the old instance is fenced instead of getting a duplicate.
     for sequence in 3..20 {
         log.appended(from(1, 2, sequence));
     }
@@ -641,12 +642,12 @@ fn different_records_with_used_sequence_are_refused() {
         duplicate_at(0, 2)
     );
     assert_eq!(log.assert_not_written(with(from(2, 2, 0), 8)), other);
-    // An older epoch is matched only against its own appends.
+    // An older instance is matched only against its own appends.
     assert_eq!(
         log.assert_not_written(with(from(2, 1, 0), 7)),
         duplicate_at(0, 2)
     );
-    let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
+    let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { instance: 2 });
     assert_eq!(log.assert_not_written(with(from(2, 1, 0), 8)), fenced);
 }
 
@@ -664,7 +665,7 @@ fn unknown_producer_is_refused_at_every_sequence() {
             log.assert_not_written(from_producer(op(12, 1), PRODUCER_ID, 1, sequence)),
             unknown
         );
-        // This epoch was never issued.
+        // This instance was never issued.
         assert_eq!(log.assert_not_written(from(1, 2, sequence)), unknown);
     }
 }
@@ -705,11 +706,11 @@ fn resuming_an_unknown_producer_name_is_refused() {
     log.producer("p", PRODUCER_ID);
     let of_another = log.apply_refused(init_producer(ORDERS, "p", 71, Some(PRODUCER_ID + 1)));
     assert_eq!(of_another, ControlRefusal::UnknownProducer);
-    for epoch in [2, 3] {
+    for instance in [2, 3] {
         let outcome = log.command(init_producer(ORDERS, "p", 71, Some(PRODUCER_ID)));
         let known = ProducerSession {
             known: true,
-            ..producer_session(PRODUCER_ID, epoch, 0)
+            ..producer_session(PRODUCER_ID, instance, 0)
         };
         assert_eq!(outcome, ControlOutcome::ProducerReady(known));
     }
@@ -821,24 +822,25 @@ fn producer_limit_evicts_only_after_a_day_idle() {
 }
 
 #[test]
-fn sequence_and_epoch_overflow_are_refused() {
+fn sequence_and_instance_overflow_are_refused() {
     let mut log = TestLog::with_orders(0);
     log.producer("p", PRODUCER_ID);
     log.appended(from(1, 1, 0));
     let mut log = log.recovered(|image| {
         let producer = &mut image.streams[0].producers[0];
-        producer.epoch = u32::MAX;
+        producer.instance = u32::MAX;
         producer.next_sequence = u64::MAX - 2;
         producer.batches[0].first_sequence = u64::MAX - 3;
     });
-    let (epoch, sequence) = (u32::MAX, u64::MAX - 2);
+    let instance = u32::MAX;
+    let sequence = u64::MAX - 2;
     assert_eq!(
         log.apply_refused(init_producer(ORDERS, "p", 71, None)),
         ControlRefusal::Overflow
     );
     assert_eq!(
-        log.assert_not_written(from(3, epoch, sequence)),
+        log.assert_not_written(from(3, instance, sequence)),
         AppendOutcome::Refused(AppendRefusal::Overflow)
     );
-    assert_eq!(log.appended(from(2, epoch, sequence)), 1);
+    assert_eq!(log.appended(from(2, instance, sequence)), 1);
 }

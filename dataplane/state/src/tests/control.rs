@@ -74,7 +74,8 @@ fn new_stream_is_empty_and_open() {
     });
     let applied = log.control(command);
     assert_eq!(applied.control, Some(ControlOutcome::Created));
-    let (stream_id, stream_name) = (id(ORDERS), name("orders"));
+    let stream_id = id(ORDERS);
+    let stream_name = name("orders");
     let created = StateChange::StreamCreated {
         stream_id,
         name: stream_name.clone(),
@@ -144,7 +145,8 @@ fn deletion_keeps_only_id_and_pending_objects() {
     log.command(seal(ORDERS, 0, 3));
     log.command(Command::ChunkCommitted(commit(intent, 0, 3, (0, 1))));
     log.producer("p", 70);
-    let (at, deleted_ms) = (log.next_id(), 5_000);
+    let at = log.next_id();
+    let deleted_ms = 5_000;
     log.running_ms = deleted_ms;
     log.command(delete(ORDERS));
     let left = DeletingStream {
@@ -250,7 +252,7 @@ fn invalid_stream_is_refused() {
     );
     log.command(create(&"n".repeat(512), (1 << 53) - 1));
     log.command(with(|create| {
-        create.object.as_mut().unwrap().uid = "u".repeat(256)
+        create.object.as_mut().unwrap().uid = "u".repeat(256);
     }));
     assert_eq!(log.state.stream_count(), 2);
 }
@@ -442,7 +444,8 @@ fn wal_budgets_are_kept_until_the_next_epoch() {
         State::decode(&log.state.encode()).unwrap().wal_budgets(),
         budgets
     );
-    let (epoch, incarnation) = (log.state.epoch() + 1, vec![1; 16].into());
+    let epoch = log.state.epoch() + 1;
+    let incarnation = vec![1; 16].into();
     log.command(Command::StartEpoch(stored::StartEpoch {
         epoch,
         incarnation,
@@ -730,7 +733,8 @@ fn rotation_completes_when_old_key_object_is_deleted() {
             ControlRefusal::KeyGenerationMismatch
         );
     }
-    let (at, memory_bytes) = (log.next_id().index, log.state.memory_bytes());
+    let at = log.next_id().index;
+    let memory_bytes = log.state.memory_bytes();
     assert_eq!(log.command(rotate("new", 2)), ControlOutcome::KeyRotated);
     assert_eq!(
         (log.state.keys_changed_index(), log.state.memory_bytes()),
@@ -844,9 +848,11 @@ fn invalid_incarnation_is_refused() {
     let mut log = TestLog::bootstrapped();
     for (current, before) in [(0, 0), (15, 0), (17, 0), (16, 1), (16, 16)] {
         let bytes = |len: usize| Bytes::from(vec![1; len]);
-        let (incarnation, before) = (bytes(current), bytes(before));
+        let incarnation = bytes(current);
+        let before = bytes(before);
         for force in [false, true] {
-            let (incarnation, before) = (incarnation.clone(), before.clone());
+            let incarnation = incarnation.clone();
+            let before = before.clone();
             let set = stored::SetIncarnation {
                 incarnation,
                 before,

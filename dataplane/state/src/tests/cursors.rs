@@ -12,15 +12,17 @@ use stored::{CursorMove, CursorValue};
 use crate::fixture::*;
 use crate::size::CURSOR_BYTES;
 use crate::{
-    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, Cursor,
-    CursorRefusal, IDENTITY_BYTES_MAX, State, Tenant,
+    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, CursorRefusal,
+    IDENTITY_BYTES_MAX, ProducerCursor, State, Tenant,
 };
 
 const APP: &str = "spiffe://td/ns/shop/sa/app";
 const GUEST: &str = "spiffe://td/ns/guest/sa/app";
 
 fn update(name: &str, base: &str, next: &str) -> CursorMove {
-    let (name, base, next) = (name.into(), base.into(), next.into());
+    let name = name.into();
+    let base = base.into();
+    let next = next.into();
     CursorMove {
         identity: APP.into(),
         name,
@@ -73,7 +75,8 @@ fn change(change: Change) -> Command {
 }
 
 fn put(name: &str, value: Option<&str>, owner: Option<&str>) -> Command {
-    let (value, owner) = (value.map(str::to_owned), owner.map(str::to_owned));
+    let value = value.map(str::to_owned);
+    let owner = owner.map(str::to_owned);
     change(Change::Put(stored::PutCursor {
         name: name.into(),
         value,
@@ -121,7 +124,7 @@ fn records_are_written_only_with_the_expected_value() {
             "{base} to {next}"
         );
     }
-    let cursor = Cursor {
+    let cursor = ProducerCursor {
         value: "2".into(),
         owner: APP.into(),
         time_ms: START_MS,
@@ -183,7 +186,7 @@ fn only_the_owner_checks_or_moves_a_cursor() {
     append(&mut log, 0, update("0000", "1", "2")).unwrap();
     let denied = Err(CursorRefusal::OtherOwner);
     let split = by(GUEST, with_others(update("c", "", "1"), 0..2));
-    let foreign = log.orders().cursors.foreign(&split, 0);
+    let foreign = log.orders().cursors.first_foreign(&split, 0);
     assert_eq!(
         foreign.map(|(name, it)| (name, it.owner.as_str())),
         Some(("0000", APP))
@@ -207,10 +210,8 @@ fn only_the_owner_checks_or_moves_a_cursor() {
 fn only_a_recovery_lets_an_owner_change_its_trust_domain() {
     let mut log = TestLog::with_orders(0);
     append(&mut log, 0, update("c", "", "1")).unwrap();
-    let (moved, denied) = (
-        "spiffe://new/ns/shop/sa/app",
-        Err(CursorRefusal::OtherOwner),
-    );
+    let moved = "spiffe://new/ns/shop/sa/app";
+    let denied = Err(CursorRefusal::OtherOwner);
     assert_eq!(
         append(&mut log, 0, by(moved, update("c", "1", "2"))),
         denied
@@ -287,7 +288,7 @@ fn malformed_move_is_refused() {
 fn split_at_the_limit_is_complete_or_has_no_effect() {
     let count = CURSORS_PER_STREAM_MAX - 2;
     let mut log = with_cursors(count);
-    let split = |numbers| with_others(update("0000", "1", "sealed"), numbers);
+    let split = |numbers| with_others(update("0000", "1", "marker"), numbers);
     assert_eq!(
         append(&mut log, 0, split(count..count + 3)),
         Err(CursorRefusal::TooMany)
@@ -321,7 +322,7 @@ fn lost_cursors_are_created_only_by_an_administrator() {
     log.command(put("c", Some("1"), None));
     assert_eq!(append(&mut log, 1, update("c", "1", "2")), Ok(()));
     assert_eq!(
-        append(&mut log, 0, with_others(update("c", "2", "sealed"), 0..2)),
+        append(&mut log, 0, with_others(update("c", "2", "marker"), 0..2)),
         Ok(())
     );
     log.state = State::decode(&log.state.encode()).unwrap();
@@ -359,7 +360,8 @@ fn removal_includes_the_shards_and_nothing_else() {
 #[test]
 fn cursor_is_charged_to_its_owner_or_else_to_the_stream() {
     let mut log = TestLog::with_orders(0);
-    let (before, one) = (log.state.tenants(), CURSOR_BYTES + 4);
+    let before = log.state.tenants();
+    let one = CURSOR_BYTES + 4;
     let charged = |log: &TestLog| {
         assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
         assert_eq!(log.state.memory_bytes(), log.state.tenants().total());
@@ -381,10 +383,8 @@ fn cursor_is_charged_to_its_owner_or_else_to_the_stream() {
         (charged(&log), log.state.growth_bytes(&create)),
         ([one, 0, 0], 0)
     );
-    let (split, step) = (
-        with_others(update("root", "1", "2"), 0..2),
-        update("root", "2", "33"),
-    );
+    let split = with_others(update("root", "1", "2"), 0..2);
+    let step = update("root", "2", "33");
     let check = update("new", "", "");
     let growth = [&split, &step, &check].map(|it| log.orders().cursors.growth_bytes(it));
     assert_eq!(growth, [2 * one, 0, 0]);

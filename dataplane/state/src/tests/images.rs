@@ -139,7 +139,10 @@ fn feature_level_is_checked_before_the_other_fields() {
 fn value_that_would_be_dropped_or_defaulted_is_refused() {
     let changes: &[fn(&mut stored::State)] = &[
         |image| image.applied_index = u64::MAX,
-        |image| (image.membership, image.membership_index) = (None, u64::MAX),
+        |image| {
+            image.membership = None;
+            image.membership_index = u64::MAX;
+        },
         |image| image.recovery_window = Some(stored::RecoveryWindow::default()),
         |image| image.retired_kek_ids = vec!["a".into(), "a".into()],
         |image| image.positions = vec![stored::SubscriptionPositions::default()],
@@ -192,7 +195,7 @@ fn image_that_violates_an_invariant_is_refused() {
             image.streams[0].safe_offsets = vec![stored::SafeOffset {
                 epoch: 1,
                 offset: 0,
-            }]
+            }];
         },
         |image| image.deleted_stream_ids.swap(0, 1),
         |image| image.deleted_stream_ids[0].first = ORDERS,

@@ -39,7 +39,9 @@ fn close(closed: bool, for_good: bool) -> Command {
 
 /// Builds the `InitProducer` of the name `p` of `orders`.
 fn init(identity: &str, new_id: u64, resume_id: Option<u64>, allow_restart: bool) -> Command {
-    let (stream_id, identity, name) = (ORDERS, identity.into(), "p".into());
+    let stream_id = ORDERS;
+    let identity = identity.into();
+    let name = "p".into();
     let init = stored::InitProducer {
         stream_id,
         identity,
@@ -67,7 +69,8 @@ fn assert_unknown(log: &mut TestLog, command: Command) {
 }
 
 fn start_epoch(log: &mut TestLog) {
-    let (epoch, incarnation) = (log.state.epoch() + 1, vec![1; 16].into());
+    let epoch = log.state.epoch() + 1;
+    let incarnation = vec![1; 16].into();
     let start = stored::StartEpoch {
         epoch,
         incarnation,

@@ -56,7 +56,9 @@ fn seals_must_be_contiguous_and_within_the_stream() {
         applied.control,
         Some(ControlOutcome::Sealed { intent: at.index })
     );
-    let (stream_id, intent, next) = (id(ORDERS), at.index, Offset::new(2));
+    let stream_id = id(ORDERS);
+    let intent = at.index;
+    let next = Offset::new(2);
     assert_eq!(
         applied.change,
         Some(StateChange::Sealed {
@@ -124,7 +126,8 @@ fn chunks_commit_in_offset_order_with_chained_digests() {
     assert_eq!(other_digest, ControlRefusal::DigestMismatch);
     let applied = log.control(commit_command(commit(first, 0, 2, (0, 1))));
     assert_eq!(applied.control, Some(ControlOutcome::Committed));
-    let (stream_id, next) = (id(ORDERS), Offset::new(2));
+    let stream_id = id(ORDERS);
+    let next = Offset::new(2);
     assert_eq!(
         applied.change,
         Some(StateChange::Shipped { stream_id, next })
@@ -431,7 +434,8 @@ fn page(chunks: &[stored::ChunkRef]) -> Option<stored::PageRef> {
 
 /// Returns the command that stores `page`, or else a chunk with the `merged` offsets.
 fn replace(log: &TestLog, page: Option<stored::PageRef>, merged: std::ops::Range<u64>) -> Command {
-    let (base_offset, next_offset) = (merged.start, merged.end);
+    let base_offset = merged.start;
+    let next_offset = merged.end;
     let chunk = stored::ChunkRef {
         base_offset,
         next_offset,
@@ -530,7 +534,8 @@ fn part_of_a_page_is_trimmed_only_if_it_has_expired() {
     };
     let (mut log, chunks) = log_with_page(settings);
     let cut = |at: usize| {
-        let (page, sealed_running_ms) = (page(&chunks[at..3]), chunks[at - 1].sealed_running_ms);
+        let page = page(&chunks[at..3]);
+        let sealed_running_ms = chunks[at - 1].sealed_running_ms;
         Command::PageTrimmed(stored::PageTrimmed {
             stream_id: ORDERS,
             page,

@@ -4,7 +4,7 @@ use pyramid_protocol::compression::Frame;
 use pyramid_protocol::{Batch, Offset, StoredBatch, StoredRecords};
 
 use super::fixture::{TestStream, batch, run};
-use super::{Chunk, SealError, SealedChunk, merge, seal};
+use super::{Chunk, EncryptError, EncryptedChunk, encrypt, merge};
 
 /// Compresses the batch like a client that uses this level.
 fn compressed(batch: &Batch, level: i32) -> StoredBatch {
@@ -15,17 +15,20 @@ fn compressed(batch: &Batch, level: i32) -> StoredBatch {
     }
 }
 
-fn seal_and_open(stream: &TestStream, batches: Vec<StoredBatch>) -> (SealedChunk, Vec<Batch>) {
-    let sealed = seal(&stream.identity(), batches, &stream.entropy).unwrap();
-    sealed.verify(&stream.identity()).unwrap();
-    let opened = open_all(stream, &sealed);
-    (sealed, opened)
+fn encrypt_and_open(
+    stream: &TestStream,
+    batches: Vec<StoredBatch>,
+) -> (EncryptedChunk, Vec<Batch>) {
+    let encrypted = encrypt(&stream.identity(), batches, &stream.entropy).unwrap();
+    encrypted.verify(&stream.identity()).unwrap();
+    let opened = open_all(stream, &encrypted);
+    (encrypted, opened)
 }
 
-fn open_all(stream: &TestStream, sealed: &SealedChunk) -> Vec<Batch> {
-    Chunk::open("chunk", &stream.key, sealed.bytes())
+fn open_all(stream: &TestStream, encrypted: &EncryptedChunk) -> Vec<Batch> {
+    Chunk::open("chunk", &stream.key, encrypted.bytes())
         .unwrap()
-        .open_all(sealed.bytes())
+        .open_all(encrypted.bytes())
         .unwrap()
 }
 
@@ -34,7 +37,7 @@ fn compression_changes_neither_records_nor_digests() {
     let stream = TestStream::new(1);
     // The frames of the small batches are not worth keeping.
     for batches in [run(0, 30, 20_000), run(0, 30, 100)] {
-        let plain = stream.seal(&batches);
+        let plain = stream.encrypt(&batches);
         for every in [1, 2, 7] {
             let mixed = batches.iter().enumerate().map(|(number, batch)| {
                 if number % every == 0 {
@@ -43,13 +46,13 @@ fn compression_changes_neither_records_nor_digests() {
                     batch.into()
                 }
             });
-            let (sealed, opened) = seal_and_open(&stream, mixed.collect());
+            let (encrypted, opened) = encrypt_and_open(&stream, mixed.collect());
             assert_eq!(
-                (&opened, sealed.digest_after()),
+                (&opened, encrypted.digest_after()),
                 (&batches, plain.digest_after())
             );
             assert_eq!(
-                sealed.chunk_ref().plain_bytes,
+                encrypted.chunk_ref().plain_bytes,
                 plain.chunk_ref().plain_bytes
             );
         }
@@ -69,14 +72,15 @@ fn chunk_keeps_the_frame_and_a_merge_compresses_again() {
     );
     // This level leaves literals as they are, so its frame is much larger than the Writer's.
     let weak = compressed(&batch, -1);
-    let (frame_len, own) = (weak.records.bytes().len() as u64, stream.seal(&[batch]));
-    let (sealed, opened) = seal_and_open(&stream, vec![weak]);
-    let stored_len = |it: &SealedChunk| it.chunk_ref().total_len - it.head_len();
-    assert!((frame_len..frame_len + 64).contains(&stored_len(&sealed)));
+    let frame_len = weak.records.bytes().len() as u64;
+    let own = stream.encrypt(&[batch]);
+    let (encrypted, opened) = encrypt_and_open(&stream, vec![weak]);
+    let stored_len = |it: &EncryptedChunk| it.chunk_ref().total_len - it.head_len();
+    assert!((frame_len..frame_len + 64).contains(&stored_len(&encrypted)));
     assert!(stored_len(&own) < frame_len);
 
     let sources = (
-        vec![(sealed.chunk_ref().clone(), sealed.bytes().clone())],
+        vec![(encrypted.chunk_ref().clone(), encrypted.bytes().clone())],
         Offset::START,
     );
     let stream_id = stream.identity().stream_id;
@@ -96,16 +100,17 @@ fn chunk_keeps_the_frame_and_a_merge_compresses_again() {
 }
 
 #[test]
-fn frame_with_other_records_is_not_sealed() {
-    let (stream, batches) = (TestStream::new(1), run(0, 2, 20_000));
+fn frame_with_other_records_is_not_encrypted() {
+    let stream = TestStream::new(1);
+    let batches = run(0, 2, 20_000);
     let wrong = StoredBatch {
         records: compressed(&batches[1], 1).records,
         ..(&batches[0]).into()
     };
-    let sealed = seal(&stream.identity(), [wrong], &stream.entropy);
+    let encrypted = encrypt(&stream.identity(), [wrong], &stream.entropy);
     assert_eq!(
-        sealed.err(),
-        Some(SealError::DamagedBatch {
+        encrypted.err(),
+        Some(EncryptError::DamagedBatch {
             base_offset: Offset::START
         })
     );

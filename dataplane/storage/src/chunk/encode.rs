@@ -1,4 +1,4 @@
-//! Seals batches into a chunk and builds the reference that the log stores for it.
+//! Encrypts batches into a chunk and builds the reference that the log stores for it.
 
 use std::ops::Range;
 
@@ -16,18 +16,18 @@ use super::{
     },
 };
 use crate::{
-    frame::{self, FrameBinding, FrameSealer, TAG_LEN},
+    frame::{self, FrameBinding, FrameEncryptor, TAG_LEN},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
     object_names::ObjectNames,
     object_store::ObjectKey,
 };
 
-/// The metadata and the key that a chunk is sealed with.
+/// The metadata and the key that a chunk is encrypted with.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkIdentity<'a> {
     /// The naming scheme, which determines the cluster id and the object key.
     pub names: &'a ObjectNames,
-    /// The epoch in which the chunk is sealed.
+    /// The epoch in which the chunk is encrypted.
     pub epoch: u32,
     pub stream_id: StreamId,
     /// The log index of the `Seal` command, or the last applied one for a merged chunk.
@@ -42,12 +42,12 @@ pub struct ChunkIdentity<'a> {
 
 impl ChunkIdentity<'_> {
     /// Returns the stream's digest after the plain records of `batches`. Computing it separately
-    /// allows the next chunk, which needs it, to be sealed concurrently with this one.
+    /// allows the next chunk, which needs it, to be encrypted concurrently with this one.
     ///
     /// # Errors
     ///
     /// Fails if a batch is damaged.
-    pub fn digest_after(&self, batches: &[StoredBatch]) -> Result<[u8; DIGEST_LEN], SealError> {
+    pub fn digest_after(&self, batches: &[StoredBatch]) -> Result<[u8; DIGEST_LEN], EncryptError> {
         let mut digest = DigestChain::new(self.stream_key, self.digest_before);
         for batch in batches {
             digest.push(&verified(batch)?);
@@ -57,18 +57,18 @@ impl ChunkIdentity<'_> {
 }
 
 /// Returns a batch with plain records that match their checksum.
-fn verified(batch: &StoredBatch) -> Result<Batch, SealError> {
+fn verified(batch: &StoredBatch) -> Result<Batch, EncryptError> {
     let plain = batch.to_plain().ok().filter(|plain| plain.verify().is_ok());
-    plain.ok_or(SealError::DamagedBatch {
+    plain.ok_or(EncryptError::DamagedBatch {
         base_offset: batch.base_offset,
     })
 }
 
-/// An error from [`seal`].
+/// An error from [`encrypt`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
+pub enum EncryptError {
     /// The range is empty.
-    #[error("cannot seal a chunk without records")]
+    #[error("cannot encrypt a chunk without records")]
     Empty,
     /// The batches have a gap or an overlap, so they are not a range of one stream.
     #[error("expected a batch at offset {expected}, found offset {found}")]
@@ -80,32 +80,32 @@ pub enum SealError {
     #[error("the batch at offset {base_offset} is damaged")]
     DamagedBatch { base_offset: Offset },
     /// The caller must split the range.
-    #[error("the records to seal exceed {PLAIN_BYTES_MAX} bytes")]
+    #[error("the records to encrypt exceed {PLAIN_BYTES_MAX} bytes")]
     TooLarge,
 }
 
-/// A sealed chunk in memory, together with the metadata that the log stores for it.
+/// An encrypted chunk in memory, together with the metadata that the log stores for it.
 #[derive(Clone, Debug)]
-pub struct SealedChunk {
+pub struct EncryptedChunk {
     bytes: Bytes,
     key: ObjectKey,
     chunk_ref: stored::ChunkRef,
     digests: Digests,
 }
 
-/// Seals consecutive batches under a new random key and assigns a unique object key. This takes
+/// Encrypts consecutive batches under a new random key and assigns a unique object key. This takes
 /// about 3 ms per megabyte on the calling thread. Compressed batches keep their frames.
 ///
 /// # Errors
 ///
 /// Fails if the batches are not a valid range of one stream, or if the range is too large.
-pub fn seal(
+pub fn encrypt(
     identity: &ChunkIdentity<'_>,
     batches: impl IntoIterator<Item: Into<StoredBatch>>,
     entropy: &dyn Entropy,
-) -> Result<SealedChunk, SealError> {
+) -> Result<EncryptedChunk, EncryptError> {
     let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
-    seal_with_digest(
+    encrypt_with_digest(
         identity,
         &batches,
         identity.digest_after(&batches)?,
@@ -113,26 +113,26 @@ pub fn seal(
     )
 }
 
-/// Works like [`seal`], but takes the result of [`ChunkIdentity::digest_after`].
-/// [`SealedChunk::verify`] checks it against the content.
+/// Works like [`encrypt`], but takes the result of [`ChunkIdentity::digest_after`].
+/// [`EncryptedChunk::verify`] checks it against the content.
 ///
 /// # Errors
 ///
-/// Fails like [`seal`].
-pub fn seal_with_digest(
+/// Fails like [`encrypt`].
+pub fn encrypt_with_digest(
     identity: &ChunkIdentity<'_>,
     batches: &[StoredBatch],
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
-) -> Result<SealedChunk, SealError> {
+) -> Result<EncryptedChunk, EncryptError> {
     let header = partial_header(identity, batches)?;
-    let plain_len = usize::try_from(header.plain_bytes).map_err(|_| SealError::TooLarge)?;
+    let plain_len = usize::try_from(header.plain_bytes).map_err(|_| EncryptError::TooLarge)?;
     let frames: Vec<&[StoredBatch]> = frames(batches).collect();
-    let frame_count = u32::try_from(frames.len()).map_err(|_| SealError::TooLarge)?;
+    let frame_count = u32::try_from(frames.len()).map_err(|_| EncryptError::TooLarge)?;
     if frame_count > FRAMES_MAX {
-        return Err(SealError::TooLarge);
+        return Err(EncryptError::TooLarge);
     }
-    let head_len = frame::head_len(HEADER_LEN, frame_count).ok_or(SealError::TooLarge)?;
+    let head_len = frame::head_len(HEADER_LEN, frame_count).ok_or(EncryptError::TooLarge)?;
 
     let chunk_key = ChunkKey::random(entropy);
     let keys = chunk_key.frame_keys(KIND);
@@ -143,11 +143,12 @@ pub fn seal_with_digest(
         keys: &keys,
     };
     let object = frame::reserve(head_len, frames.len(), plain_len);
-    let (mut sealer, mut buffer) = (FrameSealer::new(binding, entropy, object), Vec::new());
+    let mut encryptor = FrameEncryptor::new(binding, entropy, object);
+    let mut buffer = Vec::new();
     for batches in frames {
-        sealer.push(&encode_frame(batches, &mut buffer)?);
+        encryptor.push(&encode_frame(batches, &mut buffer)?);
     }
-    let (rows, mut object) = sealer.finish();
+    let (rows, mut object) = encryptor.finish();
 
     let digests = Digests {
         before: identity.digest_before,
@@ -155,15 +156,15 @@ pub fn seal_with_digest(
     };
     let header = ChunkHeader {
         frame_count,
-        total_len: u64::try_from(object.len()).map_err(|_| SealError::TooLarge)?,
+        total_len: u64::try_from(object.len()).map_err(|_| EncryptError::TooLarge)?,
         wrapped_key: identity.stream_key.wrap(&chunk_key),
         masked_digests: digests.mask(&chunk_key),
         ..header
     };
-    let head = header.seal_head(&rows, identity.stream_key, &keys);
+    let head = header.encode_head(&rows, identity.stream_key, &keys);
     frame::put_head(&head, &mut object);
     let chunk_ref = chunk_ref(&header, &head, entropy.u64())?;
-    Ok(SealedChunk {
+    Ok(EncryptedChunk {
         bytes: object.into(),
         key: identity.names.chunk_of(header.stream_id, &chunk_ref),
         chunk_ref,
@@ -171,8 +172,8 @@ pub fn seal_with_digest(
     })
 }
 
-/// Seals the records of consecutive chunks as one chunk, and verifies it. Each source is a reference
-/// with its whole object. The batches that end at or before `first` are left out.
+/// Encrypts the records of consecutive chunks as one chunk, and verifies it. Each source is a
+/// reference with its whole object. The batches that end at or before `first` are left out.
 ///
 /// Offsets, times and digests stay the same. So do the epoch and the key generation, which must be
 /// those of all sources, because neither may decrease along a stream.
@@ -187,10 +188,12 @@ pub fn merge(
     stream_key: &StreamKey,
     (sources, first): (Vec<(stored::ChunkRef, Bytes)>, Offset),
     entropy: &dyn Entropy,
-) -> Result<SealedChunk, DamagedError> {
+) -> Result<EncryptedChunk, DamagedError> {
     let (oldest, _) = sources.first().cloned().unwrap_or_default();
     let unmergeable = || DamagedError::new(names.chunk_of(stream_id, &oldest).as_str());
-    let (mut batches, mut digests, mut generation) = (Vec::new(), None::<Digests>, 0);
+    let mut batches = Vec::new();
+    let mut digests = None::<Digests>;
+    let mut generation = 0;
     for (source, bytes) in sources {
         let chunk = Chunk::open_ref(names, stream_id, &source, stream_key, &bytes)?;
         let own = chunk.header().digests(stream_key).filter(|_| {
@@ -222,10 +225,10 @@ pub fn merge(
         digest_before: before.digest(),
     };
     let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
-    let sealed = seal_with_digest(&identity, &batches, digests.after, entropy).ok();
+    let encrypted = encrypt_with_digest(&identity, &batches, digests.after, entropy).ok();
     drop(batches);
-    sealed
-        .filter(|sealed| sealed.verify(&identity).is_ok())
+    encrypted
+        .filter(|encrypted| encrypted.verify(&identity).is_ok())
         .ok_or_else(unmergeable)
 }
 
@@ -233,30 +236,32 @@ pub fn merge(
 fn partial_header(
     identity: &ChunkIdentity<'_>,
     batches: &[StoredBatch],
-) -> Result<ChunkHeader, SealError> {
-    let first = batches.first().ok_or(SealError::Empty)?;
-    let (mut next_offset, mut last_time_ms) = (first.base_offset, first.append_time_ms);
+) -> Result<ChunkHeader, EncryptError> {
+    let first = batches.first().ok_or(EncryptError::Empty)?;
+    let mut next_offset = first.base_offset;
+    let mut last_time_ms = first.append_time_ms;
     let mut plain_bytes = 0;
     for batch in batches {
         let base_offset = batch.base_offset;
         let end = base_offset.advance(u64::from(batch.record_count));
         let is_valid = batch.record_count > 0 && batch.plain_len() <= BATCH_LEN_MAX;
         let Some(end) = end.filter(|_| is_valid) else {
-            return Err(SealError::DamagedBatch { base_offset });
+            return Err(EncryptError::DamagedBatch { base_offset });
         };
         if base_offset != next_offset {
-            return Err(SealError::NotContiguous {
+            return Err(EncryptError::NotContiguous {
                 expected: next_offset,
                 found: base_offset,
             });
         }
         if batch.append_time_ms < last_time_ms {
-            return Err(SealError::NonMonotonicTime { base_offset });
+            return Err(EncryptError::NonMonotonicTime { base_offset });
         }
-        (next_offset, last_time_ms) = (end, batch.append_time_ms);
-        plain_bytes += u64::try_from(field_len(batch)).map_err(|_| SealError::TooLarge)?;
+        next_offset = end;
+        last_time_ms = batch.append_time_ms;
+        plain_bytes += u64::try_from(field_len(batch)).map_err(|_| EncryptError::TooLarge)?;
         if plain_bytes > PLAIN_BYTES_MAX {
-            return Err(SealError::TooLarge);
+            return Err(EncryptError::TooLarge);
         }
     }
     Ok(ChunkHeader {
@@ -267,7 +272,7 @@ fn partial_header(
         stream_id: identity.stream_id,
         base_offset: first.base_offset,
         next_offset,
-        batch_count: u32::try_from(batches.len()).map_err(|_| SealError::TooLarge)?,
+        batch_count: u32::try_from(batches.len()).map_err(|_| EncryptError::TooLarge)?,
         frame_count: 0,
         intent: identity.intent,
         generation: identity.generation,
@@ -299,8 +304,8 @@ fn frames(batches: &[StoredBatch]) -> impl Iterator<Item = &[StoredBatch]> {
 fn encode_frame<'a>(
     batches: &'a [StoredBatch],
     buffer: &'a mut Vec<u8>,
-) -> Result<frame::PlainFrame<'a>, SealError> {
-    let first = batches.first().ok_or(SealError::Empty)?;
+) -> Result<frame::PlainFrame<'a>, EncryptError> {
+    let first = batches.first().ok_or(EncryptError::Empty)?;
     let mut inserts = Vec::new();
     buffer.clear();
     for batch in batches {
@@ -317,7 +322,7 @@ fn encode_frame<'a>(
     Ok(frame::PlainFrame {
         first_offset: first.base_offset.get(),
         first_time_ms: first.append_time_ms,
-        batch_count: u32::try_from(batches.len()).map_err(|_| SealError::TooLarge)?,
+        batch_count: u32::try_from(batches.len()).map_err(|_| EncryptError::TooLarge)?,
         bytes: buffer,
         inserts,
     })
@@ -328,7 +333,7 @@ pub(super) fn chunk_ref(
     header: &ChunkHeader,
     head: &[u8],
     r: u64,
-) -> Result<stored::ChunkRef, SealError> {
+) -> Result<stored::ChunkRef, EncryptError> {
     Ok(stored::ChunkRef {
         base_offset: header.base_offset.get(),
         next_offset: header.next_offset.get(),
@@ -337,7 +342,7 @@ pub(super) fn chunk_ref(
         intent: header.intent,
         r,
         total_len: header.total_len,
-        head_len: u32::try_from(head.len()).map_err(|_| SealError::TooLarge)?,
+        head_len: u32::try_from(head.len()).map_err(|_| EncryptError::TooLarge)?,
         head_sha256: Sha256::digest(head).to_vec().into(),
         wrapped_key: header.wrapped_key.to_vec().into(),
         generation: header.generation,
@@ -349,7 +354,7 @@ pub(super) fn chunk_ref(
     })
 }
 
-impl SealedChunk {
+impl EncryptedChunk {
     /// Returns the bytes to upload.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
@@ -393,8 +398,8 @@ impl SealedChunk {
     ///
     /// # Errors
     ///
-    /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
-    /// again.
+    /// Fails if the chunk cannot be opened or its content differs. The caller should encrypt the
+    /// range again.
     pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
         let ChunkIdentity {
             names,
@@ -511,17 +516,17 @@ mod tests {
     #[test]
     fn verify_detects_any_flipped_bit() {
         let stream = TestStream::new(1);
-        let sealed = stream.seal(&[
+        let encrypted = stream.encrypt(&[
             batch(7, 1_000, &["first", "second"]),
             batch(9, 1_001, &["third"]),
         ]);
-        sealed.verify(&stream.identity()).unwrap();
-        for at in 0..sealed.bytes.len() {
-            let mut bytes = sealed.bytes.to_vec();
+        encrypted.verify(&stream.identity()).unwrap();
+        for at in 0..encrypted.bytes.len() {
+            let mut bytes = encrypted.bytes.to_vec();
             bytes[at] ^= 1;
-            let flipped = SealedChunk {
+            let flipped = EncryptedChunk {
                 bytes: bytes.into(),
-                ..sealed.clone()
+                ..encrypted.clone()
             };
             assert!(flipped.verify(&stream.identity()).is_err(), "byte {at}");
         }
@@ -529,20 +534,18 @@ mod tests {
 
     #[test]
     fn verify_detects_wrong_content_under_valid_macs() {
-        let (stream, right, wrong) = (
-            TestStream::new(1),
-            batch(7, 1_000, &["right"]),
-            batch(7, 1_000, &["wrong"]),
-        );
+        let stream = TestStream::new(1);
+        let right = batch(7, 1_000, &["right"]);
+        let wrong = batch(7, 1_000, &["wrong"]);
         let identity = stream.identity();
         let digest_after = identity.digest_after(&[(&right).into()]).unwrap();
         let verified = |batch: Batch| {
-            let sealed =
-                seal_with_digest(&identity, &[batch.into()], digest_after, &stream.entropy);
-            let sealed = sealed.unwrap();
-            let chunk = Chunk::open("chunk", &stream.key, &sealed.bytes).unwrap();
-            assert!(chunk.open_all(&sealed.bytes).is_ok());
-            sealed.verify(&identity).is_ok()
+            let encrypted =
+                encrypt_with_digest(&identity, &[batch.into()], digest_after, &stream.entropy);
+            let encrypted = encrypted.unwrap();
+            let chunk = Chunk::open("chunk", &stream.key, &encrypted.bytes).unwrap();
+            assert!(chunk.open_all(&encrypted.bytes).is_ok());
+            encrypted.verify(&identity).is_ok()
         };
         assert_eq!([verified(right), verified(wrong)], [true, false]);
     }
@@ -550,15 +553,17 @@ mod tests {
     #[test]
     fn reference_is_rebuilt_from_chunk_head() {
         let stream = TestStream::new(1);
-        let sealed = stream.seal(&[
+        let encrypted = stream.encrypt(&[
             batch(7, 1_000, &["first", "second"]),
             batch(9, 1_001, &["3"]),
         ]);
-        let head_len = head_len(sealed.bytes()).unwrap();
-        assert_eq!(head_len, sealed.head_len());
-        let head = sealed.bytes().slice(..usize::try_from(head_len).unwrap());
+        let head_len = head_len(encrypted.bytes()).unwrap();
+        assert_eq!(head_len, encrypted.head_len());
+        let head = encrypted
+            .bytes()
+            .slice(..usize::try_from(head_len).unwrap());
         let chunk = Chunk::open("chunk", &stream.key, &head).unwrap();
-        let known = sealed.chunk_ref();
+        let known = encrypted.chunk_ref();
         assert_eq!(chunk.to_ref(&head, known.r).as_ref(), Some(known));
         assert_eq!(chunk.to_ref(&head[1..], known.r), None);
     }
@@ -585,9 +590,9 @@ mod tests {
     fn header_and_reference_describe_the_batches() {
         let stream = TestStream::new(1);
         let batches = run(100, 50, 20_000);
-        let sealed = stream.seal(&batches);
-        let header = open(&stream, sealed.bytes()).header().clone();
-        let chunk_ref = sealed.chunk_ref();
+        let encrypted = stream.encrypt(&batches);
+        let header = open(&stream, encrypted.bytes()).header().clone();
+        let chunk_ref = encrypted.chunk_ref();
 
         assert_eq!(header.cluster_id, stream.names.cluster_id());
         assert_eq!((header.epoch, header.intent, header.generation), (3, 5, 0));
@@ -599,9 +604,9 @@ mod tests {
         assert_eq!(header.batch_count, 50);
         assert_eq!(
             header.total_len,
-            u64::try_from(sealed.bytes().len()).unwrap()
+            u64::try_from(encrypted.bytes().len()).unwrap()
         );
-        assert_eq!(header.digests(&stream.key), Some(sealed.digests));
+        assert_eq!(header.digests(&stream.key), Some(encrypted.digests));
 
         assert_eq!((chunk_ref.base_offset, chunk_ref.next_offset), (100, 200));
         assert_eq!(
@@ -615,14 +620,14 @@ mod tests {
             Bytes::copy_from_slice(&header.wrapped_key)
         );
         assert_eq!(
-            *sealed.key(),
+            *encrypted.key(),
             stream
                 .names
                 .chunk_of(stream.identity().stream_id, chunk_ref),
             "the key must include the attempt's random number"
         );
         assert!(
-            sealed
+            encrypted
                 .key()
                 .as_str()
                 .ends_with(&format!("-{:016x}.pyc", chunk_ref.r))
@@ -638,13 +643,13 @@ mod tests {
             batch(122, 9_001, &["small"]),
             batch(123, 9_001, &["smaller"]),
         ]);
-        let sealed = stream.seal(&batches);
-        let chunk = open(&stream, sealed.bytes());
+        let encrypted = stream.encrypt(&batches);
+        let chunk = open(&stream, encrypted.bytes());
 
         let frames: Vec<_> = chunk.frames().collect();
         assert!(frames.len() > 10);
         for (number, frame) in frames.iter().enumerate() {
-            let ciphertext = chunk.table.ciphertext(number, sealed.bytes()).unwrap();
+            let ciphertext = chunk.table.ciphertext(number, encrypted.bytes()).unwrap();
             let opened = chunk.open_frame(number, ciphertext).unwrap();
             assert_eq!(opened[0].base_offset, frame.first_offset);
             assert_eq!(opened[0].append_time_ms, frame.first_time_ms);
@@ -658,16 +663,16 @@ mod tests {
         }
         let last = frames.last().unwrap();
         assert_eq!((last.first_offset, last.batch_count), (Offset::new(122), 2));
-        assert_eq!(outline("chunk", sealed.bytes()).unwrap().frames, frames);
+        assert_eq!(outline("chunk", encrypted.bytes()).unwrap().frames, frames);
     }
 
     #[test]
     fn content_is_protobuf_and_digest_chains_over_it() {
         let stream = TestStream::new(1);
         let batches = run(0, 20, 30_000);
-        let sealed = stream.seal(&batches);
-        let opened = open(&stream, sealed.bytes())
-            .open_all(sealed.bytes())
+        let encrypted = stream.encrypt(&batches);
+        let opened = open(&stream, encrypted.bytes())
+            .open_all(encrypted.bytes())
             .unwrap();
         let plain = encode_plaintext(&opened);
         let mut digest = DigestChain::new(&stream.key, DIGEST_START);
@@ -677,17 +682,17 @@ mod tests {
             pb::ChunkContent::decode(plain.as_slice()).unwrap().batches,
             encoded
         );
-        assert_eq!(sealed.digest_after(), digest.digest());
+        assert_eq!(encrypted.digest_after(), digest.digest());
 
         let (first, second) = batches.split_at(7);
-        let first = stream.seal(first);
+        let first = stream.encrypt(first);
         let identity = ChunkIdentity {
             digest_before: first.digest_after(),
             ..stream.identity()
         };
         assert_eq!(
             identity.digest_after(&stored(second)).unwrap(),
-            sealed.digest_after(),
+            encrypted.digest_after(),
             "chunk boundaries must not affect the digest"
         );
     }
@@ -696,14 +701,14 @@ mod tests {
     fn ivs_and_chunk_keys_are_unique() {
         let stream = TestStream::new(1);
         let batches = run(0, 40, 30_000);
-        let chunks = [stream.seal(&batches), stream.seal(&batches)];
+        let chunks = [stream.encrypt(&batches), stream.encrypt(&batches)];
         let mut ivs: Vec<_> = chunks
             .iter()
-            .flat_map(|sealed| {
-                let frames = open(&stream, sealed.bytes()).frame_count();
+            .flat_map(|encrypted| {
+                let frames = open(&stream, encrypted.bytes()).frame_count();
                 (0..frames).map(|frame| {
                     let at = HEADER_LEN + 80 * frame + 32;
-                    sealed.bytes().slice(at..at + 16)
+                    encrypted.bytes().slice(at..at + 16)
                 })
             })
             .collect();
@@ -720,42 +725,41 @@ mod tests {
 
     #[test]
     fn read_back_detects_a_changed_head() {
-        let sealed = TestStream::new(1).seal(&run(0, 10, 100));
-        let head_len = usize::try_from(sealed.head_len()).unwrap();
-        let (head, total_len) = (
-            sealed.bytes().slice(..head_len),
-            sealed.chunk_ref().total_len,
-        );
-        sealed.verify_read_back(&head, total_len).unwrap();
-        assert!(sealed.verify_read_back(&head, total_len - 1).is_err());
-        assert!(sealed.verify_read_back(&head[1..], total_len).is_err());
+        let encrypted = TestStream::new(1).encrypt(&run(0, 10, 100));
+        let head_len = usize::try_from(encrypted.head_len()).unwrap();
+        let head = encrypted.bytes().slice(..head_len);
+        let total_len = encrypted.chunk_ref().total_len;
+        encrypted.verify_read_back(&head, total_len).unwrap();
+        assert!(encrypted.verify_read_back(&head, total_len - 1).is_err());
+        assert!(encrypted.verify_read_back(&head[1..], total_len).is_err());
         let mut changed = head.to_vec();
         changed[head_len - 1] ^= 1;
-        assert!(sealed.verify_read_back(&changed, total_len).is_err());
+        assert!(encrypted.verify_read_back(&changed, total_len).is_err());
     }
 
     #[test]
-    fn seal_rejects_invalid_ranges() {
+    fn encrypt_rejects_invalid_ranges() {
         let stream = TestStream::new(1);
-        let sealed = |batches: Vec<Batch>| {
-            let sealed = seal(&stream.identity(), &batches, &stream.entropy);
-            sealed.map(|sealed| sealed.bytes().len())
+        let encrypted = |batches: Vec<Batch>| {
+            let encrypted = encrypt(&stream.identity(), &batches, &stream.entropy);
+            encrypted.map(|encrypted| encrypted.bytes().len())
         };
-        assert_eq!(sealed(Vec::new()), Err(SealError::Empty));
+        assert_eq!(encrypted(Vec::new()), Err(EncryptError::Empty));
         let offset = Offset::new;
         for (found, expected) in [(1, 2), (3, 2), (0, 2)] {
             assert_eq!(
-                sealed(vec![batch(0, 5, &["a", "b"]), batch(found, 5, &["c"])]),
-                Err(SealError::NotContiguous {
+                encrypted(vec![batch(0, 5, &["a", "b"]), batch(found, 5, &["c"])]),
+                Err(EncryptError::NotContiguous {
                     expected: offset(expected),
                     found: offset(found)
                 })
             );
         }
-        let (older, younger) = (batch(0, 5, &["a"]), batch(1, 4, &["b"]));
+        let older = batch(0, 5, &["a"]);
+        let younger = batch(1, 4, &["b"]);
         assert_eq!(
-            sealed(vec![older, younger]),
-            Err(SealError::NonMonotonicTime {
+            encrypted(vec![older, younger]),
+            Err(EncryptError::NonMonotonicTime {
                 base_offset: offset(1)
             })
         );
@@ -781,8 +785,8 @@ mod tests {
         ] {
             let base_offset = damaged.base_offset;
             assert_eq!(
-                sealed(vec![damaged]),
-                Err(SealError::DamagedBatch { base_offset })
+                encrypted(vec![damaged]),
+                Err(EncryptError::DamagedBatch { base_offset })
             );
         }
     }
@@ -791,8 +795,8 @@ mod tests {
     fn offsets_and_times_map_to_frames() {
         let stream = TestStream::new(1);
         let batches = run(100, 60, 20_000);
-        let sealed = stream.seal(&batches);
-        let chunk = open(&stream, sealed.bytes());
+        let encrypted = stream.encrypt(&batches);
+        let chunk = open(&stream, encrypted.bytes());
         let frames: Vec<_> = chunk.frames().collect();
         let end = frames.len() - 1;
 
@@ -826,7 +830,9 @@ mod tests {
             seed: u64,
         ) {
             let stream = TestStream::new(seed);
-            let (mut batches, mut next, mut time) = (Vec::new(), base, 0);
+            let mut batches = Vec::new();
+            let mut next = base;
+            let mut time = 0;
             for (pause, lengths) in &appends {
                 time += pause;
                 let values: Vec<_> = lengths.iter().map(|&len| {
@@ -838,9 +844,9 @@ mod tests {
                 batches.push(batch(next, time, &values));
                 next = batches.last().unwrap().next_offset().get();
             }
-            let sealed = stream.seal(&batches);
-            sealed.verify(&stream.identity()).unwrap();
-            prop_assert_eq!(open(&stream, sealed.bytes()).open_all(sealed.bytes()), Ok(batches));
+            let encrypted = stream.encrypt(&batches);
+            encrypted.verify(&stream.identity()).unwrap();
+            prop_assert_eq!(open(&stream, encrypted.bytes()).open_all(encrypted.bytes()), Ok(batches));
         }
 
         #[test]

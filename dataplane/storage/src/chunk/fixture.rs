@@ -3,7 +3,7 @@
 use pyramid_protocol::{Batch, Offset, Records, StoredBatch, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy};
 
-use super::{ChunkIdentity, DIGEST_START, SealedChunk, format::encode_batch_start, seal};
+use super::{ChunkIdentity, DIGEST_START, EncryptedChunk, encrypt, format::encode_batch_start};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};
 
 /// A test stream with its own key and object names.
@@ -36,9 +36,9 @@ impl TestStream {
         }
     }
 
-    pub(crate) fn seal(&self, batches: &[Batch]) -> SealedChunk {
+    pub(crate) fn encrypt(&self, batches: &[Batch]) -> EncryptedChunk {
         let identity = self.identity();
-        seal(&identity, batches, &self.entropy).unwrap()
+        encrypt(&identity, batches, &self.entropy).unwrap()
     }
 }
 

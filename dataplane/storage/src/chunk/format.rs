@@ -33,7 +33,7 @@ pub const HEAD_LEN_MAX: usize = HEADER_LEN + FRAMES_MAX as usize * frame::ROW_LE
 /// other chunks through the Writer. Another codec or cipher therefore needs another version too.
 pub const READABLE_VERSIONS: &[u32] = &[1];
 
-/// The newest chunk version that this build seals.
+/// The newest chunk version that this build encrypts.
 pub const VERSION: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"PYRCHNK1";
@@ -58,7 +58,7 @@ pub struct ChunkHeader {
     /// The version of the format, which is one of [`READABLE_VERSIONS`].
     pub version: u16,
     pub cluster_id: ClusterId,
-    /// The epoch in which the chunk is sealed.
+    /// The epoch in which the chunk is encrypted.
     pub epoch: u32,
     /// The generation of the stream key that protects the chunk, from 1.
     pub key_generation: u32,
@@ -87,7 +87,7 @@ pub struct ChunkHeader {
     /// The digests, encrypted with the chunk key. A leaked generation of the stream key includes
     /// the digest key, and could otherwise confirm a guess of a later record.
     pub(crate) masked_digests: Digests,
-    /// The proof that a Writer has built the chunk. [`Self::seal_head`] computes it.
+    /// The proof that a Writer has built the chunk. [`Self::encode_head`] computes it.
     pub(crate) writer_mac: [u8; TAG_LEN],
 }
 
@@ -144,7 +144,8 @@ impl ChunkHeader {
     /// Decodes the first 256 bytes. The result is range-checked, but not yet authenticated.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
-        let (magic, version) = (take::<8>(&mut rest)?, rest.get_u16_le());
+        let magic = take::<8>(&mut rest)?;
+        let version = rest.get_u16_le();
         let known = magic == *MAGIC
             && READABLE_VERSIONS.contains(&u32::from(version))
             && usize::from(rest.get_u16_le()) == HEADER_LEN
@@ -223,7 +224,7 @@ impl ChunkHeader {
     }
 
     /// Encodes the head: this header, the table, and both MACs.
-    pub(crate) fn seal_head(
+    pub(crate) fn encode_head(
         &self,
         rows: &[FrameRow],
         stream_key: &StreamKey,
@@ -235,7 +236,7 @@ impl ChunkHeader {
         let writer_mac = mac
             .expect("the header names a generation of this key")
             .finish();
-        frame::seal_head(
+        frame::encode_head(
             &Self {
                 writer_mac,
                 ..self.clone()

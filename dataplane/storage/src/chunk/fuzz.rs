@@ -181,7 +181,7 @@ pub(super) fn forge_chunk(
                 context: &context,
                 keys: &keys,
             };
-            frame::seal_forged(frame, &binding, &mut ciphertext)
+            frame::encrypt_forged(frame, &binding, &mut ciphertext)
         })
         .collect();
     header.frame_count = u32::try_from(frames.len()).expect("the frame count is small");
@@ -191,7 +191,7 @@ pub(super) fn forge_chunk(
         frame::head_len(HEADER_LEN, header.frame_count).expect("the frame count is small");
     header.total_len = u64::try_from(head_len + ciphertext.len()).expect("the frames are small");
     change(&mut header);
-    let mut bytes = header.seal_head(&rows, stream_key, &keys);
+    let mut bytes = header.encode_head(&rows, stream_key, &keys);
     bytes.extend_from_slice(&ciphertext);
     bytes
 }

@@ -121,7 +121,8 @@ impl ChunkReader {
         start: StartPosition,
         threads: Threads,
     ) -> Self {
-        let (names, stream_key) = (names.clone(), stream_key.clone());
+        let names = names.clone();
+        let stream_key = stream_key.clone();
         let source = ChunkSource::Store {
             store,
             names,
@@ -434,7 +435,7 @@ mod tests {
     use super::*;
     use crate::{
         chunk::{
-            SealedChunk,
+            EncryptedChunk,
             fixture::{TestStream, run},
         },
         object_store::{
@@ -448,7 +449,7 @@ mod tests {
     struct StoredChunk<S> {
         stream: TestStream,
         store: Arc<S>,
-        sealed: SealedChunk,
+        encrypted: EncryptedChunk,
         batches: Vec<Batch>,
         location: pb::ChunkLocation,
     }
@@ -457,19 +458,24 @@ mod tests {
         async fn new(store: S) -> Self {
             let stream = TestStream::new(1);
             let batches = run(100, 80, 30_000);
-            let sealed = stream.seal(&batches);
+            let encrypted = stream.encrypt(&batches);
             store
-                .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+                .put(
+                    encrypted.key(),
+                    encrypted.bytes().clone(),
+                    Condition::Absent,
+                )
                 .await
                 .unwrap();
             let stream_id = stream.identity().stream_id;
-            let (names, chunk_ref) = (&stream.names, sealed.chunk_ref());
+            let names = &stream.names;
+            let chunk_ref = encrypted.chunk_ref();
             let location =
                 location(&store, names, stream_id, chunk_ref, &stream.key, URL_TTL).await;
             let location = location.unwrap();
             Self {
                 store: Arc::new(store),
-                sealed,
+                encrypted,
                 batches,
                 location,
                 stream,
@@ -477,9 +483,12 @@ mod tests {
         }
 
         fn stored(&self, start: StartPosition) -> ChunkReader {
-            let (store, names) = (Arc::clone(&self.store), &self.stream.names);
-            let (stream_id, chunk) = (self.stream.identity().stream_id, self.sealed.chunk_ref());
-            let (chunk, key) = (chunk.clone(), &self.stream.key);
+            let store = Arc::clone(&self.store);
+            let names = &self.stream.names;
+            let stream_id = self.stream.identity().stream_id;
+            let chunk = self.encrypted.chunk_ref();
+            let chunk = chunk.clone();
+            let key = &self.stream.key;
             ChunkReader::stored(
                 store,
                 names,
@@ -592,11 +601,11 @@ mod tests {
     #[tokio::test]
     async fn flipped_bit_stops_reader_and_names_the_object() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
-        let len = stored.sealed.bytes().len();
+        let len = stored.encrypted.bytes().len();
         for at in (0..len).step_by(len / 20) {
-            let mut changed = stored.sealed.bytes().to_vec();
+            let mut changed = stored.encrypted.bytes().to_vec();
             changed[at] ^= 0x10;
-            stored.store.tamper(stored.sealed.key(), changed.into());
+            stored.store.tamper(stored.encrypted.key(), changed.into());
             let mut reader = stored.located(CHUNK_START);
             let mut good = Vec::new();
             let error = loop {
@@ -606,7 +615,7 @@ mod tests {
                     Err(error) => break error,
                 }
             };
-            let object = format!("mem:{}", stored.sealed.key());
+            let object = format!("mem:{}", stored.encrypted.key());
             assert_eq!(
                 error,
                 ReadError::Damaged(DamagedError { object }),
@@ -625,10 +634,12 @@ mod tests {
     #[tokio::test]
     async fn truncated_chunk_is_reported_as_damaged() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
-        let bytes = stored.sealed.bytes();
-        let head_len = usize::try_from(stored.sealed.head_len()).unwrap();
+        let bytes = stored.encrypted.bytes();
+        let head_len = usize::try_from(stored.encrypted.head_len()).unwrap();
         for len in [0, 1, head_len - 1, head_len, head_len + 1, bytes.len() - 1] {
-            stored.store.tamper(stored.sealed.key(), bytes.slice(..len));
+            stored
+                .store
+                .tamper(stored.encrypted.key(), bytes.slice(..len));
             for reader in [stored.located(CHUNK_START), stored.stored(CHUNK_START)] {
                 assert!(
                     matches!(read_all(reader).await, Err(ReadError::Damaged(_))),
@@ -644,7 +655,7 @@ mod tests {
     async fn store_errors_reach_the_reader() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
         stored.store.fail_next(StoreOperation::Get, Fault::NotFound);
-        let key = stored.sealed.key().to_string();
+        let key = stored.encrypted.key().to_string();
         assert_eq!(
             read_all(stored.located(CHUNK_START)).await,
             Err(ReadError::Store(Error::NotFound { key }))
@@ -691,7 +702,8 @@ mod tests {
             wrong_bit: 100,
             delay: 200,
         };
-        let (mut whole, mut failed) = (0, 0);
+        let mut whole = 0;
+        let mut failed = 0;
         for seed in 0..20 {
             stored.store.fail_at_random(rates, seed);
             match read_all(stored.located(CHUNK_START)).await {

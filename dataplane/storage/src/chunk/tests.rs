@@ -8,11 +8,11 @@ use pyramid_protocol::{
 use sha2::{Digest, Sha256};
 
 use super::{
-    Chunk, ChunkHeader, ChunkIdentity, HEADER_LEN, SealedChunk,
+    Chunk, ChunkHeader, ChunkIdentity, EncryptedChunk, HEADER_LEN, encrypt,
     fixture::{TestStream, batch, encode_plaintext, run, stored},
     format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX},
     fuzz::forge_chunk,
-    location, newer_version, seal,
+    location, newer_version,
 };
 use crate::{
     cluster_id::ClusterId,
@@ -32,23 +32,21 @@ struct ChunkOpeners {
 }
 
 impl ChunkOpeners {
-    async fn new(stream: TestStream, sealed: &SealedChunk) -> Self {
+    async fn new(stream: TestStream, encrypted: &EncryptedChunk) -> Self {
         let store = MemoryStore::new();
-        let (id, lifetime) = (
-            stream.identity().stream_id,
-            std::time::Duration::from_secs(60),
-        );
+        let id = stream.identity().stream_id;
+        let lifetime = std::time::Duration::from_secs(60);
         let location = location(
             &store,
             &stream.names,
             id,
-            sealed.chunk_ref(),
+            encrypted.chunk_ref(),
             &stream.key,
             lifetime,
         );
         let location = location.await.unwrap();
         Self {
-            chunk_ref: sealed.chunk_ref().clone(),
+            chunk_ref: encrypted.chunk_ref().clone(),
             location,
             stream,
         }
@@ -79,12 +77,12 @@ async fn small_chunk() -> (ChunkOpeners, Bytes) {
         batch(7, 1_000, &["first", "second"]),
         batch(9, 1_001, &["third"]),
     ];
-    let sealed = stream.seal(&batches);
-    let readers = ChunkOpeners::new(stream, &sealed).await;
-    for opened in readers.open(sealed.bytes()) {
+    let encrypted = stream.encrypt(&batches);
+    let readers = ChunkOpeners::new(stream, &encrypted).await;
+    for opened in readers.open(encrypted.bytes()) {
         assert_eq!(opened.as_deref(), Ok(batches.as_slice()));
     }
-    (readers, sealed.bytes().clone())
+    (readers, encrypted.bytes().clone())
 }
 
 /// This test covers invariant I1 of `docs/internals/security.md`.
@@ -122,21 +120,21 @@ async fn with_equal_frames() -> (ChunkOpeners, Vec<Bytes>) {
             batch(number, 1_000, &[value])
         })
         .collect();
-    let sealed = stream.seal(&batches);
-    let chunk = Chunk::open("chunk", &stream.key, sealed.bytes()).unwrap();
+    let encrypted = stream.encrypt(&batches);
+    let chunk = Chunk::open("chunk", &stream.key, encrypted.bytes()).unwrap();
     let mut parts = vec![
-        sealed
+        encrypted
             .bytes()
-            .slice(..usize::try_from(sealed.head_len()).unwrap()),
+            .slice(..usize::try_from(encrypted.head_len()).unwrap()),
     ];
     parts.extend(chunk.frames().map(|frame| {
         let position = |at| usize::try_from(at).unwrap();
-        sealed
+        encrypted
             .bytes()
             .slice(position(frame.range.start)..position(frame.range.end))
     }));
     assert!(parts[1..].iter().all(|frame| frame.len() == parts[1].len()));
-    (ChunkOpeners::new(stream, &sealed).await, parts)
+    (ChunkOpeners::new(stream, &encrypted).await, parts)
 }
 
 /// This test covers invariant I3 of `docs/internals/security.md`. The header counts the frames, so
@@ -227,7 +225,8 @@ async fn chunk_cannot_be_substituted_for_another() {
         batch(8, 1_000, &["first", "second"]),
         batch(10, 1_001, &["third"]),
     ];
-    let (stream_id, other_stream) = (identity.stream_id, StreamId::new(78).unwrap());
+    let stream_id = identity.stream_id;
+    let other_stream = StreamId::new(78).unwrap();
     for (what, identity, batches) in [
         ("another attempt", identity, &batches),
         ("another offset", identity, &moved),
@@ -280,8 +279,8 @@ async fn chunk_cannot_be_substituted_for_another() {
             &batches,
         ),
     ] {
-        let other = seal(&identity, batches, entropy).unwrap();
-        // The store returns a different chunk that was sealed under the same stream key.
+        let other = encrypt(&identity, batches, entropy).unwrap();
+        // The store returns a different chunk that was encrypted under the same stream key.
         let [by_itself, by_ref, by_location] = readers.open(other.bytes());
         assert!(by_itself.is_ok(), "{what}: the chunk is valid on its own");
         assert!(by_ref.is_err(), "{what} by reference");
@@ -351,7 +350,7 @@ async fn version_must_match_the_header() {
 #[test]
 fn newer_version_is_not_mistaken_for_damage() {
     let stream = TestStream::new(1);
-    let mut bytes = stream.seal(&run(100, 2, 50)).bytes().to_vec();
+    let mut bytes = stream.encrypt(&run(100, 2, 50)).bytes().to_vec();
     assert_eq!(newer_version(&bytes, &stream.key), None);
     bytes[8] = 2;
     assert_eq!(
@@ -377,7 +376,7 @@ async fn swapped_or_unrelated_keys_are_rejected() {
         entropy,
     } = &readers.stream;
     let stream_id = readers.stream.identity().stream_id;
-    let other = readers.stream.seal(&run(100, 2, 50));
+    let other = readers.stream.encrypt(&run(100, 2, 50));
 
     let mut exchanged = bytes.to_vec();
     exchanged[120..160].copy_from_slice(&other.chunk_ref().wrapped_key);
@@ -475,32 +474,35 @@ async fn reader_cannot_forge_a_chunk() {
     // A reader replaces the records of its chunk, or writes the next chunk.
     for base in [7, 10] {
         let plain = encode_plaintext(&[batch(base, 1_001, &["pay", "9000", "to mallory"])]);
-        let (base_offset, next_offset) = (Offset::new(base), Offset::new(base + 3));
+        let base_offset = Offset::new(base);
+        let next_offset = Offset::new(base + 3);
         let mut header = ChunkHeader {
             base_offset,
             next_offset,
             ..genuine.clone()
         };
-        (header.batch_count, header.first_time_ms) = (1, 1_001);
+        header.batch_count = 1;
+        header.first_time_ms = 1_001;
         let forged = ForgedFrame {
             first_offset: base,
             first_time_ms: 1_001,
             batch_count: 1,
             ..uncompressed_frame(&plain)
         };
-        let (context, mut ciphertext) = (header.frame_context(), Vec::new());
+        let context = header.frame_context();
+        let mut ciphertext = Vec::new();
         let binding = FrameBinding {
             number: 0,
             context: &context,
             keys: &keys,
         };
-        let rows = [frame::seal_forged(&forged, &binding, &mut ciphertext)];
+        let rows = [frame::encrypt_forged(&forged, &binding, &mut ciphertext)];
         header.plain_bytes = len(&plain).into();
         header.total_len = (location.head_len + len(&ciphertext)).into();
 
-        let by_reader = frame::seal_head(&header.encode(), &rows, &keys);
+        let by_reader = frame::encode_head(&header.encode(), &rows, &keys);
         readers.assert_rejected(&[by_reader, ciphertext.clone()].concat(), "a reader's MAC");
-        let by_writer = header.seal_head(&rows, &readers.stream.key, &keys);
+        let by_writer = header.encode_head(&rows, &readers.stream.key, &keys);
         let [by_itself, ..] = readers.open(&[by_writer, ciphertext].concat());
         assert!(by_itself.is_ok(), "only the writer MAC is wrong");
     }
@@ -510,17 +512,16 @@ async fn reader_cannot_forge_a_chunk() {
 #[test]
 fn leaked_generation_reveals_nothing_about_later_chunks() {
     let stream = TestStream::new(1);
-    let (leaked, records) = (&stream.key, [batch(7, 1_000, &["yes"])]);
+    let leaked = &stream.key;
+    let records = [batch(7, 1_000, &["yes"])];
     let rotated = leaked.clone().rotate(&stream.entropy).unwrap();
     let identity = ChunkIdentity {
         stream_key: &rotated,
         ..stream.identity()
     };
-    let (old, new) = (
-        stream.seal(&records),
-        seal(&identity, &records, &stream.entropy).unwrap(),
-    );
-    let opens = |key, chunk: &SealedChunk| Chunk::open("chunk", key, chunk.bytes()).is_ok();
+    let old = stream.encrypt(&records);
+    let new = encrypt(&identity, &records, &stream.entropy).unwrap();
+    let opens = |key, chunk: &EncryptedChunk| Chunk::open("chunk", key, chunk.bytes()).is_ok();
     assert_eq!(
         [
             opens(leaked, &old),
@@ -548,7 +549,7 @@ fn compressed_size_confirms_a_guess() {
     let secret = "token=d41c07be93a85f12e6b04c7a19f3d852";
     let size = |guess: &str| {
         let records = [".".repeat(500) + secret, guess.to_owned()];
-        stream.seal(&[batch(0, 1_000, &records)]).bytes().len()
+        stream.encrypt(&[batch(0, 1_000, &records)]).bytes().len()
     };
     assert!(size(secret) < size("token=5f2b9c1e77a04d63a07e61d9c3b2485f"));
 }
@@ -625,8 +626,8 @@ fn packed(packed: Vec<u8>, plain_len: u32) -> ForgedFrame {
 /// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
 fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut ChunkHeader)) -> Result<Vec<Batch>, ()> {
     let stream = TestStream::new(1);
-    let sealed = stream.seal(&batches());
-    let header = ChunkHeader::decode(sealed.bytes()).unwrap();
+    let encrypted = stream.encrypt(&batches());
+    let header = ChunkHeader::decode(encrypted.bytes()).unwrap();
     let bytes = forge_chunk(header, frames, &stream.key, &stream.entropy, change);
     Chunk::open("chunk", &stream.key, &bytes)
         .and_then(|chunk| chunk.open_all(&bytes))
@@ -817,16 +818,16 @@ fn header_that_contradicts_its_table_is_rejected() {
         ("no frame", |header| header.frame_count = 0),
         ("plain bytes", |header| header.plain_bytes += 1),
         ("too many plain bytes", |header| {
-            header.plain_bytes = PLAIN_BYTES_MAX + 1
+            header.plain_bytes = PLAIN_BYTES_MAX + 1;
         }),
         ("u64::MAX bytes", |header| header.total_len = u64::MAX),
         ("one byte too short", |header| header.total_len -= 1),
         ("a later end", |header| header.next_offset = Offset::new(11)),
         ("an earlier end", |header| {
-            header.next_offset = Offset::new(9)
+            header.next_offset = Offset::new(9);
         }),
         ("no records", |header| {
-            header.next_offset = header.base_offset
+            header.next_offset = header.base_offset;
         }),
         ("another time", |header| header.last_time_ms = 1_002),
     ];
@@ -841,8 +842,8 @@ fn header_that_contradicts_its_table_is_rejected() {
 #[test]
 fn header_with_oversized_fields_is_rejected() {
     let stream = TestStream::new(1);
-    let sealed = stream.seal(&batches());
-    let good = sealed.bytes();
+    let encrypted = stream.encrypt(&batches());
+    let good = encrypted.bytes();
     assert!(
         Chunk::open("chunk", &stream.key, good).is_ok(),
         "the unmodified input must be accepted"
@@ -1018,5 +1019,5 @@ fn largest_append_fits_in_one_frame() {
     let records = Records::from_values([&value, &value]).unwrap();
     let batch = Batch::new(Offset::new(0), 1, &records);
     assert!(batch.encoded_len() > BATCH_LEN_MAX - 100);
-    stream.seal(&[batch]).verify(&stream.identity()).unwrap();
+    stream.encrypt(&[batch]).verify(&stream.identity()).unwrap();
 }

@@ -433,7 +433,8 @@ pub(crate) fn fuzz_response(bytes: &[u8]) {
     *response.status_mut() = status.unwrap_or(StatusCode::OK);
     for line in lines.by_ref().take_while(|line| !line.is_empty()) {
         let mut parts = line.splitn(2, |byte| *byte == b':');
-        let (name, value) = (parts.next(), parts.next().unwrap_or_default());
+        let name = parts.next();
+        let value = parts.next().unwrap_or_default();
         let name = name.and_then(|name| HeaderName::from_bytes(name).ok());
         if let (Some(name), Ok(value)) = (name, HeaderValue::from_bytes(value)) {
             response.headers_mut().insert(name, value);

@@ -236,7 +236,8 @@ pub(super) fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
             .unwrap_or(usize::MAX)
             .min(bytes.len())
     };
-    let (start, end) = (at(range.start), at(range.end));
+    let start = at(range.start);
+    let end = at(range.end);
     bytes.slice(start..end.max(start))
 }
 

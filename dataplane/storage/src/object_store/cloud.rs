@@ -39,7 +39,7 @@ use tokio::{io::AsyncReadExt, sync::Mutex, time::Instant};
 use zeroize::Zeroizing;
 
 use self::{
-    failure::{Advice, Failure, FailureContext},
+    failure::{Failure, FailureContext, ProviderTerms},
     transport::{ResponseLimit, Transport},
 };
 use super::{
@@ -63,7 +63,7 @@ pub(super) trait Service: Send + Sync + 'static {
 
     /// The name of the file in `--store-credentials`.
     const KEY_FILE: &'static str;
-    const ADVICE: Advice;
+    const ADVICE: ProviderTerms;
 
     /// Builds a client that uses the content of the key file, or else the workload's identity.
     fn client(&self, key: Option<&str>, transport: &Transport) -> Result<Self::Client, Failure>;
@@ -193,7 +193,8 @@ impl<S: Service> CloudStore<S> {
     }
 
     async fn read(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Failure> {
-        let (client, path) = (self.client().await?, client_path(key));
+        let client = self.client().await?;
+        let path = client_path(key);
         let object = |meta: &ObjectMeta, bytes| Object {
             bytes,
             total_len: meta.size,
@@ -212,7 +213,8 @@ impl<S: Service> CloudStore<S> {
             .insert(ResponseLimit(range.end - range.start));
         let failure = match client.get_opts(&path, options).await {
             Ok(got) => {
-                let (meta, len) = (got.meta.clone(), got.range.end - got.range.start);
+                let meta = got.meta.clone();
+                let len = got.range.end - got.range.start;
                 let bytes = got.bytes().await?;
                 if bytes.len() as u64 != len {
                     return Err(Failure::InvalidResponse(

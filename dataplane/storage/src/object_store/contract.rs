@@ -70,7 +70,8 @@ async fn race_puts(
 ) -> Vec<Bytes> {
     let mut tasks = JoinSet::new();
     for number in first..first + 16 {
-        let (store, condition) = (Arc::clone(store), condition.clone());
+        let store = Arc::clone(store);
+        let condition = condition.clone();
         tasks.spawn(async move {
             let content = Bytes::from(vec![number; 10_000]);
             loop {

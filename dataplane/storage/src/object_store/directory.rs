@@ -157,7 +157,8 @@ impl ObjectStore for DirectoryStore {
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let (owned, after) = (prefix.to_owned(), after.cloned());
+        let owned = prefix.to_owned();
+        let after = after.cloned();
         self.call("list", prefix, move |root| {
             root.list(&owned, after.as_ref())
         })
@@ -341,10 +342,8 @@ impl RootDir {
                 key: key.to_string(),
             });
         }
-        let (start, end) = (
-            range.start.min(metadata.len()),
-            range.end.min(metadata.len()),
-        );
+        let start = range.start.min(metadata.len());
+        let end = range.end.min(metadata.len());
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(start)).map_err(failed)?;
         Read::by_ref(&mut file)
@@ -420,7 +419,8 @@ impl RootDir {
 
 /// Classifies an I/O error as an object store error.
 fn io_error(action: &'static str, key: &str, source: &io::Error) -> Error {
-    let (key, reason) = (key.to_owned(), source.to_string());
+    let key = key.to_owned();
+    let reason = source.to_string();
     if matches!(
         source.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded
@@ -496,7 +496,7 @@ fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<u32> {
 /// the write-ahead log from the page cache.
 #[cfg(target_os = "linux")]
 fn evict_from_page_cache(file: &File) {
-    // This is only a hint, so a failure is harmless.
+    // `fadvise` is only a hint, so a failure is harmless.
     nix::fcntl::posix_fadvise(
         file,
         0,

@@ -458,7 +458,8 @@ fn draw_random_fault(
         delay,
     } = rates;
     let of_get = |rate| if call == StoreOperation::Get { rate } else { 0 };
-    let (mut roll, detail) = (entropy.u64() % 1000, entropy.u64());
+    let mut roll = entropy.u64() % 1000;
+    let detail = entropy.u64();
     [
         (fail_before, Fault::FailBefore),
         (timeout_after, Fault::TimeoutAfter),

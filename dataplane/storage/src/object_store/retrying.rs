@@ -111,7 +111,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn transient_errors_are_retried_up_to_the_limit() {
         let memory = Arc::new(MemoryStore::new());
-        let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
+        let store = RetryingStore::new(memory.clone(), 12);
+        let key = "a".parse().unwrap();
         (0..11).for_each(|_| memory.fail_next(StoreOperation::Put, Fault::FailBefore));
         store
             .put(&key, Bytes::from_static(b"1"), Condition::Absent)
@@ -129,7 +130,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn permanent_errors_are_not_retried() {
         let memory = Arc::new(MemoryStore::new());
-        let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
+        let store = RetryingStore::new(memory.clone(), 12);
+        let key = "a".parse().unwrap();
         let missing = store.get(&key, 0..1).await;
         assert!(
             matches!(missing, Err(Error::NotFound { .. })),

@@ -82,7 +82,7 @@ pub struct BucketSettings {
     pub(super) bucket: String,
     pub(super) endpoint: Option<Endpoint>,
     pub(super) region: Option<String>,
-    pub(super) ca_file: Option<PathBuf>,
+    pub(crate) ca_file: Option<PathBuf>,
     pub(super) credentials_dir: Option<PathBuf>,
 }
 

@@ -91,7 +91,8 @@ impl Upload {
     ) -> Option<T> {
         let mut response = pin!(response);
         let len = self.len();
-        let (mut consumed_bytes, mut moved) = (0, Instant::now());
+        let mut consumed_bytes = 0;
+        let mut moved = Instant::now();
         loop {
             if let Ok(response) = timeout(CHECK_INTERVAL, response.as_mut()).await {
                 return Some(response);

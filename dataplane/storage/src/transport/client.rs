@@ -263,7 +263,8 @@ impl Service<Name> for GuardedResolver {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let (routes, resolving) = (self.0.clone(), GaiResolver::new().call(name));
+        let routes = self.0.clone();
+        let resolving = GaiResolver::new().call(name);
         Box::pin(async move {
             let addresses: Vec<_> = resolving.await?.collect();
             // A single blocked address suggests an attack, so the whole name is refused.

@@ -15,7 +15,7 @@ use pyramid_runtime::{Entropy, SeededEntropy};
 use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
     archive_object::{self, Sections},
-    chunk::{ChunkIdentity, DIGEST_START, DigestChain, seal},
+    chunk::{ChunkIdentity, DIGEST_START, DigestChain, encrypt},
     index_page,
     key_object::{KeyObject, Origin},
     object_names::ArchiveName,
@@ -102,9 +102,10 @@ fn compare(file: &str, bytes: &[u8]) -> Vec<u8> {
     golden
 }
 
-/// Seals the golden chunk with this build.
+/// Encrypts the golden chunk with this build.
 fn chunk() -> Bytes {
-    let (names, stream_key) = (names(), stream_key());
+    let names = names();
+    let stream_key = stream_key();
     let identity = ChunkIdentity {
         names: &names,
         epoch: 2,
@@ -114,14 +115,16 @@ fn chunk() -> Bytes {
         stream_key: &stream_key,
         digest_before: DIGEST_START,
     };
-    let (batches, entropy) = (batches(), SeededEntropy::new(3));
-    let sealed = seal(&identity, &batches, &entropy).unwrap();
-    sealed.bytes().clone()
+    let batches = batches();
+    let entropy = SeededEntropy::new(3);
+    let encrypted = encrypt(&identity, &batches, &entropy).unwrap();
+    encrypted.bytes().clone()
 }
 
 #[test]
 fn golden_chunk_round_trips() {
-    let (stream_key, golden) = (stream_key(), compare("chunk_v1.pyc", &chunk()));
+    let stream_key = stream_key();
+    let golden = compare("chunk_v1.pyc", &chunk());
     let chunk = Chunk::open("golden", &stream_key, &golden).unwrap();
     let batch_counts: Vec<_> = chunk.frames().map(|frame| frame.batch_count).collect();
     assert_eq!(batch_counts, [20, 1, 1]);
@@ -152,7 +155,7 @@ fn golden_key_object_round_trips() {
         },
     };
     let cluster_id = names().cluster_id();
-    let bytes = key_object.seal(cluster_id, &keks(), &SeededEntropy::new(4));
+    let bytes = key_object.encrypt(cluster_id, &keks(), &SeededEntropy::new(4));
     let golden = compare("key_object_v1.pyk", &bytes);
 
     let opened = KeyObject::open("golden", &golden, cluster_id, stream_id(), &keks()).unwrap();
@@ -161,7 +164,7 @@ fn golden_key_object_round_trips() {
         (&key_object.name, key_object.settings)
     );
     assert_eq!(opened.origin, key_object.origin);
-    // The recovered key opens the chunk that was sealed under the original.
+    // The recovered key opens the chunk that was encrypted under the original.
     let chunk = chunk();
     let opened = Chunk::open("golden", &opened.key, &chunk)
         .unwrap()
@@ -172,16 +175,15 @@ fn golden_key_object_round_trips() {
 
 #[test]
 fn golden_snapshot_round_trips() {
-    let (cluster_id, id) = (
-        names().cluster_id(),
-        SnapshotId {
-            index: 0x0102_0304,
-            term: 7,
-        },
-    );
+    let cluster_id = names().cluster_id();
+    let id = SnapshotId {
+        index: 0x0102_0304,
+        term: 7,
+    };
     let image = "what the Writer's state is; ".repeat(20_000).into_bytes();
-    let sealed = snapshot_object::seal(cluster_id, id, &image, &keks(), &SeededEntropy::new(5));
-    let golden = compare("snapshot_v1.pys", &sealed.unwrap());
+    let encrypted =
+        snapshot_object::encrypt(cluster_id, id, &image, &keks(), &SeededEntropy::new(5));
+    let golden = compare("snapshot_v1.pys", &encrypted.unwrap());
     let opened = snapshot_object::open("golden", &golden, cluster_id, id, &keks()).unwrap();
     assert!(*opened == image);
 }
@@ -199,27 +201,30 @@ fn golden_archive_object_round_trips() {
         "the index; ".repeat(20),
         "the records of a stream; ".repeat(20_000),
     ];
-    let (cluster_id, mut sections) = (names().cluster_id(), Sections::default());
+    let cluster_id = names().cluster_id();
+    let mut sections = Sections::default();
     for part in &parts {
         sections.write(part.as_bytes());
         sections.end_section();
     }
-    let sealed = sections.seal(cluster_id, &name, &keks(), &SeededEntropy::new(6));
-    let golden = compare("archive_v1.pya", &sealed.unwrap());
+    let encrypted = sections.encrypt(cluster_id, &name, &keks(), &SeededEntropy::new(6));
+    let golden = compare("archive_v1.pya", &encrypted.unwrap());
     let opened = archive_object::open("golden", &golden, cluster_id, &name, &keks()).unwrap();
     assert!(opened == parts.concat());
 }
 
 #[test]
 fn golden_index_page_round_trips() {
-    let (key, chunk) = (stream_key(), chunk());
+    let key = stream_key();
+    let chunk = chunk();
     let chunks = [Chunk::open("golden", &key, &chunk)
         .unwrap()
         .to_ref(&chunk, 7)
         .unwrap()];
-    let (cluster_id, entropy) = (names().cluster_id(), SeededEntropy::new(7));
+    let cluster_id = names().cluster_id();
+    let entropy = SeededEntropy::new(7);
     let (bytes, page) =
-        index_page::seal(cluster_id, stream_id(), 100, &chunks, &key, &entropy).unwrap();
+        index_page::encrypt(cluster_id, stream_id(), 100, &chunks, &key, &entropy).unwrap();
     let golden = compare("index_page_v1.pyi", &bytes);
     assert_eq!(
         index_page::open(&names(), stream_id(), &page, &key, &golden).unwrap(),

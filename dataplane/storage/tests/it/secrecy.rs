@@ -7,7 +7,7 @@ use pyramid_protocol::{Batch, Offset, Records, StreamId};
 use pyramid_runtime::SeededEntropy;
 use pyramid_storage::{
     ClusterId, Keks, ObjectNames, StreamKey,
-    chunk::{ChunkIdentity, DIGEST_START, location, seal},
+    chunk::{ChunkIdentity, DIGEST_START, encrypt, location},
     key_object::{KeyObject, Origin},
     object_store::{Condition, MemoryStore, ObjectStore},
 };
@@ -25,7 +25,8 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let entropy = SeededEntropy::new(1);
     let kek_file = Keks::generate("k1", &entropy);
     let keks = Keks::parse(&kek_file).unwrap();
-    let (stream_id, stream_key) = (StreamId::new(77).unwrap(), StreamKey::random(&entropy));
+    let stream_id = StreamId::new(77).unwrap();
+    let stream_key = StreamKey::random(&entropy);
     let record = pb::Record {
         value: Bytes::from_static(MARKER),
         ..pb::Record::default()
@@ -42,27 +43,30 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
         digest_before: DIGEST_START,
     };
     let batches = std::slice::from_ref(&batch);
-    let sealed = seal(&identity, batches, &entropy).unwrap();
+    let encrypted = encrypt(&identity, batches, &entropy).unwrap();
     let name = "a stream's name";
-    let (key, origin) = (stream_key.clone(), Origin::default());
     let key_object = KeyObject {
         stream_id,
         name: name.to_owned(),
-        key,
+        key: stream_key.clone(),
         settings: None,
-        origin,
+        origin: Origin::default(),
     };
 
     let store = MemoryStore::new();
     store
-        .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
+        .put(
+            encrypted.key(),
+            encrypted.bytes().clone(),
+            Condition::Absent,
+        )
         .await
         .unwrap();
-    let sealed_key = key_object.seal(names.cluster_id(), &keks, &entropy);
+    let encrypted_key = key_object.encrypt(names.cluster_id(), &keks, &entropy);
     store
         .put(
             &names.key_object(stream_id, 1),
-            sealed_key,
+            encrypted_key,
             Condition::Absent,
         )
         .await
@@ -72,7 +76,7 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
         &store,
         &names,
         stream_id,
-        sealed.chunk_ref(),
+        encrypted.chunk_ref(),
         &stream_key,
         lifetime,
     );

@@ -77,7 +77,8 @@ async fn request_body_is_not_awaited() {
 
 /// Starts a server on an in-memory port. It stops when the task set is dropped.
 fn serve(registry: Registry) -> (PipeConnect, JoinSet<()>) {
-    let ((connections, accept), mut server) = (pipes(), JoinSet::new());
+    let (connections, accept) = pipes();
+    let mut server = JoinSet::new();
     let health = Arc::new(FakeHealth::default());
     server.spawn(ops::serve(
         accept,

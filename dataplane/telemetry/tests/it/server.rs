@@ -53,7 +53,8 @@ impl Server {
         let mut registry = Registry::with_prefix("p");
         let counter = Counter::default();
         registry.register("turns", "Turns taken", counter.clone());
-        let (health, shutdown) = (FakeHealth::default(), CancellationToken::new());
+        let health = FakeHealth::default();
+        let shutdown = CancellationToken::new();
         let mut task = JoinSet::new();
         task.spawn(ops::serve(
             accept,

@@ -367,7 +367,8 @@ fn damaged_ca_is_not_reported_as_missing() {
     let path = temp_dir.path().join("ca");
     assert!(matches!(Authority::load(&path), Err(Error::Missing { .. })));
     authority().save(&path).unwrap();
-    let (key, certificate) = (path.join(KEY_FILE), path.join(CERTIFICATE_FILE));
+    let key = path.join(KEY_FILE);
+    let certificate = path.join(CERTIFICATE_FILE);
     let key_text = fs::read_to_string(&key).unwrap();
     let certificate_text = fs::read_to_string(&certificate).unwrap();
     let leaf = authority().issue(&user(), &NOW).unwrap();
@@ -456,7 +457,8 @@ fn csr_must_be_signed_by_its_own_key() {
     assert_eq!(issue(csr.der()), Ok(()));
     // Swap another public key into the signed CSR.
     let other = KeyPair::generate().unwrap();
-    let (own, others) = (key.public_key_raw(), other.public_key_raw());
+    let own = key.public_key_raw();
+    let others = other.public_key_raw();
     let mut forged = csr.der().to_vec();
     let at = forged
         .windows(own.len())
@@ -528,13 +530,15 @@ fn ca_round_trips_through_pem() {
         not_after_ms: NOW_MS + 43_200_000,
     };
     assert_eq!(BACKDATED, Duration::from_secs(300));
-    let (key, chain) = (issued.key_pem.as_bytes(), issued.chain_pem.as_bytes());
+    let key = issued.key_pem.as_bytes();
+    let chain = issued.chain_pem.as_bytes();
     assert_eq!(old.recognize(key, chain, &NOW), Some(recognized));
 }
 
 #[test]
 fn mismatched_pem_is_rejected() {
-    let (one, other) = (authority(), authority());
+    let one = authority();
+    let other = authority();
     let reason = |certificate: &str, key: &str| {
         Authority::from_pem(certificate, key)
             .err()
@@ -555,7 +559,8 @@ fn mismatched_pem_is_rejected() {
 
 #[test]
 fn only_a_valid_leaf_of_this_root_is_recognized() {
-    let (one, other) = (authority(), authority());
+    let one = authority();
+    let other = authority();
     let leaf = one.issue(&writer(), &NOW).unwrap();
     let again = one.issue(&writer(), &NOW).unwrap();
     let recognizes = |authority: &Authority, key: &str, chain: &str, at_ms: u64| {

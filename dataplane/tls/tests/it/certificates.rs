@@ -106,7 +106,8 @@ async fn self_signed_client_is_refused() {
 #[tokio::test]
 async fn ca_with_same_name_and_other_key_is_refused() {
     let pki = TestPki::new();
-    let (forge, double) = (TestCa::root_named("a root"), TestCa::root_named("a root"));
+    let forge = TestCa::root_named("a root");
+    let double = TestCa::root_named("a root");
     let server = pki.server_trusting(&forge).await;
     pki.raw_handshake(&server, double.leaf(|_| {}))
         .await
@@ -126,7 +127,8 @@ async fn ca_with_same_name_and_other_key_is_refused() {
 async fn stolen_certificate_without_key_is_refused() {
     let pki = TestPki::new();
     let server = EchoServer::start(&pki.writer()).await;
-    let (stolen, own) = (pki.client_cert(), pki.client_cert());
+    let stolen = pki.client_cert();
+    let own = pki.client_cert();
     let chain = stolen.chain.clone();
     pki.raw_handshake(
         &server,
@@ -218,10 +220,8 @@ async fn client_without_client_usage_is_refused() {
     let with = |purposes: &[ExtendedKeyUsagePurpose]| {
         forge.leaf(|leaf| leaf.extended_key_usages = purposes.to_vec())
     };
-    let (servers, clients) = (
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    );
+    let servers = ExtendedKeyUsagePurpose::ServerAuth;
+    let clients = ExtendedKeyUsagePurpose::ClientAuth;
     pki.raw_handshake(&server, with(std::slice::from_ref(&servers)))
         .await
         .unwrap_err();

@@ -300,7 +300,8 @@ async fn accept_is_cancel_safe() {
     let client = pki.user();
     let mut clients = JoinSet::new();
     for _ in 0..10 {
-        let (client, pipes) = (client.clone(), pipes.clone());
+        let client = client.clone();
+        let pipes = pipes.clone();
         clients.spawn(async move { read_greeting(connect(&client, &pipes).await?).await });
     }
     let mut taken = Vec::new();
@@ -330,7 +331,8 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
         dns_names: vec![namespace_uid_name("4f1c")],
         ..user_request()
     };
-    let (client, good) = (pki.open("user", &request), pipes.clone());
+    let client = pki.open("user", &request);
+    let good = pipes.clone();
     let mut clients = JoinSet::new();
     clients.spawn(async move { read_greeting(connect(&client, &good).await?).await });
     let mut first = accept.accept().await.unwrap();

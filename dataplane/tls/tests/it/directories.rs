@@ -24,7 +24,8 @@ fn each_directory_problem_has_its_own_error() {
     let issued = pki.authority.issue(&user_request(), &*pki.clock).unwrap();
     let other = pki.authority.issue(&user_request(), &*pki.clock).unwrap();
     let stranger = TestPki::new();
-    let (key, chain) = (&*issued.key_pem, &*issued.chain_pem);
+    let key = &*issued.key_pem;
+    let chain = &*issued.chain_pem;
     let bundle = pki.authority.bundle_pem();
     let long = format!("{}{key}", "#\n".repeat(1 << 19));
     let leaf_as_root = format!("{bundle}{chain}");
@@ -183,9 +184,11 @@ fn status_describes_the_current_certificate() {
 
 #[test]
 fn replacement_bundle_must_trust_the_certificate() {
-    let (pki, stranger) = (TestPki::new(), TestPki::new());
+    let pki = TestPki::new();
+    let stranger = TestPki::new();
     let directory = pki.write("user", &user_request());
-    let (ours, theirs) = (pki.authority.bundle_pem(), stranger.authority.bundle_pem());
+    let ours = pki.authority.bundle_pem();
+    let theirs = stranger.authority.bundle_pem();
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
     let pair = (read("tls.key"), read("tls.crt"));
     let both = bundle::join(&[ours, theirs]).unwrap();

@@ -267,10 +267,8 @@ async fn anonymous_port_accepts_clients_without_identity() {
 async fn http_1_is_only_accepted_on_http_ports() {
     let pki = TestPki::new();
     let tls = operator(&pki);
-    let (grpc, http) = (
-        start(&tls, Protocols::Grpc).await,
-        start(&tls, Protocols::Http).await,
-    );
+    let grpc = start(&tls, Protocols::Grpc).await;
+    let http = start(&tls, Protocols::Http).await;
     for (protocols, is_accepted) in [
         (vec![b"h2".to_vec()], true),
         (vec![b"http/1.1".to_vec(), b"h2".to_vec()], true),

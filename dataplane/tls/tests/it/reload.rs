@@ -33,7 +33,8 @@ impl WatchedDirectory {
     fn new(tls: Tls) -> Self {
         let shutdown = CancellationToken::new();
         let mut watch_task = JoinSet::new();
-        let (watched, stop) = (tls.clone(), shutdown.clone());
+        let watched = tls.clone();
+        let stop = shutdown.clone();
         watch_task.spawn(async move { watched.watch(POLL_INTERVAL, stop).await });
         Self {
             tls,
@@ -91,7 +92,8 @@ async fn new_leaf_applies_only_to_new_connections() {
 async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let pki = TestPki::new();
     let next = authority(&pki.clock);
-    let (old_pem, new_pem) = (pki.authority.bundle_pem(), next.bundle_pem());
+    let old_pem = pki.authority.bundle_pem();
+    let new_pem = next.bundle_pem();
     let both = bundle::join(&[old_pem, new_pem]).unwrap();
     let path = pki.write("writer", &writer_request());
     let watched = WatchedDirectory::new(Tls::open(&path, pki.clock.clone()).unwrap());
@@ -100,7 +102,8 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
         write(&pki.path(name), by, &user_request(), &both, &pki);
         Tls::open(&pki.path(name), pki.clock.clone()).unwrap()
     };
-    let (of_old, of_new) = (directory("old", &pki.authority), directory("new", &next));
+    let of_old = directory("old", &pki.authority);
+    let of_new = directory("new", &next);
 
     identity_seen_by_server(&of_old, &server).await;
     assert!(matches!(
@@ -273,7 +276,8 @@ struct SkewFixture {
 
 impl SkewFixture {
     async fn new(pki: &TestPki) -> Self {
-        let (server, client) = (TestClock::at(NOW_MS), TestClock::at(NOW_MS));
+        let server = TestClock::at(NOW_MS);
+        let client = TestClock::at(NOW_MS);
         let writer = Tls::open(&pki.write("writer", &writer_request()), server.clone()).unwrap();
         let user = Tls::open(&pki.write("user", &user_request()), client.clone()).unwrap();
         let greeter = EchoServer::start(&writer).await;

@@ -187,7 +187,8 @@ fn crash_in_a_padded_write_loses_no_acknowledged_entry() {
 #[test]
 fn start_from_checkpoint_matches_full_scan() {
     let seeds = cases(60, 300);
-    let (mut skipped, mut compared) = (0, 0);
+    let mut skipped = 0;
+    let mut compared = 0;
     for seed in 0..seeds {
         let mut harness = WalHarness::new(new_disk(), seed);
         harness.run(&generate_purging(seed, 40));

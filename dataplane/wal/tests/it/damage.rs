@@ -115,6 +115,7 @@ fn open_outcome_for(disk: &SimDisk, identity: &WalIdentity, written: u64) -> Ope
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one row for each part of the log")]
 fn every_flipped_bit_gets_its_verdict() {
     let disk = whole_log();
     let idle_is_cut = Truncates {
@@ -350,19 +351,18 @@ fn zeroed_range_before_flushed_data_is_damage() {
 #[test]
 fn misplaced_blocks_are_never_accepted() {
     let disk = whole_log();
-    let (first, second) = (
-        disk.contents(FIRST_SEGMENT).unwrap(),
-        disk.contents(SECOND_SEGMENT).unwrap(),
-    );
+    let first = disk.contents(FIRST_SEGMENT).unwrap();
+    let second = disk.contents(SECOND_SEGMENT).unwrap();
     let copy = |from: &[u8], path: &str, at: usize| {
         let disk = disk.after_kill();
         disk.damage(path, |bytes| {
-            bytes[at..at + from.len()].copy_from_slice(from)
+            bytes[at..at + from.len()].copy_from_slice(from);
         })
         .unwrap();
         open_outcome(&disk)
     };
-    let (a, d) = (&first[4096..8192], &second[12288..16384]);
+    let a = &first[4096..8192];
+    let d = &second[12288..16384];
     assert_eq!(copy(a, FIRST_SEGMENT, 8192), Quarantines(8192), "A twice");
     assert_eq!(
         copy(d, FIRST_SEGMENT, 8192),

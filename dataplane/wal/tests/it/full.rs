@@ -45,7 +45,8 @@ impl TestWal {
     }
 
     fn append(&mut self) {
-        let (flushed, failed) = (Arc::clone(&self.flushed), Arc::clone(&self.failed));
+        let flushed = Arc::clone(&self.flushed);
+        let failed = Arc::clone(&self.failed);
         let notify = move |result: io::Result<()>| {
             let count = if result.is_ok() { &flushed } else { &failed };
             count.fetch_add(1, Ordering::Relaxed);

@@ -276,7 +276,8 @@ fn segments_that_start_with_an_idle_block_are_freed() {
         let base = wal.base(entry(last).id);
         for base in [None, Some(&base)] {
             for crashed in [disk.after_kill(), disk.after_power_cut(|_| false)] {
-                let (config, identity) = (workload::config(), &workload::IDENTITY);
+                let config = workload::config();
+                let identity = &workload::IDENTITY;
                 let (reopened, opened, _driver) =
                     Wal::open_driven(Arc::new(crashed), config, identity, base).unwrap();
                 assert_eq!(opened.purged, Some(mark));
@@ -474,13 +475,11 @@ async fn failed_sync_is_reported_to_all_waiters() {
 
 #[test]
 fn limited_reads_in_sequence_read_each_block_once() {
-    let (disk, config) = (
-        SimDisk::new(),
-        Config {
-            cache_bytes_max: 0,
-            ..config()
-        },
-    );
+    let disk = SimDisk::new();
+    let config = Config {
+        cache_bytes_max: 0,
+        ..config()
+    };
     wal::create(&disk, &config, &IDENTITY).unwrap();
     let (wal, _, mut driver) =
         Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None).unwrap();

@@ -10,7 +10,8 @@ use super::workload::{WalHarness, WorkloadStep, generate, generate_purging, new_
 
 #[test]
 fn parts_match_the_entry_after_truncations_and_restarts() {
-    let (mut wanted, mut found) = (0, 0);
+    let mut wanted = 0;
+    let mut found = 0;
     for seed in 0..100 {
         let steps = if seed % 2 == 0 {
             generate(seed, 60)

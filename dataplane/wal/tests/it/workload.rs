@@ -450,7 +450,8 @@ impl WalModel {
 
     /// Returns a callback that marks all atoms so far as acknowledged.
     pub(crate) fn callback(&self) -> Callback {
-        let (acknowledged, atoms) = (Arc::clone(&self.acknowledged), self.atoms.len());
+        let acknowledged = Arc::clone(&self.acknowledged);
+        let atoms = self.atoms.len();
         Box::new(move |result| {
             if result.is_ok() {
                 let before = acknowledged.swap(atoms, Ordering::Relaxed);

@@ -348,7 +348,8 @@ impl Admin for AdminService {
             cluster_id,
             request,
         } = request.into_inner();
-        let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
+        let member = self.leader(&cluster_id).await?;
+        let request = request.unwrap_or_default();
         // Like a local caller, the operator needs no permission on the stream.
         Ok(Response::new(
             remove_producers(&member, &Caller::Local, &request).await?,
@@ -373,7 +374,8 @@ impl Admin for AdminService {
             cluster_id,
             request,
         } = request.into_inner();
-        let (member, request) = (self.leader(&cluster_id).await?, request.unwrap_or_default());
+        let member = self.leader(&cluster_id).await?;
+        let request = request.unwrap_or_default();
         Ok(Response::new(
             cursors::change(&member, &Caller::Local, request).await?,
         ))
@@ -448,8 +450,8 @@ impl Admin for AdminService {
         let pb::ListConfigRequest { after, limit } = request.into_inner();
         let member = self.member()?;
         member.ensure_leader().await?;
-        let (limit, recovery_point_ms) =
-            (page_len(limit), member.shipper.recovery_point_ms().await);
+        let limit = page_len(limit);
+        let recovery_point_ms = member.shipper.recovery_point_ms().await;
         let list = member
             .view
             .read(|state, live| list_page(state, live, recovery_point_ms, &after, limit))?;

@@ -96,7 +96,7 @@ pub(super) struct Session {
     queued: VecDeque<QueuedAppend>,
     in_flight_bytes: usize,
     held_bytes: usize,
-    /// It is set while the session does not read because of its tenant's rate.
+    /// The slot that the session holds while its tenant's rate keeps it from reading.
     pacing_slot: Option<OwnedSemaphorePermit>,
     streams: HashMap<String, StreamState>,
     /// The name hashes of the streams for which an append was refused before it reached the
@@ -139,7 +139,7 @@ struct StreamState {
     /// Whether the last append could be refused while the next one succeeds. This is the case for a
     /// condition or a cursor, for a producer's first append, and after a gap in the sequence.
     is_uncertain: bool,
-    /// The producer id and epoch of the last append.
+    /// The producer id and instance of the last append.
     producer: Option<(u64, u32)>,
     /// The sequence number that follows the last append.
     next_sequence: Option<u64>,
@@ -275,7 +275,8 @@ impl Session {
 
     /// Returns whether the session may take another request.
     fn can_read(&self) -> bool {
-        let (admission, tenant) = (&self.member.admission, &self.tenant);
+        let admission = &self.member.admission;
+        let tenant = &self.tenant;
         let charged_bytes = self.in_flight_bytes + self.queued.len() * APPEND_OVERHEAD_BYTES;
         !self.is_closing
             && self.responses.len() < SESSION_APPENDS_MAX
@@ -407,19 +408,23 @@ impl Session {
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
-        let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
+        let member = &*self.member;
+        let caller = &self.caller;
+        let version = self.config_version;
         let IncomingAppend {
             number,
             arrived_at,
             ref mut request,
             ref mut memory,
         } = *incoming;
-        let (stream, bytes) = (request.stream.as_str(), request.payload_len());
+        let stream = request.stream.as_str();
+        let bytes = request.payload_len();
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
             Some(state) if state.must_wait(number, request) => {
                 memory.get_or_insert_with(|| self.account.track(Pool::Calls, bytes));
-                let (request, memory) = (mem::take(request), memory.take());
+                let request = mem::take(request);
+                let memory = memory.take();
                 state.held.push_back(IncomingAppend {
                     number,
                     arrived_at,
@@ -488,7 +493,8 @@ impl Session {
             (PendingResult::Appender(result), memory)
         };
         state.record_queued(is_conditional(request), request.producer, record_count);
-        let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
+        let stream = mem::take(&mut request.stream);
+        let has_producer = producer.is_some();
         self.queued.push_back(QueuedAppend {
             number,
             arrived_at,
@@ -622,12 +628,12 @@ impl StreamState {
         record_count: u32,
     ) {
         let continues = producer.is_none_or(|producer| {
-            self.producer == Some((producer.id, producer.epoch))
+            self.producer == Some((producer.id, producer.instance))
                 && self.next_sequence == Some(producer.sequence)
         });
         self.in_flight += 1;
         self.is_uncertain = is_conditional || !continues;
-        self.producer = producer.map(|producer| (producer.id, producer.epoch));
+        self.producer = producer.map(|producer| (producer.id, producer.instance));
         self.next_sequence =
             producer.and_then(|producer| producer.sequence.checked_add(record_count.into()));
     }
@@ -713,10 +719,10 @@ fn parse_expectation(
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
     let pb::Producer {
         id,
-        epoch,
+        instance,
         sequence,
     } = producer;
-    Producer::new(id, epoch, sequence)
+    Producer::new(id, instance, sequence)
         .ok_or_else(|| refusals::bad_request("the producer id must be between 1 and 2^53 - 1"))
 }
 
@@ -728,7 +734,7 @@ fn is_conditional(request: &pb::AppendRequest) -> bool {
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
     request
         .producer
-        .map(|producer| (producer.id, producer.epoch))
+        .map(|producer| (producer.id, producer.instance))
 }
 
 /// Refuses an append that the applied State already rules out.
@@ -816,10 +822,10 @@ mod tests {
     #[test]
     fn only_consecutive_unconditional_appends_are_pipelined() {
         let mut state = StreamState::new(StreamId::new(1).unwrap(), 1, 0);
-        let of = |epoch, sequence| {
+        let of = |instance, sequence| {
             Some(pb::Producer {
                 id: 7,
-                epoch,
+                instance,
                 sequence,
             })
         };

@@ -155,8 +155,8 @@ impl AttachCall {
                 .as_mut()
                 .map(|registration| &mut registration.leases);
             let last_sent = self.last_sent.as_ref();
-            let (configuration, config_version) =
-                (&mut self.configuration, &mut self.config_version);
+            let configuration = &mut self.configuration;
+            let config_version = &mut self.config_version;
             let reconfigured =
                 wait_for_config_change(&self.member, configuration, config_version, last_sent);
             tokio::select! {
@@ -428,12 +428,11 @@ fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
     let essentials = |assignment: &pb::Assignment| {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
-            (stream.lease_ms, stream.failovers) = (stream.lease_ms.min(1), None);
-            (
-                stream.parked_up_to,
-                stream.parked_in_a_row,
-                stream.retry_hash,
-            ) = (None, 0, 0);
+            stream.lease_ms = stream.lease_ms.min(1);
+            stream.failovers = None;
+            stream.parked_up_to = None;
+            stream.parked_in_a_row = 0;
+            stream.retry_hash = 0;
             stream.parked_records = 0;
         }
         assignment

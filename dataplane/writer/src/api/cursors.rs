@@ -82,8 +82,10 @@ impl AppendCursor {
         session: &SessionStream,
         stream_id: StreamId,
     ) -> BoxFuture<'static, AppendResult> {
-        let (member, update) = (Arc::clone(member), Arc::clone(&self.update));
-        let (leadership, session) = (leadership.clone(), session.clone());
+        let member = Arc::clone(member);
+        let update = Arc::clone(&self.update);
+        let leadership = leadership.clone();
+        let session = session.clone();
         Box::pin(async move {
             let result = if session.is_broken() {
                 Err(AppenderFailure::SessionBroken)
@@ -105,9 +107,11 @@ impl AppendCursor {
     /// Adds names and the stored value to a refusal. They come from the current State, because an
     /// outcome has no text. Returns `None` if that State no longer has such a conflict.
     pub(super) fn explain(&self, state: &State, stream_id: StreamId) -> Option<Refusal> {
-        let (stream, update) = (state.stream(stream_id)?, &*self.update);
-        if let Some((name, cursor)) = stream.cursors.foreign(update, state.epoch()) {
-            let (stream, identity) = (stream.name.as_str(), &update.identity);
+        let stream = state.stream(stream_id)?;
+        let update = &*self.update;
+        if let Some((name, cursor)) = stream.cursors.first_foreign(update, state.epoch()) {
+            let stream = stream.name.as_str();
+            let identity = &update.identity;
             return Some(refusals::cursor_denied(
                 stream,
                 name,
@@ -163,10 +167,8 @@ fn compare(
     stream_id: StreamId,
     update: &CursorMove,
 ) -> Result<AppendPosition, AppendRefusal> {
-    let (stream, epoch) = (
-        state.stream(stream_id).ok_or(AppendRefusal::NoStream)?,
-        state.epoch(),
-    );
+    let stream = state.stream(stream_id).ok_or(AppendRefusal::NoStream)?;
+    let epoch = state.epoch();
     if state.drained_index().is_some() {
         return Err(AppendRefusal::Drained);
     }

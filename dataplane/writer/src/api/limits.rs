@@ -148,7 +148,8 @@ fn frames(
     mut responses: EncodedResponses,
     coalesce_bytes: usize,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send {
-    let (mut status, mut has_ended) = (None, false);
+    let mut status = None;
+    let mut has_ended = false;
     stream::poll_fn(move |cx| {
         let mut data = Vec::new();
         while status.is_none() && data.len() < coalesce_bytes {
@@ -310,8 +311,10 @@ impl RequestReader {
     /// Stops reading and frees all buffers. HTTP/2 discards any data that arrives later.
     fn abort(&mut self, status: Status) -> Status {
         self.frames = BodyStream::new(Body::empty());
-        (self.data, self.message) = (Bytes::new(), Vec::new());
-        (self.memory, self.message_memory) = (None, None);
+        self.data = Bytes::new();
+        self.message = Vec::new();
+        self.memory = None;
+        self.message_memory = None;
         status
     }
 

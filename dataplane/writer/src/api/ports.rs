@@ -86,10 +86,8 @@ pub(crate) fn serve(
     };
     let admin_service = InterceptedService::new(admin_service, authorize);
     let metrics = Arc::clone(&ops.metrics);
-    let (writer, admin) = (
-        ops.count_connections(Port::Writer, writer),
-        ops.count_connections(Port::Admin, admin),
-    );
+    let writer = ops.count_connections(Port::Writer, writer);
+    let admin = ops.count_connections(Port::Admin, admin);
     let writer_service = CountRefusals {
         service: writer_service,
         metrics: Arc::clone(&metrics),

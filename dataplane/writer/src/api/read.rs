@@ -46,8 +46,8 @@ use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::{Call, ReadSource};
-use crate::objects::page_cache::CachedPage;
-use crate::objects::{chunks, index};
+use crate::objects::store::page_cache::CachedPage;
+use crate::objects::store::{self, index};
 use crate::pool::Pool;
 
 /// The maximum size of the batches in one item; a larger batch is sent alone. A stalled reader
@@ -81,7 +81,8 @@ pub(super) fn items(
     account: MemoryAccount,
     request: pb::ReadRequest,
 ) -> impl Stream<Item = Result<pb::ReadResponse, Status>> {
-    let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
+    let shutdown = member.shutdown.clone();
+    let metrics = Arc::clone(&member.metrics);
     let state = ReadState::Starting(member, caller, account, Box::new(request));
     stream::unfold(
         (state, shutdown, metrics),
@@ -154,7 +155,8 @@ impl IdleChunks {
             return None;
         }
         let chunks = Arc::new(Mutex::new((reader.chunk.take(), take(&mut reader.ahead))));
-        let (expiring, mut timer) = (Arc::clone(&chunks), JoinSet::new());
+        let expiring = Arc::clone(&chunks);
+        let mut timer = JoinSet::new();
         timer.spawn(async move {
             tokio::time::sleep(IDLE_CHUNKS_TIMEOUT).await;
             *expiring.lock() = (None, VecDeque::new());
@@ -427,7 +429,7 @@ async fn read_page(
     member.chunks.cached_page(stream, page).await.map_err(|error| {
         tracing::warn!(stream = %stream.id, error = error_chain(&error), "failed to read an index page");
         match error {
-            index::Error::Key(error) => member_refusal(member, &chunks::Error::Key(error)),
+            index::Error::Key(error) => member_refusal(member, &store::Error::Key(error)),
             index::Error::Store(error) => store_refusal(&error),
             index::Error::Unsupported { .. } => Refusal::new(Reason::Unavailable, error.to_string()),
             index::Error::LostPage { .. } => Refusal::new(
@@ -443,26 +445,26 @@ async fn read_page(
 }
 
 /// Returns the refusal of `member`, which cannot open or locate a chunk.
-fn member_refusal(member: &Member, error: &chunks::Error) -> Refusal {
+fn member_refusal(member: &Member, error: &store::Error) -> Refusal {
     let refusal = access_refusal(member.node_id, error);
-    if matches!(error, chunks::Error::Key(_)) && member.yields_for_keys() {
+    if matches!(error, store::Error::Key(_)) && member.yields_for_keys() {
         return Refusal::new(Reason::Unavailable, refusal.message);
     }
     refusal
 }
 
 /// Returns the refusal of the replica `node_id`, which cannot open or locate a chunk.
-fn access_refusal(node_id: u64, error: &chunks::Error) -> Refusal {
+fn access_refusal(node_id: u64, error: &store::Error) -> Refusal {
     match error {
-        chunks::Error::Key(cause) => Refusal::new(
+        store::Error::Key(cause) => Refusal::new(
             Reason::Damaged,
             format!("replica {node_id} is missing a key that this stream needs: {cause}"),
         ),
-        chunks::Error::Locate(LocateError::WrongStreamKey(damaged)) => Refusal::new(
+        store::Error::Locate(LocateError::WrongStreamKey(damaged)) => Refusal::new(
             Reason::Damaged,
             format!("the stream key does not open this chunk: {damaged}; run `pyramid verify`"),
         ),
-        chunks::Error::Locate(LocateError::Store(store)) => store_refusal(store),
+        store::Error::Locate(LocateError::Store(store)) => store_refusal(store),
     }
 }
 
@@ -647,9 +649,12 @@ impl ReadSession {
                 ChunkStart::Offset(self.position),
             )?
         };
-        let (mut end, mut memory_bytes, mut plain_bytes) = (0, 0, 0_u64);
+        let mut end = 0;
+        let mut memory_bytes = 0;
+        let mut plain_bytes = 0_u64;
         for OpenChunk { reference, .. } in [&current].into_iter().chain(&self.ahead) {
-            (end, memory_bytes) = (reference.next_offset, memory_bytes + open_bytes(reference));
+            end = reference.next_offset;
+            memory_bytes += open_bytes(reference);
             plain_bytes += reference.plain_bytes;
         }
         self.chunk = Some(current);
@@ -675,7 +680,8 @@ impl ReadSession {
                 is_prefetched: true,
                 ..opened
             });
-            (end, memory_bytes) = (next.next_offset, memory_bytes + open_bytes(next));
+            end = next.next_offset;
+            memory_bytes += open_bytes(next);
             plain_bytes += next.plain_bytes;
         }
         Ok(())
@@ -988,7 +994,7 @@ mod tests {
             UnwrapError::WrongKey { kek_id: kek_id() },
         ] {
             let message = format!("replica 3 is missing a key that this stream needs: {cause}");
-            let refusal = access_refusal(3, &chunks::Error::Key(cause));
+            let refusal = access_refusal(3, &store::Error::Key(cause));
             assert_eq!(
                 (refusal.reason(), refusal.retry, refusal.message),
                 (Reason::Damaged, false, message)

@@ -58,10 +58,8 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (
-            MemoryAccount::of(&request)?,
-            MessageStream::of(&mut request)?,
-        );
+        let account = MemoryAccount::of(&request)?;
+        let requests = MessageStream::of(&mut request)?;
         let open = member.metrics.open_calls.hold(Call::Append);
         let leadership = member.leadership().await?;
         let session = Session::new(member, caller, account, requests, leadership);
@@ -108,10 +106,8 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (
-            MemoryAccount::of(&request)?,
-            MessageStream::of(&mut request)?,
-        );
+        let account = MemoryAccount::of(&request)?;
+        let requests = MessageStream::of(&mut request)?;
         let open = member.metrics.open_calls.hold(Call::Attach);
         let leadership = member.ensure_leader().await?;
         Ok(respond(

@@ -43,7 +43,7 @@ struct SessionInput {
     ahead: Vec<u8>,
     /// The error that follows `ahead`.
     error: Option<Status>,
-    arrival: Arc<Arrival>,
+    arrival: Arc<DataWaker>,
     /// The waker of `arrival`. The session and the checks both poll with it, because the body keeps
     /// only the last one.
     waker: Waker,
@@ -53,12 +53,12 @@ struct SessionInput {
 
 /// Wakes the session and its checks when data arrives, so that an idle session needs no timer.
 #[derive(Default)]
-struct Arrival {
+struct DataWaker {
     session: AtomicWaker,
     checks: Notify,
 }
 
-impl Wake for Arrival {
+impl Wake for DataWaker {
     fn wake(self: Arc<Self>) {
         self.session.wake();
         self.checks.notify_one();
@@ -68,7 +68,7 @@ impl Wake for Arrival {
 impl SessionBody {
     /// Wraps `body`. `slots` limits the stalled sessions of its connection.
     pub(super) fn new(body: Body, slots: Arc<Semaphore>) -> Self {
-        let arrival = Arc::<Arrival>::default();
+        let arrival = Arc::<DataWaker>::default();
         let input = SessionInput {
             body,
             ahead: Vec::new(),
@@ -78,7 +78,8 @@ impl SessionBody {
             slot: None,
         };
         let input = Arc::new(Mutex::new(input));
-        let (checked, mut checks) = (Arc::downgrade(&input), JoinSet::new());
+        let checked = Arc::downgrade(&input);
+        let mut checks = JoinSet::new();
         checks.spawn(async move {
             loop {
                 sleep(CHECK_INTERVAL).await;
@@ -110,7 +111,8 @@ impl SessionInput {
             self.slot = Arc::clone(slots).try_acquire_owned().ok();
             if self.slot.is_none() {
                 // Dropping the body returns its share of the window, also for later data.
-                (self.body, self.ahead) = (Body::empty(), Vec::new());
+                self.body = Body::empty();
+                self.ahead = Vec::new();
                 let text = "too many sessions of this connection are waiting; retry";
                 self.error = Some(Refusal::new(Reason::ResourceExhausted, text).into());
             }
@@ -128,7 +130,8 @@ impl SessionInput {
                         .extend_from_slice(&frame.into_data().unwrap_or_default());
                 }
                 Poll::Ready(Some(Err(status))) => {
-                    (self.body, self.error) = (Body::empty(), Some(status));
+                    self.body = Body::empty();
+                    self.error = Some(status);
                 }
                 Poll::Ready(None) => {
                     self.body = Body::empty();

@@ -152,11 +152,13 @@ pub(super) async fn list(
         "" => None,
         name => Some(parse_name(name)?),
     };
-    let (mut streams, recovery_point_ms) = (Vec::new(), member.shipper.recovery_point_ms().await);
+    let mut streams = Vec::new();
+    let recovery_point_ms = member.shipper.recovery_point_ms().await;
     loop {
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
-            let (mut scanned, mut last) = (0, None);
+            let mut scanned = 0;
+            let mut last = None;
             for stream in state
                 .streams_by_name(&request.prefix, after.as_ref())
                 .take(SCAN_LEN_MAX)
@@ -210,7 +212,7 @@ pub(super) async fn init_producer(
             Ok(ControlOutcome::ProducerReady(ready)) => {
                 return Ok(pb::InitProducerResponse {
                     id: ready.id,
-                    epoch: ready.epoch,
+                    instance: ready.instance,
                     next_sequence: ready.next_sequence,
                     existed: ready.known,
                     max_in_flight: u32::try_from(PRODUCER_BATCHES_MAX).unwrap_or(u32::MAX),

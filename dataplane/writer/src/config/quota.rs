@@ -15,7 +15,8 @@ const RATE_MIN: u64 = 1 << 10;
 pub type QuotaArg = (Option<Tenant>, Quota);
 
 pub(super) fn parse(text: &str) -> Result<QuotaArg, String> {
-    let (mut tenant, mut quota) = (None, Quota::default());
+    let mut tenant = None;
+    let mut quota = Quota::default();
     for setting in text.split(',').map(str::trim) {
         match setting.split_once('=') {
             Some(("tenant", name)) if !name.is_empty() => tenant = Some(parse_tenant(name)?),

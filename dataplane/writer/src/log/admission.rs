@@ -73,7 +73,8 @@ struct Throughput {
 
 impl Throughput {
     fn advance(&mut self) {
-        let (now, period) = (Instant::now(), Duration::from_secs(THROUGHPUT_SECONDS));
+        let now = Instant::now();
+        let period = Duration::from_secs(THROUGHPUT_SECONDS);
         match self.ends_at {
             Some(end) if now < end => {}
             Some(end) if now < end + period => {
@@ -166,10 +167,8 @@ impl Admission {
         records_bytes: usize,
         usage: WalUsage,
     ) -> Result<Permit, ShareExhausted> {
-        let (bytes, quota) = (
-            records_bytes + APPEND_OVERHEAD_BYTES,
-            self.quotas.of(tenant),
-        );
+        let bytes = records_bytes + APPEND_OVERHEAD_BYTES;
+        let quota = self.quotas.of(tenant);
         let mut state = self.state.lock();
         state.check_wal(tenant, quota, usage)?;
         let share = self.in_flight_share(&state, tenant);
@@ -183,7 +182,8 @@ impl Admission {
         state.in_flight.add(tenant, bytes);
         state.throughput.advance();
         state.throughput.current.add(tenant, records_bytes);
-        let (admission, exceeds_share) = (Arc::clone(self), !share.fits(bytes));
+        let admission = Arc::clone(self);
+        let exceeds_share = !share.fits(bytes);
         let tenant = tenant.clone();
         Ok(Permit {
             admission,
@@ -247,7 +247,8 @@ impl Admission {
     pub(crate) fn shares(&self, usage: WalUsage) -> Vec<(Pool, Tenant, Share)> {
         let mut state = self.state.lock();
         state.observe_wal(usage);
-        let (mut shares, now) = (Vec::new(), Instant::now());
+        let mut shares = Vec::new();
+        let now = Instant::now();
         for (tenant, _) in state.in_flight.iter() {
             shares.push((
                 Pool::InFlight,
@@ -308,7 +309,8 @@ impl AdmissionState {
         let ready = self.rate_clocks.entry(tenant.clone()).or_insert(earliest);
         let start = earliest.max(*ready);
         if !rate_share(rate, start.saturating_duration_since(now)).fits(0) {
-            let (tenant, amount) = (tenant.clone(), amount(rate.get()));
+            let tenant = tenant.clone();
+            let amount = amount(rate.get());
             return Err(ShareExhausted {
                 pool: Pool::Rate,
                 tenant,
@@ -357,7 +359,8 @@ impl AdmissionState {
             }
             wal.written = written;
         }
-        (wal.grown_bytes, wal.free_bytes) = (grown_bytes, amount(usage.free_bytes()));
+        wal.grown_bytes = grown_bytes;
+        wal.free_bytes = amount(usage.free_bytes());
     }
 }
 
@@ -479,10 +482,8 @@ mod tests {
     #[test]
     fn tenant_leaves_room_and_is_congested_alone() {
         let admission = Admission::new(64 * ONE as u64, Arc::default());
-        let (loud, _quiet) = (
-            fill(&admission, "loud"),
-            admit(&admission, "quiet").unwrap(),
-        );
+        let loud = fill(&admission, "loud");
+        let _quiet = admit(&admission, "quiet").unwrap();
         assert_eq!(loud.len(), 48);
         assert_eq!(admit(&admission, "loud").unwrap_err(), Pool::InFlight);
         let congested = ["loud", "quiet"].map(|name| admission.is_congested(&Tenant::named(name)));
@@ -510,7 +511,8 @@ mod tests {
             share_percent: None,
         };
         let quotas = Quotas::from_iter([(Some(Tenant::named("slow")), quota)]);
-        let (admission, now) = (Admission::new(1 << 20, Arc::new(quotas)), Instant::now());
+        let admission = Admission::new(1 << 20, Arc::new(quotas));
+        let now = Instant::now();
         let permits = fill(&admission, "slow");
         let wait = |it: &Permit| {
             it.not_before
@@ -532,7 +534,8 @@ mod tests {
 
     #[test]
     fn quiet_tenant_is_not_refused_for_growth_that_it_did_not_cause() {
-        let (admission, quiet) = (Admission::new(0, Arc::default()), Tenant::named("quiet"));
+        let admission = Admission::new(0, Arc::default());
+        let quiet = Tenant::named("quiet");
         admission.charge_wal(&quiet, 1, usage(701)).unwrap();
         // It owns 64 bytes, which is three quarters of 86.
         let is_admitted = [878, 879].map(|used| admission.admit(&quiet, 0, usage(used)).is_ok());

@@ -43,11 +43,11 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::backlog::{Backlog, Capacity, SmallAppends};
+use self::backlog::{Backlog, SmallAppends};
 pub(crate) use self::conditions::Condition;
 use self::conditions::{Conditions, ProposedAppend, Verdict};
 pub(crate) use self::gate::EntryClass;
-use self::gate::{CapacityCheck, ProposalGate, SMALL_ENTRY_BYTES};
+use self::gate::{Capacity, CapacityCheck, ProposalGate, SMALL_ENTRY_BYTES};
 use crate::log::admission::Permit;
 use crate::log::log_time::LogTime;
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
@@ -499,7 +499,8 @@ impl Appender {
         let (append_sender, appends) = mpsc::unbounded_channel();
         let (command_sender, commands) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let (transfer_sender, transfers) = mpsc::channel(1);
-        let (time, leadership) = (watch::Sender::new(None), watch::Sender::new(None));
+        let time = watch::Sender::new(None);
+        let leadership = watch::Sender::new(None);
         let led_term = watch::Sender::new(None);
         let handle = AppenderHandle {
             appends: append_sender,
@@ -675,7 +676,8 @@ impl Appender {
         let (last_number, is_bootstrapped) = self
             .view
             .read(|state, _| (state.last_number(term), state.cluster_id().is_some()));
-        let (next_number, draining) = (last_number + 1, !self.in_flight.is_empty());
+        let next_number = last_number + 1;
+        let draining = !self.in_flight.is_empty();
         self.term = Some(LeaderTerm {
             term,
             next_number,
@@ -740,7 +742,9 @@ impl Appender {
                 return;
             }
             let usage = usage();
-            let (mut appends, mut replies, mut data_len) = (Vec::new(), Vec::new(), 0);
+            let mut appends = Vec::new();
+            let mut replies = Vec::new();
+            let mut data_len = 0;
             self.receive_work();
             let capacity = self.gate.capacity(self.backlog.is_shared());
             while command.is_none()
@@ -796,7 +800,8 @@ impl Appender {
                 self.gate
                     .record_appends(stamp.number, payload.len(), capacity, tenants);
             }
-            let (next_number, saved_ms) = (stamp.number + 1, stamp.running_ms);
+            let next_number = stamp.number + 1;
+            let saved_ms = stamp.running_ms;
             self.term = Some(LeaderTerm {
                 next_number,
                 saved_ms,
@@ -900,7 +905,8 @@ impl Appender {
         }
         let now = Instant::now();
         let time = self.resync_clock(now)?;
-        let (time_ms, running_ms) = (time.log_ms(now), time.running_ms(now));
+        let time_ms = time.log_ms(now);
+        let running_ms = time.running_ms(now);
         Some(Stamp {
             term: term.term,
             number: term.next_number,

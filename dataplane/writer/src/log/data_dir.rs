@@ -340,7 +340,8 @@ pub(crate) fn read_fence(disk: &dyn Disk) -> Result<Option<Fence>, Error> {
 /// Returns the file system error. Safe to retry.
 pub(crate) fn write_fence(disk: &dyn Disk, fence: Option<&Fence>) -> io::Result<()> {
     if let Some(fence) = fence {
-        let (encoded, file) = (fence.encode_to_vec(), disk.create(TEMP_FENCE_FILE)?);
+        let encoded = fence.encode_to_vec();
+        let file = disk.create(TEMP_FENCE_FILE)?;
         file.write_at(&[&crc32c(&encoded).to_le_bytes(), &*encoded].concat(), 0)?;
         file.sync()?;
         disk.rename(TEMP_FENCE_FILE, FENCE_FILE)?;
@@ -587,13 +588,11 @@ mod tests {
 
     #[test]
     fn restored_log_continues_after_the_checkpoint() {
-        let (disk, covers) = (
-            SimDisk::new(),
-            LogId {
-                term: 7,
-                index: 1 << 40,
-            },
-        );
+        let disk = SimDisk::new();
+        let covers = LogId {
+            term: 7,
+            index: 1 << 40,
+        };
         let mut dir = open(&disk).unwrap();
         let identity = WalIdentity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         // The first iteration simulates an interrupted recovery.

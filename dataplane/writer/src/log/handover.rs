@@ -101,7 +101,8 @@ pub async fn transfer(
 
 /// Returns the followers that could win an election now, best first.
 async fn check_successors(consensus: &Consensus) -> Vec<u64> {
-    let (members, mut peers) = (consensus.members(), consensus.peers());
+    let members = consensus.members();
+    let mut peers = consensus.peers();
     // A voter that is on its way out would have to hand over again.
     peers.retain(|peer| members.voters.contains(&peer.node_id) && peer.is_replicating());
     let mut checks = Vec::new();
@@ -186,7 +187,7 @@ fn rank(peer: &PeerStatus) -> (bool, Reverse<Severity>, bool, Option<u64>) {
 }
 
 /// Returns the voter that should replace a leader whose faults have had this severity since then.
-fn healthier(own: Severity, since: Instant, peers: &[PeerStatus]) -> Option<&PeerStatus> {
+fn healthier_voter(own: Severity, since: Instant, peers: &[PeerStatus]) -> Option<&PeerStatus> {
     let peer = successor(peers).filter(|peer| severity(&peer.report.faults) < own)?;
     let is_better = match own {
         Severity::CannotAppend => peer.can_acknowledge(),
@@ -201,7 +202,7 @@ fn healthier(own: Severity, since: Instant, peers: &[PeerStatus]) -> Option<&Pee
 
 /// Returns the voter that should replace a leader whose log does not fit in its lowered budget.
 /// That leader would have to refuse appends, which the others still accept.
-fn roomier(own: Severity, usage: WalUsage, peers: &[PeerStatus]) -> Option<&PeerStatus> {
+fn voter_with_space(own: Severity, usage: WalUsage, peers: &[PeerStatus]) -> Option<&PeerStatus> {
     successor(peers).filter(|peer| {
         usage.is_lowered
             && usage.is_under_pressure()
@@ -214,7 +215,7 @@ fn roomier(own: Severity, usage: WalUsage, peers: &[PeerStatus]) -> Option<&Peer
 }
 
 /// Returns the voter whose disk is much faster than a leader's that flushes in `own_ms`. One whose log
-/// is under pressure does not count, because [`roomier`] could hand leadership straight back.
+/// is under pressure does not count, because [`voter_with_space`] could hand leadership back.
 fn with_faster_disk(own: Severity, own_ms: u64, peers: &[PeerStatus]) -> Option<&PeerStatus> {
     successor(peers).filter(|peer| {
         own_ms >= millis(SLOW_FLUSH_MIN).max(SLOW_FACTOR * peer.report.flush_ms)
@@ -334,7 +335,7 @@ impl LeadershipMonitor {
             is_lowered,
             ..self.wal.usage()
         };
-        let (peer, reason) = match healthier(own, since, &peers) {
+        let (peer, reason) = match healthier_voter(own, since, &peers) {
             Some(peer) => {
                 let faults = self.consensus.report().faults.into_iter();
                 (
@@ -345,11 +346,11 @@ impl LeadershipMonitor {
                         .join("; "),
                 )
             }
-            None if let Some(peer) = roomier(own, usage, &peers) => (
+            None if let Some(peer) = voter_with_space(own, usage, &peers) => (
                 peer,
                 "its log is filling up, and a follower has a larger budget".to_owned(),
             ),
-            None => match self.faster(&peers) {
+            None => match self.faster_voter(&peers) {
                 Some(peer) => (peer, "its disk is much slower than a follower's".to_owned()),
                 None => return false,
             },
@@ -366,7 +367,7 @@ impl LeadershipMonitor {
     }
 
     /// Returns the voter that should lead because its disk has been much faster for a while.
-    fn faster<'a>(&mut self, peers: &'a [PeerStatus]) -> Option<&'a PeerStatus> {
+    fn faster_voter<'a>(&mut self, peers: &'a [PeerStatus]) -> Option<&'a PeerStatus> {
         let flush_time = self.consensus.flush_time();
         let peer = with_faster_disk(self.severity.0, millis(flush_time.average()), peers);
         self.slow_since = peer.and(self.slow_since.or(Some(Instant::now())));
@@ -446,12 +447,11 @@ mod tests {
     #[test]
     fn leader_hands_over_only_to_a_voter_with_a_lesser_fault() {
         let since = Instant::now();
-        let chosen = |own, peers: &[PeerStatus]| healthier(own, since, peers).map(|it| it.node_id);
+        let chosen =
+            |own, peers: &[PeerStatus]| healthier_voter(own, since, peers).map(|it| it.node_id);
         let with = |node_id, faults| voter(node_id, faults, since + STORE_GRACE);
-        let (no_store, no_key) = (
-            with(2, &[FaultKind::StoreUnreachable]),
-            with(3, &[FaultKind::Keys]),
-        );
+        let no_store = with(2, &[FaultKind::StoreUnreachable]);
+        let no_key = with(3, &[FaultKind::Keys]);
         assert_eq!(chosen(Severity::Healthy, &[with(4, &[])]), None);
         assert_eq!(
             chosen(Severity::CannotShip, &[no_store.clone(), with(4, &[])]),
@@ -491,7 +491,8 @@ mod tests {
 
     #[test]
     fn faster_and_roomier_voters_do_not_take_turns() {
-        let (own, large) = (Severity::Healthy, voter(2, &[], Instant::now()));
+        let own = Severity::Healthy;
+        let large = voter(2, &[], Instant::now());
         for (used_bytes, is_lowered, expected) in [
             (7, true, (true, false)),
             (8, true, (false, true)),
@@ -508,7 +509,7 @@ mod tests {
                 ..large.clone()
             };
             let to_small = with_faster_disk(own, millis(SLOW_FLUSH_MIN), &[small]).is_some();
-            let to_large = roomier(own, usage, std::slice::from_ref(&large)).is_some();
+            let to_large = voter_with_space(own, usage, std::slice::from_ref(&large)).is_some();
             assert_eq!((to_small, to_large), expected);
         }
     }
@@ -517,7 +518,7 @@ mod tests {
     fn follower_must_have_read_the_store_since_the_leader_lost_it() {
         let since = Instant::now();
         let is_chosen = |after| {
-            healthier(Severity::CannotShip, since, &[voter(2, &[], since + after)]).is_some()
+            healthier_voter(Severity::CannotShip, since, &[voter(2, &[], since + after)]).is_some()
         };
         assert!(is_chosen(STORE_GRACE) && !is_chosen(STORE_GRACE - Duration::from_millis(1)));
     }

@@ -148,9 +148,11 @@ async fn read_log(
     let Some(first) = locations.first().copied() else {
         return Ok(Vec::new());
     };
-    let (wal, threads) = (wal.clone(), wal.threads());
+    let threads = wal.threads();
+    let wal = wal.clone();
     let read = move || -> Result<Vec<StoredBatch>, Error> {
-        let (mut batches, mut read_bytes) = (Vec::with_capacity(locations.len()), 0);
+        let mut batches = Vec::with_capacity(locations.len());
+        let mut read_bytes = 0;
         for (index, locations) in by_entry(&locations) {
             if priority == Some(Priority::Low) && read_bytes >= YIELD_BYTES {
                 read_bytes = 0;
@@ -464,7 +466,8 @@ mod tests {
                 let appends = numbers.by_ref().take(load.appends_per_entry).map(|number| {
                     let value = format!("{number:-<width$}", width = load.record_bytes);
                     let records = Records::from_values(vec![value; load.records_per_append]);
-                    let (place, records) = (number % load.streams, records.unwrap());
+                    let place = number % load.streams;
+                    let records = records.unwrap();
                     let base = streams[place]
                         .last()
                         .map_or(Offset::START, StoredBatch::next_offset);
@@ -479,7 +482,8 @@ mod tests {
                     }
                 });
                 let appends: Vec<Append> = appends.collect();
-                let (at, payload) = (log.next_id(), encode_appends(log.next_stamp(), appends));
+                let at = log.next_id();
+                let payload = encode_appends(log.next_stamp(), appends);
                 log.apply(&Entry::decode(&payload).unwrap());
                 wal.append(vec![wal::LogEntry { id: at, payload }], Box::new(drop))
                     .unwrap();
@@ -600,7 +604,8 @@ mod tests {
                     };
                     assert!(found.unwrap() == *expected, "stream {place} of {load:?}");
                 }
-                let (reads, appends) = (log.disk.take_reads(), entries * appends_per_entry);
+                let reads = log.disk.take_reads();
+                let appends = entries * appends_per_entry;
                 let percent = reads.bytes * 100 / (appends * records_per_append * 1024);
                 assert!((100..=130).contains(&percent), "{percent}% for {load:?}");
                 assert!(
@@ -617,7 +622,8 @@ mod tests {
             // The frames of the second entry's block end within this range.
             for at in 2 * PAGE..2 * PAGE + 512 {
                 let log = InterleavedLog::small();
-                let (segment, own) = (log.disk.contents(FIRST_SEGMENT).unwrap(), &log.streams[1]);
+                let segment = log.disk.contents(FIRST_SEGMENT).unwrap();
+                let own = &log.streams[1];
                 let records = own[1].records.bytes();
                 let is_own_record =
                     (0..records.len()).any(|back| segment[at - back..].starts_with(records));

@@ -66,7 +66,8 @@ impl LogTime {
         if now.saturating_duration_since(self.sampled_at) < RESYNC_INTERVAL {
             return self;
         }
-        let (log_ms, wall_ms) = (self.log_ms(now), wall_ms());
+        let log_ms = self.log_ms(now);
+        let wall_ms = wall_ms();
         if is_far_ahead(wall_ms, log_ms) {
             tracing::warn!(
                 wall_ms,
@@ -134,7 +135,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn log_time_runs_at_half_speed_while_it_is_ahead() {
         // Log time is one hour ahead, so the wall clock needs two hours to catch up.
-        let (mut now, ahead_ms) = (Instant::now(), 60 * MINUTE_MS);
+        let mut now = Instant::now();
+        let ahead_ms = 60 * MINUTE_MS;
         let mut time = LogTime::start(ahead_ms, 0, 0, now);
         for minute in 1..=150 {
             now += MINUTE;
@@ -161,7 +163,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wall_clock_jumps_do_not_affect_running_time() {
-        let (start, due) = (Instant::now(), Instant::now() + RESYNC_INTERVAL);
+        let start = Instant::now();
+        let due = Instant::now() + RESYNC_INTERVAL;
         for wall_ms in [0, DAY_MS, 9 * DAY_MS, 9_000 * DAY_MS] {
             let time = LogTime::start(4 * DAY_MS, 70, wall_ms, start);
             assert_eq!(time.running_ms(start), 70);

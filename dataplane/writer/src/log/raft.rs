@@ -280,7 +280,8 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
             wal: wal.clone(),
             in_progress: Arc::default(),
         };
-        let (raft, clients) = (consensus.raft.clone(), consensus.shared.clients.clone());
+        let raft = consensus.raft.clone();
+        let clients = consensus.shared.clients.clone();
         let service = RaftService {
             raft,
             peers,
@@ -340,7 +341,8 @@ impl SharedStatus {
 impl Consensus {
     /// Writes the first membership if this replica founds the cluster, and loads the members.
     async fn initialize(&self, is_founder: bool) -> Result<(), Error> {
-        let (raft, own) = (&self.raft, &self.shared.peers.own);
+        let raft = &self.raft;
+        let own = &self.shared.peers.own;
         let node = stored::Node {
             id: own.node_id,
             disk_id: own.disk_id.clone(),

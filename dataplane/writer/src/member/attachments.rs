@@ -344,8 +344,10 @@ impl Attachments {
             },
         );
         group.leases.take_over(&hello.pod, id, now);
-        let (subscription, health) = (hello.subscription.clone(), ApplicationHealth::Unspecified);
-        let (uid, reports) = (String::new(), Arc::default());
+        let subscription = hello.subscription.clone();
+        let health = ApplicationHealth::Unspecified;
+        let uid = String::new();
+        let reports = Arc::default();
         let append_error = String::new();
         let pusher = Pusher {
             caller,
@@ -768,13 +770,12 @@ mod tests {
             streams: vec![report.clone()],
             ..Default::default()
         });
-        let (uid, reports) = (
-            String::new(),
-            Arc::new([("orders".to_owned(), report)].into()),
-        );
+        let uid = String::new();
+        let reports = Arc::new([("orders".to_owned(), report)].into());
         let last_message_at = attachments.pushers()[0].last_message_at;
-        let (caller, health, append_error) =
-            (Caller::Local, ApplicationHealth::Unspecified, String::new());
+        let caller = Caller::Local;
+        let health = ApplicationHealth::Unspecified;
+        let append_error = String::new();
         let pusher = Pusher {
             caller,
             hello,
@@ -819,7 +820,8 @@ mod tests {
     }
 
     fn attach_exclusive(attachments: &Attachments, pod: &str) -> AttachGuard {
-        let (subscription, pod) = ("s".to_owned(), pod.to_owned());
+        let subscription = "s".to_owned();
+        let pod = pod.to_owned();
         let hello = pb::AttachHello {
             subscription,
             pod,
@@ -837,7 +839,8 @@ mod tests {
         attach("left").leave();
         drop(attach("restarted"));
         attach("restarted").leave();
-        let (old_call, _new_call) = (attach("reconnected"), attach("reconnected"));
+        let old_call = attach("reconnected");
+        let _new_call = attach("reconnected");
         drop(old_call);
         assert_eq!(vanished(), None);
 
@@ -921,10 +924,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_leader_grants_no_leases_for_three_seconds() {
         let attachments = Attachments::default();
-        let (one, other) = (
-            attach_exclusive(&attachments, "1"),
-            attach_exclusive(&attachments, "2"),
-        );
+        let one = attach_exclusive(&attachments, "1");
+        let other = attach_exclusive(&attachments, "2");
         assert_eq!(
             one.leases(&subscription("a")),
             LeaseStatus {
@@ -959,10 +960,8 @@ mod tests {
         let attachments = Attachments::default();
         attachments.set_leader_term(Some(1));
         advance(LEASE_DURATION).await;
-        let (one, other) = (
-            attach_exclusive(&attachments, "1"),
-            attach_exclusive(&attachments, "2"),
-        );
+        let one = attach_exclusive(&attachments, "1");
+        let other = attach_exclusive(&attachments, "2");
         let mut changes = other.changes();
         one.leases(&subscription("ab"));
         assert_eq!(leased([&one, &other]), [[true, false], [false, true]]);
@@ -1081,10 +1080,12 @@ mod tests {
         attachments.set_leader_term(Some(1));
         advance(LEASE_DURATION).await;
         // Each pusher is listed with its pod, and with whether it holds the stream.
-        let (mut all, mut grants) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut grants = 0;
         for (pod, expected) in [(0, [12, 0, 0]), (1, [6, 6, 0]), (2, [4, 4, 4])] {
             for number in 0..12 {
-                let (subscription, name) = (format!("s{number}"), format!("pod-{pod}"));
+                let subscription = format!("s{number}");
+                let name = format!("pod-{pod}");
                 let hello = pb::AttachHello {
                     subscription,
                     pod: name,

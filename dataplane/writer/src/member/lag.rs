@@ -153,7 +153,8 @@ impl LagSnapshot {
             .final_reports
             .get(&subscription.name)
             .filter(|it| it.uid == uid);
-        let (pushers, final_reports) = (pushers.collect(), final_reports.map(Arc::as_ref));
+        let pushers = pushers.collect();
+        let final_reports = final_reports.map(Arc::as_ref);
         SubscriptionLag {
             snapshot: self,
             subscription,
@@ -190,9 +191,11 @@ impl<'a> SubscriptionLag<'a> {
             append_error: self.append_error().unwrap_or_default(),
             ..Default::default()
         };
-        let (mut worst, mut entries) = (Vec::new(), 0);
+        let mut worst = Vec::new();
+        let mut entries = 0;
         for name in streams {
-            let (stream, mut totals) = (self.stream(name), StreamTotals::CAUGHT_UP);
+            let stream = self.stream(name);
+            let mut totals = StreamTotals::CAUGHT_UP;
             for shard in self.subscription.shard_count().shards() {
                 let mut all = self.progress(name, stream, shard);
                 all.iter()
@@ -510,8 +513,8 @@ impl StreamTotals {
 
     fn include(&mut self, progress: &Progress<'_>) {
         let lag = progress.lag;
-        self.lag_records = larger(self.lag_records, lag.map(|it| it.records));
-        self.lag_ms = larger(self.lag_ms, lag.and_then(|it| it.age_ms));
+        self.lag_records = max_if_known(self.lag_records, lag.map(|it| it.records));
+        self.lag_ms = max_if_known(self.lag_ms, lag.and_then(|it| it.age_ms));
         self.expiring_records = self
             .expiring_records
             .max(lag.map_or(0, |it| it.expiring_records));
@@ -523,7 +526,7 @@ impl StreamTotals {
     fn add_to(&self, stats: &mut pb::SubscriptionStats) {
         let records = stats.lag_records.zip(self.lag_records);
         stats.lag_records = records.map(|(sum, it)| sum.saturating_add(it));
-        stats.lag_ms = larger(stats.lag_ms, self.lag_ms);
+        stats.lag_ms = max_if_known(stats.lag_ms, self.lag_ms);
         stats.expiring_records = stats.expiring_records.saturating_add(self.expiring_records);
         stats.halted_streams += u32::from(self.is_halted);
         stats.retrying_streams += u32::from(!self.is_halted && self.is_retrying);
@@ -532,7 +535,7 @@ impl StreamTotals {
 }
 
 /// Returns the larger value, or `None` if one is unknown.
-fn larger(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+fn max_if_known(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     Some(one?.max(other?))
 }
 
@@ -594,8 +597,9 @@ impl Progress<'_> {
             "the application is down, so it cannot take over; see the pusher's log"
                 .clone_into(&mut report.message);
         }
-        let (stream, shard, accepted) =
-            (self.stream.to_owned(), self.shard.to_field(), self.accepted);
+        let stream = self.stream.to_owned();
+        let shard = self.shard.to_field();
+        let accepted = self.accepted;
         let hello = self.pusher.map(|pusher| &pusher.hello);
         pb::StreamProgress {
             report: Some(pb::StreamReport {

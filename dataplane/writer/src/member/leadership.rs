@@ -134,7 +134,8 @@ impl Member {
         self: &Arc<Self>,
         leadership: &Leadership,
     ) -> impl Future<Output = Refusal> + Send + use<> {
-        let (member, ended) = (Arc::clone(self), leadership.ended.clone());
+        let member = Arc::clone(self);
+        let ended = leadership.ended.clone();
         let shutdown = self.shutdown.child_token();
         async move {
             tokio::select! {
@@ -157,7 +158,8 @@ impl Member {
         if let Some(address) = self.consensus.leader_address() {
             return refusals::redirect(address);
         }
-        let (peers, timing) = (self.consensus.peers(), self.consensus.timing());
+        let peers = self.consensus.peers();
+        let timing = self.consensus.timing();
         let voters = peers.iter().filter(|peer| peer.is_voter);
         let problems = voters.filter_map(|peer| Some((peer, problem(peer, timing)?)));
         let mut refusal = refusals::no_leader(self.node_id, &problems.collect::<Vec<_>>());

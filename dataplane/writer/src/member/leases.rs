@@ -220,7 +220,7 @@ impl Lease {
             self.until = self.until.min(now);
             return;
         } else if holder.health == ApplicationHealth::Down {
-            // Its push may hang for a long time, so the lease expires instead.
+            // The holder's push may hang for a long time, so the lease expires instead.
             return;
         }
         self.until = heard_at + LEASE_DURATION;
@@ -398,7 +398,8 @@ impl LeaseTable {
             let report = workload.pusher.reports.get(stream);
             workload.load += 1;
             workload.movable += usize::from(is_movable(lease, report, now));
-            // A stream that does not exist is also retried, but has no position.
+            // `Retrying` without a position can mean a missing stream, which is not the Pod's
+            // fault.
             workload.is_retrying |=
                 report.is_some_and(|it| it.state() == PushState::Retrying && it.accepted.is_some());
             workload.is_on_trial |= lease.failovers.is_some()
@@ -529,7 +530,8 @@ impl LeaseTable {
             let Some((source, target)) = source.zip(targets.min_by_key(|it| it.rank())) else {
                 return;
             };
-            let (from, to) = (source.pusher, target.pusher);
+            let from = source.pusher;
+            let to = target.pusher;
             if (source.load, from.load_elsewhere) <= (target.load + 1, to.load_elsewhere) {
                 return;
             }

@@ -130,14 +130,13 @@ impl Member {
 
     /// Returns what the rules decide on, unless another change is under way.
     fn cluster_view(&self) -> Result<ClusterView, Refusal> {
-        let (members, state) = (
-            self.consensus.members(),
-            self.view.read(|state, _| state.clone()),
-        );
+        let members = self.consensus.members();
+        let state = self.view.read(|state, _| state.clone());
         if members.is_joint() || members.id != state.membership().map(|(id, _)| id) {
             return Err(wait("another change of the members is under way; retry"));
         }
-        let (own_faults, peers) = (self.consensus.report().faults, self.consensus.peers());
+        let own_faults = self.consensus.report().faults;
+        let peers = self.consensus.peers();
         Ok(ClusterView {
             own_id: self.node_id,
             own_faults,

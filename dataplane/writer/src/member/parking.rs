@@ -193,7 +193,8 @@ mod tests {
         let Command::CreateStream(mut command) = create(name, id) else {
             panic!("not a creation")
         };
-        let (appenders, readers) = (texts(appenders), texts(readers));
+        let appenders = texts(appenders);
+        let readers = texts(readers);
         command.permissions = Some(stored::StreamPermissions {
             appenders,
             readers,
@@ -376,7 +377,8 @@ mod tests {
         let targets = [
             "a/out", "a/none", "a/hidden", "a/closed", "b/none", "b/hidden",
         ];
-        let (missing, other) = (Some(TargetNotFound), Some(OtherNamespace));
+        let missing = Some(TargetNotFound);
+        let other = Some(OtherNamespace);
         assert_eq!(
             targets.map(|target| check(&log, &pusher(), target)),
             [None, missing, missing, missing, other, other]

@@ -77,7 +77,8 @@ impl Caller {
                 namespace_uid,
                 ..
             }) => {
-                let (identity, namespace_uid) = (identity.clone(), namespace_uid.clone());
+                let identity = identity.clone();
+                let namespace_uid = namespace_uid.clone();
                 Ok(Self::Authenticated {
                     identity,
                     namespace_uid,
@@ -232,7 +233,8 @@ impl Caller {
         match self.access(permission, stream, state) {
             AccessDecision::Allowed => Ok(()),
             AccessDecision::Denied => {
-                let (identity, name) = (self.identity(), stream.name.as_str());
+                let identity = self.identity();
+                let name = stream.name.as_str();
                 let message =
                     format!("{identity} lacks the {permission} permission on stream {name:?}");
                 Err(Refusal::new(Reason::Denied, message))

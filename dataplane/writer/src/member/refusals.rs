@@ -59,7 +59,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         AppendRefusal::Closed => stream_closed(),
         AppendRefusal::Recovered => Refusal::new(
             Reason::WriterRecovered,
-            "the Writer was recovered, which ended this producer epoch and may have lost its \
+            "the Writer was recovered, which ended this producer instance and may have lost its \
              last appends; call InitProducer, and continue at the sequence that it returns",
         ),
         AppendRefusal::Drained => Refusal::new(
@@ -71,12 +71,9 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             "unknown producer; it may have been removed, so read the end of the stream, then call \
              InitProducer with allow_restart",
         ),
-        AppendRefusal::Fenced { epoch } => Refusal::new(
+        AppendRefusal::Fenced { instance } => Refusal::new(
             Reason::ProducerFenced,
-            format!(
-                "a newer instance of this producer took over with epoch {epoch}; stop this \
-                 instance"
-            ),
+            format!("instance {instance} of this producer took over; stop this instance"),
         ),
         AppendRefusal::OutOfOrder { expected } => Refusal::new(
             Reason::OutOfOrder,
@@ -181,8 +178,7 @@ pub(crate) fn epoch_ahead(epoch: u32, requested: u32) -> Refusal {
         Reason::EpochAhead,
         format!(
             "the request has epoch {requested}, but this Writer is in epoch {epoch}; send the \
-             stream's epoch and not the producer's, or connect to the recovered Writer if this one \
-             was replaced"
+             stream's epoch, or connect to the recovered Writer if this one was replaced"
         ),
     )
 }
@@ -215,7 +211,8 @@ pub(crate) fn redirect(address: String) -> Refusal {
 /// acknowledge.
 pub(crate) fn no_leader(node_id: u64, problems: &[(&PeerStatus, &str)]) -> Refusal {
     let name = |peer: &PeerStatus| format!("replica {} ({})", peer.node_id, peer.writer_address);
-    let (mut silent, mut others) = (Vec::new(), Vec::new());
+    let mut silent = Vec::new();
+    let mut others = Vec::new();
     for (peer, problem) in problems {
         if *problem == PeerStatus::SILENT {
             silent.push(name(peer));

@@ -73,8 +73,10 @@ mod tests {
 
     #[test]
     fn failed_creation_leaves_no_gap() {
-        let (mut log, ids) = (TestLog::bootstrapped(), StreamIds::new(100));
-        let (failed, created) = (ids.reserve(&log.state), ids.reserve(&log.state));
+        let mut log = TestLog::bootstrapped();
+        let ids = StreamIds::new(100);
+        let failed = ids.reserve(&log.state);
+        let created = ids.reserve(&log.state);
         assert_eq!([failed.id.get(), created.id.get()], [100, 101]);
         log.command(create("a", 101));
         log.command(delete(101));
@@ -94,7 +96,8 @@ mod tests {
 
     #[test]
     fn counter_wraps_within_its_epoch() {
-        let (mut log, ids) = (TestLog::bootstrapped(), StreamIds::new(u64::MAX));
+        let mut log = TestLog::bootstrapped();
+        let ids = StreamIds::new(u64::MAX);
         for expected in [(1 << 41) - 1, 1, 2] {
             let id = ids.reserve(&log.state).id.get();
             assert_eq!(id, expected);

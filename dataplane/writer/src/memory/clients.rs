@@ -139,9 +139,11 @@ impl ClientMemory {
 
     /// Returns the shares of all tenants that use one of these pools.
     pub(crate) fn shares(&self) -> Vec<(Pool, Tenant, Share)> {
-        let (state, mut shares) = (self.state.lock(), Vec::new());
+        let state = self.state.lock();
+        let mut shares = Vec::new();
         for (pool, tenants) in &state.pools {
-            let (capacity, total) = (self.capacities.get(pool), tenants.total());
+            let capacity = self.capacities.get(pool);
+            let total = tenants.total();
             shares.extend(tenants.iter().map(|(tenant, used)| {
                 let quota = self.quota_in(*pool, self.quotas.of(tenant));
                 (*pool, tenant.clone(), quota.share(capacity, used, total))
@@ -215,7 +217,8 @@ impl ClientMemory {
                 )
             }
         };
-        let (memory, identity) = (Arc::clone(self), peer.identity.clone());
+        let memory = Arc::clone(self);
+        let identity = peer.identity.clone();
         MemoryAccount {
             memory,
             identity,
@@ -239,7 +242,8 @@ impl ClientMemory {
 
     /// Closes the connections of an identity.
     pub(crate) fn close_all(&self, identity: &SpiffeId) {
-        let (tenant, mut state) = (Tenant::of_identity(Some(identity)), self.state.lock());
+        let tenant = Tenant::of_identity(Some(identity));
+        let mut state = self.state.lock();
         let connections = state.tenants.get(&tenant).into_iter().flatten();
         let own = connections.filter(|(_, it)| it.identity.as_ref() == Some(identity));
         let addresses: Vec<_> = own.map(|(address, _)| Arc::clone(address)).collect();
@@ -435,7 +439,8 @@ impl ClientUsage {
         bytes: usize,
     ) -> Result<(), ShareExhausted> {
         loop {
-            let (share, is_open) = (self.share(account, pool), !account.closed.is_cancelled());
+            let share = self.share(account, pool);
+            let is_open = !account.closed.is_cancelled();
             if is_open && share.fits(bytes) {
                 return Ok(());
             }
@@ -686,7 +691,8 @@ mod tests {
     #[test]
     fn lasting_leak_leaves_thirty_percent_to_another_tenant() {
         let memory = memory(1_000, Quotas::default());
-        let (shop, mut leaked) = (memory.account(&peer("shop", 1)), Vec::new());
+        let shop = memory.account(&peer("shop", 1));
+        let mut leaked = Vec::new();
         let mut leak = |ports: std::ops::Range<u16>| {
             for account in ports.map(|port| memory.account(&peer("leaky", port))) {
                 leaked.extend(account.reserve(Pool::Reads, 10));
@@ -735,7 +741,8 @@ mod tests {
             Quotas::from_iter([(Some(Tenant::named("b")), quota)]),
         );
         let accounts = ["a", "b"].map(|namespace| memory.account(&peer(namespace, 1)));
-        let (large, limit) = (500 << 20, 10 << 20);
+        let large = 500 << 20;
+        let limit = 10 << 20;
         let _large = (
             accounts[0].reserve(Pool::Reads, large),
             accounts[0].track_response(large),

@@ -1,5 +1,5 @@
 //! The archive is a copy of the log in the object store. This module defines the content of its
-//! objects, and which of them count. The [archiver](super::archiver) uploads them.
+//! objects, and which of them count. The [archiver](crate::objects::archiver) uploads them.
 //!
 //! ```text
 //! content  = index section │ one section for each stream of the index, in its order
@@ -17,6 +17,13 @@
 //!
 //! Several objects are uploaded at a time, so the archive may have a gap near its end. Only the part
 //! before the first gap counts.
+//!
+//! [`log_listing`] finds the objects near a position in the log, and the recovery [`window`]
+//! decides how long they are kept.
+
+pub(crate) mod log_listing;
+pub(crate) mod outcomes;
+pub(super) mod window;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -24,7 +31,7 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream, CursorMove};
-use pyramid_protocol::{Canary, LogId, StoredRecords, StreamId};
+use pyramid_protocol::{LogId, StoredRecords, StreamId};
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
 use pyramid_state::view::ChunkCommit;
 use pyramid_state::{ApplyResult, State};
@@ -34,9 +41,9 @@ use pyramid_storage::object_store;
 use pyramid_wal::LogEntry;
 use sha2::{Digest as _, Sha256};
 
-use crate::objects::chunks::ChunkStore;
-use crate::objects::outcomes::{self, OutcomeMismatch};
-use crate::objects::retry::ListPaginator;
+use self::outcomes::OutcomeMismatch;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::ListPaginator;
 
 /// The maximum size of an object, in bytes of memory before compression.
 pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
@@ -157,7 +164,8 @@ impl ArchiveBuilder {
             stream_ids,
             outcomes,
         });
-        (self.last, self.len_bytes) = (Some(*id), len_bytes);
+        self.last = Some(*id);
+        self.len_bytes = len_bytes;
         Ok(true)
     }
 
@@ -173,12 +181,8 @@ impl ArchiveBuilder {
             return;
         };
         let is_shipped = |position| live_from.is_none_or(|live_from| position < live_from);
-        while let Some((_, mut head, records)) = stream.kept.pop_front_if(|it| is_shipped(it.0)) {
+        while let Some((_, head, records)) = stream.kept.pop_front_if(|it| is_shipped(it.0)) {
             self.len_bytes -= records.len();
-            // The canary is a deliberate bug for `make canaries`.
-            if Canary::ArchivesWithoutCursor.is_planted() && head.op.record_count > 0 {
-                (head.op.cursor_len, head.cursor) = (0, Box::default());
-            }
             stream.omitted.push(head);
         }
     }
@@ -215,7 +219,8 @@ impl ArchiveBuilder {
             streams: streams.collect(),
             ..index
         };
-        let (mut sections, index) = (Sections::default(), index.encode_to_vec());
+        let mut sections = Sections::default();
+        let index = index.encode_to_vec();
         sections.write(&count(index.len()).to_le_bytes());
         sections.write(&index);
         for StreamAppends { omitted, kept } in self.streams.into_values() {
@@ -347,7 +352,9 @@ impl Archive {
                     stream_ids,
                     outcomes,
                 } = archived;
-                let (mut ops, mut cursors, mut records) = (Vec::new(), Vec::new(), Vec::new());
+                let mut ops = Vec::new();
+                let mut cursors = Vec::new();
+                let mut records = Vec::new();
                 for id in &stream_ids {
                     let append = appends.get_mut(id).and_then(VecDeque::pop_front);
                     let (op, cursor, kept) = append.ok_or(MALFORMED)?;
@@ -409,7 +416,8 @@ pub(crate) struct ListedArchive {
 /// Lists all objects, by epoch and then by their first index.
 pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, object_store::Error> {
     let prefix = chunks.names.archive_prefix();
-    let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
+    let mut found = Vec::new();
+    let mut pages = ListPaginator::new(&*chunks.store, &prefix);
     while let Some(page) = pages.next().await? {
         found.extend(page.into_iter().filter_map(|object| {
             Some(ListedArchive {
@@ -424,7 +432,7 @@ pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, obje
 /// Returns the objects of these epochs that have an entry at `next` or later, in the order in which
 /// they are applied. An epoch ends where the first object of a later one starts, which excludes the
 /// late uploads of the replicas that a survivor has fenced.
-pub(crate) fn continuing(
+pub(crate) fn objects_to_replay(
     listed: &[ListedArchive],
     epochs: Range<u32>,
     next: u64,
@@ -433,7 +441,8 @@ pub(crate) fn continuing(
         .iter()
         .filter(|it| epochs.contains(&it.name.epoch))
         .collect();
-    let (mut found, mut end) = (Vec::new(), u64::MAX);
+    let mut found = Vec::new();
+    let mut end = u64::MAX;
     for epoch in listed.chunk_by(|a, b| a.name.epoch == b.name.epoch).rev() {
         found.extend(
             epoch
@@ -449,7 +458,7 @@ pub(crate) fn continuing(
 
 /// Returns the first index from `next` on that the objects of these epochs do not have.
 pub(crate) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: u64) -> u64 {
-    let names = continuing(listed, epochs, next)
+    let names = objects_to_replay(listed, epochs, next)
         .into_iter()
         .map(|it| it.name);
     names.fold(next, |next, it| {
@@ -498,7 +507,7 @@ mod tests {
     fn late_upload_of_an_earlier_epoch_does_not_count() {
         let objects = listed(&[(0, 0, 4), (0, 5, 20), (1, 5, 9)]);
         assert_eq!(
-            continuing(&objects, 0..2, 0),
+            objects_to_replay(&objects, 0..2, 0),
             listed(&[(0, 0, 4), (1, 5, 9)])
         );
         assert_eq!(first_missing(&objects, 0..2, 0), 10);
@@ -539,7 +548,8 @@ mod tests {
                 .push(&batch(4, &[(1, "a"), (2, "b")]), &[], 0)
                 .unwrap()
         );
-        let (next, len) = (batch(5, &[(1, "c"), (2, "d")]), builder.len_bytes());
+        let next = batch(5, &[(1, "c"), (2, "d")]);
+        let len = builder.len_bytes();
         let results = [2 * len - 1, 2 * len].map(|bytes_max| {
             let is_added = builder.push(&next, &[], bytes_max).unwrap();
             (is_added, builder.last().unwrap().index, builder.len_bytes())
@@ -561,7 +571,8 @@ mod tests {
             live_from: Some((5, 1)),
         });
 
-        let (entropy, cluster_id) = (SeededEntropy::new(1), ClusterId::new([7; 16]));
+        let entropy = SeededEntropy::new(1);
+        let cluster_id = ClusterId::new([7; 16]);
         let keks = Keks::parse(&Keks::generate("kek", &entropy)).unwrap();
         let name = ArchiveName {
             epoch: 0,
@@ -571,8 +582,10 @@ mod tests {
             r: 0,
         };
         let sections = builder.finish(ArchiveIndex::default());
-        let sealed = sections.seal(cluster_id, &name, &keks, &entropy).unwrap();
-        let content = archive_object::open("", &sealed, cluster_id, &name, &keks).unwrap();
+        let encrypted = sections
+            .encrypt(cluster_id, &name, &keks, &entropy)
+            .unwrap();
+        let content = archive_object::open("", &encrypted, cluster_id, &name, &keks).unwrap();
         let decode = |name, content| Archive::decode(&name, content);
 
         let archive = decode(name, content.clone()).unwrap().unwrap();

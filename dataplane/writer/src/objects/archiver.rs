@@ -34,9 +34,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesOrdered, StreamExt as _};
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
-use pyramid_protocol::{Canary, LogId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_state::entry::Entry;
@@ -51,16 +51,16 @@ use tokio_util::task::TaskTracker;
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
+use crate::objects::archive::window;
 use crate::objects::archive::{self, ArchiveBuilder, EntryDigest, History, ListedArchive};
-use crate::objects::archive_progress::Positions;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::error::{Error, within_timeout};
-use crate::objects::handle::ShipperHandle;
+use crate::objects::context::archive_progress::Positions;
+use crate::objects::context::error::{Error, within_timeout};
+use crate::objects::context::handle::ShipperHandle;
+use crate::objects::context::period::LeaderPeriod;
 use crate::objects::ownership;
-use crate::objects::period::LeaderPeriod;
-use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
 use crate::objects::settings::ShipperSettings;
-use crate::objects::window;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::{ListPaginator, LogLimiter, retry_delay};
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -101,10 +101,13 @@ const STOP_ATTEMPTS_MAX: u32 = 3;
 
 /// Archives during one term. Never returns.
 pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metrics: Arc<Metrics>) {
-    let (view, progress) = (&*handle.view, &period.archive);
+    let view = &*handle.view;
+    let progress = &period.archive;
     let archiver = Archiver::new(&handle, &period, &metrics);
-    let (mut backoff, mut log_limiter) = (BACKOFF, LogLimiter::new());
-    let (mut round_at, mut list_at) = (Instant::now(), Instant::now());
+    let mut backoff = BACKOFF;
+    let mut log_limiter = LogLimiter::new();
+    let mut round_at = Instant::now();
+    let mut list_at = Instant::now();
     loop {
         let Positions {
             next,
@@ -254,7 +257,8 @@ impl<'a> Archiver<'a> {
 
     /// Archives the entries that are applied now, if any of them is a change or is required.
     async fn run_round(&self, lists: bool) -> Result<(), Error> {
-        let (view, progress) = (&*self.handle.view, &self.period.archive);
+        let view = &*self.handle.view;
+        let progress = &self.period.archive;
         self.check_owner(false).await?;
         let history = view.read(|state, _| History::of(state));
         if lists {
@@ -267,7 +271,8 @@ impl<'a> Archiver<'a> {
             return Ok(());
         }
         // A later leader would take an object with entries of its own term for a rollback.
-        let (next, term) = (next.unwrap_or(0), self.period.ownership.leadership.term);
+        let next = next.unwrap_or(0);
+        let term = self.period.ownership.leadership.term;
         let end = view.read(|state, _| state.next_index());
         let own = self
             .handle
@@ -285,13 +290,15 @@ impl<'a> Archiver<'a> {
     /// Archives the entries of `range`, and records the progress in their order. An error cancels the
     /// later uploads, which may still arrive.
     async fn upload_all(&self, history: History, range: Range<u64>) -> Result<(), Error> {
-        let (uploader, end) = (&self.uploader, range.end);
-        let (mut unconfirmed, mut unread) = (range.start, range.start);
+        let uploader = &self.uploader;
+        let end = range.end;
+        let mut unconfirmed = range.start;
+        let mut unread = range.start;
         let bytes_max = uploader.settings.archive_bytes_max;
         let part_bytes_max = (bytes_max / PART_DIVISOR).min(PART_BYTES_MAX);
         let mut collecting = pin!(uploader.collect(range, bytes_max, Carryover::default()));
-        let (mut collected, mut uploads) =
-            (None::<(CollectedObject, Carryover)>, FuturesOrdered::new());
+        let mut collected = None::<(CollectedObject, Carryover)>;
+        let mut uploads = FuturesOrdered::new();
         while unconfirmed < end {
             let uploads_max = if unread < end {
                 UNCONFIRMED_OBJECTS_MAX
@@ -306,7 +313,8 @@ impl<'a> Archiver<'a> {
                 biased;
                 Some(uploaded) = uploads.next() => {
                     unconfirmed = uploaded?;
-                    let (view, wal) = (&*self.handle.view, &self.handle.parts.wal);
+                    let view = &*self.handle.view;
+                    let wal = &self.handle.parts.wal;
                     self.period.archive.advance(unconfirmed, view, wal).await;
                 }
                 object = &mut collecting, if collected.is_none() && unread < end => {
@@ -342,13 +350,6 @@ impl<'a> Archiver<'a> {
         self.metrics.archive_objects.inc();
         self.metrics.archive_bytes.inc_by(len_bytes);
         self.check_owner(true).await?;
-        // The canary is a deliberate bug for `make canaries`: it ignores the earlier uploads.
-        if Canary::ArchivesPastGap.is_planted() {
-            self.period
-                .archive
-                .advance(next, &self.handle.view, &self.handle.parts.wal)
-                .await;
-        }
         Ok(next)
     }
 
@@ -442,7 +443,8 @@ impl ArchiveUploader {
     ) -> Self {
         let memory = Arc::new(Semaphore::new(permits(settings.archive_bytes_max) as usize));
         let threads = Arc::new(Semaphore::new(chunks.threads.cores().div_ceil(2)));
-        let (timeouts, slow_uploads) = (AtomicU32::new(0), TaskTracker::new());
+        let timeouts = AtomicU32::new(0);
+        let slow_uploads = TaskTracker::new();
         Self {
             wal,
             view,
@@ -462,7 +464,7 @@ impl ArchiveUploader {
         let (oldest, next) = snapshot.map_or((0, 0), |it| (it.epoch, it.index + 1));
         // The object that reaches the snapshot may continue after it. It starts after the snapshot
         // before, which had waited for the archive.
-        let earlier = self.view.read(|state, _| window::known(state));
+        let earlier = self.view.read(|state, _| window::recovery_starts(state));
         let earlier = earlier
             .iter()
             .rfind(|it| it.epoch == oldest && it.index + 1 < next);
@@ -475,7 +477,8 @@ impl ArchiveUploader {
             term: 0,
             r: 0,
         });
-        let (prefix, mut listed) = (names.archive_prefix(), Vec::new());
+        let prefix = names.archive_prefix();
+        let mut listed = Vec::new();
         let mut pages = ListPaginator::new(&**store, &prefix).starting_after(Some(start));
         while let Some(page) = within_timeout(0, pages.next())
             .await?
@@ -507,7 +510,8 @@ impl ArchiveUploader {
         while !range.is_empty() {
             let first = range.start;
             let (object, rest) = self.collect(range.clone(), bytes_max, carryover).await?;
-            (range.start, carryover) = (object.next_index(), rest);
+            range.start = object.next_index();
+            carryover = rest;
             self.store(history, object, first).await?;
         }
         let mut builder = ArchiveBuilder::default();
@@ -546,7 +550,9 @@ impl ArchiveUploader {
             digest: previous,
             entries,
         } = carryover;
-        let (wal, view, first) = (self.wal.clone(), Arc::clone(&self.view), range.start);
+        let wal = self.wal.clone();
+        let view = Arc::clone(&self.view);
+        let first = range.start;
         let memory = acquire(&self.memory, bytes_max).await;
         // The work continues if this call is cancelled, so it holds the memory.
         let reading = move || (read_entries(&wal, &view, range, bytes_max, entries), memory);
@@ -561,7 +567,7 @@ impl ArchiveUploader {
         ))
     }
 
-    /// Seals and stores an object. Returns its length.
+    /// Encrypts and stores an object. Returns its length.
     async fn store(
         &self,
         History {
@@ -590,9 +596,11 @@ impl ArchiveUploader {
             .view
             .read(|state, _| self.chunks.keks.active(state))
             .map_err(Error::Key)?;
-        let (cluster_id, entropy) = (self.chunks.names.cluster_id(), Arc::clone(&self.entropy));
-        let (wal, interval_ms) = (self.wal.clone(), millis(self.settings.archive_interval));
-        let seal = move || {
+        let cluster_id = self.chunks.names.cluster_id();
+        let entropy = Arc::clone(&self.entropy);
+        let wal = self.wal.clone();
+        let interval_ms = millis(self.settings.archive_interval);
+        let encrypt = move || {
             let previous = previous.or_else(|| {
                 // The entry before the first one may have been purged.
                 let before = wal
@@ -613,18 +621,16 @@ impl ArchiveUploader {
             (
                 builder
                     .finish(index)
-                    .seal(cluster_id, &name, &keks, &*entropy),
+                    .encrypt(cluster_id, &name, &keks, &*entropy),
                 memory,
             )
         };
-        let (bytes, memory) = self.compute(seal).await;
+        let (bytes, memory) = self.compute(encrypt).await;
         let bytes = bytes.expect("an object is far below its size limit");
 
-        let (store, key, len) = (
-            &self.chunks.store,
-            &self.chunks.names.archive(&name),
-            bytes.len() as u64,
-        );
+        let store = &self.chunks.store;
+        let key = &self.chunks.names.archive(&name);
+        let len = bytes.len() as u64;
         // A slice would keep the whole object in memory.
         let front = bytes.slice(..bytes.len().min(READ_BACK_BYTES)).to_vec();
         let is_part = (memory.num_permits() as u64) < self.settings.archive_bytes_max;

@@ -17,7 +17,10 @@
 //! but only after the log is flushed up to its last entry. Two checkpoints are kept, plus one that
 //! is waiting to be published as a snapshot. Startup uses the newest intact one.
 //!
-//! The [checkpointer](super::checkpointer) decides when to write one.
+//! The [checkpointer](crate::objects::checkpoint::checkpointer) decides when to write one.
+
+pub mod checkpointer;
+pub mod snapshot;
 
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
@@ -238,10 +241,8 @@ impl Checkpoint {
 
     fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
         let checked = strip_hash(bytes)?;
-        let (header, body) = (
-            CheckpointHeader::decode(checked)?,
-            checked.get(HEADER_LEN..)?,
-        );
+        let header = CheckpointHeader::decode(checked)?;
+        let body = checked.get(HEADER_LEN..)?;
         if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
             return None;
         }
@@ -260,7 +261,8 @@ impl Checkpoint {
             term: run.term,
             index: run.index,
         });
-        let (snapshot, changed_index) = (body.snapshot.map(Arc::new), body.changed_index);
+        let snapshot = body.snapshot.map(Arc::new);
+        let changed_index = body.changed_index;
         Some(Self {
             image: StateImage {
                 state,
@@ -384,7 +386,8 @@ pub(crate) struct ImageReader {
 impl ImageReader {
     pub(crate) fn of(state: &State) -> Self {
         let image = state.encode();
-        let (len, sha256) = (image.len(), Sha256::digest(&image).into());
+        let len = image.len();
+        let sha256 = Sha256::digest(&image).into();
         Self {
             summary: state.clone(),
             len,
@@ -412,13 +415,15 @@ impl ImageReader {
             file: Arc::clone(&file),
             position: 0,
         };
-        let (mut hashed, mut header) = (HashingReader::new(BufReader::new(start)), [0; HEADER_LEN]);
+        let mut hashed = HashingReader::new(BufReader::new(start));
+        let mut header = [0; HEADER_LEN];
         hashed.read_exact(&mut header)?;
         let Some(header) = CheckpointHeader::decode(&header) else {
             return Ok(None);
         };
         // State is the first field of the body.
-        let (mut body, mut state_header) = ((&mut hashed).take(header.body_len), Vec::new());
+        let mut body = (&mut hashed).take(header.body_len);
+        let mut state_header = Vec::new();
         read_varint(&mut body, &mut state_header)?;
         let len = read_varint(&mut body, &mut state_header)?;
         let mut image = HashingReader::new((&mut body).take(len));
@@ -485,7 +490,7 @@ fn is_from_newer_version(bytes: &[u8]) -> bool {
     let Some(checked) = strip_hash(bytes) else {
         return false;
     };
-    // This also covers the reserved bytes after the version.
+    // The eight bytes are the version and the reserved bytes after it.
     let version = checked
         .strip_prefix(MAGIC.as_slice())
         .and_then(|it| it.first_chunk::<8>());
@@ -583,9 +588,11 @@ mod tests {
             sha256: vec![4; 32].into(),
             ..stored::SnapshotDescriptor::default()
         };
-        let (snapshot, changed_index) = (Some(Arc::new(snapshot)), Some(covers.index));
+        let snapshot = Some(Arc::new(snapshot));
+        let changed_index = Some(covers.index);
         let terms = vec![LogId { term: 0, index: 0 }, LogId { term: 1, index: 1 }];
-        let (state, live) = (log.state, log.live);
+        let state = log.state;
+        let live = log.live;
         Checkpoint {
             image: StateImage {
                 state,
@@ -637,7 +644,8 @@ mod tests {
     fn written_checkpoint_survives_power_cut() {
         let disk = SimDisk::new();
         assert!(newest_checkpoint(&disk).is_none());
-        let (first, second) = (checkpoint(400), checkpoint(500));
+        let first = checkpoint(400);
+        let second = checkpoint(500);
         first.write(&disk, &CLUSTER).unwrap();
         second.write(&disk, &CLUSTER).unwrap();
         let disk = disk.after_power_cut(|_| false);
@@ -655,7 +663,8 @@ mod tests {
     #[test]
     fn damaged_checkpoint_falls_back_to_older_one() {
         let disk = SimDisk::new();
-        let (first, second) = (checkpoint(3), checkpoint(4));
+        let first = checkpoint(3);
+        let second = checkpoint(4);
         first.write(&disk, &CLUSTER).unwrap();
         second.write(&disk, &CLUSTER).unwrap();
         let path = path(second.base.covers.index);
@@ -678,12 +687,14 @@ mod tests {
 
     #[test]
     fn crash_during_write_leaves_old_or_new_checkpoint() {
-        let (first, second) = (checkpoint(3), checkpoint(4));
+        let first = checkpoint(3);
+        let second = checkpoint(4);
         let before = SimDisk::new();
         first.write(&before, &CLUSTER).unwrap();
         let whole = before.after_kill();
         second.write(&whole, &CLUSTER).unwrap();
-        let (mut older, mut newer) = (0, 0);
+        let mut older = 0;
+        let mut newer = 0;
         for at in 0..whole.operations() {
             let disk = before.after_power_cut(|_| false);
             disk.crash_at(at);
@@ -767,12 +778,13 @@ mod tests {
             })
             .collect();
         let stream = &mut image.streams[0];
-        (stream.shipped_offset, stream.next_offset) = (30_000, 30_000);
-        (stream.chunks, stream.open_seals, stream.index_revision) = (Vec::new(), Vec::new(), 9);
-        (large.image.state, large.image.live) = (
-            State::from_image(image.clone()).unwrap(),
-            LiveIndex::default(),
-        );
+        stream.shipped_offset = 30_000;
+        stream.next_offset = 30_000;
+        stream.chunks = Vec::new();
+        stream.open_seals = Vec::new();
+        stream.index_revision = 9;
+        large.image.state = State::from_image(image.clone()).unwrap();
+        large.image.live = LiveIndex::default();
         let mut mib = Vec::new();
         let measure = |piece: &[u8]| {
             mib.push((piece.len() / WRITE_BYTES, piece.len() < WRITE_BYTES + 200));
@@ -805,9 +817,11 @@ mod tests {
 
     #[test]
     fn image_of_a_damaged_or_truncated_file_is_not_published() {
-        let (disk, checkpoint) = (SimDisk::new(), checkpoint(5));
+        let disk = SimDisk::new();
+        let checkpoint = checkpoint(5);
         checkpoint.write(&disk, &CLUSTER).unwrap();
-        let (index, intact) = (checkpoint.base.covers.index, encoded(&checkpoint));
+        let index = checkpoint.base.covers.index;
+        let intact = encoded(&checkpoint);
         let opens = |bytes: &[u8]| {
             disk.remove(&path(index)).unwrap();
             disk.create(&path(index))

@@ -13,6 +13,8 @@
 //!
 //! The tasks coordinate through the log, the [`ShipperHandle`] and the [`LeaderPeriod`].
 
+mod store_monitor;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,11 +23,14 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::metrics::Metrics;
-use crate::objects::cleaner::{self, ObjectDeleter};
-use crate::objects::handle::ShipperHandle;
-use crate::objects::period::LeaderPeriod;
-use crate::objects::shipper::upload::ChunkUploader;
-use crate::objects::{archiver, compactor, pruner, rotation, shipper, store_monitor};
+use crate::objects::archiver;
+use crate::objects::chunks::shipper::upload::ChunkUploader;
+use crate::objects::chunks::{compactor, shipper};
+use crate::objects::cleanup::cleaner::{self, ObjectDeleter};
+use crate::objects::cleanup::pruner;
+use crate::objects::context::handle::ShipperHandle;
+use crate::objects::context::period::LeaderPeriod;
+use crate::objects::keys::rotation;
 use crate::task::Task;
 
 /// How often the usage of the WAL is checked for the log.
@@ -64,8 +69,10 @@ fn spawn(
     let deleter = Arc::new(ObjectDeleter::new(handle, period, metrics));
     let mut running = JoinSet::new();
     for task in tasks {
-        let (handle, period) = (handle.clone(), Arc::clone(period));
-        let (uploader, deleter) = (Arc::clone(&uploader), Arc::clone(&deleter));
+        let handle = handle.clone();
+        let period = Arc::clone(period);
+        let uploader = Arc::clone(&uploader);
+        let deleter = Arc::clone(&deleter);
         match task {
             Task::StoreMonitor => {
                 running.spawn(store_monitor::run(handle.parts.consensus.clone(), period))
@@ -116,7 +123,8 @@ async fn log_usage_changes(handle: &ShipperHandle) {
     let mut logged = UsageEffect::Free;
     loop {
         tick.tick().await;
-        let (usage, is_leader) = (handle.local_usage(), handle.appender.leadership().is_some());
+        let usage = handle.local_usage();
+        let is_leader = handle.appender.leadership().is_some();
         let effect = UsageEffect::of(
             usage.is_under_pressure(),
             usage.refuses_appends(),

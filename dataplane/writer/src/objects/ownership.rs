@@ -44,7 +44,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, Fence};
 use pyramid_protocol::pb::v1::FaultKind;
@@ -65,10 +64,9 @@ use self::claim::{
     REFUSED_GENERATION, RandomId, UNKNOWN_HOLDER, is_recovery_challenge, is_running_elsewhere,
     new_incarnation,
 };
-use self::startup::StartupState;
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::{Consensus, PeerStatus};
-use crate::objects::chunks::ChunkStore;
+use crate::objects::store::ChunkStore;
 
 /// How often a running Writer reads `cluster.json`: several times per challenge timeout.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -149,6 +147,18 @@ pub struct StoreFindings {
     has_compared_without_file: AtomicBool,
     challenge: parking_lot::Mutex<ChallengeTimer>,
     startup: parking_lot::Mutex<StartupState>,
+}
+
+/// What a replica knows about a rollback of its volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum StartupState {
+    /// The replica serves without a comparison.
+    #[default]
+    Unverified,
+    /// The replica serves nothing.
+    Withheld,
+    /// The comparison at startup or a claim has found no rollback. The state never changes again.
+    Verified,
 }
 
 impl StoreFindings {
@@ -394,6 +404,22 @@ impl Error {
 }
 
 impl BucketParts {
+    /// Returns whether this replica must serve nothing, because its volume may be rolled back.
+    pub(crate) fn may_be_rolled_back(&self) -> bool {
+        *self.findings.startup.lock() == StartupState::Withheld
+    }
+
+    fn is_verified(&self) -> bool {
+        *self.findings.startup.lock() == StartupState::Verified
+    }
+
+    fn set_startup_state(&self, next: StartupState) {
+        let mut state = self.findings.startup.lock();
+        if *state != StartupState::Verified {
+            *state = next;
+        }
+    }
+
     /// Returns the conflict that this process has found.
     pub fn conflict(&self) -> Option<StopReason> {
         self.findings.conflict.lock().clone()
@@ -448,7 +474,7 @@ impl BucketParts {
     }
 
     /// Returns the conflict with the Writer that `cluster.json` names.
-    fn other_writer(&self, is_running: bool) -> StopReason {
+    fn ownership_conflict(&self, is_running: bool) -> StopReason {
         let key = self.chunks.names.cluster_file();
         if is_running {
             StopReason::OtherWriter { key }
@@ -590,10 +616,8 @@ impl Ownership {
             }
             return Err(error);
         }
-        let (own, started) = (
-            self.parts.view.read(|state, _| state.incarnation()),
-            Instant::now(),
-        );
+        let own = self.parts.view.read(|state, _| state.incarnation());
+        let started = Instant::now();
         let is_own = |file: &ClusterFile| own.is_some_and(|own| own.accepts(file.incarnation));
         // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.parts.read_once().await?;
@@ -646,12 +670,7 @@ impl Ownership {
     /// never reused, so its DELETE may arrive arbitrarily late.
     pub(super) async fn check_before_deleting(&self) -> Result<(), Error> {
         self.check().await?;
-        // The canary is a deliberate bug for `make canaries`: it skips the barrier.
-        if Canary::StaleLeaderDeletes.is_planted() {
-            Ok(())
-        } else {
-            self.read_barrier().await
-        }
+        self.read_barrier().await
     }
 
     /// Confirms that no other leader was elected before this call, and that State is current.
@@ -824,7 +843,7 @@ impl Ownership {
     }
 
     async fn stop_for_other_writer<T>(&self, is_running: bool) -> Result<T, Error> {
-        self.stop(self.parts.other_writer(is_running)).await
+        self.stop(self.parts.ownership_conflict(is_running)).await
     }
 
     /// Refuses an outdated file, and fences the Writer if the epoch has risen, which only a recovery

@@ -5,7 +5,8 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1::StreamSettings;
 use pyramid_state::REFERENCE_BYTES;
 
-use crate::objects::index::PAGE_CHUNKS_MAX;
+/// The number of chunks in a full page. One listing request covers them, with room for orphans.
+pub const PAGE_CHUNKS_MAX: usize = 900;
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
 /// lower; see [`ShipperSettings::chunk_bytes_max`].

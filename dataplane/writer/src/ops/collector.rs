@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::log::raft::{Consensus, PeerStatus, Role};
 use crate::member::lag::LagSnapshot;
 use crate::member::{Member, MemberPhase, REPORTED_TENANTS_MAX};
-use crate::objects::overdue::OverdueDeletions;
+use crate::objects::cleanup::overdue::OverdueDeletions;
 use crate::ops::health::HealthSampler;
 use crate::pool::Pool;
 

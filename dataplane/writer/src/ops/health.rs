@@ -114,7 +114,7 @@ fn unfitness(consensus: &Consensus) -> Option<String> {
     if !consensus.members().is_voter(consensus.node_id()) {
         return Some("waiting to become a voter".to_owned());
     }
-    // This also covers the leader, and a former one that the next leader cannot connect to.
+    // The check includes the leader, and a former leader that its successor cannot connect to.
     let unreachable = |report: &ReplicaReport| {
         let fault = report
             .faults
@@ -225,7 +225,8 @@ impl HealthSampler {
 
     /// Records that the log and Raft are about to stop, although the process keeps running.
     pub(crate) fn record_stopping(&self) {
-        (*self.opened.lock(), *self.raft.lock()) = (None, None);
+        *self.opened.lock() = None;
+        *self.raft.lock() = None;
     }
 
     /// Sends the runtime's heartbeat forever, and samples the inputs so that changes between two
@@ -255,9 +256,11 @@ impl HealthSampler {
     }
 
     fn sample(&self) -> HealthSample {
-        let (applied, consensus) = (self.applied(), self.consensus());
+        let applied = self.applied();
+        let consensus = self.consensus();
         let opened = self.opened.lock();
-        let (opened, consensus) = (opened.as_ref(), consensus.as_ref());
+        let opened = opened.as_ref();
+        let consensus = consensus.as_ref();
         let committed = consensus.and_then(Consensus::committed);
         let is_applied = opened.is_some_and(|opened| opened.committed <= applied);
         let stage = match &*self.phase.borrow() {

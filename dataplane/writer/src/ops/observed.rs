@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn opened_files_time_their_syncs_and_report_reads() {
-        let (reads, syncs) = (HeartbeatCounter::default(), Histogram::default());
+        let reads = HeartbeatCounter::default();
+        let syncs = Histogram::default();
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
         let disk = ObservedDisk {
             disk,

@@ -13,12 +13,12 @@ use pyramid_state::live_index::LiveBatch;
 use pyramid_state::{ApplyResult, State, WrittenBatch};
 
 use super::chain::Digest;
+use super::limit::Limit;
 use super::listing::BucketListing;
-use super::replay::Limit;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
+use crate::objects::archive::log_listing::{self, LogPosition};
 use crate::objects::archive::{self, History, ListedArchive, ReplayEntry};
-use crate::objects::log_listing::{self, LogPosition};
 
 /// The stream and the base offset of a chunk.
 pub(super) type ChunkId = (StreamId, u64);
@@ -37,7 +37,9 @@ pub(super) struct ArchivedChunk {
 
 impl ArchivedChunk {
     fn new(chunk: ChunkRef) -> Self {
-        let (digests, batches, objects) = (Default::default(), Vec::new(), Vec::new());
+        let digests = Default::default();
+        let batches = Vec::new();
+        let objects = Vec::new();
         Self {
             chunk,
             commit_index: 0,
@@ -124,11 +126,12 @@ impl Search {
         end: LogPosition,
         recovered: &State,
     ) -> Result<(), Error> {
-        let (epoch, next) = (state.epoch(), state.next_index());
+        let epoch = state.epoch();
+        let next = state.next_index();
         let listed = log_listing::archive_around(&scanner.chunks, (epoch, next)..end)
             .await
             .map_err(Error::Store)?;
-        let objects = archive::continuing(&listed, epoch..u32::MAX, next);
+        let objects = archive::objects_to_replay(&listed, epoch..u32::MAX, next);
         scanner.start(RecoveryPhase::Replaying, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);
         let limit = Limit::until(u64::MAX, recovered);

@@ -25,9 +25,9 @@ use super::replay::{Repair, Replay};
 use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, SkippedObject};
 use super::scan::{BucketScanner, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
-use crate::objects::gaps::SectionChecker;
-use crate::objects::index::{Section, chunk_at, sections};
-use crate::objects::retry::ListPaginator;
+use crate::objects::cleanup::gaps::SectionChecker;
+use crate::objects::store::index::{Section, chunk_at, sections};
+use crate::objects::store::retry::ListPaginator;
 
 /// The default recovery window, in milliseconds of running time. At least this much is checked.
 const CHECKED_MS_MIN: u64 = 3_600_000;
@@ -221,7 +221,8 @@ async fn unknown_streams(
     scanner: &BucketScanner,
     state: &State,
 ) -> Result<BTreeSet<StreamId>, Error> {
-    let (names, mut ids) = (&scanner.chunks.names, BTreeSet::new());
+    let names = &scanner.chunks.names;
+    let mut ids = BTreeSet::new();
     let prefix = names.all_key_objects_prefix();
     let mut pages = ListPaginator::new(&*scanner.chunks.store, &prefix);
     for _ in 0..KEY_OBJECT_PAGES_MAX {
@@ -244,7 +245,8 @@ pub(super) fn remove_undecryptable(
     for stream in replay.state.streams_by_name("", None) {
         if let Err(error) = scanner.chunks.stream_key(stream) {
             lost.push(stream.id.get());
-            let (stream, reason) = (stream.name.to_string(), error.to_string());
+            let stream = stream.name.to_string();
+            let reason = error.to_string();
             report.losses.push(Loss::LostStream { stream, reason });
         }
     }
@@ -297,11 +299,10 @@ pub(super) async fn check_chunks(
     only: Option<&str>,
     entropy: &dyn Entropy,
 ) -> Result<CheckedChunks, Error> {
-    let (BucketScanner { chunks, gets, .. }, first_index) = (scanner, replay.first_index);
-    let (window, mut result) = (
-        Window::new(listing, &replay.state),
-        CheckedChunks::default(),
-    );
+    let BucketScanner { chunks, gets, .. } = scanner;
+    let first_index = replay.first_index;
+    let window = Window::new(listing, &replay.state);
+    let mut result = CheckedChunks::default();
     let mut recent = Vec::new();
     for stream in streams(&replay.state, only)
         .into_iter()
@@ -331,10 +332,8 @@ pub(super) async fn check_chunks(
     });
     let mut checks = checks.buffered(GETS_MAX);
     while let Some((stream_id, section, checked)) = checks.try_next().await? {
-        let (is_page, has_replacements) = (
-            matches!(section, Section::Page(_)),
-            !checked.repaired.is_empty(),
-        );
+        let is_page = matches!(section, Section::Page(_));
+        let has_replacements = !checked.repaired.is_empty();
         result
             .accepted
             .extend(checked.accepted.into_iter().map(|(key, _)| key));
@@ -363,14 +362,16 @@ async fn audit_stream(
     state: &State,
     id: StreamId,
 ) -> Result<(StreamId, StreamAudit), Error> {
-    let (names, mut audit) = (&scanner.chunks.names, StreamAudit::default());
+    let names = &scanner.chunks.names;
+    let mut audit = StreamAudit::default();
     let from = state.stream(id).map_or(Offset::START, |stream| {
         stream
             .chunks
             .last()
             .map_or(stream.shipped, |last| Offset::new(last.base_offset))
     });
-    let (prefix, after) = (names.chunks_prefix(id), names.before_offset(id, from));
+    let prefix = names.chunks_prefix(id);
+    let after = names.before_offset(id, from);
     let page = scanner
         .chunks
         .store
@@ -408,7 +409,8 @@ impl StreamAudit {
         id: StreamId,
         listed: &[ChunkName],
     ) -> Result<(), Error> {
-        let (stream, start) = (state.stream(id), state.epoch_starts().last());
+        let stream = state.stream(id);
+        let start = state.epoch_starts().last();
         let mut unknown = Vec::new();
         for name @ ChunkName {
             base_offset,
@@ -433,10 +435,8 @@ impl StreamAudit {
         }
         // A key object has the generations that were added after the end of the archive.
         let own = stream.and_then(|stream| scanner.chunks.stream_key(stream).ok());
-        let (names, prefix) = (
-            &scanner.chunks.names,
-            scanner.chunks.names.key_objects_prefix(id),
-        );
+        let names = &scanner.chunks.names;
+        let prefix = scanner.chunks.names.key_objects_prefix(id);
         let page = scanner
             .chunks
             .store

@@ -15,9 +15,9 @@ use super::replay::Replay;
 use super::scan::BucketScanner;
 use super::types::Error;
 use crate::objects::archive::Archive;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::index::{self, Section, chunk_at, sections};
-use crate::objects::outcomes::OutcomeMismatch;
+use crate::objects::archive::outcomes::OutcomeMismatch;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::index::{self, Section, chunk_at, sections};
 
 /// A replay from the start of the window. After a gap or a mismatch, it continues at the next
 /// snapshot.
@@ -34,7 +34,8 @@ pub(super) struct WindowReplay<'a> {
 
 impl<'a> WindowReplay<'a> {
     pub(super) fn new(scanner: &'a BucketScanner, snapshots: Vec<(SnapshotName, u64)>) -> Self {
-        let (replay, mismatches) = (Replay::default(), Vec::new());
+        let replay = Replay::default();
+        let mismatches = Vec::new();
         Self {
             scanner,
             snapshots,
@@ -127,7 +128,8 @@ impl Removal {
         store: &ChunkStore,
         section: &Section,
     ) -> Result<Vec<ChunkRef>, index::Error> {
-        let (before, offsets) = (&self.before, section.offsets());
+        let before = &self.before;
+        let offsets = section.offsets();
         let retaining = |end: u64| self.after.as_ref().filter(|after| after.first.get() < end);
         // A lost page whose offsets are retained is repaired, or reported for a later state.
         let mut chunks = match store.read_section(before, section).await {

@@ -16,8 +16,9 @@ use pyramid_storage::ObjectKey;
 
 use super::archived::{self, ArchivedChunk, ChunkId};
 use super::audit::{self, CheckedChunks, LostObject};
+use super::limit::Limit;
 use super::listing::BucketListing;
-use super::replay::{self, Limit, Replay};
+use super::replay::{self, Replay};
 use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, UndoneChange};
 use super::scan::BucketScanner;
 use super::types::Error;
@@ -47,7 +48,8 @@ pub(super) async fn choose(
     only: Option<&str>,
     entropy: &dyn Entropy,
 ) -> Result<(Replay, RecoveryReport), Error> {
-    let (newest, mut limit) = (replay.state.clone(), Limit::NONE);
+    let newest = replay.state.clone();
+    let mut limit = Limit::NONE;
     // The log time from which changes are left out because objects are missing.
     let mut missing_from_ms = (!report.tail.is_empty()).then(|| newest.time_ms());
     let mut known = BTreeMap::new();
@@ -78,7 +80,13 @@ pub(super) async fn choose(
     }
     let (checked, found) = loop {
         let checked = audit::check_chunks(scanner, listing, &replay, only, entropy).await?;
-        let found = archived::find(scanner, listing, &replay.state, &sealed(&checked)).await?;
+        let found = archived::find(
+            scanner,
+            listing,
+            &replay.state,
+            &lost_unmerged_chunks(&checked),
+        )
+        .await?;
         let late = late_objects(&checked.lost, &found, &replay.state, &newest);
         let earlier = before_first(
             scanner,
@@ -145,7 +153,7 @@ fn narrow_to_export(name: &str, report: &mut RecoveryReport) {
 }
 
 /// Returns the lost chunks that were sealed from the log, and not merged from others.
-fn sealed(checked: &CheckedChunks) -> BTreeMap<ChunkId, ChunkRef> {
+fn lost_unmerged_chunks(checked: &CheckedChunks) -> BTreeMap<ChunkId, ChunkRef> {
     let chunks = checked
         .lost
         .iter()
@@ -206,7 +214,8 @@ async fn before_first(
     (state, newest): (&State, &State),
 ) -> Result<Option<(Replay, ObjectKey)>, Error> {
     // Usually it is the first of all.
-    let (mut first, mut at) = (None, 0);
+    let mut first = None;
+    let mut at = 0;
     while let Some((before, [object, after @ ..])) = late.split_at_checked(at) {
         limit.next_index = object.index;
         let earlier = replay::up_to(scanner, listing, limit).await?.filter(|it| {
@@ -242,7 +251,8 @@ fn add_missing(
     report: &mut RecoveryReport,
 ) {
     found.retain(|_, chunk| chunk.is_complete());
-    (report.rebuilt_objects, report.unchecked_chunks) = (repaired, unchecked_count);
+    report.rebuilt_objects = repaired;
+    report.unchecked_chunks = unchecked_count;
     replay.absent = lost
         .iter()
         .map(|it| it.key.clone())
@@ -303,13 +313,14 @@ fn add_left_out(
             from: it.first,
         });
         report.tail.extend(left_out);
-        report.warnings = undone(state, newest);
+        report.warnings = undone_changes(state, newest);
     }
 }
 
 /// Describes the rotations, revocations and deletions that `newest` has and `state` lacks.
-fn undone(state: &State, newest: &State) -> Vec<UndoneChange> {
-    let (mut warnings, mut is_rotated) = (Vec::new(), newest.is_kek_retired(state.kek_id()));
+fn undone_changes(state: &State, newest: &State) -> Vec<UndoneChange> {
+    let mut warnings = Vec::new();
+    let mut is_rotated = newest.is_kek_retired(state.kek_id());
     for stream in state.streams_by_name("", None) {
         let name = &stream.name;
         let Some(later) = newest.stream(stream.id) else {
@@ -423,7 +434,8 @@ mod tests {
                 &State::from_image(image).unwrap(),
             )
         };
-        let (index, key) = (log.next_id().index - 1, lost[0].key.clone());
+        let index = log.next_id().index - 1;
+        let key = lost[0].key.clone();
         let expected = LateObject {
             index,
             key,

@@ -18,7 +18,7 @@ use super::fence::RecoveryFence;
 use super::listing::BucketListing;
 use super::report::{Loss, RecoveryReport};
 use super::types::Error;
-use crate::objects::chunks::ChunkStore;
+use crate::objects::store::ChunkStore;
 
 /// How far the new log starts after the highest index in the bucket. The old log had more entries.
 pub(super) const INDEX_GAP: u64 = 1 << 32;
@@ -89,7 +89,9 @@ impl NewEpoch {
         report: &RecoveryReport,
         release_streams: bool,
     ) -> Result<State, Error> {
-        let (mut image, epoch, running_ms) = (lost.to_image(), self.fence.epoch, lost.running_ms());
+        let mut image = lost.to_image();
+        let epoch = self.fence.epoch;
+        let running_ms = lost.running_ms();
         for stream in &mut image.streams {
             if let Some(shipped) = StreamId::new(stream.id).and_then(|id| shipped.remove(&id)) {
                 self.commit(stream, shipped, running_ms);
@@ -115,7 +117,8 @@ impl NewEpoch {
                 .push(std::mem::take(&mut image.kek_id));
             image.kek_fingerprint.clear();
         }
-        let (LogId { term, index }, previous_index) = (self.at, self.previous_index);
+        let LogId { term, index } = self.at;
+        let previous_index = self.previous_index;
         image.epoch = epoch;
         image.epoch_starts.push(stored::EpochStart {
             epoch,
@@ -128,12 +131,16 @@ impl NewEpoch {
                 .iter()
                 .any(|it| matches!(it, Loss::LostStream { .. })),
         });
-        (image.entry_term, image.entry_number) = (term, 0);
-        (image.applied_term, image.applied_index) = (term, index);
-        (image.membership_term, image.membership_index) = (term, index);
+        image.entry_term = term;
+        image.entry_number = 0;
+        image.applied_term = term;
+        image.applied_index = index;
+        image.membership_term = term;
+        image.membership_index = index;
         self.replace_members(&mut image);
         // The snapshot descriptor belongs to the lost log.
-        (image.snapshot, image.drained_index) = (None, None);
+        image.snapshot = None;
+        image.drained_index = None;
         image.wal_budgets.clear();
         // A copy may still have the objects that an end of the window has deleted, which would repeat it.
         if let Some(window) = &mut image.recovery_window {

@@ -14,7 +14,7 @@ use super::scan::ArchiveReader;
 use super::types::Error;
 use super::{Recovery, archived};
 use crate::objects::archive::ListedArchive;
-use crate::objects::index::{self, Section, sections};
+use crate::objects::store::index::{self, Section, sections};
 
 /// The number of chunks that are fetched concurrently.
 const READERS_MAX: usize = 16;
@@ -32,7 +32,8 @@ impl Recovery {
         name: &str,
         mut visit: impl FnMut(&Batch) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (report, replay) = (self.report(), &self.survey.replay);
+        let report = self.report();
+        let replay = &self.survey.replay;
         let concerns_stream = |loss: &Loss| loss.stream().is_none_or(|stream| stream == name);
         if !self.options.allow_loss && report.losses.iter().any(concerns_stream) {
             return Err(Error::IncompleteExport(Box::new(report.clone())).into());
@@ -72,7 +73,8 @@ impl Recovery {
         stream: &Stream,
         section: &Section,
     ) -> Result<Vec<ChunkRef>, index::Error> {
-        let (replay, end) = (&self.survey.replay, Some(section.offsets().end));
+        let replay = &self.survey.replay;
+        let end = Some(section.offsets().end);
         let repair = replay.repairs.iter().find(|it| {
             it.stream_id == stream.id && it.chunks.last().map(|last| last.next_offset) == end
         });
@@ -95,7 +97,8 @@ impl Recovery {
         chunks: Vec<ChunkRef>,
         visit: &mut impl FnMut(&Batch) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (store, replay) = (&self.scanner.chunks, &self.survey.replay);
+        let store = &self.scanner.chunks;
+        let replay = &self.survey.replay;
         let key = store
             .stream_key(stream)
             .map_err(|error| Error::Changed(error.to_string()))?;
@@ -103,11 +106,10 @@ impl Recovery {
             let is_stored = !replay
                 .absent
                 .contains(&store.names.chunk_of(stream.id, &chunk));
-            let (id, start) = (
-                (stream.id, chunk.base_offset),
-                StartPosition::Offset(Offset::START),
-            );
-            let (objects, names) = (Arc::clone(&store.store), &store.names);
+            let id = (stream.id, chunk.base_offset);
+            let start = StartPosition::Offset(Offset::START);
+            let objects = Arc::clone(&store.store);
+            let names = &store.names;
             let reader = is_stored.then(|| {
                 ChunkReader::stored(objects, names, stream.id, chunk, &key, start, store.threads)
             });

@@ -9,13 +9,13 @@ use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::Version;
 use tokio::time::{Instant, sleep};
 
-use crate::objects::chunks::ChunkStore;
 use crate::objects::ownership::claim::{
     ClaimState, ClaimStep, RandomId, new_incarnation, recovery_challenge,
 };
 use crate::objects::ownership::{
     self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL, FileVersion,
 };
+use crate::objects::store::ChunkStore;
 use crate::recover::types::Error;
 
 /// The maximum number of reads to get two identical results in a row.
@@ -55,7 +55,9 @@ impl Fencer {
         epoch_max: u32,
         take_over: bool,
     ) -> Result<RecoveryFence, Error> {
-        let (mut first, mut challenge, mut may_run) = (None, None::<(RandomId, Instant)>, false);
+        let mut first = None;
+        let mut challenge = None::<(RandomId, Instant)>;
+        let mut may_run = false;
         let mut own: Option<RecoveryFence> = None;
         loop {
             let started = Instant::now();
@@ -192,12 +194,13 @@ mod tests {
     use pyramid_storage::{ClusterId, Keks, ObjectNames};
 
     use super::*;
-    use crate::objects::keks::SharedKeks;
-    use crate::objects::page_cache::PageCache;
+    use crate::objects::store::keks::SharedKeks;
+    use crate::objects::store::page_cache::PageCache;
 
     #[tokio::test(start_paused = true)]
     async fn two_damaged_reads_do_not_agree() {
-        let (store, entropy) = (Arc::new(MemoryStore::new()), SeededEntropy::new(1));
+        let store = Arc::new(MemoryStore::new());
+        let entropy = SeededEntropy::new(1);
         let chunks = ChunkStore {
             store: Arc::<MemoryStore>::clone(&store),
             names: ObjectNames::new("", ClusterId::new([1; 16])).unwrap(),

@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{self, RecoveryProgress};
 use crate::objects::archive::{self, EntryDigest};
-use crate::objects::chunks::ChunkStore;
-use crate::objects::retry::ListPaginator;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::ListPaginator;
 
 /// The maximum bytes of entries that are read at a time.
 pub(super) const READ_BYTES_MAX: u64 = 8 << 20;
@@ -58,18 +58,21 @@ impl Fork {
         indexes: Range<u64>,
     ) -> Result<Self, Error> {
         let listed = archive::list(chunks).await.map_err(types::Error::Store)?;
-        let objects = archive::continuing(&listed, epochs.clone(), indexes.start);
+        let objects = archive::objects_to_replay(&listed, epochs.clone(), indexes.start);
         let progress = watch::Sender::new(RecoveryProgress::default());
         let scanner = BucketScanner::new(chunks.clone(), progress);
         let mut reader = ArchiveReader::new(&scanner, objects);
-        let (mut shared_end, mut gap, mut other) = (indexes.start, None, None);
+        let mut shared_end = indexes.start;
+        let mut gap = None;
+        let mut other = None;
         while let Some(ReadArchive {
             listed,
             key,
             opened,
         }) = reader.next().await?
         {
-            let (first, end) = (listed.name.first.max(indexes.start), listed.name.last + 1);
+            let first = listed.name.first.max(indexes.start);
+            let end = listed.name.last + 1;
             // An unfinished upload leaves a gap. Histories never join again, so a matching object
             // after it shows that the entries in between are shared too.
             let is_after_gap = first > shared_end;
@@ -82,7 +85,8 @@ impl Fork {
                 .filter(|entry| entry.id.index >= first)
                 .map(|entry| archive::digest(entry.id.term, &entry.head))
                 .collect();
-            let (wal, range) = (wal.clone(), first..end.min(indexes.end));
+            let wal = wal.clone();
+            let range = first..end.min(indexes.end);
             let own = chunks.threads.spawn_blocking(move || digests(&wal, range));
             let own = own.await.map_err(io::Error::other)??;
             let same = archived
@@ -103,7 +107,8 @@ impl Fork {
         }
         let (other_from, other_archive) = other.unzip();
         let archive_from = gap.or(other_from).unwrap_or(shared_end);
-        let (wal, range) = (wal.clone(), shared_end..indexes.end);
+        let wal = wal.clone();
+        let range = shared_end..indexes.end;
         let counting = chunks
             .threads
             .spawn_blocking(move || count_records(&wal, range));
@@ -124,7 +129,8 @@ async fn snapshots_from(
     epoch: u32,
     index: u64,
 ) -> Result<Vec<ObjectKey>, types::Error> {
-    let (prefix, mut found) = (chunks.names.snapshots_prefix(), Vec::new());
+    let prefix = chunks.names.snapshots_prefix();
+    let mut found = Vec::new();
     let mut pages = ListPaginator::new(&*chunks.store, &prefix);
     while let Some(page) = pages.next().await.map_err(types::Error::Store)? {
         found.extend(page.into_iter().map(|object| object.key).filter(|key| {

@@ -4,8 +4,8 @@ use pyramid_storage::object_names::SnapshotName;
 
 use super::types::Error;
 use crate::objects::archive::ListedArchive;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::log_listing::{self, END, LOOKBACK_OBJECTS_MIN, LogPosition, START};
+use crate::objects::archive::log_listing::{self, END, LOOKBACK_OBJECTS_MIN, LogPosition, START};
+use crate::objects::store::ChunkStore;
 
 /// The names of the newest snapshots and archive objects.
 pub(super) struct BucketListing {
@@ -36,7 +36,8 @@ impl BucketListing {
             .map_or(START, |(it, _)| (it.epoch, it.index));
         listing.add_archive_from(chunks, newest).await?;
         if listing.snapshots.is_empty() && listing.archive.is_empty() {
-            let (names, prefix) = (&chunks.names, chunks.names.root_prefix());
+            let names = &chunks.names;
+            let prefix = chunks.names.root_prefix();
             let page = chunks
                 .store
                 .list(&prefix, None)
@@ -89,7 +90,8 @@ impl BucketListing {
 
     /// Returns whether the archive has continued since it was listed.
     pub(super) async fn has_archive_grown(&self, chunks: &ChunkStore) -> Result<bool, Error> {
-        let (names, prefix) = (&chunks.names, chunks.names.archive_prefix());
+        let names = &chunks.names;
+        let prefix = chunks.names.archive_prefix();
         let last = self.archive.last().map(|it| names.archive(&it.name));
         let page = chunks
             .store

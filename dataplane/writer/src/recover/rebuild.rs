@@ -49,7 +49,9 @@ pub(super) async fn run(
         .into_iter()
         .map(|id| read_stream(scanner, id, &streams, entropy));
     let read: Vec<_> = stream::iter(reads).buffered(GETS_MAX).try_collect().await?;
-    let (mut report, mut found, mut key_error) = (RecoveryReport::default(), Vec::new(), None);
+    let mut report = RecoveryReport::default();
+    let mut found = Vec::new();
+    let mut key_error = None;
     for (id, read) in streams.keys().zip(read) {
         match read {
             Ok(stream) => found.push(stream),
@@ -98,7 +100,8 @@ pub(super) async fn run(
         }
         described.former_name = found.former_name;
         report.losses.extend(described.losses());
-        let (stream, from) = (described.name.clone(), described.next_offset);
+        let stream = described.name.clone();
+        let from = described.next_offset;
         report.losses.extend(
             found
                 .has_other_history
@@ -112,7 +115,7 @@ pub(super) async fn run(
             }
         }
     }
-    for loss in replay::beyond(scanner, listing, &state).await? {
+    for loss in replay::records_beyond(scanner, listing, &state).await? {
         if !report.losses.contains(&loss) {
             report.losses.push(loss);
         }
@@ -132,12 +135,14 @@ async fn read_stream(
         Ok(key) => key,
         Err(error) => return Ok(Err(error)),
     };
-    let (names, stream_key) = (objects.chunks.clone(), &key.object.key);
+    let names = objects.chunks.clone();
+    let stream_key = &key.object.key;
     let heads = names
         .into_iter()
         .map(|name| async move { Ok::<_, Error>((name, scanner.head(&name, stream_key).await?)) });
     let heads: Vec<_> = stream::iter(heads).buffered(GETS_MAX).try_collect().await?;
-    let (mut links, mut rejected) = (Vec::new(), Vec::new());
+    let mut links = Vec::new();
+    let mut rejected = Vec::new();
     for (name, head) in heads {
         match head {
             Ok(link) => links.push(link),
@@ -205,7 +210,8 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
         epoch,
         key_generation: 0,
     };
-    let (mut chunks, mut safe_offsets) = (Vec::new(), Vec::new());
+    let mut chunks = Vec::new();
+    let mut safe_offsets = Vec::new();
     for link in chain::follow(end, links) {
         let gap: Range<Offset> = Offset::new(end.next)..Offset::new(link.chunk.base_offset);
         if gap.start < gap.end {
@@ -281,10 +287,12 @@ fn rename_duplicates(found: &mut [FoundStream]) {
             ..
         } in same_name.iter_mut().rev().skip(1)
         {
-            let (name, suffix) = (std::mem::take(&mut stream.name), format!("~{}", stream.id));
+            let name = std::mem::take(&mut stream.name);
+            let suffix = format!("~{}", stream.id);
             let (kept, _) =
                 name.split_at(name.floor_char_boundary(STREAM_NAME_BYTES_MAX - suffix.len()));
-            (stream.name, stream.closed) = (format!("{kept}{suffix}"), true);
+            stream.name = format!("{kept}{suffix}");
+            stream.closed = true;
             *former_name = Some(name);
         }
     }

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::stored::v1::{ChunkRef, EpochStart};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_state::State;
 use pyramid_state::entry::{self, Entry, is_known_feature_level};
@@ -22,14 +22,14 @@ use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::key_object::OpenError;
 
 use super::archived::{ArchivedChunk, ChunkId};
-use super::epoch::INDEX_GAP;
+use super::limit::Limit;
 use super::listing::BucketListing;
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
+use crate::objects::archive::log_listing::{self, LogPosition};
+use crate::objects::archive::outcomes::OutcomeMismatch;
 use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
-use crate::objects::log_listing::{self, LogPosition};
-use crate::objects::outcomes::OutcomeMismatch;
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
@@ -37,51 +37,6 @@ const INSPECTED_OBJECTS_MAX: usize = 32;
 /// The number of the oldest snapshots of an epoch, and of the newest, that are read to find another
 /// history. Both histories start at about the same index, and the longer one ends the listing.
 const COMPARED_SNAPSHOTS: usize = 2;
-
-/// The part of the log that a replay may apply.
-pub(super) struct Limit {
-    /// The index of the first entry that is not applied.
-    pub(super) next_index: u64,
-    /// The log time of the last entry that may be applied.
-    time_ms: u64,
-    /// The recoveries so far. What one of them has left out is never applied.
-    recoveries: Vec<EpochStart>,
-    /// Whether the replay ends at its first complete state.
-    ends_when_complete: bool,
-}
-
-impl Limit {
-    pub(super) const NONE: Self = Self {
-        next_index: u64::MAX,
-        time_ms: u64::MAX,
-        recoveries: Vec::new(),
-        ends_when_complete: false,
-    };
-
-    /// Returns the limit for a time in the history of `newest`.
-    pub(super) fn until(time_ms: u64, newest: &State) -> Self {
-        // A survivor continues its log without a gap, and leaves nothing of it out.
-        let starts = newest.epoch_starts().iter();
-        let recoveries = starts.filter(|it| it.index.saturating_sub(it.previous_index) > INDEX_GAP);
-        Self {
-            time_ms,
-            recoveries: recoveries.copied().collect(),
-            ..Self::NONE
-        }
-    }
-
-    fn allows(&self, (epoch, index): (u32, u64), time_ms: u64, running_ms: u64) -> bool {
-        let recovery = self.recoveries.iter().find(|start| start.epoch > epoch);
-        index < self.next_index
-            && time_ms <= self.time_ms
-            && recovery.is_none_or(|start| running_ms <= start.running_ms)
-    }
-
-    pub(super) fn allows_state(&self, state: &State) -> bool {
-        let position = (state.epoch(), state.next_index().saturating_sub(1));
-        self.allows(position, state.time_ms(), state.running_ms())
-    }
-}
 
 /// The lost log, as far as it has been applied.
 #[derive(Clone, Default)]
@@ -124,10 +79,10 @@ pub(super) struct Repair {
 
 /// What one pass over the archive could not apply.
 #[derive(Default)]
-struct Rest {
+struct UnappliedObjects {
     /// The objects that cannot be opened, each with the epoch and the index at which it ends.
     unreadable: Vec<((u32, u64), ObjectKey, OpenError)>,
-    /// The objects that only a leaked key can have sealed.
+    /// The objects that only a leaked key can have encrypted.
     forged: Vec<ObjectKey>,
     /// The objects of another history.
     conflicting: Vec<ListedArchive>,
@@ -145,7 +100,8 @@ pub(super) async fn run(
     file: Option<&ClusterFile>,
     earlier: Option<Replay>,
 ) -> Result<(Replay, RecoveryReport), Error> {
-    let (mut continued, limit) = (None, Limit::NONE);
+    let mut continued = None;
+    let limit = Limit::NONE;
     if let Some(mut replay) = earlier {
         let rest = replay.extend(scanner, listing, &limit).await?;
         let next = (replay.state.epoch(), replay.state.next_index());
@@ -194,7 +150,7 @@ pub(super) async fn up_to(
     limit: &Limit,
 ) -> Result<Option<Replay>, Error> {
     match try_start(scanner, listing, limit).await {
-        Ok(Some((replay, Rest { mismatch: None, .. }))) => Ok(Some(replay)),
+        Ok(Some((replay, UnappliedObjects { mismatch: None, .. }))) => Ok(Some(replay)),
         Ok(_) | Err(Error::OutcomeMismatch(_)) => Ok(None),
         Err(error) => Err(error),
     }
@@ -204,7 +160,7 @@ async fn try_start(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
-) -> Result<Option<(Replay, Rest)>, Error> {
+) -> Result<Option<(Replay, UnappliedObjects)>, Error> {
     match start(scanner, listing, limit).await {
         Ok(started) => Ok(Some(started)),
         Err(Error::NoLog { .. } | Error::Key(_)) => Ok(None),
@@ -266,7 +222,7 @@ pub(super) async fn earliest_ms(
 }
 
 /// Returns where the archive has records beyond a State that was `rebuilt` from chunks.
-pub(super) async fn beyond(
+pub(super) async fn records_beyond(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     rebuilt: &State,
@@ -295,15 +251,17 @@ pub(super) async fn beyond(
 
 /// Returns how many of the listed snapshots remain without the newest ones that exceed `limit`. Only
 /// its content shows the time of a snapshot, which rises within each epoch.
-async fn count_within(
+async fn snapshots_within(
     scanner: &BucketScanner,
     listing: &BucketListing,
     limit: &Limit,
 ) -> Result<usize, Error> {
-    let (snapshots, mut end) = (&listing.snapshots, listing.snapshots.len());
+    let snapshots = &listing.snapshots;
+    let mut end = listing.snapshots.len();
     while let Some((last, _)) = end.checked_sub(1).and_then(|at| snapshots.get(at)) {
         let first = snapshots.partition_point(|(it, _)| it.epoch < last.epoch);
-        let (mut low, mut high) = (first, end);
+        let mut low = first;
+        let mut high = end;
         while low < high
             && let Some((name, len)) = snapshots.get(low.midpoint(high))
         {
@@ -331,11 +289,11 @@ async fn start(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
-) -> Result<(Replay, Rest), Error> {
-    let mut count = count_within(scanner, listing, limit).await?;
+) -> Result<(Replay, UnappliedObjects), Error> {
+    let mut count = snapshots_within(scanner, listing, limit).await?;
     while count == 0 && !listing.has_all_snapshots() {
         listing.add_older_snapshots(&scanner.chunks).await?;
-        count = count_within(scanner, listing, limit).await?;
+        count = snapshots_within(scanner, listing, limit).await?;
     }
     let mut starts: Vec<_> = listing
         .snapshots
@@ -347,7 +305,9 @@ async fn start(
         .collect();
     // Before the first snapshot, the archive starts with the first entry.
     starts.extend(listing.has_all_snapshots().then_some(None));
-    let (mut unreadable, mut has_opened, mut newest_ms) = (Vec::new(), false, 0);
+    let mut unreadable = Vec::new();
+    let mut has_opened = false;
+    let mut newest_ms = 0;
     let mut mismatch: Option<(ListedArchive, Loss)> = None;
     for snapshot in starts {
         let mut replay = Replay {
@@ -359,7 +319,8 @@ async fn start(
             match scanner.snapshot(&name, len).await? {
                 Ok(state) if !limit.allows_state(&state) => continue,
                 Ok(state) => {
-                    (replay.first_index, replay.snapshot) = (state.next_index(), Some(key));
+                    replay.first_index = state.next_index();
+                    replay.snapshot = Some(key);
                     replay.state = state;
                 }
                 Err(error) => {
@@ -374,7 +335,7 @@ async fn start(
         mismatch = rest.mismatch.take().or(mismatch);
         if replay.is_complete() {
             replay.unreadable = unreadable.into_iter().map(skip).collect();
-            return Ok((replay, Rest { mismatch, ..rest }));
+            return Ok((replay, UnappliedObjects { mismatch, ..rest }));
         }
         newest_ms = replay.state.time_ms().max(newest_ms);
         has_opened |= replay.state.applied().is_some();
@@ -447,19 +408,22 @@ impl Replay {
         scanner: &BucketScanner,
         listing: &mut BucketListing,
         limit: &Limit,
-    ) -> Result<Rest, Error> {
-        let (epoch, next) = (self.state.epoch(), self.state.next_index());
+    ) -> Result<UnappliedObjects, Error> {
+        let epoch = self.state.epoch();
+        let next = self.state.next_index();
         listing
             .add_archive_from(&scanner.chunks, (epoch, next))
             .await?;
-        let mut objects = archive::continuing(&listing.archive, epoch..u32::MAX, next);
-        let (start, mut unused, mut mismatch) = (self.clone(), Vec::new(), None);
+        let mut objects = archive::objects_to_replay(&listing.archive, epoch..u32::MAX, next);
+        let start = self.clone();
+        let mut unused = Vec::new();
+        let mut mismatch = None;
         loop {
             let mut rest = Box::pin(self.apply_objects(scanner, &objects, limit)).await?;
             let Some((listed, loss)) = rest.mismatch.take() else {
                 objects.retain(|it| it.name.first > self.state.next_index());
                 objects.append(&mut unused);
-                return Ok(Rest {
+                return Ok(UnappliedObjects {
                     unreached: objects,
                     mismatch,
                     ..rest
@@ -478,11 +442,12 @@ impl Replay {
         scanner: &BucketScanner,
         objects: &[ListedArchive],
         limit: &Limit,
-    ) -> Result<Rest, Error> {
+    ) -> Result<UnappliedObjects, Error> {
         let ends = objects
             .iter()
             .flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
-        let (ends, mut rest): (BTreeSet<u64>, _) = (ends.collect(), Rest::default());
+        let ends: BTreeSet<u64> = ends.collect();
+        let mut rest = UnappliedObjects::default();
         scanner.start(RecoveryPhase::Replaying, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects.to_vec());
         while reader
@@ -616,16 +581,17 @@ impl Replay {
         &self,
         scanner: &BucketScanner,
         listing: &BucketListing,
-        Rest {
+        UnappliedObjects {
             unreadable,
             forged,
             conflicting,
             unreached,
             mismatch,
-        }: Rest,
+        }: UnappliedObjects,
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
-        let (names, next) = (&scanner.chunks.names, self.state.next_index());
+        let names = &scanner.chunks.names;
+        let next = self.state.next_index();
         let epoch = self.state.epoch();
         report.losses.extend(mismatch.map(|(_, loss)| loss));
         let newest = listing
@@ -670,7 +636,7 @@ impl Replay {
         let Some((end, key)) = after else {
             return Ok(());
         };
-        let Inspected {
+        let ArchiveSummary {
             streams,
             newest_ms,
             unconfirmed_index,
@@ -713,7 +679,8 @@ impl Replay {
         scanner: &BucketScanner,
         listing: &BucketListing,
     ) -> Result<Option<ObjectKey>, Error> {
-        let (epoch, own) = (self.state.epoch(), self.state.epoch_starts().last());
+        let epoch = self.state.epoch();
+        let own = self.state.epoch_starts().last();
         let mut others = listing.snapshots.clone();
         others.retain(|(it, _)| {
             epoch > 0 && it.epoch == epoch && self.snapshot != Some(scanner.snapshot_key(it))
@@ -743,7 +710,8 @@ impl Replay {
         file: Option<&ClusterFile>,
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
-        let (mut late, mut previous_epoch) = (Vec::new(), 0);
+        let mut late = Vec::new();
+        let mut previous_epoch = 0;
         for start in self.state.epoch_starts() {
             let range = (previous_epoch, start.previous_index.saturating_add(1))..(start.epoch, 0);
             let listed = log_listing::archive_in(&scanner.chunks, range)
@@ -763,7 +731,7 @@ impl Replay {
             let has_cluster_file = file.is_some_and(|file| file.epoch == last.name.epoch);
             let may_have_continued = has_cluster_file || last.name.first > first.name.last;
             let inspected = if may_have_continued { late } else { &[] };
-            let Inspected {
+            let ArchiveSummary {
                 streams,
                 newest_ms,
                 unconfirmed_index,
@@ -771,7 +739,8 @@ impl Replay {
             } = inspect(scanner, inspected).await?;
             let has_continued = unconfirmed_index > first.name.last;
             if has_cluster_file || (has_continued && newest_ms > self.state.time_ms()) {
-                let (key, epoch) = (scanner.chunks.names.archive(&last.name), self.state.epoch());
+                let key = scanner.chunks.names.archive(&last.name);
+                let epoch = self.state.epoch();
                 report.losses.push(Loss::OtherHistory { key, epoch });
                 report
                     .losses
@@ -820,7 +789,7 @@ async fn has_arrived(
 }
 
 /// What the last of some unused archive objects hold.
-struct Inspected {
+struct ArchiveSummary {
     /// The streams with appends, each with its name or else its id.
     streams: BTreeMap<StreamId, String>,
     /// The newest log time.
@@ -831,13 +800,19 @@ struct Inspected {
     unreadable: Option<SkippedObject>,
 }
 
-async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<Inspected, Error> {
+async fn inspect(
+    scanner: &BucketScanner,
+    objects: &[ListedArchive],
+) -> Result<ArchiveSummary, Error> {
     let last = objects
         .iter()
         .skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
     let mut reader = ArchiveReader::new(scanner, last.copied().collect());
-    let (mut names, mut ids, mut newest_ms) = (BTreeMap::new(), BTreeSet::new(), 0);
-    let (mut unconfirmed_index, mut unreadable) = (0, None);
+    let mut names = BTreeMap::new();
+    let mut ids = BTreeSet::new();
+    let mut newest_ms = 0;
+    let mut unconfirmed_index = 0;
+    let mut unreadable = None;
     while let Some(ReadArchive { key, opened, .. }) = reader.next().await? {
         let archive = match opened {
             Ok((archive, _)) => archive,
@@ -874,7 +849,7 @@ async fn inspect(scanner: &BucketScanner, objects: &[ListedArchive]) -> Result<I
         )
     };
     let streams = ids.into_iter().map(name).collect();
-    Ok(Inspected {
+    Ok(ArchiveSummary {
         streams,
         newest_ms,
         unconfirmed_index,

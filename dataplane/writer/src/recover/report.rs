@@ -119,7 +119,8 @@ impl RecoveryReport {
 
     /// Sets the position and the streams from the recovered State.
     pub(super) fn describe(&mut self, state: &State) {
-        (self.index, self.time_ms) = (state.applied().map(|at| at.index), state.time_ms());
+        self.index = state.applied().map(|at| at.index);
+        self.time_ms = state.time_ms();
         self.streams = state
             .streams_by_name("", None)
             .map(|it| RecoveredStream::of(it))

@@ -17,8 +17,8 @@ use tokio::sync::{Semaphore, watch};
 use super::chain::ChainLink;
 use super::types::{Error, RecoveryPhase, RecoveryProgress};
 use crate::objects::archive::{Archive, ListedArchive};
-use crate::objects::chunks::ChunkStore;
-use crate::objects::retry::ListPaginator;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::ListPaginator;
 
 /// The maximum number of concurrent reads.
 pub(super) const GETS_MAX: usize = 64;
@@ -95,7 +95,8 @@ impl BucketScanner {
     pub(super) async fn list_streams(
         &self,
     ) -> Result<(BTreeMap<StreamId, StreamObjects>, u64), Error> {
-        let (names, mut intent_max) = (&self.chunks.names, 0);
+        let names = &self.chunks.names;
+        let mut intent_max = 0;
         let mut streams = BTreeMap::<StreamId, StreamObjects>::new();
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = ListPaginator::new(&*self.chunks.store, &prefix);
@@ -126,14 +127,13 @@ impl BucketScanner {
         name: &SnapshotName,
         len: u64,
     ) -> Result<Result<State, OpenError>, Error> {
-        let (key, cluster_id) = (self.snapshot_key(name), self.chunks.names.cluster_id());
-        let (place, keks) = (
-            SnapshotId {
-                index: name.index,
-                term: name.term,
-            },
-            self.chunks.keks.loaded(),
-        );
+        let key = self.snapshot_key(name);
+        let cluster_id = self.chunks.names.cluster_id();
+        let place = SnapshotId {
+            index: name.index,
+            term: name.term,
+        };
+        let keks = self.chunks.keks.loaded();
         let open =
             |bytes: &Bytes| snapshot_object::open(key.as_str(), bytes, cluster_id, place, &keks);
         let image = match self.read(&key, len, open).await? {
@@ -164,13 +164,15 @@ impl BucketScanner {
         id: StreamId,
         key_objects: &[u64],
     ) -> Result<Result<FoundKey, Option<OpenError>>, Error> {
-        let (names, keks) = (&self.chunks.names, self.chunks.keks.loaded());
-        let (mut opened, mut failure) = (Vec::new(), None);
+        let names = &self.chunks.names;
+        let keks = self.chunks.keks.loaded();
+        let mut opened = Vec::new();
+        let mut failure = None;
         for &r in key_objects {
             let key = names.key_object(id, r);
             let open = |bytes: &Bytes| {
                 let object = KeyObject::open(key.as_str(), bytes, names.cluster_id(), id, &keks)?;
-                let kek_id = key_object::sealing_kek_id(bytes).unwrap_or_default();
+                let kek_id = key_object::peek_kek_id(bytes).unwrap_or_default();
                 Ok(FoundKey {
                     object,
                     r,
@@ -202,7 +204,8 @@ impl BucketScanner {
         key: &StreamKey,
     ) -> Result<Result<ChainLink, RejectedChunk>, Error> {
         let object = self.chunks.names.chunk(name);
-        let (mut len, mut rejected) = (HEAD_BYTES, RejectedChunk::Unauthentic);
+        let mut len = HEAD_BYTES;
+        let mut rejected = RejectedChunk::Unauthentic;
         for _ in 0..READS_MAX {
             let Some(found) = self.get(&object, len).await? else {
                 continue;
@@ -282,7 +285,7 @@ impl BucketScanner {
 pub(super) struct ReadArchive {
     pub(super) listed: ListedArchive,
     pub(super) key: ObjectKey,
-    /// The content, and the KEK that has sealed it.
+    /// The content, and the KEK that has encrypted it.
     pub(super) opened: Result<(Archive, String), OpenError>,
 }
 
@@ -308,7 +311,8 @@ impl<'a> ArchiveReader<'a> {
 
     pub(super) async fn next(&mut self) -> Result<Option<ReadArchive>, Error> {
         if self.fetched.is_empty() {
-            let (mut total, mut gets) = (0_u64, Vec::new());
+            let mut total = 0_u64;
+            let mut gets = Vec::new();
             for listed in self.unread.iter().take(GETS_MAX) {
                 total = total.saturating_add(listed.len);
                 if total > PREFETCH_BYTES && !gets.is_empty() {
@@ -322,7 +326,8 @@ impl<'a> ArchiveReader<'a> {
         else {
             return Ok(None);
         };
-        let (key, mut reads) = (self.scanner.chunks.names.archive(&listed.name), 1);
+        let key = self.scanner.chunks.names.archive(&listed.name);
+        let mut reads = 1;
         loop {
             let opened = self.open(listed, key.clone(), bytes).await?;
             if opened.is_ok() || reads == READS_MAX {
@@ -336,7 +341,8 @@ impl<'a> ArchiveReader<'a> {
                     opened,
                 }));
             }
-            (bytes, reads) = (self.fetch(listed).await?, reads + 1);
+            bytes = self.fetch(listed).await?;
+            reads += 1;
         }
     }
 
@@ -359,14 +365,15 @@ impl<'a> ArchiveReader<'a> {
             threads,
             ..
         } = &self.scanner.chunks;
-        let (cluster_id, keks) = (names.cluster_id(), keks.loaded());
+        let cluster_id = names.cluster_id();
+        let keks = keks.loaded();
         let opening = threads.spawn_blocking(move || {
             let content = match archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks)
             {
                 Ok(content) => content,
                 Err(error) => return Ok(Err(error)),
             };
-            let kek_id = key_object::sealing_kek_id(&bytes).unwrap_or_default();
+            let kek_id = key_object::peek_kek_id(&bytes).unwrap_or_default();
             match Archive::decode(&name, content) {
                 Ok(Some(archive)) => Ok(Ok((archive, kek_id))),
                 Ok(None) => Ok(Err(DamagedError {

@@ -23,9 +23,9 @@ use super::replay::Replay;
 use super::retry;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
-use crate::objects::chunks::ChunkStore;
-use crate::objects::error::Error as UploadError;
-use crate::objects::key_objects;
+use crate::objects::context::error::Error as UploadError;
+use crate::objects::keys::key_objects;
+use crate::objects::store::ChunkStore;
 
 /// A stream's batches become a chunk at this size. It is the default of a Writer.
 const CHUNK_BYTES: u64 = 8 << 20;
@@ -107,7 +107,8 @@ pub(super) async fn run(
         entropy,
         epoch,
     };
-    let (mut pending, mut objects) = (Vec::new(), replay.live_objects());
+    let mut pending = Vec::new();
+    let mut objects = replay.live_objects();
     for stream in replay
         .state
         .streams()
@@ -129,7 +130,8 @@ pub(super) async fn run(
         wanted.extend(first.map(|it| ((it.index, it.op), (at, it))));
     }
     scanner.start(RecoveryPhase::Shipping, objects.len());
-    let (mut reader, mut buffered) = (ArchiveReader::new(scanner, objects), 0);
+    let mut reader = ArchiveReader::new(scanner, objects);
+    let mut buffered = 0;
     while let Some(read) = reader.next().await? {
         let (archive, _) = read
             .opened
@@ -240,9 +242,12 @@ impl Uploader<'_> {
             shipped,
             ..
         } = pending;
-        let (chunks, epoch, intent) = (self.chunks, self.epoch.fence.epoch, self.epoch.at.index);
+        let chunks = self.chunks;
+        let epoch = self.epoch.fence.epoch;
+        let intent = self.epoch.at.index;
         if shipped.key_object_r.is_none() && replaces.is_none() {
-            let (entropy, r) = (&**self.entropy, self.entropy.u64());
+            let entropy = &**self.entropy;
+            let r = self.entropy.u64();
             retry(|| key_objects::put(chunks, entropy, epoch, stream, r, Condition::None)).await?;
             shipped.key_object_r = Some(r);
         }
@@ -252,11 +257,14 @@ impl Uploader<'_> {
             (it.chunk.epoch, it.chunk.key_generation)
         });
         let key = key.at_generation(generation).unwrap_or(key);
-        let (names, entropy) = (chunks.names.clone(), Arc::clone(self.entropy));
-        let (stream_id, digest_before, batches) =
-            (stream.id, shipped.digest, std::mem::take(batches));
-        let sealing = chunks.threads.spawn_background(Priority::Normal, move || {
-            let (names, stream_key) = (&names, &key);
+        let names = chunks.names.clone();
+        let entropy = Arc::clone(self.entropy);
+        let stream_id = stream.id;
+        let digest_before = shipped.digest;
+        let batches = std::mem::take(batches);
+        let encrypting = chunks.threads.spawn_background(Priority::Normal, move || {
+            let names = &names;
+            let stream_key = &key;
             let identity = ChunkIdentity {
                 names,
                 epoch,
@@ -266,27 +274,31 @@ impl Uploader<'_> {
                 stream_key,
                 digest_before,
             };
-            let sealed = chunk::seal(&identity, batches, &*entropy).map_err(UploadError::Seal)?;
-            sealed
+            let encrypted =
+                chunk::encrypt(&identity, batches, &*entropy).map_err(UploadError::Encrypt)?;
+            encrypted
                 .verify(&identity)
                 .map_err(UploadError::Damaged)
-                .map(|()| sealed)
+                .map(|()| encrypted)
         });
-        let sealed = sealing.await.expect("sealing does not panic")?;
+        let encrypted = encrypting.await.expect("encrypting does not panic")?;
         retry(|| async {
             let put = chunks
                 .store
-                .put(sealed.key(), sealed.bytes().clone(), Condition::None);
+                .put(encrypted.key(), encrypted.bytes().clone(), Condition::None);
             put.await.map_err(UploadError::Store)?;
-            let head = chunks.store.get(sealed.key(), 0..sealed.head_len()).await;
+            let head = chunks
+                .store
+                .get(encrypted.key(), 0..encrypted.head_len())
+                .await;
             let head = head.map_err(UploadError::Store)?;
-            sealed
+            encrypted
                 .verify_read_back(&head.bytes, head.total_len)
                 .map_err(UploadError::Damaged)
         })
         .await?;
-        shipped.chunks.push(sealed.chunk_ref().clone());
-        shipped.digest = sealed.digest_after();
+        shipped.chunks.push(encrypted.chunk_ref().clone());
+        shipped.digest = encrypted.digest_after();
         Ok(())
     }
 }

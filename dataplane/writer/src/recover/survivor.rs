@@ -33,14 +33,14 @@ use tokio::sync::oneshot;
 use crate::log::raft::Members;
 use crate::objects::archive::History;
 use crate::objects::archiver::ArchiveUploader;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::error::Error as UploadError;
-use crate::objects::keks::check_keys_in_use;
+use crate::objects::context::error::Error as UploadError;
 use crate::objects::ownership::claim::FileOwner;
 use crate::objects::ownership::survivor_place;
 use crate::objects::ownership::volume::{Comparison, compare, term_at};
-use crate::objects::retry::ListPaginator;
 use crate::objects::settings::ShipperSettings;
+use crate::objects::store::ChunkStore;
+use crate::objects::store::keks::check_keys_in_use;
+use crate::objects::store::retry::ListPaginator;
 use crate::recover::fence::{Fencer, RecoveryFence};
 use crate::recover::fork::{self, Fork, READ_BYTES_MAX};
 use crate::recover::{self, TRIES_MAX};
@@ -152,11 +152,9 @@ impl Survivor {
             chunks,
             entropy: Arc::clone(&self.entropy),
         };
-        let (wal, view, level_max) = (
-            self.wal.clone(),
-            Arc::clone(&self.view),
-            self.feature_level_max,
-        );
+        let wal = self.wal.clone();
+        let view = Arc::clone(&self.view);
+        let level_max = self.feature_level_max;
         let replay = self
             .chunks
             .threads
@@ -254,7 +252,8 @@ impl Survivor {
     async fn check_objects(&self, chunks: &ChunkStore, log: &SurvivingLog) -> Result<(), Error> {
         let ChunkStore { store, names, .. } = chunks;
         let has_entry = |(epoch, index, term): (u32, u64, u64)| {
-            let (entry, end) = (LogId { term, index }, (log.whole.epoch(), Some(log.last)));
+            let entry = LogId { term, index };
+            let end = (log.whole.epoch(), Some(log.last));
             compare((epoch, entry), term_at(&self.wal, index), end) == Comparison::Contained
         };
         let is_foreign = |key: &ObjectKey| {
@@ -312,14 +311,16 @@ impl Survivor {
 
     /// Returns the entries that start the epoch, in a term of their own.
     fn epoch_entries(&self, log: &SurvivingLog, fence: RecoveryFence) -> Vec<LogEntry> {
-        let (wal, node_id) = (&self.wal, self.identity.node_id);
+        let wal = &self.wal;
+        let node_id = self.identity.node_id;
         let term = wal
             .log_state()
             .vote
             .map_or(0, |vote| vote.term)
             .max(log.last.term)
             + 1;
-        let (time_ms, running_ms) = (log.whole.time_ms(), log.whole.running_ms());
+        let time_ms = log.whole.time_ms();
+        let running_ms = log.whole.running_ms();
         let command = Command::StartEpoch(stored::StartEpoch {
             epoch: fence.epoch,
             incarnation: fence.incarnation.to_vec().into(),
@@ -381,7 +382,8 @@ impl Survivor {
 
     /// Appends and commits the entries that start the epoch.
     async fn append(&self, entries: Vec<LogEntry>) -> io::Result<()> {
-        let (wal, node_id) = (&self.wal, self.identity.node_id);
+        let wal = &self.wal;
+        let node_id = self.identity.node_id;
         let Some(last @ LogId { term, .. }) = entries.last().map(|it| it.id) else {
             return Ok(());
         };
@@ -430,7 +432,8 @@ async fn check_owner(fencer: &Fencer, state: &State, place: [u8; 32]) -> Result<
 /// Applies the whole log to `view`. This call blocks.
 fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
     let log = wal.log_state();
-    let (mut known, mut uncertain_seals) = (view.image().state, BTreeSet::new());
+    let mut known = view.image().state;
+    let mut uncertain_seals = BTreeSet::new();
     let mut last = known.applied();
     while last.map(|id| id.index) < log.last.map(|id| id.index) {
         let next = last.map_or(0, |id| id.index + 1);
@@ -442,7 +445,8 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
             let entry = Entry::decode_up_to(&payload, level_max).map_err(io::Error::other)?;
             view.apply(id, &entry);
             if log.committed == Some(id) {
-                (known, uncertain_seals) = (view.image().state, BTreeSet::new());
+                known = view.image().state;
+                uncertain_seals = BTreeSet::new();
             } else if let Entry::Control {
                 command: Command::Seal(seal),
                 ..
@@ -454,7 +458,8 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
         }
     }
     let last = last.unwrap_or(LogId { term: 0, index: 0 });
-    let (whole, disputed_records) = (view.image().state, BTreeMap::new());
+    let whole = view.image().state;
+    let disputed_records = BTreeMap::new();
     Ok(SurvivingLog {
         known,
         whole,
@@ -518,7 +523,8 @@ impl SurvivingLog {
             "may never have been acknowledged"
         };
         let streams = self.whole.streams_by_name("", None).map(|stream| {
-            let (safe, next) = (self.safe_offset(stream.id), stream.next);
+            let safe = self.safe_offset(stream.id);
+            let next = stream.next;
             let doubt = format!("offsets {safe} to {next} (exclusive) are kept, but {risk}");
             pb::RecoveredStream {
                 name: stream.name.to_string(),

@@ -13,8 +13,9 @@ use pyramid_storage::{
 
 use super::report::{Loss, RecoveryReport};
 use crate::log::data_dir;
-use crate::objects::index;
-use crate::objects::{self, snapshot};
+use crate::objects::checkpoint::snapshot;
+use crate::objects::context::error::Error as UploadError;
+use crate::objects::store::index;
 
 /// The inputs of a recovery.
 pub struct RecoverySource {
@@ -237,7 +238,7 @@ pub enum Error {
     Store(#[source] object_store::Error),
     /// A chunk, a key object or an archive object could not be stored.
     #[error("store the recovered records")]
-    Upload(#[source] objects::error::Error),
+    Upload(#[source] UploadError),
     /// The snapshot of the recovered State could not be stored.
     #[error("store the recovered state")]
     Snapshot(#[source] snapshot::Error),
@@ -286,7 +287,7 @@ impl Error {
         matches!(
             self,
             Self::WriteClusterFile(_)
-                | Self::Upload(objects::error::Error::Store(_) | objects::error::Error::Timeout)
+                | Self::Upload(UploadError::Store(_) | UploadError::Timeout)
                 | Self::Snapshot(_)
         )
     }

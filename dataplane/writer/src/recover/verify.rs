@@ -17,17 +17,18 @@ use tokio::time::sleep;
 
 use super::audit::{Window, chunk_count};
 use super::earlier::{Removal, WindowReplay};
+use super::limit::Limit;
 use super::listing::BucketListing;
-use super::replay::{self, Limit};
+use super::replay;
 use super::report::Loss;
 use super::scan::{ArchiveReader, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
 use super::window_log::{MissingLog, WindowLog};
 use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX};
-use crate::objects::gaps::is_intact;
-use crate::objects::index::{self, sections};
+use crate::objects::cleanup::gaps::is_intact;
+use crate::objects::store::index::{self, sections};
 
-/// Of the chunks before the recovery window, at most this many are read by default.
+/// The maximum number of chunks before the recovery window that are read by default.
 const SAMPLE_CHUNKS_MAX: u64 = 200;
 
 /// The maximum number of whole chunks in memory.
@@ -166,7 +167,8 @@ impl Recovery {
     ///
     /// Fails if the object store does.
     pub async fn verify(&self, options: VerifyOptions) -> Result<Verification, Error> {
-        let (report, mut result) = (self.report(), Verification::default());
+        let report = self.report();
+        let mut result = Verification::default();
         let losses = report
             .losses
             .iter()
@@ -203,7 +205,8 @@ impl Recovery {
                 behind_ms.div_ceil(1_000)
             )));
         }
-        let (mut late, is_uploading) = (Vec::new(), report.has_unfinished_upload());
+        let mut late = Vec::new();
+        let is_uploading = report.has_unfinished_upload();
         for loss in &report.tail {
             let is_normal = is_uploading && !matches!(loss, Loss::MissingObject { .. });
             let list = if is_normal {
@@ -303,7 +306,9 @@ impl Recovery {
         reads_all: bool,
         result: &mut Verification,
     ) -> Result<Vec<Finding>, Error> {
-        let (scanner, state, mut failed) = (&self.scanner, self.state(), Vec::new());
+        let scanner = &self.scanner;
+        let state = self.state();
+        let mut failed = Vec::new();
         let WindowLog {
             mut snapshots,
             archive: mut objects,
@@ -325,7 +330,8 @@ impl Recovery {
         scanner.start(RecoveryPhase::Checking, objects.len());
         let mut reader = ArchiveReader::new(scanner, objects);
         let mut replay = WindowReplay::new(scanner, starts);
-        let (mut removals, mut findings) = (Vec::new(), Vec::new());
+        let mut removals = Vec::new();
+        let mut findings = Vec::new();
         while let Some(read) = reader.next().await? {
             match read.opened {
                 Ok(opened) => removals.extend(replay.apply(&read.listed.name, &opened).await?),
@@ -365,14 +371,17 @@ impl Recovery {
         reads_all: bool,
         result: &mut Verification,
     ) -> Result<Vec<Finding>, Error> {
-        let (store, permits) = (&self.scanner.chunks, &Semaphore::new(CHUNK_READS_MAX));
+        let store = &self.scanner.chunks;
+        let permits = &Semaphore::new(CHUNK_READS_MAX);
         let window = Window::new(&self.survey.listing, self.state());
         let sample = if reads_all { Sample::ALL } else { Sample::NONE };
-        let (mut reads, mut findings) = (Vec::new(), Vec::new());
+        let mut reads = Vec::new();
+        let mut findings = Vec::new();
         for removal in removals {
             for section in removal.sections() {
                 reads.push(async move {
-                    let (stream, chunks) = (&removal.before, removal.chunks(store, &section).await);
+                    let stream = &removal.before;
+                    let chunks = removal.chunks(store, &section).await;
                     let mut read = self
                         .verify_section(stream, chunks, (window, sample), permits)
                         .await?;
@@ -419,7 +428,8 @@ impl Recovery {
         let mut selected = Vec::new();
         for stream in self.state().streams() {
             for section in sections(stream, 0..u64::MAX) {
-                let (start, count) = (sample, chunk_count(&section));
+                let start = sample;
+                let count = chunk_count(&section);
                 if sample.advance(count) || window.has_part_of(&section) {
                     selected.push((Arc::clone(stream), section, start));
                 } else {
@@ -428,7 +438,8 @@ impl Recovery {
             }
         }
         self.scanner.start(RecoveryPhase::Checking, selected.len());
-        let (permits, mut failed) = (&Semaphore::new(CHUNK_READS_MAX), Vec::new());
+        let permits = &Semaphore::new(CHUNK_READS_MAX);
+        let mut failed = Vec::new();
         let reads = stream::iter(selected).map(|(stream, section, sample)| async move {
             let chunks = self.chunks_of(&stream, &section).await;
             self.verify_section(&stream, chunks, (window, sample), permits)
@@ -449,7 +460,8 @@ impl Recovery {
         (window, mut sample): (Window, Sample),
         permits: &Semaphore,
     ) -> Result<ReadSection, Error> {
-        let (store, mut read) = (&self.scanner.chunks, ReadSection::default());
+        let store = &self.scanner.chunks;
+        let mut read = ReadSection::default();
         let failure = |key, from, to| FailedObject {
             stream: Arc::clone(stream),
             key,
@@ -473,8 +485,8 @@ impl Recovery {
         });
         let count = chunks.len();
         chunks.retain(|it| sample.advance(1) || window.has_chunk(it));
-        (read.chunks_read, read.chunks_skipped) =
-            (chunks.len() as u64, (count - chunks.len()) as u64);
+        read.chunks_read = chunks.len() as u64;
+        read.chunks_skipped = (count - chunks.len()) as u64;
         read.bytes_read = chunks.iter().map(|it| it.total_len).sum();
         let mut checks = Vec::new();
         for chunk in &chunks {
@@ -499,7 +511,8 @@ impl Recovery {
 
     /// Drops the objects that a running Writer has trimmed, merged or deleted during a long check.
     async fn confirm(&self, failed: Vec<FailedObject>) -> Result<Vec<Finding>, Error> {
-        let (scanner, mut findings) = (&self.scanner, Vec::new());
+        let scanner = &self.scanner;
+        let mut findings = Vec::new();
         if failed.is_empty() {
             return Ok(findings);
         }
@@ -521,7 +534,8 @@ impl Recovery {
     }
 
     async fn is_referenced(&self, state: &State, object: &FailedObject) -> Result<bool, Error> {
-        let (store, id) = (&self.scanner.chunks, object.stream.id);
+        let store = &self.scanner.chunks;
+        let id = object.stream.id;
         let stream = state
             .stream(id)
             .filter(|it| it.first < Offset::new(object.to));

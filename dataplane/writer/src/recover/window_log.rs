@@ -15,8 +15,8 @@ use super::epoch::INDEX_GAP;
 use super::listing::BucketListing;
 use super::types::Error;
 use crate::objects::archive::ListedArchive;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::log_listing;
+use crate::objects::archive::log_listing;
+use crate::objects::store::ChunkStore;
 
 /// An object that a recovery to an earlier time would need.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +50,8 @@ impl WindowLog {
         listing: &BucketListing,
         state: &State,
     ) -> Result<Self, Error> {
-        let (epoch, starts) = (state.epoch(), ReplayStarts::new(listing, state));
+        let epoch = state.epoch();
+        let starts = ReplayStarts::new(listing, state);
         let from = starts
             .indexes
             .first()

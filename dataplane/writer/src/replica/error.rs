@@ -6,7 +6,8 @@ use tokio::task::JoinError;
 
 use crate::api::ports;
 use crate::log::{data_dir, raft};
-use crate::objects::{checkpoint, ownership};
+use crate::objects::checkpoint;
+use crate::objects::ownership;
 
 /// The reason why a replica could not start or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +19,12 @@ pub enum Error {
         what: String,
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// The program was built without the C flags for libzstd.
+    #[error(
+        "this build accepts invalid zstd frames; build it in a checkout of Pyramid, so that Cargo \
+         reads .cargo/config.toml"
+    )]
+    LenientDecoder,
     /// The data directory is locked by another process or is unusable.
     #[error("open the data directory")]
     DataDir(#[source] data_dir::Error),
@@ -68,9 +75,9 @@ impl Error {
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         let code = match self {
-            Self::Settings { .. } | Self::Log(wal::FatalError::BudgetExhausted { .. }) => {
-                ExitCode::Settings
-            }
+            Self::Settings { .. }
+            | Self::LenientDecoder
+            | Self::Log(wal::FatalError::BudgetExhausted { .. }) => ExitCode::Settings,
             Self::DataDir(error) => match error {
                 data_dir::Error::Locked => ExitCode::Locked,
                 data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => ExitCode::Io,

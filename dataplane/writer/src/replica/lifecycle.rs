@@ -68,7 +68,8 @@ impl Lifecycle {
                 ignore_other_clusters,
             } = kind
         {
-            let (parts, new) = (&self.parts, ClusterId::new(cluster_id));
+            let parts = &self.parts;
+            let new = ClusterId::new(cluster_id);
             let checking = Box::pin(prefix::check_bootstrap(
                 parts,
                 new,
@@ -86,12 +87,12 @@ impl Lifecycle {
         let member = self.running.as_ref().map(|running| &*running.member);
         // If the caller has disconnected before the reply, it retries.
         match bootstrap(&mut self.directory, cluster_id, kind, member, &self.parts)? {
-            Bootstrapped::Member(identity) => {
+            BootstrapOutcome::Member(identity) => {
                 self.start().await?;
                 drop(reply.send(Ok(Some(identity))));
             }
-            Bootstrapped::Refused(refusal) => drop(reply.send(Err(refusal))),
-            Bootstrapped::Recover(request) => {
+            BootstrapOutcome::Refused(refusal) => drop(reply.send(Err(refusal))),
+            BootstrapOutcome::Recover(request) => {
                 self.recovery.send_replace(recovery::first_step());
                 self.phase
                     .send_replace(initial_phase(self.directory.contents()));
@@ -138,7 +139,7 @@ async fn report_busy(calls: &mut mpsc::Receiver<BootstrapCall>) -> Infallible {
 }
 
 /// What follows from a [`BootstrapCall`].
-enum Bootstrapped {
+enum BootstrapOutcome {
     Member(WalIdentity),
     Recover(RecoveryRequest),
     Refused(Refusal),
@@ -151,8 +152,9 @@ fn bootstrap(
     kind: BootstrapKind,
     member: Option<&Member>,
     parts: &MemberParts,
-) -> Result<Bootstrapped, Error> {
-    let refuse = |reason, message: &str| Ok(Bootstrapped::Refused(Refusal::new(reason, message)));
+) -> Result<BootstrapOutcome, Error> {
+    let refuse =
+        |reason, message: &str| Ok(BootstrapOutcome::Refused(Refusal::new(reason, message)));
     // A single replica that is refused exits, so it can be reached only with --read-only.
     let survivor = member.filter(|_| matches!(kind, BootstrapKind::Survive { .. }));
     if parts.config.read_only && survivor.is_some_and(|it| it.consensus.is_replicated()) {
@@ -180,8 +182,8 @@ fn bootstrap(
                 if member.view.read(|state, _| state.epoch()) <= epoch =>
             {
                 let allowed = recovery::check_survivor(member);
-                Ok(allowed.map_or_else(Bootstrapped::Refused, |()| {
-                    Bootstrapped::Recover(RecoveryRequest::Survivor {
+                Ok(allowed.map_or_else(BootstrapOutcome::Refused, |()| {
+                    BootstrapOutcome::Recover(RecoveryRequest::Survivor {
                         identity,
                         allow_loss,
                     })
@@ -190,12 +192,12 @@ fn bootstrap(
             BootstrapKind::NewCluster { .. }
             | BootstrapKind::Adopt(_)
             | BootstrapKind::Recover(_)
-            | BootstrapKind::Survive { .. } => Ok(Bootstrapped::Member(identity)),
+            | BootstrapKind::Survive { .. } => Ok(BootstrapOutcome::Member(identity)),
         };
     }
     let node_id = match kind {
         BootstrapKind::Recover(options) => {
-            return Ok(Bootstrapped::Recover(RecoveryRequest::Bucket(
+            return Ok(BootstrapOutcome::Recover(RecoveryRequest::Bucket(
                 cluster_id, options,
             )));
         }
@@ -212,7 +214,7 @@ fn bootstrap(
         BootstrapKind::NewCluster { .. } => FIRST_NODE_ID,
     };
     match directory.bootstrap(cluster_id, node_id, &*parts.entropy, &parts.wal) {
-        Ok(identity) => Ok(Bootstrapped::Member(identity)),
+        Ok(identity) => Ok(BootstrapOutcome::Member(identity)),
         Err(error @ data_dir::Error::NoSpace { .. }) if node_id != FIRST_NODE_ID => {
             refuse(Reason::Unavailable, &format!("the new replica has {error}"))
         }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Fence, SetWalBudgets};
 use pyramid_protocol::pb::v1::FaultKind;
@@ -14,9 +13,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::log::data_dir;
 use crate::member::Member;
-use crate::objects::keks::{check_keys_in_use, fingerprints};
 use crate::objects::ownership::StopReason;
-use crate::objects::retry::LogLimiter;
+use crate::objects::store::keks::{check_keys_in_use, fingerprints};
+use crate::objects::store::retry::LogLimiter;
 
 /// How often a replica of a replicated Writer updates its report.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,12 +34,16 @@ pub(super) async fn announce(member: Arc<Member>) {
     } = &*member;
     let mut checked: Option<(Arc<Keks>, u64)> = None;
     loop {
-        let (keks, state) = (chunks.keks.loaded(), view.read(|state, _| state.clone()));
+        let keks = chunks.keks.loaded();
+        let state = view.read(|state, _| state.clone());
         let (current, before) = state
             .incarnation()
             .map(|it| it.to_bytes())
             .unwrap_or_default();
-        consensus.update_report(|it| (it.incarnation, it.incarnation_before) = (current, before));
+        consensus.update_report(|it| {
+            it.incarnation = current;
+            it.incarnation_before = before;
+        });
         let changed = state.keys_changed_index();
         if checked
             .as_ref()
@@ -136,9 +139,7 @@ pub(super) async fn complete_changes(member: Arc<Member>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let id = member.consensus.members().id;
-        // The canary is a deliberate bug for `make canaries`.
-        let is_abandoned =
-            std::mem::replace(&mut seen, id) == id && !Canary::LeavesJointMembership.is_planted();
+        let is_abandoned = std::mem::replace(&mut seen, id) == id;
         if is_abandoned && member.check_serving().is_ok() {
             // The next round retries.
             drop(member.complete_change().await);
@@ -149,8 +150,10 @@ pub(super) async fn complete_changes(member: Arc<Member>) {
 /// Keeps the fence file equal to the fence in memory, starting with the `stored` one. Returns once
 /// the replica must exit because of a conflict that it has found, but never before the file says so.
 pub(super) async fn keep_fence(member: Arc<Member>, mut stored: Option<Fence>) -> StopReason {
-    let (consensus, bucket) = (&member.consensus, &member.shipper.parts);
-    let (mut fences, mut log_limiter) = (consensus.watch_fences(), LogLimiter::new());
+    let consensus = &member.consensus;
+    let bucket = &member.shipper.parts;
+    let mut fences = consensus.watch_fences();
+    let mut log_limiter = LogLimiter::new();
     loop {
         fences.mark_unchanged();
         let conflict = bucket.conflict().filter(|_| !bucket.has_fenced_itself());
@@ -173,9 +176,8 @@ pub(super) async fn keep_fence(member: Arc<Member>, mut stored: Option<Fence>) -
 }
 
 async fn store_fence(member: &Member, fence: Option<Fence>) -> std::io::Result<()> {
-    let (disk, to_write) = (Arc::clone(&member.disk), fence.clone());
-    // The canary is a deliberate bug for `make canaries`.
-    let to_write = to_write.filter(|_| !Canary::ForgetsFence.is_planted());
+    let disk = Arc::clone(&member.disk);
+    let to_write = fence.clone();
     let writing = member
         .chunks
         .threads

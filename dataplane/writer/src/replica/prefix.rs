@@ -11,7 +11,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::entry::stamp_of;
 use pyramid_storage::key_object::OpenError;
-use pyramid_storage::object_store::{RetryingStore, check_access};
+use pyramid_storage::object_store::RetryingStore;
+use pyramid_storage::probe::check_access;
 use pyramid_storage::{
     ClusterId, ObjectNames, ObjectStore, archive_object, cluster_file, clusters,
 };
@@ -19,9 +20,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::objects::archive::Archive;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::log_listing::{self, Directory};
-use crate::objects::page_cache::PageCache;
+use crate::objects::archive::log_listing::{self, Directory};
+use crate::objects::store::ChunkStore;
+use crate::objects::store::page_cache::PageCache;
 use crate::replica::running::MemberParts;
 
 /// How long a bootstrap waits for the object store's first responses. The operator waits 5 s for
@@ -160,12 +161,11 @@ async fn read_archive_end(chunks: &ChunkStore) -> Option<Result<u64, OpenError>>
         .iter()
         .rev()
         .find_map(|it| Some((chunks.names.parse_archive(&it.key)?, it.len)))?;
-    let (key, len) = (
-        chunks.names.archive(&name),
-        len.clamp(1, archive_object::OBJECT_BYTES_MAX),
-    );
+    let key = chunks.names.archive(&name);
+    let len = len.clamp(1, archive_object::OBJECT_BYTES_MAX);
     let bytes = chunks.store.get(&key, 0..len).await.ok()?.bytes;
-    let (cluster_id, keks) = (chunks.names.cluster_id(), chunks.keks.loaded());
+    let cluster_id = chunks.names.cluster_id();
+    let keks = chunks.keks.loaded();
     let opening = chunks.threads.spawn_blocking(move || {
         let content = match archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks) {
             Ok(content) => content,

@@ -257,7 +257,8 @@ fn summary(report: &RecoveryReport) -> pb::Recovery {
         .chain(&report.tail)
         .filter(|it| !report.is_in_notes(it))
     {
-        let (stream, text) = (loss.stream().unwrap_or(ALL_STREAMS), loss.to_string());
+        let stream = loss.stream().unwrap_or(ALL_STREAMS);
+        let text = loss.to_string();
         let text = text
             .strip_prefix(&format!("{stream}: "))
             .unwrap_or(&text)

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::Fence;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::{Clock, Entropy, Threads, millis};
@@ -34,15 +33,16 @@ use crate::member::stream_ids::StreamIds;
 use crate::member::{Member, free_bytes, revocation};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
+use crate::objects::archiver;
+use crate::objects::checkpoint::checkpointer::{self, Checkpointer};
 use crate::objects::checkpoint::{self, CheckpointInfo};
-use crate::objects::checkpointer::{self, Checkpointer};
-use crate::objects::chunks::ChunkStore;
-use crate::objects::handle::ShipperHandle;
-use crate::objects::keks::{self, SharedKeks};
+use crate::objects::context::handle::ShipperHandle;
+use crate::objects::leader;
 use crate::objects::ownership::{BucketParts, Claimant, StopReason, StoreFindings};
-use crate::objects::page_cache::PageCache;
-use crate::objects::shared_volume::SharedVolume;
-use crate::objects::{archiver, leader};
+use crate::objects::store::ChunkStore;
+use crate::objects::store::keks::{self, SharedKeks};
+use crate::objects::store::page_cache::PageCache;
+use crate::objects::store::shared_volume::SharedVolume;
 use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::replica::monitor;
@@ -101,7 +101,8 @@ impl OpenLog {
     pub(super) async fn close(mut self) -> Result<(), Error> {
         self.wal.stop();
         while self.driver.join_next().await.is_some() {}
-        let (threads, wal) = (self.wal.threads(), self.wal);
+        let threads = self.wal.threads();
+        let wal = self.wal;
         // A blocking task is cancelled only when the process is exiting.
         threads
             .spawn_blocking(move || wal.close())
@@ -113,7 +114,9 @@ impl OpenLog {
 
 /// Loads the checkpoint and opens the log on a blocking thread, so that probes are still served.
 pub(super) async fn load(parts: &MemberParts, identity: WalIdentity) -> Result<LoadedData, Error> {
-    let (disk, config, threads) = (Arc::clone(&parts.disk), parts.wal, parts.threads);
+    let disk = Arc::clone(&parts.disk);
+    let config = parts.wal;
+    let threads = parts.threads;
     let level_max = parts.config.feature_level_max;
     let reading = threads.spawn_blocking(move || {
         let checkpoints =
@@ -189,7 +192,8 @@ async fn start_raft(
     identity: WalIdentity,
     data: &LoadedData,
 ) -> Result<(RaftThread, Consensus, mpsc::Receiver<InstallRequest>), Error> {
-    let (config, (installs, requests)) = (&parts.config, mpsc::channel(1));
+    let config = &parts.config;
+    let (installs, requests) = mpsc::channel(1);
     let port = parts.raft_port.clone().filter(|_| !config.read_only);
     let thread = RaftThread::start(parts.threads, port.is_some())
         .map_err(settings("start a thread for raft"))?;
@@ -269,7 +273,8 @@ fn claimant(parts: &MemberParts, identity: WalIdentity, opened_at: Option<u64>) 
 
 /// Returns a function that tells how full the log is on a majority.
 fn usage_of(shipper: &ShipperHandle, wal: &Wal) -> impl Fn() -> WalUsage + use<> {
-    let (shipper, wal) = (shipper.clone(), wal.clone());
+    let shipper = shipper.clone();
+    let wal = wal.clone();
     move || shipper.usage(&wal)
 }
 
@@ -308,7 +313,8 @@ impl RunningMember {
         let shutdown = shutdown.child_token();
         drop(threads.spawn_blocking(raft::prepare));
         let data = load(parts, identity).await?;
-        let (view, wal) = (Arc::clone(&data.view), data.log.wal.clone());
+        let view = Arc::clone(&data.view);
+        let wal = data.log.wal.clone();
         let chunks = chunks(parts, identity, &wal)?;
         let committed = data.opened.committed.map(|committed| committed.index);
         health_sampler.record_log_opened(&wal, committed, view.progress());
@@ -316,7 +322,8 @@ impl RunningMember {
         let heartbeat = health_sampler.record_raft_started(consensus.clone());
         // The heartbeat task stops with the thread.
         drop(raft_thread.spawn(heartbeat.run_heartbeat()));
-        let (cluster_id, space) = (identity.cluster_id, wal.space());
+        let cluster_id = identity.cluster_id;
+        let space = wal.space();
         let (appender, handle) = Appender::new(
             cluster_id,
             consensus.clone(),
@@ -325,8 +332,7 @@ impl RunningMember {
             metrics.clone(),
         );
 
-        // The canary is a deliberate bug for `make canaries`.
-        let must_compare = consensus.is_replicated() && !Canary::ServesBeforeComparing.is_planted();
+        let must_compare = consensus.is_replicated();
         let bucket_parts = BucketParts {
             view: Arc::clone(&view),
             wal: wal.clone(),

@@ -352,7 +352,8 @@ async fn config_listing_is_paged_and_hashes_declarations() {
     let of_t = object_ref("uid of t", 3);
     assert_eq!(all.objects[4].object, Some(of_t));
     for limit in 1..=6 {
-        let (mut after, mut objects) = (String::new(), Vec::new());
+        let mut after = String::new();
+        let mut objects = Vec::new();
         loop {
             let page = config_page(&mut writer, &after, limit).await;
             assert!(page.objects.len() <= limit as usize);

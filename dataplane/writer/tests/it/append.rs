@@ -336,7 +336,7 @@ async fn invalid_appends_are_refused_on_admission() {
     let with_producer = |id| pb::AppendRequest {
         producer: Some(pb::Producer {
             id,
-            epoch: 1,
+            instance: 1,
             sequence: 0,
         }),
         ..good.clone()
@@ -469,7 +469,8 @@ async fn shutdown_responds_to_appends_in_flight() {
     let started = Instant::now();
     let stopped = writer.stop();
     let responses = async {
-        let (mut written, mut refused) = (2, 0);
+        let mut written = 2;
+        let mut refused = 0;
         while let Ok(Some(response)) = session.responses.message().await {
             match response.result.unwrap() {
                 pb::append_response::Result::Appended(appended) => {
@@ -622,13 +623,13 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
 /// Returns a producer's append of `count` records.
 fn producer_append(
     stream: &str,
-    (id, epoch): (u64, u32),
+    (id, instance): (u64, u32),
     sequence: u64,
     count: usize,
 ) -> pb::AppendRequest {
     let producer = Some(pb::Producer {
         id,
-        epoch,
+        instance,
         sequence,
     });
     pb::AppendRequest {
@@ -638,7 +639,7 @@ fn producer_append(
 }
 
 /// Returns test cases: a reason, an append that is refused for it, and a valid append. The stream
-/// must have one record, and a producer in its second epoch that has written nothing.
+/// must have one record, and a producer in its second instance that has written nothing.
 fn refusal_cases(
     stream: &str,
     stream_id: u64,
@@ -661,7 +662,7 @@ fn refusal_cases(
         records_crc32c: Some(1),
         ..plain.clone()
     };
-    let of = |epoch, sequence| producer_append(stream, (producer_id, epoch), sequence, 1);
+    let of = |instance, sequence| producer_append(stream, (producer_id, instance), sequence, 1);
     vec![
         (Reason::OutOfOrder, of(2, 5), of(2, 0)),
         (Reason::ProducerFenced, of(1, 0), of(2, 0)),
@@ -721,7 +722,8 @@ async fn nothing_sent_after_a_refused_append_is_written() {
 async fn retry_with_different_batching_leaves_no_gap() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
-    let of = |sequence, count| producer_append("a", (producer.id, producer.epoch), sequence, count);
+    let of =
+        |sequence, count| producer_append("a", (producer.id, producer.instance), sequence, count);
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(of(0, 2)).await), (0, 2));
     assert_eq!(offsets(session.append(of(2, 2)).await), (2, 4));
@@ -748,7 +750,7 @@ async fn session_stays_broken_after_the_cause_is_gone() {
         writer.put_stream(stream).await;
     }
     let producer = writer.init_producer("numbered", "p", None).await.unwrap();
-    let numbered = producer_append("numbered", (producer.id, producer.epoch), 0, 1);
+    let numbered = producer_append("numbered", (producer.id, producer.instance), 0, 1);
     let requests = [append("plain", &["x"]), numbered, append("deleted", &["x"])];
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(requests[2].clone()).await), (0, 1));
@@ -934,10 +936,10 @@ async fn append_refusals_include_advice() {
         records,
         ..good.clone()
     };
-    let of = |id, epoch, sequence| {
+    let of = |id, instance, sequence| {
         let producer = Some(pb::Producer {
             id,
-            epoch,
+            instance,
             sequence,
         });
         pb::AppendRequest {
@@ -983,12 +985,12 @@ async fn append_refusals_include_advice() {
             "encode it with code generated",
         ),
         (
-            of(first.id, first.epoch, 0),
+            of(first.id, first.instance, 0),
             Reason::ProducerFenced,
-            "took over with epoch 2; stop",
+            "instance 2 of this producer took over; stop",
         ),
         (
-            of(second.id, second.epoch, 5),
+            of(second.id, second.instance, 5),
             Reason::OutOfOrder,
             "this producer is 0; resend starting at that sequence",
         ),
@@ -1044,10 +1046,11 @@ fn from_producer(
     sequence: u64,
     values: &[&str],
 ) -> pb::AppendRequest {
-    let (id, epoch) = (producer.id, producer.epoch);
+    let id = producer.id;
+    let instance = producer.instance;
     let producer = Some(pb::Producer {
         id,
-        epoch,
+        instance,
         sequence,
     });
     pb::AppendRequest {
@@ -1057,12 +1060,12 @@ fn from_producer(
 }
 
 #[tokio::test(start_paused = true)]
-async fn known_producer_name_resumes_in_a_new_epoch() {
+async fn known_producer_name_resumes_in_a_new_instance() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let first = writer.init_producer("a", "p", None).await.unwrap();
     let expected = pb::InitProducerResponse {
         id: first.id,
-        epoch: 1,
+        instance: 1,
         next_sequence: 0,
         existed: false,
         max_in_flight: 16,
@@ -1083,7 +1086,7 @@ async fn known_producer_name_resumes_in_a_new_epoch() {
         .await
         .unwrap();
     let expected = pb::InitProducerResponse {
-        epoch: 2,
+        instance: 2,
         next_sequence: 3,
         existed: true,
         written_crc32c: crc32c::crc32c(&append("a", &["x", "y", "z"]).records),
@@ -1125,7 +1128,7 @@ async fn unknown_producer_is_never_created_implicitly() {
     }
     let unknown = pb::InitProducerResponse {
         id: 5,
-        epoch: 1,
+        instance: 1,
         ..Default::default()
     };
     for sequence in [0, 3] {

@@ -197,7 +197,8 @@ impl Pusher {
 }
 
 fn hello() -> ToWriter {
-    let (subscription, pod) = ("s".to_owned(), "pod-0".to_owned());
+    let subscription = "s".to_owned();
+    let pod = "pod-0".to_owned();
     ToWriter::Hello(pb::AttachHello {
         subscription,
         pod,
@@ -424,7 +425,8 @@ fn exclusive_subscription(generation: u64, streams: &[&str]) -> pb::PutSubscript
 
 async fn attach(writer: &mut Writer, pod: &str) -> Pusher {
     let pusher = Pusher::new(writer).await;
-    let (subscription, pod) = ("s".to_owned(), pod.to_owned());
+    let subscription = "s".to_owned();
+    let pod = pod.to_owned();
     let hello = pb::AttachHello {
         subscription,
         pod,

@@ -84,7 +84,8 @@ async fn start_with_stream_a(tasks: &'static [Task]) -> (Machine, Writer, Tenant
 #[tokio::test(start_paused = true)]
 async fn unauthorized_stream_looks_nonexistent() {
     let (_machine, mut writer, tenants) = start_with_stream_a(&[Shipper]).await;
-    let (a, b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let a = tenants.tenant(TENANT_A);
+    let b = tenants.tenant(TENANT_B);
     let of_b = || permissions(&[TENANT_B], &[TENANT_B], &[TENANT_B]);
     let old_id = writer.put_permissions("b", of_b()).await.stream_id;
     writer.delete_stream("b").await;
@@ -134,10 +135,8 @@ async fn unauthorized_stream_looks_nonexistent() {
 
     // As a control, change only the caller, and then only the permission.
     let of_owner = responses(&b, "b", None).await;
-    let (differ, all) = (
-        differing_calls(&of_owner_before, &of_owner).len(),
-        of_owner.len(),
-    );
+    let differ = differing_calls(&of_owner_before, &of_owner).len();
+    let all = of_owner.len();
     crate::print_stats(&format!(
         "{} calls per name, {} names; {differ} of {all} responses differ for B",
         all,
@@ -423,7 +422,8 @@ async fn producers_are_scoped_by_identity() {
     writer
         .put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[]))
         .await;
-    let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let mut a = tenants.tenant(TENANT_A);
+    let mut b = tenants.tenant(TENANT_B);
     let of_a = init_producer(&mut a, "a").await.unwrap();
     let of_b = init_producer(&mut b, "a").await.unwrap();
     let local = writer.init_producer("a", "p", None).await.unwrap();
@@ -435,7 +435,7 @@ async fn producers_are_scoped_by_identity() {
     let request = |of: &pb::InitProducerResponse| {
         let producer = Some(pb::Producer {
             id: of.id,
-            epoch: of.epoch,
+            instance: of.instance,
             sequence: 0,
         });
         pb::AppendRequest {
@@ -480,11 +480,14 @@ async fn only_a_manager_removes_producers() {
     writer
         .put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[TENANT_A]))
         .await;
-    let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let mut a = tenants.tenant(TENANT_A);
+    let mut b = tenants.tenant(TENANT_B);
     init_producer(&mut a, "a").await.unwrap();
     init_producer(&mut b, "a").await.unwrap();
     let remove = async |tenant: &mut Tenant, name: &str, all: bool, identity: &str| {
-        let (stream, name, identity) = ("a".into(), name.into(), identity.into());
+        let stream = "a".into();
+        let name = name.into();
+        let identity = identity.into();
         let request = pb::RemoveProducersRequest {
             stream,
             name,
@@ -550,7 +553,8 @@ async fn listing_shows_only_the_callers_streams() {
             ..Default::default()
         }
     });
-    let (cluster_id, streams) = (CLUSTER.to_vec().into(), streams.collect());
+    let cluster_id = CLUSTER.to_vec().into();
+    let streams = streams.collect();
     writer
         .admin
         .put_streams(pb::PutStreamsRequest {
@@ -765,6 +769,47 @@ async fn read_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> 
     all
 }
 
+/// Returns one append of each kind.
+fn append_requests(name: &str, stream_id: Option<u64>) -> [pb::AppendRequest; 5] {
+    let cursor = Some(pb::CursorUpdate {
+        name: "c".into(),
+        ..Default::default()
+    });
+    let check = pb::AppendRequest {
+        stream: name.to_owned(),
+        stream_id,
+        cursor,
+        ..Default::default()
+    };
+    let plain = pb::AppendRequest {
+        stream_id,
+        ..append(name, &["x"])
+    };
+    let expected_next = Some(pb::Position {
+        stream_id: stream_id.unwrap_or(1),
+        epoch: 0,
+        offset: 9,
+    });
+    let expecting = pb::AppendRequest {
+        expected_next,
+        ..plain.clone()
+    };
+    let malformed = pb::AppendRequest {
+        records: b"\x01".as_slice().into(),
+        ..plain.clone()
+    };
+    let producer = Some(pb::Producer {
+        id: 1,
+        instance: 1,
+        sequence: 0,
+    });
+    let producing = pb::AppendRequest {
+        producer,
+        ..plain.clone()
+    };
+    [expecting, malformed, producing, check, plain]
+}
+
 /// Sends every kind of request about the stream or subscription with this name.
 async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallResponses {
     let mut calls = tenant.calls.clone();
@@ -850,43 +895,7 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
         "ChangeCursors".into(),
         unary_bytes(calls.change_cursors(change).await),
     ));
-    let cursor = Some(pb::CursorUpdate {
-        name: "c".into(),
-        ..Default::default()
-    });
-    let check = pb::AppendRequest {
-        stream: stream(),
-        stream_id,
-        cursor,
-        ..Default::default()
-    };
-    let plain = pb::AppendRequest {
-        stream_id,
-        ..append(name, &["x"])
-    };
-    let expected_next = Some(pb::Position {
-        stream_id: stream_id.unwrap_or(1),
-        epoch: 0,
-        offset: 9,
-    });
-    let expecting = pb::AppendRequest {
-        expected_next,
-        ..plain.clone()
-    };
-    let malformed = pb::AppendRequest {
-        records: b"\x01".as_slice().into(),
-        ..plain.clone()
-    };
-    let producer = Some(pb::Producer {
-        id: 1,
-        epoch: 1,
-        sequence: 0,
-    });
-    let producing = pb::AppendRequest {
-        producer,
-        ..plain.clone()
-    };
-    for request in [expecting, malformed, producing, check, plain] {
+    for request in append_requests(name, stream_id) {
         let what = format!(
             "Append {:?} {:?}",
             request.expected_next.is_some(),
@@ -1083,10 +1092,8 @@ async fn revocation_ends_only_the_affected_calls() {
     for name in ["gone", "kept"] {
         session.append(append(name, &["first"])).await.unwrap();
     }
-    let (mut gone, mut kept) = (
-        FollowingRead::open(&mut a, "gone").await,
-        FollowingRead::open(&mut a, "kept").await,
-    );
+    let mut gone = FollowingRead::open(&mut a, "gone").await;
+    let mut kept = FollowingRead::open(&mut a, "kept").await;
     gone.read_until("first").await;
     gone.caught_up().await;
     kept.read_until("first").await;
@@ -1279,7 +1286,8 @@ async fn pipeline_appends(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> 
         sent
     };
     let receiving = async {
-        let (mut written, mut refused) = (0, Vec::new());
+        let mut written = 0;
+        let mut refused = Vec::new();
         while let Some(response) = responses.message().await.unwrap() {
             match response.result.unwrap() {
                 AppendResult::Appended(appended) => {
@@ -1411,7 +1419,8 @@ async fn grant_takes_effect_without_reconnecting() {
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const ALL_SERVICE_ACCOUNTS: &str = "spiffe://td/ns/a/sa/*";
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
-    let (mut a, mut stranger) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let mut a = tenants.tenant(TENANT_A);
+    let mut stranger = tenants.tenant(TENANT_B);
     writer
         .put_permissions("x", permissions(&[ALL_SERVICE_ACCOUNTS], &[], &[]))
         .await;

@@ -47,7 +47,8 @@ impl RemoteStore {
         let mut traffic = self.traffic.lock().unwrap();
         traffic.requests += 1;
         if is_chunk {
-            let (now, max) = (traffic.in_flight, traffic.in_flight_max);
+            let now = traffic.in_flight;
+            let max = traffic.in_flight_max;
             traffic.in_flight = (now.0 + 1, now.1 + bytes);
             traffic.in_flight_max = (max.0.max(now.0 + 1), max.1.max(now.1 + bytes));
             traffic.first_chunk_at.get_or_insert_with(Instant::now);
@@ -133,7 +134,8 @@ async fn thousands_of_streams_ship_within_seconds() {
     let streams = create_streams(&mut writer, 2_000).await;
     // Each round starts with the chunk age. The first one also stores the key objects.
     for (shipped, seconds_max, requests_per_chunk) in [(2_000.0, 8, 4), (4_000.0, 5, 2)] {
-        let (started, before) = (Instant::now(), store.traffic().requests);
+        let started = Instant::now();
+        let before = store.traffic().requests;
         append_to_all(&mut writer, &streams).await;
         wait_for_metric(&writer, "chunks_shipped_total", shipped).await;
         assert!(
@@ -254,7 +256,8 @@ async fn thousand_active_streams_get_no_refusal() {
     let (mut writer, _) = start(&machine, &["--max-wal-bytes", "128MiB"]).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     let streams = create_streams(&mut writer, 1_000).await;
-    let (mut session, value) = (writer.session().await, "x".repeat(50_000));
+    let mut session = writer.session().await;
+    let value = "x".repeat(50_000);
     append_to_all(&mut writer, &streams).await;
     let mut tick = interval(Duration::from_millis(10));
     for stream in streams.iter().cycle().take(3_500) {
@@ -316,7 +319,8 @@ async fn chunks_leave_a_saturated_link_to_the_archive() {
     let before = writer.get_info().await.applied_index;
     writer.append("s0", &["late"]).await;
     wait_until("the archive", async || {
-        let (objects, names) = (machine.store.objects(), names());
+        let objects = machine.store.objects();
+        let names = names();
         objects
             .iter()
             .filter_map(|(key, _)| names.parse_archive(key))

@@ -56,7 +56,8 @@ async fn stored_batches(writer: &mut Writer, request: pb::ReadRequest) -> Vec<St
 #[tokio::test(start_paused = true)]
 async fn frame_reaches_only_readers_that_accept_it() {
     let (mut machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
-    let (texts, mut session) = (texts("a"), writer.session().await);
+    let texts = texts("a");
+    let mut session = writer.session().await;
     let request = compressed(plain(&texts));
     assert_eq!(offsets(session.append(request.clone()).await), (0, 20));
     assert_eq!(
@@ -85,7 +86,8 @@ async fn frame_reaches_only_readers_that_accept_it() {
 #[tokio::test(start_paused = true)]
 async fn limits_and_statistics_count_plain_bytes() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
-    let (request, mut session) = (compressed(plain(&texts("a"))), writer.session().await);
+    let request = compressed(plain(&texts("a")));
+    let mut session = writer.session().await;
     let plain_bytes = u32::try_from(plain(&texts("a")).records.len()).unwrap();
     for _ in 0..2 {
         session.append(request.clone()).await.unwrap();
@@ -144,11 +146,11 @@ async fn invalid_frame_is_refused_and_leaves_nothing() {
 #[tokio::test(start_paused = true)]
 async fn producers_conditions_and_cursors_see_plain_records() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
-    let pb::InitProducerResponse { id, epoch, .. } =
+    let pb::InitProducerResponse { id, instance, .. } =
         writer.init_producer("a", "p", None).await.unwrap();
     let producer = Some(pb::Producer {
         id,
-        epoch,
+        instance,
         sequence: 0,
     });
     let request = pb::AppendRequest {
@@ -204,10 +206,8 @@ async fn producers_conditions_and_cursors_see_plain_records() {
 #[tokio::test(start_paused = true)]
 async fn unshipped_records_use_at_least_an_eighth_of_their_size() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
-    let (request, mut session) = (
-        compressed(plain(&["x".repeat(1_000_000)])),
-        writer.session().await,
-    );
+    let request = compressed(plain(&["x".repeat(1_000_000)]));
+    let mut session = writer.session().await;
     assert!(request.compressed_records.len() < 1_000);
     let used = async |writer: &Writer| scrape(writer).await["wal_used_bytes"];
     let eighth = used(&writer).await + 1e6;

@@ -121,7 +121,7 @@ async fn condition_has_16_keys_and_excludes_other_conditions() {
     let valid = || conditional(&keys(16), at(0));
     let producer = Some(pb::Producer {
         id: 1,
-        epoch: 1,
+        instance: 1,
         sequence: 0,
     });
     let cursor = pb::CursorUpdate {

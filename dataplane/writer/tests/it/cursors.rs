@@ -18,7 +18,9 @@ use crate::replicas::{BASE_TASKS, Cluster, other_replicas};
 
 /// Returns an append without records to the stream `a`.
 fn update(name: &str, base: &str, next: &str) -> pb::AppendRequest {
-    let (name, base, next) = (name.into(), base.into(), next.into());
+    let name = name.into();
+    let base = base.into();
+    let next = next.into();
     let cursor = Some(pb::CursorUpdate {
         name,
         base,
@@ -42,7 +44,7 @@ fn step(base: &str, next: &str, value: &str) -> pb::AppendRequest {
 
 /// Returns an append that moves a cursor, and stores those of `count` shards.
 fn split(name: &str, base: &str, count: usize) -> pb::AppendRequest {
-    let mut request = update(name, base, "sealed");
+    let mut request = update(name, base, "marker");
     let others = (0..count).map(|index| (format!("{name}#{index}/{count}"), "1".to_owned()));
     request.cursor.as_mut().unwrap().others = others.collect();
     request
@@ -56,7 +58,9 @@ fn change(change: Change) -> pb::ChangeCursorsRequest {
 }
 
 fn set(name: &str, value: Option<&str>, owner: Option<&str>) -> pb::ChangeCursorsRequest {
-    let (name, value, owner) = (name.into(), value.map(Into::into), owner.map(Into::into));
+    let name = name.into();
+    let value = value.map(Into::into);
+    let owner = owner.map(Into::into);
     change(Change::Set(pb::SetCursor { name, value, owner }))
 }
 
@@ -100,7 +104,8 @@ fn client(tenants: &TenantConnector) -> Client {
 async fn racing_appenders_write_each_input_once() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let relay = async || {
-        let (mut base, mut conflicts) = (String::new(), 0);
+        let mut base = String::new();
+        let mut conflicts = 0;
         while base != "10" {
             let next = (base.parse::<u32>().unwrap_or(0) + 1).to_string();
             let response = send(&writer, step(&base, &next, &next)).await;
@@ -174,7 +179,7 @@ async fn malformed_cursor_appends_are_invalid() {
     let expected_next = Some(writer.position("a", 0).await);
     let producer = Some(pb::Producer {
         id: 1,
-        epoch: 1,
+        instance: 1,
         sequence: 0,
     });
     for request in [
@@ -211,7 +216,8 @@ async fn only_the_owner_uses_a_cursor() {
     writer
         .put_permissions("a", permissions(&[TENANT_A, TENANT_B], &[], &[TENANT_B]))
         .await;
-    let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let mut a = tenants.tenant(TENANT_A);
+    let mut b = tenants.tenant(TENANT_B);
     let send_as = async |tenant: &Tenant, request: pb::AppendRequest| {
         Session::open(&mut tenant.calls.clone())
             .await
@@ -260,7 +266,8 @@ async fn only_the_owner_uses_a_cursor() {
         .collect();
     assert_eq!(listed, [("c#0/1", "2", TENANT_B)]);
 
-    let (cluster_id, request) = (CLUSTER.to_vec().into(), Some(give_to(TENANT_A)));
+    let cluster_id = CLUSTER.to_vec().into();
+    let request = Some(give_to(TENANT_A));
     let request = pb::AdminChangeCursorsRequest {
         cluster_id,
         request,

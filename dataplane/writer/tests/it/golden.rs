@@ -63,7 +63,8 @@ async fn open_bucket(machine: &Machine) -> Recovery {
 async fn assert_recovers(golden: &GoldenWriter, machine: &Machine) {
     let report = Box::pin(recover(machine, TAKE_OVER)).await.unwrap();
     assert_eq!((report.tail, report.rebuilt_objects), (vec![], vec![]));
-    let (mut writer, expected) = (machine.start(&[]).await, golden.expected().after_recovery());
+    let mut writer = machine.start(&[]).await;
+    let expected = golden.expected().after_recovery();
     Box::pin(assert_continues(expected, &mut writer, &machine.store)).await;
     writer.stop().await;
 }

@@ -277,7 +277,8 @@ impl Writer {
         name: &str,
         resume_id: Option<u64>,
     ) -> Result<pb::InitProducerResponse, Refusal> {
-        let (stream, name) = (stream.into(), name.into());
+        let stream = stream.into();
+        let name = name.into();
         let request = pb::InitProducerRequest {
             stream,
             name,
@@ -293,7 +294,8 @@ impl Writer {
 
     /// Removes a producer through the Admin service, and returns the number of removed ones.
     pub(crate) async fn remove_producer(&mut self, stream: &str, name: &str) -> u64 {
-        let (stream, name) = (stream.into(), name.into());
+        let stream = stream.into();
+        let name = name.into();
         let request = Some(pb::RemoveProducersRequest {
             stream,
             name,
@@ -316,7 +318,8 @@ impl Writer {
         &mut self,
         put: pb::PutSubscription,
     ) -> Result<(), Refusal> {
-        let (cluster_id, subscriptions) = (CLUSTER.to_vec().into(), vec![put]);
+        let cluster_id = CLUSTER.to_vec().into();
+        let subscriptions = vec![put];
         let request = pb::PutSubscriptionsRequest {
             cluster_id,
             subscriptions,
@@ -549,10 +552,8 @@ pub(crate) fn object_ref(uid: &str, generation: u64) -> pb::ObjectRef {
 
 /// Returns the declaration of a stream with default settings.
 pub(crate) fn declaration(name: &str) -> pb::PutStream {
-    let (object, settings) = (
-        object_ref(&format!("uid of {name}"), 1),
-        Some(pb::StreamSettings::default()),
-    );
+    let object = object_ref(&format!("uid of {name}"), 1);
+    let settings = Some(pb::StreamSettings::default());
     pb::PutStream {
         object: Some(object),
         name: name.to_owned(),
@@ -751,7 +752,8 @@ pub(crate) struct Tenant {
 impl TenantConnector {
     /// Also returns the listeners of the Writer and Admin ports.
     pub(crate) fn new() -> (Self, PipeAccept, PipeAccept) {
-        let ((writer, writers), (admin, admins)) = (pipes(), pipes());
+        let (writer, writers) = pipes();
+        let (admin, admins) = pipes();
         (Self { writer, admin }, writers, admins)
     }
 

@@ -21,8 +21,7 @@ use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::DataDir;
-use pyramid_writer::objects::index::PAGE_CHUNKS_MAX;
-use pyramid_writer::objects::settings::IndexLimits;
+use pyramid_writer::objects::settings::{IndexLimits, PAGE_CHUNKS_MAX};
 use pyramid_writer::recover::{Options, Recovery, RecoverySource, VerifyOptions};
 use pyramid_writer::replica::wal_config;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
@@ -209,7 +208,8 @@ async fn history_never_stops_appends_and_its_memory_levels_off() {
     let machine = Machine::new(CLEANUP_TASKS);
     // Two streams fill the share, and there is memory for six references.
     let mut config = machine.dir.config(&[&SHORT_WAITS[..], &NO_MERGES].concat());
-    (config.memory.state, config.chunks.index) = (6_700, IndexLimits::new(1_800));
+    config.memory.state = 6_700;
+    config.chunks.index = IndexLimits::new(1_800);
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     for stream in ["a", "b"] {
         writer.put_stream(stream).await;
@@ -282,11 +282,12 @@ async fn read_fetches_small_chunks_in_parallel() {
         "nothing is fetched in vain"
     );
 
-    let (latency, start) = (Duration::from_millis(100), Instant::now());
+    let latency = Duration::from_millis(100);
+    let start = Instant::now();
     (0..200).for_each(|_| {
         machine
             .store
-            .fail_next(StoreOperation::Get, Fault::Delay(latency))
+            .fail_next(StoreOperation::Get, Fault::Delay(latency));
     });
     assert_eq!(writer.values("a", 0).await, records(0..100));
     assert_eq!(
@@ -310,7 +311,8 @@ async fn read_fetches_small_chunks_in_parallel() {
 #[tokio::test(start_paused = true)]
 async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
     let machine = Machine::new(CLEANUP_TASKS);
-    let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
+    let mut writer = with_two_pages(&machine, &SHORT_WAITS).await;
+    let store = &machine.store;
     let wait_for = async |first, page_count| {
         let expected = (Vec::from_iter(first..10), page_count);
         wait_until("the deletions", async || {
@@ -423,7 +425,8 @@ async fn deleted_streams_cause_one_snapshot_per_window() {
 #[tokio::test(start_paused = true)]
 async fn lost_page_fails_only_its_range_and_is_rebuilt() {
     let machine = Machine::new(&[Archiver, Shipper, Compactor, Cleaner]);
-    let (mut writer, store) = (with_two_pages(&machine, &[]).await, &machine.store);
+    let mut writer = with_two_pages(&machine, &[]).await;
+    let store = &machine.store;
     let lost = pages(store);
     store.lose(&lost[0]);
     assert_eq!(writer.values("a", 4).await, records(4..10));
@@ -732,10 +735,8 @@ async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_from_many_chunks_stores_pages() {
-    let (mut machine, count) = (
-        Machine::new(&[Archiver, Shipper]),
-        PAGE_CHUNKS_MAX as u64 + 1,
-    );
+    let mut machine = Machine::new(&[Archiver, Shipper]);
+    let count = PAGE_CHUNKS_MAX as u64 + 1;
     let (mut writer, _) = machine
         .bootstrap_with_tenants(machine.dir.config(&NO_MERGES))
         .await;
@@ -810,7 +811,8 @@ struct WatchedStore {
 
 impl WatchedStore {
     fn new(machine: &Machine, operation: StoreOperation, prefix: String) -> Arc<Self> {
-        let (store, count) = (Arc::clone(&machine.store), AtomicU64::new(0));
+        let store = Arc::clone(&machine.store);
+        let count = AtomicU64::new(0);
         Arc::new(Self {
             store,
             operation,
@@ -982,7 +984,8 @@ async fn sweep_takes_steps_and_resumes_after_a_restart() {
     sleep(Duration::from_millis(7_500)).await;
     writer.stop().await;
 
-    let [early, late] = [name(10, 1), name(8_000, 1)];
+    let early = name(10, 1);
+    let late = name(8_000, 1);
     [&early, &late]
         .into_iter()
         .for_each(|key| machine.store.tamper(key, Bytes::new()));

@@ -141,7 +141,8 @@ async fn header_size_and_frame_count_are_limited() {
         let attack = async {
             let mut raw = RawConnection::open(address, &[]).await;
             raw.send(&frame(HEADERS, 0, 1, &call(path))).await;
-            let (mut sent, one) = (0, frame(CONTINUATION, 0, 1, &long(1_000)));
+            let mut sent = 0;
+            let one = frame(CONTINUATION, 0, 1, &long(1_000));
             while sent < 100_000 && raw.send(&one).await {
                 sent += 1;
             }
@@ -391,7 +392,8 @@ async fn random_bytes_do_no_harm() {
                     1 => [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat(),
                     // Send one frame of a random type with a valid header.
                     _ => {
-                        let (kind, flags) = (random.random_range(0..12), random.random());
+                        let kind = random.random_range(0..12);
+                        let flags = random.random();
                         let body = frame(kind, flags, random.random_range(0..4), &bytes);
                         bytes.clear();
                         [PREFACE, &frame(SETTINGS, 0, 0, &[]), &body].concat()
@@ -438,7 +440,8 @@ fn methods(proto: &str) -> Vec<String> {
 
 #[test]
 fn attacked_methods_match_the_proto_files() {
-    let (writer, admin) = (methods(WRITER_PROTO), methods(ADMIN_PROTO));
+    let writer = methods(WRITER_PROTO);
+    let admin = methods(ADMIN_PROTO);
     for (all, known) in [
         (&writer, [APPEND_PATH, READ_PATH, GET_STREAM]),
         (
@@ -616,7 +619,8 @@ impl WriterProcess {
                 .unwrap_or_else(|| panic!("{key} in {ready}"))
                 .to_owned()
         };
-        let (writer, admin) = (address("writer="), address("admin="));
+        let writer = address("writer=");
+        let admin = address("admin=");
         let to = |address: &str| channel(Arc::new(TcpConnect), address).unwrap();
         let mut operator = AdminClient::new(to(&admin));
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
@@ -672,7 +676,8 @@ impl WriterProcess {
             result
         };
         let (result, ()) = tokio::join!(attack, using);
-        let (rounds, grown_kib) = (rounds.into_inner(), self.rss_growth_kib());
+        let rounds = rounds.into_inner();
+        let grown_kib = self.rss_growth_kib();
         crate::print_stats(&format!(
             "{what}: {rounds} bystander rounds, memory grew by {grown_kib} KiB"
         ));
@@ -797,7 +802,8 @@ impl RawConnection {
         stream.set_nodelay(true).unwrap();
         let (mut from, io) = stream.into_split();
         let received = Arc::new(Mutex::new(ReceivedFrames::default()));
-        let (io, mut tasks) = (Arc::new(AsyncMutex::new(io)), JoinSet::new());
+        let io = Arc::new(AsyncMutex::new(io));
+        let mut tasks = JoinSet::new();
         // The reader must not wait for a blocked `send`, so another task answers the pings.
         let (pings, mut unanswered) = mpsc::channel::<Vec<u8>>(1);
         let to = Arc::clone(&io);

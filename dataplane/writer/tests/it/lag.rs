@@ -75,7 +75,8 @@ impl Pusher {
     }
 
     async fn report(&self, accepted: pb::Position, parked_in_a_row: u32) {
-        let (stream, accepted) = ("a".into(), Some(accepted));
+        let stream = "a".into();
+        let accepted = Some(accepted);
         let report = pb::StreamReport {
             stream,
             accepted,

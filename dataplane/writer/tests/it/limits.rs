@@ -160,7 +160,8 @@ async fn waiting_sessions_do_not_block_their_connection() {
     );
     machine.disk.set_stalled(false);
 
-    let (mut written, mut refused) = (0, 0);
+    let mut written = 0;
+    let mut refused = 0;
     for session in &mut sessions {
         for _ in 0..APPENDS {
             let Err(refusal) = session.response().await else {
@@ -368,7 +369,8 @@ async fn filling_log_throttles_before_it_refuses() {
     let flags = ["--max-wal-bytes", "30000000", "--segment-bytes", "16777216"];
     let (_machine, mut writer) = Machine::with_stream_a(&[], &flags).await;
     let large = append("a", &[&"x".repeat(500_000)]);
-    let (mut session, mut waits) = (writer.session().await, Vec::new());
+    let mut session = writer.session().await;
+    let mut waits = Vec::new();
     let refusal = loop {
         let start = Instant::now();
         match session.append(large.clone()).await {
@@ -417,7 +419,8 @@ async fn throttled_log_lasts_until_its_backlog_is_shipped() {
         "--segment-bytes",
         "16777216",
     ];
-    let (machine, store) = (Machine::new(PURGING), Arc::new(NarrowLink::default()));
+    let machine = Machine::new(PURGING);
+    let store = Arc::new(NarrowLink::default());
     let config = machine.dir.config(&flags);
     let mut writer = machine
         .start_with(config, |parts| parts.store = store)
@@ -603,7 +606,10 @@ async fn full_state_refuses_only_commands_that_grow_it() {
     wait_for_metric(&writer, "metadata_memory_bytes", 9_000.0).await;
 
     writer.ship("a", "appends and chunks use the rest").await;
-    assert_eq!(writer.init_producer("a", "p", None).await.unwrap().epoch, 2);
+    assert_eq!(
+        writer.init_producer("a", "p", None).await.unwrap().instance,
+        2
+    );
     writer
         .put_subscription(subscription("s", 2, &["b"]))
         .await
@@ -773,7 +779,8 @@ async fn append_until_refused(writer: &mut Writer, value_bytes: usize) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_without_space_for_a_segment_refuses_only_appends() {
-    let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Unknown));
+    let dir = TestDir::new();
+    let control = SpaceControl::new(DiskSpace::Unknown);
     let mut writer = start(&[Shipper], &dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
@@ -829,14 +836,13 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
 
 #[tokio::test(start_paused = true)]
 async fn spare_segments_are_released_for_a_chunk() {
-    let (machine, control) = (
-        Machine::new(&[Shipper]),
-        SpaceControl::new(DiskSpace::Enough),
-    );
+    let machine = Machine::new(&[Shipper]);
+    let control = SpaceControl::new(DiskSpace::Enough);
     let disk: Arc<dyn Disk> =
         Arc::new(LimitedDisk(Arc::new(machine.disk.clone()), control.clone()));
     let started = machine.start_with(machine.dir.config(&[]), |parts| {
-        let (store, control) = (Arc::clone(&parts.store), control.clone());
+        let store = Arc::clone(&parts.store);
+        let control = control.clone();
         parts.store = Arc::new(SameVolume {
             store,
             disk: Arc::clone(&disk),
@@ -857,7 +863,8 @@ async fn spare_segments_are_released_for_a_chunk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_volume_delays_neither_info_nor_appends() {
-    let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Enough));
+    let dir = TestDir::new();
+    let control = SpaceControl::new(DiskSpace::Enough);
     let mut writer = start(&[], &dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;

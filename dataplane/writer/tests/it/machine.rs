@@ -15,7 +15,7 @@ use pyramid_storage::MemoryStore;
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::raft::RaftPort;
-use pyramid_writer::objects::keks::SharedKeks;
+use pyramid_writer::objects::store::keks::SharedKeks;
 use pyramid_writer::replica::{self, Environment};
 use pyramid_writer::task::Task;
 use tokio::sync::oneshot;
@@ -96,7 +96,8 @@ impl Machine {
     pub(crate) fn copy(&self) -> Self {
         let dir = TestDir::new();
         std::fs::copy(self.dir.path().join("kek"), dir.path().join("kek")).unwrap();
-        let (store, clock) = (Arc::clone(&self.store), Arc::clone(&self.clock));
+        let store = Arc::clone(&self.store);
+        let clock = Arc::clone(&self.clock);
         Self {
             dir,
             tasks: self.tasks,

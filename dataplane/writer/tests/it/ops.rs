@@ -350,7 +350,8 @@ async fn lag_is_reported_per_subscription() {
         epoch: info.epoch,
         offset: 1,
     };
-    let (accepted, state) = (Some(accepted), pb::PushState::HaltedRejected.into());
+    let accepted = Some(accepted);
+    let state = pb::PushState::HaltedRejected.into();
     let report = pb::StreamReport {
         stream: "a".into(),
         accepted,

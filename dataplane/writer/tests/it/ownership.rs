@@ -218,10 +218,8 @@ async fn single_replica_is_bootstrapped_without_a_raft_port() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_bootstrap_loses_to_the_running_writer() {
     let store = Arc::new(MemoryStore::new());
-    let (first, second) = (
-        Machine::with_store(TASKS, &store),
-        Machine::with_store(TASKS, &store),
-    );
+    let first = Machine::with_store(TASKS, &store);
+    let second = Machine::with_store(TASKS, &store);
     let mut writer = bootstrap_with_record(&first).await;
     let file = cluster_file_of(&store);
     // Bootstrap the same cluster again, while the store holds only cluster.json.
@@ -503,7 +501,8 @@ async fn lost_cluster_file_is_restored_only_on_request() {
 async fn outdated_cluster_file_must_be_deleted_to_be_restored() {
     let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;
-    let (key, outdated) = (names().cluster_file(), cluster_file_of(&machine.store));
+    let key = names().cluster_file();
+    let outdated = cluster_file_of(&machine.store);
     machine.start(&[]).await.stop().await;
     machine.store.tamper(&key, outdated.clone());
     let writer = machine.start(&RESTORE).await;
@@ -520,7 +519,8 @@ async fn outdated_cluster_file_must_be_deleted_to_be_restored() {
 #[tokio::test(start_paused = true)]
 async fn restoring_the_cluster_file_never_shortens_the_history() {
     let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
-    let (backup, copy) = (machine.disk.after_kill(), machine.copy());
+    let backup = machine.disk.after_kill();
+    let copy = machine.copy();
     assert_eq!(
         failure(try_start_with(&copy, &RESTORE).await),
         in_use_failure()
@@ -548,7 +548,8 @@ async fn missing_or_outdated_cluster_file_hides_no_rollback() {
     for is_outdated in [false, true] {
         let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
         writer.stop().await;
-        let (key, outdated) = (names().cluster_file(), cluster_file_of(&machine.store));
+        let key = names().cluster_file();
+        let outdated = cluster_file_of(&machine.store);
         let mut writer = machine.start(&[]).await;
         let backup = machine.disk.after_kill();
         writer.append("a", &["1"]).await;
@@ -725,7 +726,8 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
     writer.stop().await;
 
     // Every snapshot that a Writer publishes is newer than its log was at startup.
-    let (mut key, mut backup) = (String::new(), machine.disk.after_kill());
+    let mut key = String::new();
+    let mut backup = machine.disk.after_kill();
     for value in ["1", "2", "3"] {
         let mut writer = machine.start(&[]).await;
         // An older backup would not know the incarnation of the last start.
@@ -735,7 +737,8 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
         writer.stop().await;
     }
     let objects = machine.store.objects();
-    (machine.disk, machine.tasks) = (backup, Task::ALL);
+    machine.disk = backup;
+    machine.tasks = Task::ALL;
     let (code, text) = failure(try_start(&machine).await);
     let prefix = format!(
         "use the object store: the volume was rolled back: the object store holds {key}, which is \
@@ -899,7 +902,8 @@ async fn pending_challenge_is_not_reported_as_store_error() {
 #[tokio::test(start_paused = true)]
 async fn missing_cluster_file_is_reported_until_restored() {
     let (machine, mut writer) = with_shipped_record(TASKS).await;
-    let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
+    let key = names().cluster_file();
+    let file = cluster_file_of(&machine.store);
     machine.store.lose(&key);
     let missing = "the object store has no cluster.json";
     wait_for_error(&writer, missing).await;
@@ -941,7 +945,8 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
     }
     writer.delete_stream("a").await;
     wait_until("the first deletions", async || left() < CHUNKS).await;
-    let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
+    let key = names().cluster_file();
+    let file = cluster_file_of(&machine.store);
     machine.store.lose(&key);
     sleep(Duration::from_secs(100)).await;
     assert!(left() > 0, "the chunks may belong to another Writer");
@@ -955,7 +960,8 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
 async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
     let (machine, writer) = with_shipped_record(Task::ALL).await;
     writer.stop().await;
-    let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
+    let key = names().cluster_file();
+    let cluster_id = names().cluster_id().to_string();
     let other_id = "0a".repeat(16);
     let changes = [
         ("\"format\":1}", "\"format\":2"),

@@ -58,10 +58,8 @@ async fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = KillOnDrop(command.spawn().unwrap());
-    let (stdout, stderr) = (
-        child.0.stdout.take().unwrap(),
-        child.0.stderr.take().unwrap(),
-    );
+    let stdout = child.0.stdout.take().unwrap();
+    let stderr = child.0.stderr.take().unwrap();
     let printed = tokio::task::spawn_blocking(move || io::read_to_string(stderr).unwrap());
     // A Writer that has become ready would never exit.
     let ready = tokio::task::spawn_blocking(move || BufReader::new(stdout).lines().next())
@@ -215,7 +213,8 @@ async fn damaged_acknowledged_data_prevents_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_of_another_replica_is_refused() {
-    let (dir, other) = (stopped_replica().await, stopped_replica().await);
+    let dir = stopped_replica().await;
+    let other = stopped_replica().await;
     let wal = |dir: &TestDir| dir.path().join("data/wal/0000000000000000.wal");
     fs::copy(wal(&other), wal(&dir)).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
@@ -319,7 +318,8 @@ async fn sigterm_shuts_down_cleanly() {
                 .success()
         );
         let code = running.0.wait().unwrap().code();
-        let (mut rest, mut errors) = (String::new(), String::new());
+        let mut rest = String::new();
+        let mut errors = String::new();
         out.read_to_string(&mut rest).unwrap();
         err.read_to_string(&mut errors).unwrap();
         (ready, code, rest + &errors)

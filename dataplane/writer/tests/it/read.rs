@@ -518,7 +518,8 @@ async fn locations_and_batches_alternate_with_the_version() {
     for number in [1, 3] {
         chunks[number].version = 99;
     }
-    let (stream_id, index_revision) = (stream.id.get(), stream.index_revision);
+    let stream_id = stream.id.get();
+    let index_revision = stream.index_revision;
     let replaced = ChunksReplaced {
         stream_id,
         index_revision,
@@ -588,7 +589,8 @@ async fn reads_are_contiguous_while_records_move_into_chunks() {
             .collect::<Vec<_>>()
     };
     let reads = async {
-        let (mut from, mut reads) = (0, 0_u32);
+        let mut from = 0;
+        let mut reads = 0_u32;
         while from < COUNT || reads < 3 {
             let seen = writer.values("a", from / 2).await;
             let next = seen.last().map_or(from, |last| last.0 + 1);

@@ -158,7 +158,8 @@ fn stream_summaries(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
             .missing
             .iter()
             .map(|range| (range.start.get(), range.end.get()));
-        let (first, next) = (stream.first_offset.get(), stream.next_offset.get());
+        let first = stream.first_offset.get();
+        let next = stream.next_offset.get();
         (stream.name.as_str(), first, next, missing.collect())
     });
     streams.collect()
@@ -473,7 +474,8 @@ async fn failed_recovery_changes_no_object() {
     writer.ship("a", "0").await;
     archived(&writer, &machine.store).await;
     let refusal = async |machine: &Machine, options: Options| {
-        let (disk, mut machine) = (machine.disk.copy(1), with_copy_of_store(machine));
+        let disk = machine.disk.copy(1);
+        let mut machine = with_copy_of_store(machine);
         machine.disk = disk;
         let machine = &machine;
         let objects = machine.store.objects();
@@ -586,7 +588,8 @@ async fn fenced_writer_commits_no_more_chunks() {
 #[tokio::test(start_paused = true)]
 async fn only_one_of_two_concurrent_recoveries_wins() {
     let machine = killed_after_snapshot().await;
-    let (first, second) = (replacement_machine(&machine), replacement_machine(&machine));
+    let first = replacement_machine(&machine);
+    let second = replacement_machine(&machine);
     let recovered = tokio::join!(recover(&first, DEFAULT), recover(&second, DEFAULT));
     let winner = match recovered {
         (Ok(_), Err(Error::Superseded { .. })) => first,
@@ -599,7 +602,8 @@ async fn only_one_of_two_concurrent_recoveries_wins() {
 #[tokio::test(start_paused = true)]
 async fn later_recovery_overtakes_one_that_has_fenced() {
     let machine = killed_after_snapshot().await;
-    let (first, second) = (replacement_machine(&machine), replacement_machine(&machine));
+    let first = replacement_machine(&machine);
+    let second = replacement_machine(&machine);
     let has_fenced = async || {
         let file = names().cluster_file();
         let found = machine
@@ -806,7 +810,7 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
     let send = async |writer: &mut Writer, session: &pb::InitProducerResponse, sequence, value| {
         let producer = Some(pb::Producer {
             id: session.id,
-            epoch: session.epoch,
+            instance: session.instance,
             sequence,
         });
         let request = pb::AppendRequest {
@@ -843,8 +847,8 @@ async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
                 .await
                 .unwrap();
             assert_eq!(
-                (new.next_sequence, new.existed, new.epoch),
-                (1, true, second.epoch)
+                (new.next_sequence, new.existed, new.instance),
+                (1, true, second.instance)
             );
             send(&mut writer, &new, 1, "1").await.unwrap();
         }
@@ -868,7 +872,8 @@ async fn recovery_never_resumes_another_producer_of_a_name() {
     archived(&writer, &machine.store).await;
     // The archive gets neither this removal nor the restart.
     assert_eq!(writer.remove_producer("a", "p").await, 1);
-    let (stream, name) = ("a".into(), "p".into());
+    let stream = "a".into();
+    let name = "p".into();
     let restart = pb::InitProducerRequest {
         stream,
         name,
@@ -1070,10 +1075,8 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
 #[tokio::test(start_paused = true)]
 async fn stale_listing_is_repeated() {
     let machine = killed_after_snapshot().await;
-    let (archive, chunk) = (
-        archive(&machine.store),
-        all_chunks(&machine.store).remove(1),
-    );
+    let archive = archive(&machine.store);
+    let chunk = all_chunks(&machine.store).remove(1);
     // A committed chunk is found by name, however stale the listings are. A listing without the
     // newest archive object looks complete, but the one after the fence has it.
     let [.., middle, newest] = &archive[..] else {
@@ -1111,7 +1114,8 @@ const CHUNKS: u64 = 10;
 
 /// Stores the key object and the chunks of a stream. Each chunk has one record.
 fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
-    let (names, entropy) = (names(), SeededEntropy::new(number));
+    let names = names();
+    let entropy = SeededEntropy::new(number);
     let stream_id = StreamId::new(number).unwrap();
     let key = StreamKey::random(&entropy);
     let name = format!("stream-{number:04}");
@@ -1124,7 +1128,7 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
     };
     store.tamper(
         &names.key_object(stream_id, 1),
-        object.seal(names.cluster_id(), keks, &entropy),
+        object.encrypt(names.cluster_id(), keks, &entropy),
     );
     let mut digest_before = DIGEST_START;
     for intent in 0..CHUNKS {
@@ -1143,9 +1147,9 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
         };
         let records = Records::encode(&[record]).unwrap();
         let batches = [Batch::new(Offset::new(intent), 1_000 + intent, &records)];
-        let sealed = chunk::seal(&identity, &batches, &entropy).unwrap();
-        store.tamper(sealed.key(), sealed.bytes().clone());
-        digest_before = sealed.digest_after();
+        let encrypted = chunk::encrypt(&identity, &batches, &entropy).unwrap();
+        store.tamper(encrypted.key(), encrypted.bytes().clone());
+        digest_before = encrypted.digest_after();
     }
 }
 

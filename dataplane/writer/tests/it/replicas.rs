@@ -245,10 +245,8 @@ impl Cluster {
         };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
-        let (raft, writers) = (
-            Arc::new(raft) as Arc<dyn Connect>,
-            tenants.writer_connector(),
-        );
+        let raft = Arc::new(raft) as Arc<dyn Connect>;
+        let writers = tenants.writer_connector();
         for (address, connect) in [(raft_address, raft), (writer_address(replica), writers)] {
             let listener = SimListener {
                 replica,

@@ -586,10 +586,8 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
     let machine = Machine::new(TASKS);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let (a, b) = (
-        create_shipped_stream(&mut writer, "a").await,
-        create_shipped_stream(&mut writer, "b").await,
-    );
+    let a = create_shipped_stream(&mut writer, "a").await;
+    let b = create_shipped_stream(&mut writer, "b").await;
     let of_b = objects_of(store, b);
     assert_eq!((objects_of(store, a).len(), of_b.len()), (3, 3));
     // Add orphans from abandoned uploads.
@@ -693,7 +691,8 @@ async fn stream_without_records_is_deleted_immediately() {
 #[tokio::test(start_paused = true)]
 async fn deleted_streams_do_not_add_up_in_memory() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
-    let (names, mut ids): (Vec<_>, Vec<_>) = ((0..20).map(|it| format!("s{it}")).collect(), vec![]);
+    let names: Vec<_> = (0..20).map(|it| format!("s{it}")).collect();
+    let mut ids: Vec<_> = vec![];
     for _ in 0..3 {
         writer.put_streams(&names).await;
         for name in &names {
@@ -715,10 +714,8 @@ async fn no_remaining_object_decrypts_a_deleted_stream() {
     let machine = Machine::new(&[Archiver, Shipper, Checkpointer]);
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let (a, b) = (
-        create_shipped_stream(&mut writer, "a").await,
-        create_shipped_stream(&mut writer, "b").await,
-    );
+    let a = create_shipped_stream(&mut writer, "a").await;
+    let b = create_shipped_stream(&mut writer, "b").await;
     wait_until_deleted(&mut writer, "a", a).await;
     writer.stop().await;
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
@@ -749,10 +746,8 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     let store = &machine.store;
     // The deletion delay is longer than the key file reload interval.
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let (a, b) = (
-        create_shipped_stream(&mut writer, "a").await,
-        create_shipped_stream(&mut writer, "b").await,
-    );
+    let a = create_shipped_stream(&mut writer, "a").await;
+    let b = create_shipped_stream(&mut writer, "b").await;
     // Add a key object of `b` from an upload whose response was lost.
     let leftover = names().key_object(id(b), 9);
     store

@@ -457,10 +457,8 @@ async fn active_kek_cannot_be_removed_even_if_unused() {
 async fn retired_kek_stays_retired_when_the_file_is_reordered() {
     let (machine, mut writer) = Machine::with_stream_a(&[KeyRotation], &[]).await;
     let path = machine.dir.path().join("kek");
-    let (old, new) = (
-        fs::read(&path).unwrap(),
-        Keks::generate("new", &SystemEntropy),
-    );
+    let old = fs::read(&path).unwrap();
+    let new = Keks::generate("new", &SystemEntropy);
     fs::write(&path, [&old, new.as_bytes()].concat()).unwrap();
     wait_until("the rotation", async || {
         writer.streams_per_kek().await == [0, 1]
@@ -686,7 +684,8 @@ async fn last_readable_key_object_is_never_deleted() {
         })
         .await;
 
-        let (keks, objects) = (Keks::load(&directory).unwrap(), key_objects(store));
+        let keks = Keks::load(&directory).unwrap();
+        let objects = key_objects(store);
         let (key, bytes) = objects.first().expect("the second key object is there");
         let cluster_id = ClusterId::new(CLUSTER);
         let opened = KeyObject::open(key.as_str(), bytes, cluster_id, stream_id, &keks);
@@ -761,7 +760,8 @@ async fn log_is_purged_and_restart_loses_nothing() {
     let mut writer = start(&machine).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
-    let (mut written, first) = (10, oldest_segment(&machine));
+    let mut written = 10;
+    let first = oldest_segment(&machine);
     fill(&mut writer, "a", 0, written).await;
     let purging = async {
         while oldest_segment(&machine) == first {
@@ -922,7 +922,8 @@ async fn new_replica_starts_from_snapshot_and_later_log() {
     let mut writer = start(&other).await;
     assert_eq!(numbers(&mut writer, "a").await, [0, 1, 2, 3, 4]);
     assert_eq!(numbers(&mut writer, "b").await, [0, 1, 2]);
-    let (a, b) = (writer.info("a").await, writer.info("b").await);
+    let a = writer.info("a").await;
+    let b = writer.info("b").await;
     assert_eq!(
         (a.next_offset, a.stream_id),
         (expected.0.next_offset, expected.0.stream_id)

@@ -59,7 +59,7 @@ impl SharedWriter {
             // The rate keeps the appends in flight for seconds.
             Pool::InFlight => {
                 Self::start(&["--quota=tenant=a,rate=100KiB"], |it| {
-                    it.in_flight = 2_000_000
+                    it.in_flight = 2_000_000;
                 })
                 .await
             }
@@ -144,7 +144,8 @@ impl SharedWriter {
         for _ in 0..24 {
             session.append(of_len(250_000)).await.unwrap();
         }
-        let (mut calls, mut reads) = (self.tenants.tenant(TENANT_A).calls, Vec::new());
+        let mut calls = self.tenants.tenant(TENANT_A).calls;
+        let mut reads = Vec::new();
         for _ in 0..10 {
             reads.extend(
                 calls
@@ -223,7 +224,7 @@ impl SharedWriter {
             .into_inner();
         let producer = Some(pb::Producer {
             id: started.id,
-            epoch: started.epoch,
+            instance: started.instance,
             sequence: 0,
         });
         let request = pb::AppendRequest {
@@ -359,10 +360,8 @@ async fn every_limit_of_the_writer_has_an_owner() {
 async fn revocation_frees_idle_sessions() {
     let mut shared = SharedWriter::with_small(Pool::Calls).await;
     let mut calls = shared.tenants.tenant(TENANT_A).calls;
-    let (mut revoked, mut kept) = (
-        Session::open(&mut calls).await,
-        shared.session(TENANT_B).await,
-    );
+    let mut revoked = Session::open(&mut calls).await;
+    let mut kept = shared.session(TENANT_B).await;
     for session in [&mut revoked, &mut kept] {
         session.append(of_len(1)).await.unwrap();
     }
@@ -499,10 +498,8 @@ async fn full_tenant_evicts_only_its_own_idle_producers() {
 #[tokio::test(start_paused = true)]
 async fn small_append_waits_for_one_foreign_block() {
     let shared = SharedWriter::start(&[], |_| {}).await;
-    let (mut loud, mut quiet) = (
-        shared.session(TENANT_A).await,
-        shared.session(TENANT_B).await,
-    );
+    let mut loud = shared.session(TENANT_A).await;
+    let mut quiet = shared.session(TENANT_B).await;
     for session in [&mut loud, &mut quiet] {
         session.append(of_len(1)).await.unwrap();
     }
@@ -524,10 +521,8 @@ async fn small_append_waits_for_one_foreign_block() {
 #[tokio::test(start_paused = true)]
 async fn throttled_tenant_waits_alone() {
     let shared = SharedWriter::start(&["--max-wal-bytes=117440512"], |_| {}).await;
-    let (mut loud, mut quiet) = (
-        shared.session(TENANT_A).await,
-        shared.session(TENANT_B).await,
-    );
+    let mut loud = shared.session(TENANT_A).await;
+    let mut quiet = shared.session(TENANT_B).await;
     loop {
         loud.append(of_len(1_000_000)).await.unwrap();
         let info = shared.writer.get_info().await;
@@ -565,7 +560,8 @@ async fn throttled_tenant_waits_alone() {
 #[tokio::test(start_paused = true)]
 async fn rate_slows_a_session_down_and_keeps_its_order() {
     let shared = SharedWriter::start(&["--quota=rate=10kB"], |_| {}).await;
-    let (mut session, started) = (shared.session(TENANT_A).await, Instant::now());
+    let mut session = shared.session(TENANT_A).await;
+    let started = Instant::now();
     for _ in 0..62 {
         session.send(of_len(10_000)).await;
     }
@@ -599,7 +595,8 @@ async fn tenant_queues_at_most_64_commands_even_if_it_cancels() {
     let shared = SharedWriter::start(&[], |_| {}).await;
     let calls = shared.tenants.tenant(TENANT_A).calls;
     let init = |number: u32| {
-        let (mut calls, request) = (calls.clone(), producer(LOUD_STREAM, number));
+        let mut calls = calls.clone();
+        let request = producer(LOUD_STREAM, number);
         async move {
             calls
                 .init_producer(request)
@@ -649,7 +646,8 @@ async fn full_metadata_share_does_not_prevent_a_revocation() {
 #[tokio::test(start_paused = true)]
 async fn rate_refuses_no_session_of_a_busy_connection() {
     let shared = SharedWriter::start(&["--quota=rate=1MiB"], |_| {}).await;
-    let (mut calls, mut sessions) = (shared.tenants.tenant(TENANT_A).calls, Vec::new());
+    let mut calls = shared.tenants.tenant(TENANT_A).calls;
+    let mut sessions = Vec::new();
     for _ in 0..24 {
         sessions.push(Session::open(&mut calls).await);
     }
@@ -678,7 +676,8 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
         .await
         .unwrap();
 
-    let (mut loud, mut pushers) = (shared.tenants.tenant(TENANT_A), Vec::new());
+    let mut loud = shared.tenants.tenant(TENANT_A);
+    let mut pushers = Vec::new();
     let refused = loop {
         let mut pusher = AttachedPusher::open(&mut loud, "a/app").await;
         match pusher.receive().await {
@@ -699,10 +698,8 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
 #[tokio::test(start_paused = true)]
 async fn small_append_stays_behind_large_ones_of_its_session() {
     let shared = SharedWriter::start(&[], |_| {}).await;
-    let (mut loud, mut quiet) = (
-        shared.session(TENANT_A).await,
-        shared.session(TENANT_B).await,
-    );
+    let mut loud = shared.session(TENANT_A).await;
+    let mut quiet = shared.session(TENANT_B).await;
     for session in [&mut loud, &mut quiet] {
         session.append(of_len(1)).await.unwrap();
     }

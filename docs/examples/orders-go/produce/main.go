@@ -36,7 +36,7 @@ type producer struct {
 	writer       *replicas
 	stream, name string
 	id           uint64
-	epoch        uint32
+	instance     uint32
 	written      uint64
 }
 
@@ -55,7 +55,9 @@ func (p *producer) takeOver() error {
 			return errors.New("a recovery of the Writer has lost the last lines; rerun this program")
 		}
 		if err == nil {
-			p.id, p.epoch, p.written = response.Id, response.Epoch, response.NextSequence
+			p.id = response.Id
+			p.instance = response.Instance
+			p.written = response.NextSequence
 			return nil
 		}
 		if err := p.writer.prepareRetry(refusalOf(err, trailer)); err != nil {
@@ -74,7 +76,7 @@ func (p *producer) append(values [][]byte) error {
 		refusal := p.try(&pb.AppendRequest{
 			Stream:   p.stream,
 			Records:  records,
-			Producer: &pb.Producer{Id: p.id, Epoch: p.epoch, Sequence: p.written},
+			Producer: &pb.Producer{Id: p.id, Instance: p.instance, Sequence: p.written},
 		})
 		if refusal == nil {
 			p.written = end

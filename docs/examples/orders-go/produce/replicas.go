@@ -94,7 +94,8 @@ func (r *replicas) connect(address string) error {
 	if r.connection != nil {
 		r.connection.Close()
 	}
-	r.connection, r.client = connection, pb.NewWriterClient(connection)
+	r.connection = connection
+	r.client = pb.NewWriterClient(connection)
 	return nil
 }
 

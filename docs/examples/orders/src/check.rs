@@ -4,7 +4,7 @@ use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
 
 /// Selects the position and the row statistics of each known stream. With shards, the position is
-/// that of the slowest one; a seal has a higher offset than any of them.
+/// that of the slowest one; a split marker has a higher offset than any of them.
 const STREAMS_QUERY: &str = "
     SELECT stream, stream_id, epoch, positions.offset, COUNT(orders.offset), MIN(orders.offset),
         MAX(orders.offset), COUNT(DISTINCT body)
@@ -35,8 +35,10 @@ struct StreamSummary {
 }
 
 fn stream(row: &Row<'_>) -> rusqlite::Result<StreamSummary> {
-    let (orders, distinct) = (row.get::<_, u64>(4)?, row.get::<_, u64>(7)?);
-    let (first, last) = (row.get::<_, Option<u64>>(5)?, row.get::<_, Option<u64>>(6)?);
+    let orders = row.get::<_, u64>(4)?;
+    let distinct = row.get::<_, u64>(7)?;
+    let first = row.get::<_, Option<u64>>(5)?;
+    let last = row.get::<_, Option<u64>>(6)?;
     let json = json!({
         "stream": row.get::<_, String>(0)?,
         "orders": orders,

@@ -162,7 +162,7 @@ struct ProducerSession {
     requests: mpsc::Sender<AppendRequest>,
     responses: Streaming<AppendResponse>,
     id: u64,
-    epoch: u32,
+    instance: u32,
     /// The number of the next order to send.
     next_number: u64,
     progress: OrderProgress,
@@ -211,7 +211,7 @@ impl ProducerSession {
         };
         let InitProducerResponse {
             id,
-            epoch,
+            instance,
             next_sequence,
             max_in_flight,
             ..
@@ -237,7 +237,7 @@ impl ProducerSession {
             requests,
             responses,
             id,
-            epoch,
+            instance,
             next_number: now.acknowledged,
             progress: now,
             max_in_flight: max_in_flight.into(),
@@ -278,7 +278,7 @@ impl ProducerSession {
             records: Records::encode(&[record])?.bytes().clone(),
             producer: Some(Producer {
                 id: self.id,
-                epoch: self.epoch,
+                instance: self.instance,
                 sequence,
             }),
             ..AppendRequest::default()
@@ -324,7 +324,8 @@ async fn init(
     args: &Args,
     progress: Option<OrderProgress>,
 ) -> Result<InitProducerResponse, tonic::Status> {
-    let (stream, name) = (args.stream.clone(), args.producer.clone());
+    let stream = args.stream.clone();
+    let name = args.producer.clone();
     // With the id, an expired producer is refused even if its name is in use again.
     let resume_id = progress.and_then(|progress| progress.id);
     let allow_restart = progress.is_some() && resume_id.is_none();
@@ -424,7 +425,7 @@ mod tests {
 
     #[derive(Default)]
     struct FakePusherState {
-        epoch: u32,
+        instance: u32,
         bodies: Vec<String>,
         /// The number of orders written before the producer expired. Sequences restart after them.
         expired_count: usize,
@@ -469,8 +470,8 @@ mod tests {
             let producer = request.producer.unwrap();
             let written = state.next_sequence();
             assert_eq!(
-                (request.stream.as_str(), producer.epoch),
-                ("orders", state.epoch)
+                (request.stream.as_str(), producer.instance),
+                ("orders", state.instance)
             );
             assert_eq!(producer.sequence, written, "out of order");
             let records = Records::check(request.records.clone()).unwrap();
@@ -500,7 +501,8 @@ mod tests {
             &self,
             request: Request<Streaming<AppendRequest>>,
         ) -> Result<Response<Self::AppendStream>, Status> {
-            let (pusher, mut requests) = (self.clone(), request.into_inner());
+            let pusher = self.clone();
+            let mut requests = request.into_inner();
             let (sender, responses) = mpsc::channel(100);
             let mut state = self.0.lock().unwrap();
             // Keep processing requests while responses wait at the gate.
@@ -545,15 +547,15 @@ mod tests {
                 return Err(Refusal::new(Reason::UnknownProducer, "expired or lost").into());
             }
             state.is_expired = false;
-            state.epoch += 1;
+            state.instance += 1;
             if std::mem::take(&mut state.drop_init_response) {
                 return Err(Status::unavailable("the connection broke"));
             }
             Ok(Response::new(InitProducerResponse {
                 id: 1,
-                epoch: state.epoch,
+                instance: state.instance,
                 next_sequence: state.next_sequence(),
-                existed: state.epoch > 1,
+                existed: state.instance > 1,
                 max_in_flight: state.max_in_flight,
                 written_crc32c: 0,
             }))
@@ -814,7 +816,8 @@ mod tests {
             let mut state = pusher.0.lock().unwrap();
             let remaining = forget(&state.bodies);
             state.expire_producer(remaining);
-            (state.drop_response_at, state.drop_init_response) = (None, loses_init);
+            state.drop_response_at = None;
+            state.drop_init_response = loses_init;
             gate.add_permits(100);
         };
         let enough = async {

@@ -48,7 +48,9 @@ fn since(offset: u64, records: &[u64], outcomes: &[Outcome]) -> Append {
 
 /// Returns an append that checks or moves the cursor `c`.
 fn update(base: &str, next: &str, records: &[u64], outcomes: &[Outcome]) -> Append {
-    let (name, base, next) = ("c".to_owned(), base.to_owned(), next.to_owned());
+    let name = "c".to_owned();
+    let base = base.to_owned();
+    let next = next.to_owned();
     let cursor = Some(CursorUpdate {
         name,
         base,
@@ -86,7 +88,8 @@ fn epoch(mut appends: Vec<Append>, end: StreamContents) -> Epoch {
         .flat_map(|it| &mut it.attempts)
         .zip(0_u64..)
     {
-        (attempt.sent_at, attempt.ended_at) = (10 * turn + 1, 10 * turn + 2);
+        attempt.sent_at = 10 * turn + 1;
+        attempt.ended_at = 10 * turn + 2;
     }
     Epoch {
         number: 0,
@@ -225,7 +228,8 @@ fn cursor_and_records_are_stored_together() {
 #[test]
 fn move_without_records_matches_its_outcome() {
     let history = |outcome, end| [epoch(vec![update("", "1", &[], &[outcome])], end)];
-    let (moved, unmoved) = (contents(&[], &[("c", "1")]), contents(&[], &[]));
+    let moved = contents(&[], &[("c", "1")]);
+    let unmoved = contents(&[], &[]);
     assert_violates(&history(Outcome::Appended(0), moved.clone()), &[]);
     assert_violates(&history(Outcome::Appended(0), unmoved), &[Rule::Cursor]);
     assert_violates(&history(Outcome::Refused, moved), &[Rule::Cursor]);

@@ -3,7 +3,9 @@
 use super::*;
 
 fn push(base: Option<u64>, next: u64, records: &[u64]) -> Invocation {
-    let (subscription, stream, records) = ("dev-orders".into(), STREAM.into(), records.to_vec());
+    let subscription = "dev-orders".into();
+    let stream = STREAM.into();
+    let records = records.to_vec();
     Invocation::Push {
         subscription,
         stream,

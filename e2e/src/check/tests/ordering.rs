@@ -52,7 +52,8 @@ fn tail() -> Invocation {
 }
 
 fn conditional_append(expected: u64, records: &[u64]) -> Invocation {
-    let (records, expected) = (records.to_vec(), Some(expected));
+    let records = records.to_vec();
+    let expected = Some(expected);
     Invocation::Append {
         stream: STREAM.into(),
         session: 0,
@@ -354,7 +355,8 @@ fn random_operations(rng: &mut StdRng) -> (Vec<RandomOperation>, Vec<u64>) {
         // Without sorting, few histories would be linearizable.
         times.sort_unstable();
     }
-    let (mut log, mut drawn) = (Vec::new(), Vec::new());
+    let mut log = Vec::new();
+    let mut drawn = Vec::new();
     for (number, (invoked, ended)) in (0_u64..).zip(times) {
         let len = rng.random_range(0..=2);
         let at = log.len() as u64;
@@ -619,12 +621,12 @@ fn bound_applies_only_to_later_invocations() {
 
 const PRODUCER_ID: u64 = 7;
 
-fn send(sequence: u64, epoch: u32, records: &[u64]) -> Invocation {
+fn send(sequence: u64, instance: u32, records: &[u64]) -> Invocation {
     append_with(
         records,
         Some(Producer {
             id: PRODUCER_ID,
-            epoch,
+            instance,
             sequence,
         }),
     )
@@ -640,16 +642,16 @@ fn duplicate_outcome(records: &[u64], first: u64) -> OperationResult {
 }
 
 impl HistoryBuilder {
-    fn producer_append(self, sequence: u64, epoch: u32, records: &[u64], first: u64) -> Self {
+    fn producer_append(self, sequence: u64, instance: u32, records: &[u64], first: u64) -> Self {
         self.operation(
             "producer",
-            send(sequence, epoch, records),
+            send(sequence, instance, records),
             append_result(records, first),
         )
     }
 
-    fn unknown_producer_append(mut self, sequence: u64, epoch: u32, records: &[u64]) -> Self {
-        let op = self.invoke("producer", send(sequence, epoch, records));
+    fn unknown_producer_append(mut self, sequence: u64, instance: u32, records: &[u64]) -> Self {
+        let op = self.invoke("producer", send(sequence, instance, records));
         self.line(
             "producer",
             HistoryEvent::Unknown {
@@ -660,7 +662,7 @@ impl HistoryBuilder {
         self
     }
 
-    fn init(self, epoch: u32, next_sequence: u64) -> Self {
+    fn init(self, instance: u32, next_sequence: u64) -> Self {
         let call = Invocation::InitProducer {
             stream: STREAM.into(),
             name: "till".into(),
@@ -670,7 +672,7 @@ impl HistoryBuilder {
             call,
             OperationResult::InitProducer {
                 id: PRODUCER_ID,
-                epoch,
+                instance,
                 next_sequence,
             },
         )
@@ -775,7 +777,7 @@ fn sequences_out_of_offset_order_are_detected() {
 }
 
 #[test]
-fn old_epoch_is_fenced_once_new_epoch_is_known() {
+fn old_instance_is_fenced_once_new_instance_is_known() {
     let history = HistoryBuilder::default()
         .producer_append(0, 1, &[10], 0)
         .init(2, 1)
@@ -784,7 +786,7 @@ fn old_epoch_is_fenced_once_new_epoch_is_known() {
         history.final_read(&[10, 11]).violation_counts(),
         single_violation(Rule::Producer)
     );
-    // An append that was sent before the newer epoch was known may still be written.
+    // An append that was sent before the newer instance was known may still be written.
     let mut history = HistoryBuilder::default().producer_append(0, 1, &[10], 0);
     let late = history.invoke("producer", send(1, 1, &[11]));
     let mut history = history.init(2, 2);
@@ -796,12 +798,12 @@ fn old_epoch_is_fenced_once_new_epoch_is_known() {
 }
 
 #[test]
-fn append_in_new_epoch_fences_older_epochs() {
+fn append_in_new_instance_fences_older_instances() {
     let history = HistoryBuilder::default()
         .producer_append(0, 1, &[10], 0)
         .producer_append(1, 3, &[11], 1)
         .producer_append(2, 2, &[12], 2);
-    // The last append was sent after fencing, and it follows the newer epoch in the log.
+    // The last append was sent after fencing, and it follows the newer instance in the log.
     assert_eq!(
         history.final_read(&[10, 11, 12]).violation_counts(),
         BTreeMap::from([(Rule::Producer, 2)])
@@ -809,7 +811,7 @@ fn append_in_new_epoch_fences_older_epochs() {
 }
 
 #[test]
-fn fenced_epoch_may_receive_a_duplicate_response() {
+fn fenced_instance_may_receive_a_duplicate_response() {
     let history = HistoryBuilder::default()
         .producer_append(0, 1, &[10], 0)
         .init(2, 1)
@@ -821,8 +823,8 @@ fn fenced_epoch_may_receive_a_duplicate_response() {
 }
 
 #[test]
-fn epochs_are_in_order_in_the_log() {
-    // There are no responses, so only the log shows that epoch 1 wrote after epoch 2.
+fn instances_are_in_order_in_the_log() {
+    // There are no responses, so only the log shows that instance 1 wrote after instance 2.
     let history = HistoryBuilder::default()
         .unknown_producer_append(0, 2, &[10])
         .unknown_producer_append(1, 1, &[11]);
@@ -840,7 +842,7 @@ fn epochs_are_in_order_in_the_log() {
 }
 
 #[test]
-fn retry_in_new_epoch_is_the_same_append() {
+fn retry_in_new_instance_is_the_same_append() {
     let history = HistoryBuilder::default()
         .unknown_producer_append(0, 1, &[10])
         .init(2, 0);

@@ -85,12 +85,13 @@ impl LogModel {
             OperationKind::Append {
                 records, producer, ..
             } => {
-                let (id, sequence) = (client as u64 + 1, self.sequences[client]);
+                let id = client as u64 + 1;
+                let sequence = self.sequences[client];
                 append_with(
                     records,
                     producer.then_some(Producer {
                         id,
-                        epoch: 1,
+                        instance: 1,
                         sequence,
                     }),
                 )
@@ -160,7 +161,8 @@ impl LogModel {
                     AppendState::Written(first) => (first, false),
                     AppendState::Duplicate(first) => (first, true),
                     AppendState::Pending | AppendState::Refused => {
-                        let (op, reason) = (open.op, "refused".to_owned());
+                        let op = open.op;
+                        let reason = "refused".to_owned();
                         let event = HistoryEvent::Fail {
                             op,
                             reason,
@@ -173,7 +175,8 @@ impl LogModel {
                 };
                 self.sequences[client] += count;
                 self.acknowledged.extend_from_slice(records);
-                let (first, next) = (Some(first), Some(first + count));
+                let next = Some(first + count);
+                let first = Some(first);
                 self.history.succeed(
                     open.op,
                     OperationResult::Appended {
@@ -205,7 +208,8 @@ impl LogModel {
     }
 
     fn lose_response(&mut self, client: usize, open: PendingOperation) {
-        let (op, reason) = (open.op, "cut off".to_owned());
+        let op = open.op;
+        let reason = "cut off".to_owned();
         self.history
             .line(&client.to_string(), HistoryEvent::Unknown { op, reason });
         if let OperationKind::Append {

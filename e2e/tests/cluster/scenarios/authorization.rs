@@ -45,7 +45,8 @@ impl ProbePod<'_> {
     }
 
     pub(crate) async fn wait_ready(self) -> anyhow::Result<Self> {
-        let (namespace, pod) = (self.namespace, format!("pod/{}", self.pod));
+        let namespace = self.namespace;
+        let pod = format!("pod/{}", self.pod);
         let wait = ["wait", TIMEOUT_FLAG, "--for=condition=Ready"];
         self.cluster
             .kubectl(&[&wait[..], &["-n", namespace, &pod]].concat())

@@ -123,7 +123,8 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
             now.reload_failures == first.reload_failures,
             "{holder:?}: {first:?}, then {now:?}"
         );
-        let (restart_info, now) = (restart_info.as_str(), holder.restart_info().await?);
+        let restart_info = restart_info.as_str();
+        let now = holder.restart_info().await?;
         ensure!(
             restart_info == now,
             "{holder:?} was restarted: {restart_info}, then {now}"
@@ -146,7 +147,8 @@ pub(crate) async fn renewal_and_rotation_fail_no_append(cluster: &Cluster) -> an
 /// Requests a rotation. Each step would wait an hour for clients that the operator cannot observe,
 /// so this ends the wait once `holders` have followed.
 async fn rotate_root(shop: &Shop<'_>, holders: &[CertificateHolder<'_>]) -> anyhow::Result<()> {
-    let (cluster, system) = (shop.cluster, Shop::system(shop.cluster));
+    let cluster = shop.cluster;
+    let system = Shop::system(shop.cluster);
     let old = system.get(&[CA_SECRET], r"{.data.tls\.crt}").await?;
     system
         .kubectl(&[&ANNOTATE_CA[..], &["pyramid.dev/rotate-root=leak"]].concat())

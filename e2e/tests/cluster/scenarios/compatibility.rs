@@ -50,7 +50,7 @@ const OLD_READER: &str = "old-reader";
 /// A consumer that starts at the end, and so gets a new pusher.
 const NEW_READER: &str = "new-reader";
 
-/// Runs all phases. `revision` is the output of `e2e/cluster/revision.sh`.
+/// Runs all phases. `revision` is the output of `e2e/tools/cluster/revision.sh`.
 pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::Result<()> {
     let start = UpgradeTrial::start(cluster, revision).boxed_local();
     let trial = run_phase(cluster, "install the revision", start).await?;
@@ -302,7 +302,8 @@ impl<'a> UpgradeTrial<'a> {
         self.shop.apply(&self.example("stream")?).await?;
         self.start_consumer(CONSUMER, "Active").await?;
         self.start_consumer(OLD_READER, "Paused").await?;
-        let (producer, rate) = (self.example("producer")?, r#""--rate", "10""#);
+        let producer = self.example("producer")?;
+        let rate = r#""--rate", "10""#;
         ensure!(
             producer.contains(rate),
             "the example has changed: {producer}"
@@ -497,7 +498,8 @@ async fn install_revision(cluster: &Cluster, revision: &Path) -> anyhow::Result<
 /// Checks that the bucket has a chunk of the newest version that the checkout writes. Otherwise the
 /// old pusher could read the whole stream without meeting that version.
 async fn check_newest_chunk(cluster: &Cluster) -> anyhow::Result<()> {
-    let (store, keys) = (cluster.s3().open().await?, cluster.s3().list("").await?);
+    let store = cluster.s3().open().await?;
+    let keys = cluster.s3().list("").await?;
     let mut versions = Vec::new();
     for key in keys
         .iter()

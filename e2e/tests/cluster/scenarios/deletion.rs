@@ -45,7 +45,8 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     let shop = Shop::open(cluster, "retained").await?;
     shop.finish().await?;
     let filled = shop.ship_two_chunks().await?;
-    let (before, chunks) = (shop.stream_id().await?, shop.objects(".pyc").await?);
+    let before = shop.stream_id().await?;
+    let chunks = shop.objects(".pyc").await?;
     shop.kubectl(&["delete", TIMEOUT_FLAG, STREAM]).await?;
     shop.apply_examples(&["stream"]).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
@@ -139,7 +140,8 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
         shop.next_offset().await? == count,
         "unexpected number of records"
     );
-    let (id, objects) = (shop.stream_id().await?, shop.objects("").await?);
+    let id = shop.stream_id().await?;
+    let objects = shop.objects("").await?;
     ensure!(
         objects.len() >= 3,
         "expected two chunks and a key: {objects:?}"
@@ -291,10 +293,8 @@ pub(crate) async fn recreated_namespace_needs_approval(cluster: &Cluster) -> any
     let shop = shop_with_two_streams(cluster).await?;
     shop.wait_ready(&[ADOPTED_STREAM, ERASED_STREAM]).await?;
     let id = async |shop: &Shop<'_>, stream: &str| shop.get(&[stream], "{.status.streamID}").await;
-    let (handed_over, erased) = (
-        id(&shop, ADOPTED_STREAM).await?,
-        id(&shop, ERASED_STREAM).await?,
-    );
+    let handed_over = id(&shop, ADOPTED_STREAM).await?;
+    let erased = id(&shop, ERASED_STREAM).await?;
     cluster
         .kubectl(&["delete", "namespace", shop.namespace, TIMEOUT_FLAG])
         .await?;

@@ -265,7 +265,8 @@ async fn measure_pause(
         .into_iter()
         .map(|(stream, count)| (stream, (count, started)))
         .collect();
-    let (ended, mut longest) = (Cell::new(None), Duration::ZERO);
+    let ended = Cell::new(None);
+    let mut longest = Duration::ZERO;
     let step = async {
         step.await?;
         ended.set(Some(Instant::now()));
@@ -279,7 +280,8 @@ async fn measure_pause(
                 .context("a new stream has appeared")?;
             if count > *before {
                 longest = longest.max(now.duration_since(*at));
-                (*before, *at) = (count, now);
+                *before = count;
+                *at = now;
             }
         }
         Ok(ended
@@ -322,10 +324,8 @@ pub(crate) async fn broadcast_reaches_every_pod(cluster: &Cluster) -> anyhow::Re
 /// One pusher serves two applications in its Pod, each on the port of its Subscription.
 pub(crate) async fn subscriptions_use_their_own_ports(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "two-in-one-pod").await?;
-    let (first, second) = (
-        SUBSCRIPTION_MANIFEST.replace(CONSUMER_NAME, "first"),
-        "  target: {port: 50052}\n",
-    );
+    let first = SUBSCRIPTION_MANIFEST.replace(CONSUMER_NAME, "first");
+    let second = "  target: {port: 50052}\n";
     shop.apply(&first).await?;
     shop.apply(&format!(
         "{}{second}",

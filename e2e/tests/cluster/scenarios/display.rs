@@ -25,7 +25,8 @@ async fn columns(shop: &Shop<'_>, object: &str) -> anyhow::Result<Vec<(String, S
             .map(str::to_owned)
             .collect::<Vec<_>>()
     };
-    let (mut head, mut row) = (words(head), words(row));
+    let mut head = words(head);
+    let mut row = words(row);
     ensure!(
         head.len() == row.len() && head.pop().as_deref() == Some("AGE"),
         "{printed}"

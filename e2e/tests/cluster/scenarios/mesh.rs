@@ -35,7 +35,8 @@ struct MeshScenario {
 
 /// The pusher is injected into Pods that already have the proxy.
 pub(crate) async fn earlier_proxy_starts_first(cluster: &Cluster) -> anyhow::Result<()> {
-    let (namespace, name) = ("mesh-before", "a-mesh-before");
+    let namespace = "mesh-before";
+    let name = "a-mesh-before";
     MeshScenario {
         namespace,
         name,
@@ -48,7 +49,8 @@ pub(crate) async fn earlier_proxy_starts_first(cluster: &Cluster) -> anyhow::Res
 
 /// The proxy is inserted before the pusher, and the pusher's webhook is reinvoked.
 pub(crate) async fn prepended_proxy_starts_first(cluster: &Cluster) -> anyhow::Result<()> {
-    let (namespace, name) = ("mesh-ahead", "z-mesh-ahead");
+    let namespace = "mesh-ahead";
+    let name = "z-mesh-ahead";
     MeshScenario {
         namespace,
         name,
@@ -61,7 +63,8 @@ pub(crate) async fn prepended_proxy_starts_first(cluster: &Cluster) -> anyhow::R
 
 /// The proxy is inserted after the pusher, and the pusher's webhook is reinvoked.
 pub(crate) async fn appended_proxy_starts_last(cluster: &Cluster) -> anyhow::Result<()> {
-    let (namespace, name) = ("mesh-behind", "z-mesh-behind");
+    let namespace = "mesh-behind";
+    let name = "z-mesh-behind";
     MeshScenario {
         namespace,
         name,
@@ -163,10 +166,8 @@ impl MeshScenario {
         }
         // Kubelet timestamps have whole seconds, and the proxy needs four to become ready.
         let [first, second] = self.order.map(|name| start_time(pod, name));
-        let (first, second) = (
-            first.context("no start time")?,
-            second.context("no start time")?,
-        );
+        let first = first.context("no start time")?;
+        let second = second.context("no start time")?;
         let in_order = if self.order == [PROXY_CONTAINER, PUSHER_CONTAINER] {
             first < second
         } else {
@@ -186,10 +187,8 @@ impl MeshScenario {
         let [first, second] = self
             .order
             .map(|name| container_state(pod, name)?["terminated"]["finishedAt"].as_str());
-        let (first, second) = (
-            first.context("no finish time")?,
-            second.context("no finish time")?,
-        );
+        let first = first.context("no finish time")?;
+        let second = second.context("no finish time")?;
         ensure!(second <= first, "finished at {first} and {second}");
         Ok(())
     }

@@ -179,10 +179,8 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
     let checked = shop.check("deployment/caught-up").await?;
     ensure!(is_complete(&checked, 2)?, "ready with {checked}");
     are_ready(["True", "True", "True"]).await?;
-    let (since, resumed) = (
-        ready_since("caught-up").await?,
-        created_at("configmap/resumed").await?,
-    );
+    let since = ready_since("caught-up").await?;
+    let resumed = created_at("configmap/resumed").await?;
     ensure!(
         since >= resumed,
         "caught up at {since}, before delivery resumed at {resumed}"

@@ -201,7 +201,8 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.append_and_ship(&shop, "coffee", 2).await?;
     user.shell(keep).await?;
     Box::pin(rotate_key(user)).await?;
-    let (stream_id, before) = (shop.stream_id().await?, bootstrap(&shop).await?);
+    let stream_id = shop.stream_id().await?;
+    let before = bootstrap(&shop).await?;
     let volume = [
         "get",
         "pvc",
@@ -359,10 +360,8 @@ async fn start_empty(cluster: &Cluster) -> anyhow::Result<()> {
     };
     let shop = Shop::new(cluster, "start-empty").await?;
     let bound = format!("spec: {{writerRef: {{name: brief, namespace: {NEW_NAMESPACE}}}}}\n");
-    let (writer, stream) = (
-        dedicated_writer("brief"),
-        format!("{}{bound}", example("stream")?),
-    );
+    let writer = dedicated_writer("brief");
+    let stream = format!("{}{bound}", example("stream")?);
     home.apply(&writer).await?;
     shop.apply(&stream).await?;
     shop.wait_ready(&[STREAM]).await?;

@@ -3,7 +3,7 @@
 //! acknowledgements paused.
 
 use std::os::unix::fs::FileExt as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::future::select_ok;
@@ -13,6 +13,7 @@ use pyramid_crds::writer::{Member, WriterStatus, pod_name};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::{DEADLINE, log_line, program};
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::metrics::PodMetrics;
 use super::shop::{
@@ -142,7 +143,8 @@ impl<'a> ReplicatedWriter<'a> {
 
     /// Kills the leader's Pod, and waits until the kubelet has restarted it.
     pub(crate) async fn kill_leader(&self) -> anyhow::Result<()> {
-        let (leader, cluster) = (self.wait_leader().await?, self.home.cluster);
+        let leader = self.wait_leader().await?;
+        let cluster = self.home.cluster;
         let restarts = async || {
             self.home
                 .get(
@@ -226,7 +228,8 @@ impl<'a> ReplicatedWriter<'a> {
     }
 
     async fn pyramid(&self, arguments: &str) -> anyhow::Result<String> {
-        let (program, namespace) = (program("pyramid")?, self.home.namespace);
+        let program = program("pyramid")?;
+        let namespace = self.home.namespace;
         self.home
             .cluster
             .shell(&format!(
@@ -244,11 +247,13 @@ impl<'a> ReplicatedWriter<'a> {
             .into_iter()
             .find(|member| member.node_name.as_ref() != Some(&spared));
         let member = member.context("all replicas share one node")?;
-        self.pyramid(&format!(
-            "replica transfer {} --to {}",
-            self.name, member.id
-        ))
-        .await?;
+        // The status can be older than a kill, and the replica still in its restart backoff.
+        let transfer = format!("replica transfer {} --to {}", self.name, member.id);
+        let leads = async || self.pyramid(&transfer).await.map(|_| true);
+        self.home
+            .cluster
+            .wait_for("the replica leads", DEADLINE, leads)
+            .await?;
         Ok(member)
     }
 
@@ -315,7 +320,8 @@ impl<'a> Trial<'a> {
         name: &str,
         event: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<(T, Option<u64>)> {
-        let (before, start) = (self.shop.producer_log().await?, Instant::now());
+        let before = self.shop.producer_log().await?;
+        let start = Instant::now();
         let outcome = event.await.with_context(|| name.to_owned())?;
         let took = start.elapsed();
         self.shop.wait_more_orders(2 * RATE).await?;
@@ -420,7 +426,8 @@ pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::R
 /// Deletes the leader's Pod again and again, each time as soon as the previous one is back.
 pub(crate) async fn measure_handovers(cluster: &Cluster) -> anyhow::Result<()> {
     let trial = Trial::start_at(cluster, "handovers", HANDOVER_RATE).await?;
-    let (writer, mut slow_ms) = (&trial.writer, Vec::new());
+    let writer = &trial.writer;
+    let mut slow_ms = Vec::new();
     for number in 1..=HANDOVERS {
         let leader = writer.wait_leader().await?;
         let name = format!("handover {number}, from {leader}");
@@ -500,10 +507,8 @@ pub(crate) async fn second_drain_waits(cluster: &Cluster) -> anyhow::Result<()> 
         .wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "")
         .await?;
     let drain = async |number: u8| {
-        let (node, pods) = (
-            cluster.node(number)?.name(),
-            writer.selector().replace("--", "--pod-"),
-        );
+        let node = cluster.node(number)?.name();
+        let pods = writer.selector().replace("--", "--pod-");
         cluster
             .kubectl(&["drain", &node, &pods, TIMEOUT_FLAG])
             .await?;
@@ -692,7 +697,8 @@ pub(crate) async fn leader_dies_with_its_node(cluster: &Cluster) -> anyhow::Resu
 /// The approval stays on the Writer, as it would in Git, and does not cover the next loss.
 pub(crate) async fn last_survivor_continues(cluster: &Cluster) -> anyhow::Result<()> {
     let trial = Trial::start(cluster, "survivor").await?;
-    let (writer, shop) = (&trial.writer, &trial.shop);
+    let writer = &trial.writer;
+    let shop = &trial.shop;
     let delivered = shop.orders().await?;
     for (lost, survivor) in [([0, 1], 2), ([1, 2], 0)] {
         let epoch = writer.status().await?.epoch;

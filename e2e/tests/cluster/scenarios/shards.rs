@@ -16,7 +16,7 @@ use super::replicas::ReplicatedWriter;
 use super::shop::{Shop, TIMEOUT_FLAG, example};
 
 /// The handler, which takes 20 ms per record, and the clients of its pusher.
-const SCRIPT: &str = include_str!("../../../cluster/shards.py");
+const SCRIPT: &str = include_str!("shards.py");
 /// The records per second of one shard, at most.
 const SHARD_RATE: u64 = 50;
 /// The number of keys in the script. Record `n` has the key `customer-{n % KEYS}`.
@@ -52,10 +52,8 @@ struct ShardedShop<'a> {
 /// An Exclusive Subscription goes from 1 to 4 to 32 shards and from 1 to 3 Pods under a backlog,
 /// while Pods, pushers and the leader are killed. The table has every record once, in order per key.
 pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> anyhow::Result<()> {
-    let (mut run, writer) = (
-        ShardedShop::open(cluster).await?,
-        ReplicatedWriter::default_in(cluster),
-    );
+    let mut run = ShardedShop::open(cluster).await?;
+    let writer = ReplicatedWriter::default_in(cluster);
     let one = run.measure_rate(1).await?;
     run.shop
         .wait(&["--for=condition=CaughtUp=False", SUBSCRIPTION])
@@ -296,17 +294,18 @@ impl<'a> ShardedShop<'a> {
         pod: &str,
         kill: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        let restarts = async || {
+        // The kubelet can reset the restart count of a sidecar when it replaces the sandbox.
+        let container = async || {
             self.shop
                 .get(
                     &["pod", pod],
-                    "{.status.initContainerStatuses[0].restartCount}",
+                    "{.status.initContainerStatuses[0].containerID}",
                 )
                 .await
         };
-        let before = restarts().await?;
+        let before = container().await?;
         kill.await?;
-        let has_restarted = async || Ok(restarts().await? != before);
+        let has_restarted = async || Ok(container().await? != before);
         self.shop
             .cluster
             .wait_for("the killed pusher restarts", DEADLINE, has_restarted)

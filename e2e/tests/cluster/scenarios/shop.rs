@@ -147,7 +147,7 @@ impl<'a> Shop<'a> {
             .await
     }
 
-    /// Returns the result of a JSONPath template on the selected objects.
+    /// Returns the result of a `jsonpath` template on the selected objects.
     pub(crate) async fn get(&self, objects: &[&str], jsonpath: &str) -> anyhow::Result<String> {
         self.kubectl(&[&["get"], objects, &["-o", &format!("jsonpath={jsonpath}")]].concat())
             .await
@@ -422,10 +422,8 @@ impl<'a> Shop<'a> {
     pub(crate) async fn delete_with_writer(self, name: &str) -> anyhow::Result<()> {
         let cluster = self.cluster;
         self.delete().await?;
-        let (writer, claim) = (
-            format!("writers.pyramid.dev/{name}"),
-            format!("pvc/data-{name}-writer-0"),
-        );
+        let writer = format!("writers.pyramid.dev/{name}");
+        let claim = format!("pvc/data-{name}-writer-0");
         let delete = [
             "delete",
             "--namespace",
@@ -459,7 +457,9 @@ impl<'a> Shop<'a> {
             .with_context(|| format!("{object} has no kind"))?;
         let selector = format!("--field-selector=metadata.name={name}");
         let field = |name: &str| format!("{{.status.conditions[?(@.type=='{condition}')].{name}}}");
-        let (status, reason, message) = (field("status"), field("reason"), field("message"));
+        let status = field("status");
+        let reason = field("reason");
+        let message = field("message");
         let column = format!("jsonpath={status}/{reason} {message}{{'\\n'}}");
         let get = [
             "--namespace",
@@ -576,7 +576,8 @@ pub(crate) async fn objects(
     stream: u64,
     ending: &str,
 ) -> anyhow::Result<Vec<String>> {
-    let (chunks, keys) = (format!("/{stream:016}/"), format!("/k/{stream:016}-"));
+    let chunks = format!("/{stream:016}/");
+    let keys = format!("/k/{stream:016}-");
     let all = cluster.s3().list("").await?;
     let of_stream = |key: &&str| key.contains(&chunks) || key.contains(&keys);
     let all = all.iter().map(|key| key.as_str()).filter(of_stream);

@@ -236,7 +236,8 @@ impl<'a> LostWriter<'a> {
     /// Copies an idle volume to a free one, which is reserved for the next claim named `claim`.
     /// Returns the name of the copy.
     async fn copy_volume(self, volume: &str, claim: &str) -> anyhow::Result<String> {
-        let (cluster, namespace) = (self.system.cluster, self.system.namespace);
+        let cluster = self.system.cluster;
+        let namespace = self.system.namespace;
         let spec = json!({"claimRef": claim_ref(namespace, claim)});
         let free = reserve_volume(cluster, spec).await?;
         let volume = cluster
@@ -283,10 +284,8 @@ impl<'a> LostWriter<'a> {
     /// Starts a second Writer with the same bucket prefix and key, on a volume that is reserved for
     /// its claim.
     async fn start_second_writer(self, name: &str, volume: &str) -> anyhow::Result<()> {
-        let (cluster_id, claim) = (
-            self.get("jsonpath={.status.clusterID}").await?,
-            claim_name(name),
-        );
+        let cluster_id = self.get("jsonpath={.status.clusterID}").await?;
+        let claim = claim_name(name);
         self.system
             .apply(&format!(
                 "apiVersion: v1\n\
@@ -325,7 +324,8 @@ impl<'a> LostWriter<'a> {
     }
 
     async fn delete_second_writer(self, name: &str) -> anyhow::Result<()> {
-        let (writer, claim) = (writer_object(name), format!("pvc/{}", claim_name(name)));
+        let writer = writer_object(name);
+        let claim = format!("pvc/{}", claim_name(name));
         self.system
             .kubectl(&["delete", &writer, &claim, "--wait=false"])
             .await
@@ -383,10 +383,8 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     ];
     writer.wait_condition(&lost).await?;
     // The producer keeps retrying its appends during this time.
-    let (orders, appended) = (
-        shop.orders().await?,
-        shop.next_offset_on(writer.metrics()).await?,
-    );
+    let orders = shop.orders().await?;
+    let appended = shop.next_offset_on(writer.metrics()).await?;
     ensure!(
         appended == 0,
         "{appended} records were written to the empty volume after {orders} orders"

@@ -207,7 +207,8 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
     }
     let usual_issue = issued().await?;
 
-    let (mut during, mut issues) = (Vec::new(), Vec::new());
+    let mut during = Vec::new();
+    let mut issues = Vec::new();
     let flooded = tokio::select! {
         flooded = pod.probe(&["flood", "--rate=200", "--seconds=10"], None) => flooded?,
         error = repeat(Duration::ZERO, created, &mut during) => return Err(error),
@@ -219,7 +220,8 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
         "{flooded}"
     );
     // If the webhook had no capacity left, the API server would wait for seconds and then fail.
-    let (usual, during) = (median(usual)?, median(during)?);
+    let usual = median(usual)?;
+    let during = median(during)?;
     ensure!(
         during < usual + Duration::from_secs(1),
         "{during:?} during the flood, usually {usual:?}"
@@ -308,7 +310,8 @@ pub(crate) async fn broken_webhook_blocks_only_annotated_pods(
     let shop = Shop::new(cluster, "webhook-broken").await?;
     let webhooks = FakeWebhookServer::serve(cluster).await?;
     let right = chart_configuration(cluster).await?["webhooks"][0]["clientConfig"].clone();
-    let (mut untrusted, mut nowhere) = (right.clone(), right.clone());
+    let mut untrusted = right.clone();
+    let mut nowhere = right.clone();
     untrusted["caBundle"] = json!(webhooks.bundle());
     nowhere["service"]["name"] = json!("nobody");
     let silent = webhooks.client("/silent");

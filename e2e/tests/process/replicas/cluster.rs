@@ -221,10 +221,8 @@ impl Replica {
     ) -> anyhow::Result<(Process, NewReplica)> {
         let [writer_address, raft_address, admin] = [WRITER_PORT, RAFT_PORT, ADMIN_PORT]
             .map(|port| address(self.host, port + SPARE_PORT_OFFSET));
-        let (name, data_dir) = (
-            format!("{}-spare", self.spec.name),
-            self.spec.log.with_extension("spare"),
-        );
+        let name = format!("{}-spare", self.spec.name);
+        let data_dir = self.spec.log.with_extension("spare");
         let spec = ProcessSpec {
             name,
             log: data_dir.with_extension("spare.log"),

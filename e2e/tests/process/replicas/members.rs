@@ -55,7 +55,8 @@ impl FaultInjector<'_> {
     /// Makes `voters` the only members, while the producer runs.
     async fn resize(&mut self, name: &str, voters: Vec<NewReplica>) -> anyhow::Result<()> {
         self.run.wait_for_load().await?;
-        let (started, count) = (Instant::now(), voters.len());
+        let started = Instant::now();
+        let count = voters.len();
         _ = self.producer.take_longest_pause();
         let all = [self.cluster().new_replicas(&Host::ALL), self.spares.clone()].concat();
         let mut change = MemberChange {
@@ -66,17 +67,16 @@ impl FaultInjector<'_> {
         let leaving = before
             .iter()
             .filter(|it| voters.iter().all(|new| new.raft_address != it.raft_address));
-        (change.remove, change.add) = (leaving.map(|member| member.node_id).collect(), voters);
+        change.remove = leaving.map(|member| member.node_id).collect();
+        change.add = voters;
         let after = change.run(|_| {}).await?;
         ensure!(
             (after.voters.len(), after.peers.len() + 1) == (count, count),
             "{name}: {after:?}"
         );
         self.wait_for_append().await?;
-        let (pause_ms, took) = (
-            self.producer.take_longest_pause().as_millis(),
-            started.elapsed(),
-        );
+        let pause_ms = self.producer.take_longest_pause().as_millis();
+        let took = started.elapsed();
         log_line(&format!(
             "members: {name:<8} voters {:?}, longest pause {pause_ms} ms, took {took:.1?}",
             after.voters

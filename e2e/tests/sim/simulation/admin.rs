@@ -146,7 +146,8 @@ async fn try_declare(
     admin: &mut AdminClient<Channel>,
     subscription: PutSubscription,
 ) -> anyhow::Result<bool> {
-    let (cluster_id, subscriptions) = (CLUSTER_ID.to_vec().into(), vec![subscription]);
+    let cluster_id = CLUSTER_ID.to_vec().into();
+    let subscriptions = vec![subscription];
     let request = PutSubscriptionsRequest {
         cluster_id,
         subscriptions,

@@ -323,7 +323,8 @@ impl SimConsumerService {
     fn random_handling(&self, records: usize) -> (PushHandling, u64, Duration, Duration) {
         let mut rng = self.rng.lock();
         let mut step = || Duration::from_millis(rng.random_range(0..=STEP_MS_MAX));
-        let (before, after) = (step(), step());
+        let before = step();
+        let after = step();
         let handling = match rng.random_range(0..IRREGULAR_PUSH_ODDS) {
             0 => PushHandling::Defer,
             1 if records > 0 => PushHandling::AcceptPart,
@@ -435,7 +436,8 @@ impl PushTracker {
 
 impl InFlightPush {
     pub(super) fn record_accepted(&self) {
-        let (stream, pod) = (self.stream.clone(), self.pod);
+        let stream = self.stream.clone();
+        let pod = self.pod;
         let mut inner = self.pushes.0.lock();
         let before = inner.last.insert(stream.clone(), pod);
         inner.takeovers += u64::from(before.is_some_and(|before| before != pod));

@@ -74,7 +74,8 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     let network = SimNetwork::new(rng.random(), plan.latency_max);
     let machine = SimMachine::new(&plan.sizes, &network, rng.random())?;
     let machine = machine.with_short_waits().with_rare_heartbeats();
-    let (generation, crashes) = (1, 0);
+    let generation = 1;
+    let crashes = 0;
     let mut churn = ChurnSimulation {
         network,
         machine,
@@ -169,7 +170,8 @@ impl ChurnSimulation {
     /// Loses each page together with its last chunk, so that it cannot be rebuilt, and restores both
     /// later. The other chunks of the page must survive that.
     async fn withhold_pages(&self) -> anyhow::Result<()> {
-        let (store, names) = (&self.machine.store, objects::names()?);
+        let store = &self.machine.store;
+        let names = objects::names()?;
         let objects = store.objects();
         // A page is named after its last offset, so it follows its last chunk.
         let pairs = objects.windows(2).filter(|pair| {
@@ -203,11 +205,9 @@ impl ChurnSimulation {
 
     /// Checks that the oldest snapshot still has all of its chunks and pages.
     fn check_snapshots(&self) -> anyhow::Result<()> {
-        let (store, names, keks) = (
-            &self.machine.store,
-            objects::names()?,
-            self.machine.key_file.keks()?,
-        );
+        let store = &self.machine.store;
+        let names = objects::names()?;
+        let keks = self.machine.key_file.keks()?;
         let mut snapshots = store.objects().into_iter();
         let oldest = snapshots.find_map(|(key, bytes)| Some((names.parse_snapshot(&key)?, bytes)));
         let Some((SnapshotName { index, term, .. }, bytes)) = oldest else {
@@ -262,7 +262,8 @@ impl ChurnSimulation {
     }
 
     async fn append(&mut self, stream: String) {
-        let (count, value_bytes) = (self.rng.random_range(1..20), self.rng.random_range(10..400));
+        let count = self.rng.random_range(1..20);
+        let value_bytes = self.rng.random_range(10..400);
         try_call(admin::append(&self.network, &stream, 0..count, value_bytes)).await;
     }
 

@@ -176,7 +176,8 @@ pub(super) async fn conditions(seed: u64) -> anyhow::Result<ConditionEvents> {
     let workload = Arc::new(Workload::new());
     let probe = SimClient::new(&workload, &network, &writer.addresses(), rng.random())?;
     let voters = watch::Sender::new((0..replicas).collect());
-    let (clients, reconciler) = (JoinSet::new(), JoinSet::new());
+    let clients = JoinSet::new();
+    let reconciler = JoinSet::new();
     let mut run = ConditionSimulation {
         network,
         writer,
@@ -218,7 +219,8 @@ impl ConditionSimulation {
         self.writer.iter_mut().for_each(SimMachine::start);
         self.writer.bootstrap(DeliveryMode::Broadcast).await?;
 
-        let (mut epochs, mut lost_position) = (Vec::<Epoch>::new(), None);
+        let mut epochs = Vec::<Epoch>::new();
+        let mut lost_position = None;
         for turn in faults.chunks(FAULTS_PER_EPOCH).take(EPOCHS) {
             let (number, start) = Box::pin(self.read_stream()).await?;
             let is_reverted = epochs
@@ -303,7 +305,8 @@ impl ConditionSimulation {
         self.advance(LOAD_TIME).await?;
         let position = self.probe.change_probe_key().await?;
         let leader = self.wait_for_leader().await?;
-        let (host, others) = (Host::Writer(leader), self.writer.others(leader));
+        let host = Host::Writer(leader);
+        let others = self.writer.others(leader);
         self.workload.wait_for_burst().await;
         sleep(LATENCY_MAX.mul_f64(self.rng.random_range(0.0..3.0))).await;
         tracing::info!(?fault, leader, "injecting fault");
@@ -406,7 +409,8 @@ impl ConditionSimulation {
         if let Some(observer) = &self.writer.observer {
             let found = checkpoint::find(&self.writer[0].disk.copy(1), &CLUSTER_ID)?.newest;
             observer.continue_from(found.context("no checkpoint")?.image.state);
-            let (network, voters) = (self.network.clone(), self.voters.subscribe());
+            let network = self.network.clone();
+            let voters = self.voters.subscribe();
             self.reconciler
                 .spawn(reconcile(network, self.writer.len(), voters));
         }
@@ -419,13 +423,16 @@ impl ConditionSimulation {
         self.wait_for_leader().await?;
         self.advance(QUIET_PERIOD).await?;
         let info = admin::stream_info(&self.network, ORDERS).await?;
-        let (stream_id, epoch, offset) = (info.stream_id, info.epoch, info.next_offset);
+        let stream_id = info.stream_id;
+        let epoch = info.epoch;
+        let offset = info.next_offset;
         self.workload.add_position(Position {
             stream_id,
             epoch,
             offset,
         });
-        let (mut writer, mut log) = (admin::writer(&self.network)?, Vec::<u64>::new());
+        let mut writer = admin::writer(&self.network)?;
+        let mut log = Vec::<u64>::new();
         while (log.len() as u64) < offset {
             let start = Some(Start::Offset(log.len() as u64));
             let request = ReadRequest {

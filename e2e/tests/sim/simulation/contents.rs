@@ -15,7 +15,9 @@ pub(super) type EpochStarts = BTreeMap<usize, u32>;
 
 /// Checks a history, and returns how often an offset was compared with an earlier observation.
 pub(super) fn check(lines: &[HistoryLine], epochs: &EpochStarts) -> anyhow::Result<u64> {
-    let (mut calls, mut contents, mut comparisons) = (BTreeMap::new(), BTreeMap::new(), 0);
+    let mut calls = BTreeMap::new();
+    let mut contents = BTreeMap::new();
+    let mut comparisons = 0;
     for (number, HistoryLine { process, event, .. }) in lines.iter().enumerate() {
         if let HistoryEvent::Invoke { op, call } = event {
             let epoch = epochs.range(..=number).next_back().map(|(_, epoch)| *epoch);
@@ -96,7 +98,8 @@ mod tests {
     type Observation = fn(u64) -> (Invocation, OperationResult);
 
     fn append(record: u64) -> (Invocation, OperationResult) {
-        let (stream, records) = ("orders".to_owned(), vec![record]);
+        let stream = "orders".to_owned();
+        let records = vec![record];
         (
             Invocation::Append {
                 stream,
@@ -114,7 +117,8 @@ mod tests {
     }
 
     fn read(record: u64) -> (Invocation, OperationResult) {
-        let (stream, path) = ("orders".to_owned(), ReadPath::Writer);
+        let stream = "orders".to_owned();
+        let path = ReadPath::Writer;
         let pieces = vec![RecordRun {
             first: 5,
             records: vec![record],
@@ -135,7 +139,8 @@ mod tests {
     }
 
     fn push(record: u64) -> (Invocation, OperationResult) {
-        let (subscription, stream) = ("till".to_owned(), "orders".to_owned());
+        let subscription = "till".to_owned();
+        let stream = "orders".to_owned();
         let records = vec![record];
         (
             Invocation::Push {

@@ -69,7 +69,7 @@ pub(super) struct KeyRows {
 /// The content of the database. A clone is a backup.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tables {
-    /// The positions and seals, by cursor.
+    /// The positions and split markers, by cursor.
     pub(super) positions: BTreeMap<String, Position>,
     /// The records, by stream and key.
     pub(super) rows: BTreeMap<String, BTreeMap<&'static str, KeyRows>>,
@@ -95,12 +95,12 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns the positions that are not sealed.
+    /// Returns the positions that are not split markers.
     pub(super) fn open_positions(&self) -> impl Iterator<Item = Position> {
         self.positions
             .values()
             .copied()
-            .filter(|position| !is_seal(*position))
+            .filter(|position| !is_split_marker(*position))
     }
 
     /// Returns the offset and the number of each record of a stream, sorted by offset.
@@ -119,11 +119,11 @@ impl Tables {
     }
 }
 
-pub(super) fn is_seal(position: Position) -> bool {
+pub(super) fn is_split_marker(position: Position) -> bool {
     position
         .try_into()
         .ok()
-        .and_then(ShardCount::of_seal)
+        .and_then(ShardCount::of_split_marker)
         .is_some()
 }
 
@@ -147,8 +147,8 @@ struct DatabaseState {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CommitCounts {
     pub(super) splits: u64,
-    /// The pushes that were refused because their cursor was sealed.
-    pub(super) refused_by_seal: u64,
+    /// The pushes that were refused because their cursor was split.
+    pub(super) refused_by_marker: u64,
 }
 
 impl SimDatabase {
@@ -165,7 +165,7 @@ impl SimDatabase {
             error,
         } = &mut *self.0.lock();
         tables.commit(push).inspect_err(|stored| {
-            counts.refused_by_seal += u64::from(stored.is_some_and(is_seal));
+            counts.refused_by_marker += u64::from(stored.is_some_and(is_split_marker));
         })?;
         counts.splits += u64::from(push.positions.len() > 1);
         if let Some(Err(violation)) = invariant.as_ref().map(|check| check(tables)) {
@@ -190,7 +190,7 @@ impl SimDatabase {
         Ok(read(&inner.tables))
     }
 
-    /// Returns the position or the seal of a cursor.
+    /// Returns the position or the split marker of a cursor.
     pub(super) fn stored(&self, cursor: &str) -> Option<Position> {
         self.0.lock().tables.positions.get(cursor).copied()
     }

@@ -149,10 +149,8 @@ impl FailoverSimulation {
                 admin::stream_info(&self.network, name).await?,
             ));
         }
-        let (mut client, rotation_step) = (
-            admin::writer(&self.network)?,
-            self.rng.random_range(1..STEPS),
-        );
+        let mut client = admin::writer(&self.network)?;
+        let rotation_step = self.rng.random_range(1..STEPS);
         for step in 1..=STEPS {
             let (name, info) = &mut streams[self.rng.random_range(0..4_usize)];
             let first = number_of(info.stream_id, info.next_offset);
@@ -205,13 +203,12 @@ impl FailoverSimulation {
 
     /// Records how the bucket has changed since the last sample.
     fn sample(&mut self) {
-        let (time_ms, current) = (
-            self.now_ms(),
-            BTreeMap::from_iter(self.writer.store.objects()),
-        );
+        let time_ms = self.now_ms();
+        let current = BTreeMap::from_iter(self.writer.store.objects());
         for (key, bytes) in &current {
             if self.sampled.remove(key).as_ref() != Some(bytes) {
-                let (key, bytes) = (key.clone(), Some(bytes.clone()));
+                let key = key.clone();
+                let bytes = Some(bytes.clone());
                 self.changes.push(BucketChange {
                     time_ms,
                     key,
@@ -376,13 +373,15 @@ impl FailoverSimulation {
 /// Checks that a recovery has exactly the records of `expected`, and returns their number.
 async fn check_records(recovery: &Recovery, expected: &State) -> anyhow::Result<u64> {
     recovery.check()?;
-    let (report, mut count) = (recovery.report(), 0);
+    let report = recovery.report();
+    let mut count = 0;
     ensure!(
         report.streams.len() == expected.streams().count(),
         "other streams: {report:?}"
     );
     for stream in expected.streams() {
-        let (name, mut numbers) = (stream.name.as_str(), Vec::new());
+        let name = stream.name.as_str();
+        let mut numbers = Vec::new();
         let visit = |batch: &Batch| -> anyhow::Result<()> {
             for record in batch.iter() {
                 let (offset, record) = record?;

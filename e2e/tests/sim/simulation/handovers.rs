@@ -181,11 +181,14 @@ impl HandoverSimulation {
     /// Makes a change and waits until the streams have settled.
     async fn step(&mut self, change: Change) -> anyhow::Result<()> {
         for stream in &mut self.streams {
-            (stream.delivered_at, stream.pause_max) = (Instant::now(), PAUSE_MAX);
+            stream.delivered_at = Instant::now();
+            stream.pause_max = PAUSE_MAX;
         }
         self.apply(change)?;
         let pause = self.settle().await.with_context(|| {
-            let (holders, healthy, earlier) = (self.holders(), &self.healthy, &self.pauses);
+            let holders = self.holders();
+            let healthy = &self.healthy;
+            let earlier = &self.pauses;
             format!(
                 "{change:?} after {earlier:?}, with {holders:?} and the healthy pods {healthy:?}"
             )
@@ -233,7 +236,8 @@ impl HandoverSimulation {
     }
 
     fn add_pod(&mut self) -> anyhow::Result<()> {
-        let (pod, writers) = (self.pushers.len(), vec![WRITER_ADDRESS.to_owned()]);
+        let pod = self.pushers.len();
+        let writers = vec![WRITER_ADDRESS.to_owned()];
         let seed = self.rng.random();
         let mut pusher =
             SimPusher::new(pod, writers, &self.network, &self.machine.store, seed).with_defaults();
@@ -247,7 +251,8 @@ impl HandoverSimulation {
     /// Selects the pod that a fault hits. Only its streams may pause for `pause_max`.
     fn take_healthy_pod(&mut self, pause_max: Duration) -> usize {
         let index = self.rng.random_range(0..self.healthy.len());
-        let (pod, holders) = (self.healthy.remove(index), self.holders());
+        let pod = self.healthy.remove(index);
+        let holders = self.holders();
         for stream in &mut self.streams {
             if holders.get(stream.name) == Some(&pod) {
                 stream.pause_max = pause_max;
@@ -274,7 +279,8 @@ impl HandoverSimulation {
 
     /// Waits until the streams are spread and stay so. Returns the longest time without delivery.
     async fn settle(&mut self) -> anyhow::Result<Duration> {
-        let (started, mut longest) = (Instant::now(), Duration::ZERO);
+        let started = Instant::now();
+        let mut longest = Duration::ZERO;
         while !self.is_spread() {
             ensure!(
                 started.elapsed() < SPREAD_TIMEOUT,
@@ -282,7 +288,8 @@ impl HandoverSimulation {
             );
             longest = longest.max(self.tick().await?);
         }
-        let (spread_at, spread) = (Instant::now(), self.holders());
+        let spread_at = Instant::now();
+        let spread = self.holders();
         while spread_at.elapsed() < STABLE_PERIOD {
             longest = longest.max(self.tick().await?);
             ensure!(
@@ -310,9 +317,9 @@ impl HandoverSimulation {
         {
             self.restarts.pop_front();
             if is_start {
-                self.application.start_pod(pod)
+                self.application.start_pod(pod);
             } else {
-                self.application.kill_pod(pod)
+                self.application.kill_pod(pod);
             }
         }
         let contended = self.application.pushes().contended_stream();
@@ -320,7 +327,8 @@ impl HandoverSimulation {
             contended.is_none(),
             "two pods pushed {contended:?} concurrently"
         );
-        let (database, mut longest) = (self.application.database(), Duration::ZERO);
+        let database = self.application.database();
+        let mut longest = Duration::ZERO;
         for stream in &mut self.streams {
             let pause = stream.delivered_at.elapsed();
             ensure!(
@@ -331,7 +339,8 @@ impl HandoverSimulation {
             longest = longest.max(pause);
             let delivered = database.position(stream.name)?.unwrap_or(0);
             if delivered > stream.delivered {
-                (stream.delivered, stream.delivered_at) = (delivered, Instant::now());
+                stream.delivered = delivered;
+                stream.delivered_at = Instant::now();
             }
         }
         Ok(longest)

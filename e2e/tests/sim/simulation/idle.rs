@@ -44,8 +44,11 @@ const RECORDS_PER_APPEND: u64 = 16;
 /// Fails unless each heartbeat causes one entry, one upload and at most one checkpoint, and nothing
 /// else is written.
 pub(super) async fn observe_idle_writer(machine: &mut SimMachine) -> anyhow::Result<u64> {
-    let (operations, store) = (machine.disk.operations(), Arc::clone(&machine.store));
-    let (changes, calls, last) = (store.changes(), store.calls(), last_entry(machine)?);
+    let operations = machine.disk.operations();
+    let store = Arc::clone(&machine.store);
+    let changes = store.changes();
+    let calls = store.calls();
+    let last = last_entry(machine)?;
     tokio::select! {
         ended = machine.wait_for_exit() => bail!("the Writer exited: {:?}", ended?),
         () = sleep(OBSERVATION_PERIOD) => {}
@@ -130,7 +133,9 @@ pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
     machine.start();
     admin::bootstrap(&network, DeliveryMode::Broadcast).await?;
     admin::append(&network, LEDGER, 0..1, 100).await?;
-    let (started, mut next, mut used_max) = (Instant::now(), 1, 0);
+    let started = Instant::now();
+    let mut next = 1;
+    let mut used_max = 0;
     while !has_snapshot(&machine.store) {
         admin::append(&network, ORDERS, next..next + RECORDS_PER_APPEND, 1_000).await?;
         next += RECORDS_PER_APPEND;

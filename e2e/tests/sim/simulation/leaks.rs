@@ -31,10 +31,8 @@ impl LeakedKeys {
     /// Copies the keys of all streams.
     pub(super) fn leak(&mut self, state: &State, keks: &Keks) {
         self.leaks.extend(state.streams().filter_map(|stream| {
-            let (wrapped, key) = (
-                stream.wrapped_key.clone(),
-                keks.unwrap(&stream.wrapped_key).ok()?,
-            );
+            let wrapped = stream.wrapped_key.clone();
+            let key = keks.unwrap(&stream.wrapped_key).ok()?;
             Some(Leak {
                 stream_id: stream.id,
                 wrapped,

@@ -93,7 +93,8 @@ impl LocalReader {
     }
 
     async fn open(&self) -> anyhow::Result<ReadCall> {
-        let (address, offset) = (local_address(0), self.record_count() as u64);
+        let address = local_address(0);
+        let offset = self.record_count() as u64;
         match self.protocol {
             Protocol::Grpc => {
                 let request = ReadRequest {

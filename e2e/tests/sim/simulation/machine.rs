@@ -17,7 +17,7 @@ use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::raft::{RaftPort, RaftTiming, Role};
 use pyramid_writer::member::{Member, MemberPhase};
-use pyramid_writer::objects::keks::SharedKeks;
+use pyramid_writer::objects::store::keks::SharedKeks;
 use pyramid_writer::recover::{self, Recovery};
 use pyramid_writer::replica::{self, Environment};
 use pyramid_writer::task::Task;
@@ -197,7 +197,8 @@ impl SimMachine {
 
     /// Creates the machine of another replica, with the same object store and keys.
     pub(super) fn peer(&mut self, index: usize) -> anyhow::Result<Self> {
-        let (config, key_file) = (self.config.clone(), self.key_file.copy()?);
+        let config = self.config.clone();
+        let key_file = self.key_file.copy()?;
         let peer = Self::from_parts(index, config, key_file, &self.network, self.rng.random());
         Ok(Self {
             store: Arc::clone(&self.store),
@@ -264,7 +265,8 @@ impl SimMachine {
     ) -> anyhow::Result<impl Future<Output = anyhow::Result<recover::RecoveryReport>> + use<>> {
         self.disk = SimDisk::new();
         let opening = self.open_recovery(Arc::clone(&self.store), options)?;
-        let (disk, wal) = (Arc::new(self.disk.clone()), self.wal);
+        let disk = Arc::new(self.disk.clone());
+        let wal = self.wal;
         Ok(Box::pin(async move {
             Ok(opening.await?.run(&mut DataDir::open(disk)?, &wal).await?)
         }))
@@ -319,7 +321,8 @@ impl SimMachine {
         self.is_frozen = watch::Sender::default();
         let phase = watch::Sender::default();
         self.phase = phase.subscribe();
-        let (host, addresses) = (self.host(), ReplicaAddresses::for_replica(self.index));
+        let host = self.host();
+        let addresses = ReplicaAddresses::for_replica(self.index);
         let raft = self.has_raft_port.then(|| RaftPort {
             accept: self.network.listen(host, &addresses.raft).into(),
             connect: self.network.connector(host),
@@ -330,7 +333,8 @@ impl SimMachine {
             Some(late) => Arc::clone(late) as Arc<dyn ObjectStore>,
             None => Arc::clone(&self.store) as Arc<dyn ObjectStore>,
         };
-        let (is_frozen, defect) = (self.is_frozen.subscribe(), self.defect.subscribe());
+        let is_frozen = self.is_frozen.subscribe();
+        let defect = self.defect.subscribe();
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::new(StoreClient {
@@ -351,7 +355,9 @@ impl SimMachine {
             tasks: Task::ALL,
         };
         if let Some(observer) = self.observer.clone() {
-            let (index, phase, network) = (self.index, self.phase.clone(), self.network.clone());
+            let index = self.index;
+            let phase = self.phase.clone();
+            let network = self.network.clone();
             observer.set_disk(index, self.disk.clone(), self.wal);
             self.watchers.spawn(observer.follow(index, phase.clone()));
             self.watchers.spawn(balance_clients(network, index, phase));
@@ -361,8 +367,8 @@ impl SimMachine {
             config.timing = RaftTiming::new(
                 [ELECTION_TIMEOUT / 4, ELECTION_TIMEOUT * 3][self.rng.random_range(0..2)],
             );
-            (config.chunks.chunk_bytes, config.chunks.chunk_age) =
-                (700, config.chunks.chunk_age * 2);
+            config.chunks.chunk_age *= 2;
+            config.chunks.chunk_bytes = 700;
         }
         let running = replica::run(config, environment, || (), self.shutdown.clone());
         self.running.spawn(Box::pin(running));
@@ -439,7 +445,8 @@ impl SimMachine {
     /// Kills the Writer and leaves its disk in the state that this kind of crash produces.
     pub(super) fn crash(&mut self, crash: CrashKind) {
         self.running.abort_all();
-        (self.running, self.watchers) = (JoinSet::new(), JoinSet::new());
+        self.running = JoinSet::new();
+        self.watchers = JoinSet::new();
         self.phase = watch::Sender::default().subscribe();
         self.set_paused(false);
         if let Some((_, ended)) = self.runs.last_mut() {
@@ -528,7 +535,8 @@ pub(super) fn serving_member(phase: &watch::Receiver<MemberPhase>) -> Option<Arc
 /// Routes clients to a replica while it reports that it is the leader, and disconnects them once it
 /// knows another leader.
 async fn balance_clients(network: SimNetwork, index: usize, phase: watch::Receiver<MemberPhase>) {
-    let (host, addresses) = (Host::Writer(index), ReplicaAddresses::for_replica(index));
+    let host = Host::Writer(index);
+    let addresses = ReplicaAddresses::for_replica(index);
     loop {
         sleep(HEALTH_CHECK_INTERVAL).await;
         match serving_member(&phase).map(|member| member.consensus.status().role) {
@@ -673,7 +681,8 @@ impl KeyFile {
 
     /// Creates another file with the same keys.
     pub(super) fn copy(&self) -> anyhow::Result<Self> {
-        let (keys, count) = (self.keys.clone(), self.count);
+        let keys = self.keys.clone();
+        let count = self.count;
         let copy = Self {
             dir: tempfile::tempdir()?,
             keys,

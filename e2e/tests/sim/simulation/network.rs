@@ -254,7 +254,8 @@ impl SimNetwork {
     /// call after one second of real time and then responds to late frames, so a slow machine has
     /// more transfers. These must not change the latency of others.
     fn arrival_time(&self, direction: (u64, bool)) -> Instant {
-        let (inner, now) = (self.0.lock(), Instant::now());
+        let inner = self.0.lock();
+        let now = Instant::now();
         let mut hasher = DefaultHasher::new();
         (inner.seed, direction, now.duration_since(inner.started)).hash(&mut hasher);
         let latency_us = u64::try_from(inner.latency_max.as_micros()).unwrap_or(u64::MAX);
@@ -313,7 +314,8 @@ impl Connect for SimConnector {
             let target = inner.routes.get(address).map_or(address, String::as_str);
             inner.listeners.get(target).cloned().ok_or_else(refused)?
         };
-        let (outward, back) = ([self.host, at], [at, self.host]);
+        let outward = [self.host, at];
+        let back = [at, self.host];
         self.network.wait_open(outward, 0).await;
         self.network.wait_open(back, 0).await;
         if self.network.0.lock().incarnation(self.host) != self.incarnation {
@@ -328,7 +330,8 @@ impl Connect for SimConnector {
             inner.connection_count += 1;
             let number = inner.connection_count;
             let relay = inner.relays.spawn(async move {
-                let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
+                let (near_read, near_write) = split(near);
+                let (far_read, far_write) = split(far);
                 tokio::join!(
                     network.relay((number, true), outward, near_read, far_write),
                     network.relay((number, false), back, far_read, near_write)

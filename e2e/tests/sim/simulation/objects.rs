@@ -31,7 +31,8 @@ pub(super) fn referenced_objects(
     store: &MemoryStore,
     keks: &Keks,
 ) -> anyhow::Result<BTreeSet<ObjectKey>> {
-    let (names, objects) = (names()?, BTreeMap::from_iter(store.objects()));
+    let names = names()?;
+    let objects = BTreeMap::from_iter(store.objects());
     let mut keys = BTreeSet::from([names.cluster_file()]);
     for stream in state.streams() {
         keys.extend(stream.key_object_r.map(|r| names.key_object(stream.id, r)));
@@ -54,7 +55,8 @@ pub(super) fn chunks_from(
     objects: &BTreeMap<ObjectKey, Bytes>,
     keks: &Keks,
 ) -> anyhow::Result<Vec<ChunkRef>> {
-    let (names, mut chunks) = (names()?, Vec::new());
+    let names = names()?;
+    let mut chunks = Vec::new();
     for page in stream.pages.from(offset) {
         if let Some(bytes) = objects.get(&names.page_of(stream.id, page)) {
             let key = keks.unwrap(&stream.wrapped_key)?;

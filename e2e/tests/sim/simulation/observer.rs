@@ -134,7 +134,8 @@ impl InvariantChecker {
             .lock()
             .nodes
             .insert(member.node_id, (index, wal.flushed()));
-        let (mut status, mut progress) = (member.consensus.watch_status(), member.view.progress());
+        let mut status = member.consensus.watch_status();
+        let mut progress = member.view.progress();
         let mut unchecked = 0;
         loop {
             if let Some(term) = member.consensus.leader_term() {
@@ -194,7 +195,8 @@ impl InvariantState {
 
     /// Checks and records an entry that a replica has applied for the first time.
     fn commit(&mut self, member: &Member, entry: LogEntry) {
-        let (id, mut state) = (entry.id, self.newest.clone().unwrap_or_default());
+        let id = entry.id;
+        let mut state = self.newest.clone().unwrap_or_default();
         state.apply(id, &Entry::decode(&entry.payload).unwrap());
         // The leader uses the newest membership in its log, which may follow the entry.
         let newest = member.consensus.members();

@@ -299,7 +299,8 @@ impl SimPlan {
             self.faults
                 .retain(|fault| !Fault::MISCONFIGURATIONS.contains(fault));
         } else if scenario == Scenario::Rotations {
-            (self.steps, self.pause_max) = (40, Duration::from_millis(1_500));
+            self.steps = 40;
+            self.pause_max = Duration::from_millis(1_500);
             self.records_per_step /= 3;
             self.faults = vec![
                 Fault::KekRotation,

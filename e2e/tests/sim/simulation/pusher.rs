@@ -84,7 +84,8 @@ impl SimPusher {
     /// Starts the pusher. One that is still shutting down is killed first, as after a grace period.
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         self.kill();
-        let (host, application) = (Host::Pusher(self.pod), Target::grpc(address(self.pod)));
+        let host = Host::Pusher(self.pod);
+        let application = Target::grpc(address(self.pod));
         let config = Config {
             writers: self.writers.clone(),
             subscriptions: vec![Subscription {
@@ -100,6 +101,7 @@ impl SimPusher {
             object_store_ca: None,
             object_store_http: false,
             pushes_max: self.pushes_max,
+            memory_bytes: pyramid_pusher::DEFAULT_MEMORY_BYTES,
             timing: self.timing,
         };
         let environment = Environment {

@@ -133,7 +133,8 @@ fn progress(state: &State) -> (u64, u64) {
 
 /// Returns the first log index that neither the newest snapshot nor the archive after it has.
 pub(super) fn archive_end(store: &MemoryStore) -> anyhow::Result<u64> {
-    let (names, objects) = (objects::names()?, store.objects());
+    let names = objects::names()?;
+    let objects = store.objects();
     let snapshot = objects
         .iter()
         .filter_map(|(key, _)| names.parse_snapshot(key))

@@ -82,7 +82,8 @@ impl SimReplicaSet {
         &self,
         mode: DeliveryMode,
     ) -> impl Future<Output = anyhow::Result<()>> + use<> {
-        let (network, count) = (self.network.clone(), self.len());
+        let network = self.network.clone();
+        let count = self.len();
         async move {
             if count > 1 {
                 bootstrap_voters(&network, count).await?;
@@ -162,10 +163,14 @@ impl SimReplicaSet {
     pub(super) fn describe(&self) -> String {
         let lines = self.iter().map(|machine| {
             let Some(member) = machine.member() else { return "\nnot serving".to_owned() };
-            let (status, log) = (member.consensus.status(), member.wal.log_state());
+            let status = member.consensus.status();
+            let log = member.wal.log_state();
             let applied = *member.view.progress().borrow();
-            let (id, faults, fence) = (member.node_id, member.consensus.report().faults, member.consensus.fence());
-            let (members, peers) = (member.consensus.members(), member.consensus.peers());
+            let id = member.node_id;
+            let faults = member.consensus.report().faults;
+            let fence = member.consensus.fence();
+            let members = member.consensus.members();
+            let peers = member.consensus.peers();
             format!("\n{id}: {status:?}, {log:?}, applied {applied:?}, {faults:?}, {fence:?}, {members:?}, {peers:?}")
         });
         lines.collect()

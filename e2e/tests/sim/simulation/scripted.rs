@@ -75,7 +75,8 @@ fn run_script(
         let network = SimNetwork::new(1, Duration::from_millis(1));
         let mut writer = SimReplicaSet::new(SimMachine::new(sizes, &network, 1)?, count, &network)?;
         writer.iter_mut().for_each(SimMachine::start);
-        let (leader, followers) = (0, Vec::new());
+        let leader = 0;
+        let followers = Vec::new();
         let mut it = ScriptedCluster {
             network,
             writer,
@@ -205,8 +206,10 @@ impl ScriptedCluster {
 #[test]
 fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
     run_script(3, &QUIET_SIZES, async |it| {
-        let (old, target) = (it.member(it.leader), it.followers[0]);
-        let (term, end) = (old.consensus.term(), Instant::now() + FAILOVER_TIMEOUT);
+        let old = it.member(it.leader);
+        let target = it.followers[0];
+        let term = old.consensus.term();
+        let end = Instant::now() + FAILOVER_TIMEOUT;
         // The target accepts the transfer, and dies before it has stored its vote.
         it.writer[target].disk.set_stalled(true);
         drop(
@@ -239,7 +242,8 @@ fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
 #[test]
 fn transfer_to_a_lagging_replica_keeps_the_leader() {
     run_script(3, &QUIET_SIZES, async |it| {
-        let (leader, target) = (it.member(it.leader), it.followers[0]);
+        let leader = it.member(it.leader);
+        let target = it.followers[0];
         let leadership = leader
             .appender
             .leadership()
@@ -265,7 +269,9 @@ fn transfer_to_a_lagging_replica_keeps_the_leader() {
 #[test]
 fn longer_log_with_a_lower_term_wins_the_election() {
     run_script(3, &QUIET_SIZES, async |it| {
-        let (longer, higher, third) = (it.leader, it.followers[0], it.followers[1]);
+        let longer = it.leader;
+        let higher = it.followers[0];
+        let third = it.followers[1];
         let term = it.member(longer).consensus.term();
         it.partition(longer, &it.followers);
         let last = it.propose().await;
@@ -299,7 +305,9 @@ fn longer_log_with_a_lower_term_wins_the_election() {
 #[test]
 fn two_copies_of_five_do_not_commit_an_entry() {
     run_script(5, &QUIET_SIZES, async |it| {
-        let (leader, slow, late) = (it.leader, it.followers[0], it.followers[1]);
+        let leader = it.leader;
+        let slow = it.followers[0];
+        let late = it.followers[1];
         for index in it.followers.clone().into_iter().skip(1) {
             it.kill(index);
         }
@@ -331,7 +339,8 @@ fn two_copies_of_five_do_not_commit_an_entry() {
 #[test]
 fn hung_follower_does_not_block_a_change_of_leader() {
     run_script(3, &QUIET_SIZES, async |it| {
-        let (hung, healthy) = (it.followers[0], it.followers[1]);
+        let hung = it.followers[0];
+        let healthy = it.followers[1];
         it.writer[hung].set_paused(true);
         for (from, to) in [(it.leader, healthy), (healthy, it.leader)] {
             it.append().await?;
@@ -373,7 +382,8 @@ fn deposed_leader_drops_its_uncommitted_entries() {
 #[test]
 fn idle_leader_sends_a_snapshot_to_a_follower_behind_its_purge() {
     run_script(3, &BUSY_SIZES, async |it| {
-        let (leader, behind) = (it.member(it.leader), it.followers[0]);
+        let leader = it.member(it.leader);
+        let behind = it.followers[0];
         let needed = it
             .member(behind)
             .wal
@@ -409,12 +419,13 @@ fn partly_connected_leader_does_not_block_the_election() {
     });
 }
 
-/// Catches the planted bug `AcknowledgesForOtherNode`. The leader must also find the right replicas
-/// once their addresses are corrected.
+/// Catches the planted bug `acknowledges-for-other-node`. The leader must also find the right
+/// replicas once their addresses are corrected.
 #[test]
 fn replica_at_a_wrong_address_does_not_count_twice() {
     run_script(5, &QUIET_SIZES, async |it| {
-        let (survivor, dead) = (it.followers[0], it.followers[1..].to_vec());
+        let survivor = it.followers[0];
+        let dead = it.followers[1..].to_vec();
         for index in dead {
             it.kill(index);
             it.writer.route_raft(index, survivor);
@@ -442,12 +453,13 @@ fn replica_at_a_wrong_address_does_not_count_twice() {
     });
 }
 
-/// Catches the planted bug `VotesBeforeFlush`. A replica that loses its vote in a power cut could
+/// Catches the planted bug `votes-before-flush`. A replica that loses its vote in a power cut could
 /// vote for a second leader in the same term.
 #[test]
 fn vote_that_is_not_durable_elects_no_leader() {
     run_script(3, &QUIET_SIZES, async |it| {
-        let (stalled, healthy) = (it.followers[0], it.followers[1]);
+        let stalled = it.followers[0];
+        let healthy = it.followers[1];
         let term = it.member(healthy).consensus.term();
         it.writer[stalled].disk.set_stalled(true);
         it.kill(it.leader);
@@ -464,7 +476,7 @@ fn vote_that_is_not_durable_elects_no_leader() {
     });
 }
 
-/// Catches the planted bug `TrustsLeaderClock`, through the observer.
+/// Catches the planted bug `trusts-leader-clock`, through the observer.
 #[test]
 fn fast_clock_of_a_new_leader_does_not_move_log_time() {
     run_script(3, &QUIET_SIZES, async |it| {
@@ -480,14 +492,15 @@ fn fast_clock_of_a_new_leader_does_not_move_log_time() {
     });
 }
 
-/// Catches the planted bug `CheckpointsBeforeFlush`. The followers commit entries that the leader
+/// Catches the planted bug `checkpoints-before-flush`. The followers commit entries that the leader
 /// has not flushed.
 #[test]
 fn checkpoint_is_never_ahead_of_the_local_log() {
     run_script(3, &BUSY_SIZES, async |it| {
         // Let the background work finish, so that nothing else waits for the disk.
         it.advance(4 * BUSY_SIZES.chunk_age).await?;
-        let (leader, disk) = (it.member(it.leader), it.writer[it.leader].disk.clone());
+        let leader = it.member(it.leader);
+        let disk = it.writer[it.leader].disk.clone();
         disk.set_stalled(true);
         it.append().await?;
         it.advance(3 * BUSY_SIZES.chunk_age).await?;

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::checker::ShardChecker;
 use super::admin::{self, ORDERS, POLL_INTERVAL};
 use super::application::{ApplicationDefect, SimApplication};
-use super::database::{SimDatabase, Tables, Transaction, is_seal};
+use super::database::{SimDatabase, Tables, Transaction, is_split_marker};
 use super::machine::{CrashKind, SimMachine};
 use super::network::{Host, SimNetwork};
 use super::plan::{SimPlan, WriterSizes};
@@ -71,9 +71,9 @@ pub(crate) enum ShardEvent {
     RestoredSplit,
     /// A late request has applied records.
     LatePush,
-    /// A seal has refused a late request.
-    LatePushOnSeal,
-    /// A seal has refused a running pusher.
+    /// A split marker has refused a late request.
+    LatePushOnSplitMarker,
+    /// A split marker has refused a running pusher.
     OutdatedPusher,
     /// Some shards were past the safe offset, and the others were not.
     PartialHalt,
@@ -94,7 +94,7 @@ impl ShardEvent {
         Self::Split,
         Self::RestoredSplit,
         Self::LatePush,
-        Self::LatePushOnSeal,
+        Self::LatePushOnSplitMarker,
         Self::OutdatedPusher,
         Self::PartialHalt,
         Self::Move,
@@ -187,12 +187,12 @@ pub(super) async fn shards(seed: u64) -> anyhow::Result<ShardReport> {
     let counts = run.database.counts();
     let late = run
         .events
-        .get(&ShardEvent::LatePushOnSeal)
+        .get(&ShardEvent::LatePushOnSplitMarker)
         .copied()
         .unwrap_or(0);
     run.events.insert(ShardEvent::Split, counts.splits);
     run.events
-        .insert(ShardEvent::OutdatedPusher, counts.refused_by_seal - late);
+        .insert(ShardEvent::OutdatedPusher, counts.refused_by_marker - late);
     Ok(ShardReport {
         events: run.events,
         history: recorder.lines(),
@@ -221,10 +221,8 @@ impl ShardSimulation {
         let stream = admin::stream_info(&network, ORDERS).await?;
 
         let mut application = SimApplication::new(recorder, &network, rng.random());
-        let (database, checker) = (
-            application.database(),
-            Arc::new(Mutex::new(ShardChecker::new())),
-        );
+        let database = application.database();
+        let checker = Arc::new(Mutex::new(ShardChecker::new()));
         let shared = Arc::clone(&checker);
         database.set_invariant(Box::new(move |tables: &Tables| shared.lock().check(tables)));
         application.start();
@@ -376,7 +374,8 @@ impl ShardSimulation {
             epoch: self.epoch,
             offset,
         });
-        let (stream, key) = (ORDERS.to_owned(), key.into());
+        let stream = ORDERS.to_owned();
+        let key = key.into();
         let skip = Skip {
             stream,
             at,
@@ -399,7 +398,8 @@ impl ShardSimulation {
         self.shards *= factor;
         tracing::info!(shards = self.shards, "raising the number of shards");
         let end = self.checker.lock().next_offset();
-        let (reach, length) = (end + SKIP_REACH, self.rng.random_range(2..=6_u64));
+        let reach = end + SKIP_REACH;
+        let length = self.rng.random_range(2..=6_u64);
         self.add_skip(end - length, end + length, "");
         self.add_skip(reach - 2 * length, 0, "");
         self.add_skip(reach - length, reach, "");
@@ -538,11 +538,15 @@ impl ShardSimulation {
 
     /// Lets a late request arrive.
     fn deliver(&mut self, push: &Transaction) {
-        let (result, has_records) = (self.database.commit(push), !push.records.is_empty());
+        let result = self.database.commit(push);
+        let has_records = !push.records.is_empty();
         let stored = result.err().flatten();
         let is_fenced = stored.is_some_and(|stored| stored.epoch > push.next.epoch);
         self.count(ShardEvent::LatePush, result.is_ok() && has_records);
-        self.count(ShardEvent::LatePushOnSeal, stored.is_some_and(is_seal));
+        self.count(
+            ShardEvent::LatePushOnSplitMarker,
+            stored.is_some_and(is_split_marker),
+        );
         self.count(ShardEvent::FencedPush, is_fenced && has_records);
     }
 
@@ -683,7 +687,8 @@ impl ShardSimulation {
         self.advance(QUIET_PERIOD).await?;
         let suggested_move = |report: &StreamStatus| {
             let skip = parse_move(&report.message)?;
-            let (at, end) = (skip.at?, skip.end_offset());
+            let at = skip.at?;
+            let end = skip.end_offset();
             let is_moved =
                 |it: &Position| it.epoch == at.epoch && (at.offset..end).contains(&it.offset);
             (report.state() == PushState::HaltedEpochChanged && past.iter().all(is_moved))

@@ -303,7 +303,7 @@ impl SimEnv {
                 ORDERS,
                 &writer,
                 AppenderKind::Producer {
-                    sessions_per_epoch: 4,
+                    sessions_per_instance: 4,
                 },
             ),
             (
@@ -311,7 +311,7 @@ impl SimEnv {
                 ORDERS,
                 &first,
                 AppenderKind::Producer {
-                    sessions_per_epoch: u32::MAX,
+                    sessions_per_instance: u32::MAX,
                 },
             ),
             ("plain", ORDERS, &writer, AppenderKind::Plain),
@@ -327,12 +327,13 @@ impl SimEnv {
                 LEDGER,
                 &writer,
                 AppenderKind::Producer {
-                    sessions_per_epoch: 9,
+                    sessions_per_instance: 9,
                 },
             ),
         ];
         for (name, stream, endpoint, kind) in appenders {
-            let (load, seed) = (&self.load, self.rng.random());
+            let load = &self.load;
+            let seed = self.rng.random();
             // The checker takes each producer for one session, which a recovery ends.
             let name = &format!("{name}{}", "+".repeat(self.disasters.count()));
             let appender = Appender::new(name, stream, endpoint.clone(), kind, load, seed);
@@ -790,9 +791,9 @@ impl SimEnv {
         let is_killed = self.rng.random();
         if let Some(pusher) = self.pushers.get_mut(pod) {
             if is_killed {
-                pusher.kill()
+                pusher.kill();
             } else {
-                pusher.stop()
+                pusher.stop();
             }
         }
     }
@@ -821,7 +822,8 @@ impl SimEnv {
                     .set_defect(ApplicationDefect::PoisonRecord(offset));
             }
             Scenario::MaxAge => {
-                let (visits, network) = (self.retention.clone(), self.network.clone());
+                let visits = self.retention.clone();
+                let network = self.network.clone();
                 self.appenders
                     .spawn(visits.append(network, self.load.stop.clone()));
             }
@@ -874,7 +876,8 @@ impl SimEnv {
     async fn finish_scenario(&mut self) -> anyhow::Result<()> {
         match self.plan.scenario {
             Scenario::MaxAge => {
-                let (visits, network) = (self.retention.clone(), self.network.clone());
+                let visits = self.retention.clone();
+                let network = self.network.clone();
                 let expired = visits.expire(&network);
                 self.run_until(SHIPPING_TIMEOUT, "expired records are trimmed", expired)
                     .await
@@ -1022,7 +1025,8 @@ impl SimEnv {
         self.writer.restart(CrashKind::LostCache);
         self.read_all(&[ReadPath::Writer]).await?;
         for stream in STREAMS {
-            let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
+            let network = self.network.clone();
+            let recorder = Arc::clone(&self.recorder);
             let shipping = admin::ship(&network, stream, &recorder);
             self.run_until(SHIPPING_TIMEOUT, "everything is shipped", shipping)
                 .await?;

@@ -158,7 +158,9 @@ pub(super) async fn stalls(seed: u64) -> anyhow::Result<StallReport> {
     admin::ship(&network, HISTORY, &recorder).await?;
     pushers[0].start()?;
 
-    let (tasks, stopping, continuing) = (JoinSet::new(), Vec::new(), Vec::new());
+    let tasks = JoinSet::new();
+    let stopping = Vec::new();
+    let continuing = Vec::new();
     let mut readers = Readers {
         network: network.clone(),
         tasks,
@@ -242,7 +244,8 @@ fn appending_handler(
 ) -> Handler {
     let started = Instant::now();
     Arc::new(move |_pod: usize, stream: &str| {
-        let (local, stall) = (local.clone(), stalls.get(stream).copied());
+        let local = local.clone();
+        let stall = stalls.get(stream).copied();
         async move {
             let Some(stall) = stall else { return Ok(()) };
             sleep(stall.saturating_sub(started.elapsed())).await;
@@ -271,7 +274,8 @@ async fn run_probes(
     database: &SimDatabase,
     followers: &[LocalReader],
 ) -> anyhow::Result<u64> {
-    let (started, mut count) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut count = 0;
     while started.elapsed() < OBSERVATION_PERIOD {
         append_in_time(local.clone(), PROBE, count).await?;
         count += 1;

@@ -92,7 +92,8 @@ pub(crate) fn render(
 
 /// Returns the Subscription's entry, or `None` if its port is out of range.
 pub(crate) fn route(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
-    let (target, delivery) = (&subscription.spec.target, subscription.spec.delivery);
+    let target = &subscription.spec.target;
+    let delivery = subscription.spec.delivery;
     Some(SubscriptionRoute {
         writer: writer.to_string(),
         port: target.port.try_into().ok()?,
@@ -387,7 +388,8 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
     fn renders_streams_subscriptions_and_writers() {
         let spec = "{replicas: 3, allowedStreams: {from: All},
             objectStore: {bucket: abc, endpoint: 'http://s3:8333'}}";
-        let [a, b] = [writer("a", spec), writer("b", OPEN_WRITER_SPEC)];
+        let a = writer("a", spec);
+        let b = writer("b", OPEN_WRITER_SPEC);
         let writers = [
             (
                 name("a"),

@@ -287,6 +287,23 @@ impl CacheState {
             .unwrap_or_default()
     }
 
+    /// Returns the result of a lookup, or `None` if the Writer must be asked. A failed or slow
+    /// listing is the result for `ttl`.
+    fn cached(
+        &self,
+        name: &ObjectKey,
+        ttl: Duration,
+    ) -> Option<Result<Option<DeclarationState>, AdminError>> {
+        if self.is_synced {
+            return Some(Ok(Some(self.lookup(name))));
+        }
+        match (&self.last_failure, self.last_slow_listing) {
+            (Some((at, error)), _) if at.elapsed() < ttl => Some(Err(error.clone())),
+            (_, Some(at)) if at.elapsed() < ttl => Some(Ok(None)),
+            _ => None,
+        }
+    }
+
     /// Records that the first listing exceeded [`FIRST_LISTING_TIMEOUT`]. If pages have arrived,
     /// the Writer is only large, and reporting a failure would make all of its Streams unready.
     fn record_timeout(&mut self, writer: &WriterName) {
@@ -314,21 +331,9 @@ impl DeclarationCache {
     ) -> Result<Option<DeclarationState>, AdminError> {
         let view = self.writer_state(writer);
         let _reading = view.listing_lock.lock().await;
-        let is_recent = |at: &Instant| at.elapsed() < FAILURE_CACHE_TTL;
         loop {
-            {
-                let state = view.state.lock();
-                if state.is_synced {
-                    return Ok(Some(state.lookup(name)));
-                }
-                if let Some((_, error)) =
-                    state.last_failure.as_ref().filter(|(at, _)| is_recent(at))
-                {
-                    return Err(error.clone());
-                }
-                if state.last_slow_listing.as_ref().is_some_and(is_recent) {
-                    return Ok(None);
-                }
+            if let Some(cached) = view.state.lock().cached(name, FAILURE_CACHE_TTL) {
+                return cached;
             }
             match timeout(FIRST_LISTING_TIMEOUT, Box::pin(self.read(writers, writer))).await {
                 Ok(read) => return read.map(|_| Some(view.state.lock().lookup(name))),
@@ -345,18 +350,9 @@ impl DeclarationCache {
         writer: &WriterTarget,
         name: &ObjectKey,
     ) -> Result<Option<DeclarationState>, AdminError> {
-        {
-            let view = self.writer_state(writer);
-            let state = view.state.lock();
-            if state.is_synced {
-                return Ok(Some(state.lookup(name)));
-            }
-            if let Some((_, error)) = &state.last_failure {
-                return Err(error.clone());
-            }
-            if state.last_slow_listing.is_some() {
-                return Ok(None);
-            }
+        let view = self.writer_state(writer);
+        if let Some(cached) = view.state.lock().cached(name, Duration::MAX) {
+            return cached;
         }
         self.lookup(writers, writer, name).await
     }
@@ -409,7 +405,8 @@ impl DeclarationCache {
         let writers = self.writers.lock();
         for (_, view) in writers.iter().filter(|(other, _)| other.name == *writer) {
             let mut state = view.state.lock();
-            (state.last_failure, state.next_listing_at) = (None, None);
+            state.last_failure = None;
+            state.next_listing_at = None;
         }
     }
 
@@ -624,7 +621,8 @@ impl DeclarationCache {
         // The limit of one listing is not enough: failed listings add up, and so do Writers.
         if state.entries.len() > len_max {
             state.entries = HashMap::new();
-            (state.is_synced, state.void_listings) = (false, state.listings);
+            state.is_synced = false;
+            state.void_listings = state.listings;
         }
     }
 
@@ -978,7 +976,8 @@ mod tests {
     #[test]
     fn listed_name_that_is_a_path_is_ignored() {
         let key = |name: &str| {
-            let (kind, name) = ("stream".to_owned(), name.to_owned());
+            let kind = "stream".to_owned();
+            let name = name.to_owned();
             ObjectKey::from_listing(&pb::ConfiguredObject {
                 kind,
                 name,

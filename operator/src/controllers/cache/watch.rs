@@ -331,7 +331,7 @@ impl Cache {
         }
     }
 
-    /// Also queues the streams that were closed before, because they have kept their producers.
+    /// Queues the namespace's objects, and its closed streams, which still have their producers.
     pub(crate) fn on_namespace_deleted(&self, namespace: &str) {
         self.enqueue_all_in(namespace);
         for writer in self.bootstrapped_writers() {
@@ -623,7 +623,9 @@ status:
         streams: store::Store<GuardedObject<Stream>>,
         subscriptions: store::Store<GuardedObject<Subscription>>,
     ) -> Cache {
-        let (writers, namespaces, bootstraps) = (store().0, store().0, store().0);
+        let writers = store().0;
+        let namespaces = store().0;
+        let bootstraps = store().0;
         let stores = ReflectorStores {
             streams,
             subscriptions,

@@ -325,10 +325,8 @@ impl StreamBindings {
     /// Updates one binding. A Stream that cannot be decoded keeps its previous Writer.
     pub(super) fn set(&self, stream: &GuardedStream) {
         let Ok(readable) = &stream.0 else { return };
-        let (key, writer) = (
-            ObjectRef::from_obj(stream),
-            WriterName::from_stream(readable),
-        );
+        let key = ObjectRef::from_obj(stream);
+        let writer = WriterName::from_stream(readable);
         if self.state.lock().set(key, writer) {
             self.changed.notify_one();
         }
@@ -501,7 +499,8 @@ status:
         let unreachable = at(&writer, "2030-01-01T00:00:30Z");
         assert_eq!(unreachable, WriterAvailability::Unreachable(text.clone()));
         let good = |r#type| DesiredCondition::new(r#type, True, reasons::ACCEPTED, "");
-        let (accepted, programmed) = (good(types::ACCEPTED), good(types::PROGRAMMED));
+        let accepted = good(types::ACCEPTED);
+        let programmed = good(types::PROGRAMMED);
         assert_eq!(
             unreachable.ready_blocker(&accepted, &programmed),
             Some(DesiredCondition::new(

@@ -102,7 +102,8 @@ impl DeliverySummary {
         if self.caught_up.0 == True {
             self.caught_up = pending();
         }
-        (self.lag_records, self.lag_seconds) = (None, None);
+        self.lag_records = None;
+        self.lag_seconds = None;
         self
     }
 
@@ -324,7 +325,8 @@ pub(super) mod tests {
 
     /// Returns the statistics of one stream, whose pusher reports `state` at offset 90.
     fn reported(state: PushState, lag_records: u64, lag_ms: u64) -> Stats {
-        let (lag_records, lag_ms) = (Some(lag_records), Some(lag_ms));
+        let lag_records = Some(lag_records);
+        let lag_ms = Some(lag_ms);
         let report = pb::StreamReport {
             stream: "shop/orders".into(),
             accepted: Some(pb::Position {

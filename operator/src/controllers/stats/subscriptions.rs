@@ -209,7 +209,8 @@ async fn write(
     subscription: &Subscription,
     summary: &DeliverySummary,
 ) {
-    let (fields, desired) = (summary.fields(), &summary.conditions());
+    let fields = summary.fields();
+    let desired = &summary.conditions();
     let update = StatusUpdate {
         manager: STATS_MANAGER,
         fields,
@@ -326,7 +327,8 @@ mod tests {
         let (cache, _) = cache(vec![object.clone()]);
         let object: Subscription = serde_json::from_value(object).unwrap();
         let shown = |reports: &WriterReports| summarize(&cache, &object, reports);
-        let (pending, unreachable) = (DeliverySummary::pending(), DeliverySummary::unreachable());
+        let pending = DeliverySummary::pending();
+        let unreachable = DeliverySummary::unreachable();
         assert_eq!(shown(&WriterReports::new()), pending);
         assert_eq!(shown(&reports(&cache, Some(&[]))), pending);
         assert_eq!(shown(&reports(&cache, None)), unreachable);

@@ -160,7 +160,8 @@ impl ActionExecutor<'_> {
             observed,
             step,
         };
-        let (before, after) = (self.status(), inputs.status(&now()));
+        let before = self.status();
+        let after = inputs.status(&now());
         if after == before {
             return Ok(());
         }
@@ -381,18 +382,14 @@ impl ActionExecutor<'_> {
         });
         let ordinal = slot.map_or(0, |slot| slot.ordinal);
         let old = live.slots.get(ordinal).and_then(|slot| slot.pod.as_ref());
-        let (api, pod) = (
-            self.api::<Pod>(),
-            dry_run::pod(set, &parent.names(), ordinal),
-        );
+        let api = self.api::<Pod>();
+        let pod = dry_run::pod(set, &parent.names(), ordinal);
         dry_run::refusal(&api, &pod, old).await
     }
 
     async fn apply_budget(&self, voters: usize) -> Result<(), Error> {
-        let (budget, is_closed) = (
-            self.live.disruption_budget.as_ref(),
-            self.observed.blocks_drains(),
-        );
+        let budget = self.live.disruption_budget.as_ref();
+        let is_closed = self.observed.blocks_drains();
         let wanted = children::disruption_budget(self.parent, voters, is_closed, uid(budget));
         self.apply(&wanted, budget).await
     }
@@ -460,7 +457,8 @@ impl ActionExecutor<'_> {
         ordinal: usize,
         is_in_place: bool,
     ) -> Result<(), Error> {
-        let (writer, replica) = (self.parent.writer, self.replica(ordinal)?);
+        let writer = self.parent.writer;
+        let replica = self.replica(ordinal)?;
         let request = pb::RecoverRequest {
             cluster_id: cluster_id.0.to_vec().into(),
             release_streams: !is_in_place,
@@ -612,7 +610,8 @@ impl ActionExecutor<'_> {
                 json!(claim.resource_version()),
             );
         }
-        let (api, name) = (self.api::<PersistentVolumeClaim>(), claim.name_any());
+        let api = self.api::<PersistentVolumeClaim>();
+        let name = claim.name_any();
         let patched = api
             .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
             .await;
@@ -637,10 +636,8 @@ impl ActionExecutor<'_> {
         let Some(claim) = self.claim(ordinal) else {
             return Ok(());
         };
-        let (name, params) = (
-            claim.name_any(),
-            delete_params(&claim.uid().unwrap_or_default()),
-        );
+        let name = claim.name_any();
+        let params = delete_params(&claim.uid().unwrap_or_default());
         self.delete::<PersistentVolumeClaim>(&name, &params).await?;
         let note = format!("Deleted PersistentVolumeClaim {name}");
         self.publish_event(EventType::Normal, "VolumeDeleted", &note)

@@ -104,7 +104,8 @@ fn fits_in_place_of(new: &Pod, old: &Pod) -> bool {
         let Some(before) = old.containers.iter().find(|it| it.name == container.name) else {
             return false;
         };
-        let (wanted, held) = (amounts(container), amounts(before));
+        let wanted = amounts(container);
+        let held = amounts(before);
         // An omitted amount may get any default from a `LimitRange`.
         wanted.keys().eq(held.keys())
             && wanted

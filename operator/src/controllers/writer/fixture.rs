@@ -189,7 +189,8 @@ impl Deployment {
         let member = |at: usize| {
             from(json!({"name": format!("billing-writer-{at}"), "id": (at + 1).to_string()}))
         };
-        let (mut writer, mut set) = (writer(), stateful_set());
+        let mut writer = writer();
+        let mut set = stateful_set();
         writer.spec.replicas = replicas.try_into().unwrap();
         writer.status.as_mut().unwrap().members = (0..replicas).map(member).collect();
         set.spec.as_mut().unwrap().replicas = Some(writer.spec.replicas);
@@ -240,7 +241,8 @@ impl Deployment {
             .flat_map(|info| &mut info.peers)
             .filter(|it| it.node_id == ordinal as u64 + 1)
         {
-            (peer.can_acknowledge, peer.caught_up) = (false, false);
+            peer.can_acknowledge = false;
+            peer.caught_up = false;
         }
     }
 

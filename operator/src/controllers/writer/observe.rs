@@ -143,7 +143,9 @@ pub(crate) async fn read(
         });
     }
     let names = parent.names();
-    let (main, peers, tls) = (names.base(), names.peers(), names.tls());
+    let main = names.base();
+    let peers = names.peers();
+    let tls = names.tls();
     let kek = parent.kek_secret_name();
     let (service_account, client_service, peers_service, tls, kek) = tokio::try_join!(
         reader.get(&main),
@@ -259,7 +261,8 @@ impl InputReader<'_> {
 
     async fn read_slot(&self, parent: ParentWriter<'_>, ordinal: usize) -> Result<LiveSlot, Error> {
         let names = parent.names();
-        let (pod, claim) = (names.pod(ordinal), names.claim(ordinal));
+        let pod = names.pod(ordinal);
+        let claim = names.claim(ordinal);
         let (pod, claim) = tokio::try_join!(self.get(&pod), self.get(&claim))?;
         let host = self
             .context
@@ -357,7 +360,8 @@ impl InputReader<'_> {
             let Some(source) = &variable.value_from else {
                 continue;
             };
-            let (name, keys) = (&source.secret_key_ref.name, [&*source.secret_key_ref.key]);
+            let name = &source.secret_key_ref.name;
+            let keys = [&*source.secret_key_ref.key];
             let secret: Option<Secret> = self.get(name).await?;
             if !secret.is_some_and(|secret| has_keys(&secret, &keys)) {
                 miss(InputKind::Variable, describe_secret(namespace, name, &keys));
@@ -433,7 +437,8 @@ fn account_refusal(
     account: Option<&ServiceAccount>,
     operator_namespace: &str,
 ) -> Option<String> {
-    let (key, value) = (label::ALLOW_WRITERS, annotation::TRUE);
+    let key = label::ALLOW_WRITERS;
+    let value = annotation::TRUE;
     let problem = match account {
         // The chart gives the operator's account this name.
         _ if namespace == operator_namespace && name == label::OPERATOR => {
@@ -586,7 +591,8 @@ impl LiveObjects {
     /// Adds the keys that a new Pod would get, and those that the Writer would lose by switching to
     /// another Secret.
     fn with_keys(&self, parent: ParentWriter<'_>, state: ObservedState) -> ObservedState {
-        let (old, new) = (self.old_kek.as_ref(), self.kek.as_ref());
+        let old = self.old_kek.as_ref();
+        let new = self.kek.as_ref();
         let mismatched_keys = if state.is_bootstrapped() && self.old_kek_name(parent).is_some() {
             keys::lost_by_switch(state.leader().map(|leader| leader.info), old, new)
         } else {
@@ -594,7 +600,8 @@ impl LiveObjects {
         };
         // After a mismatch, the Pods keep their Secret.
         let mounted = if mismatched_keys.is_empty() { new } else { old };
-        let (stored_keys, key_defect) = (keys::in_secret(mounted), keys::defect(mounted));
+        let stored_keys = keys::in_secret(mounted);
+        let key_defect = keys::defect(mounted);
         ObservedState {
             mismatched_keys,
             stored_keys,

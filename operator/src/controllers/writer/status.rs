@@ -377,7 +377,8 @@ impl StatusInputs<'_> {
     }
 
     fn degraded_condition(&self) -> ConditionValue {
-        let (healthy, wanted) = (self.healthy_count(), self.observed.replicas);
+        let healthy = self.healthy_count();
+        let wanted = self.observed.replicas;
         let summary = format!("{healthy} of {wanted} replicas are healthy");
         match self.hidden_replica() {
             Some(message) => (Unknown, reasons::ADMIN_UNREACHABLE, message),
@@ -661,7 +662,8 @@ impl StatusInputs<'_> {
 /// Returns a token that no Writer has had. A cluster that is rebuilt from Git repeats resource
 /// versions, and may apply the annotations of the lost one.
 pub(crate) fn new_outage_token(writer: &Writer) -> String {
-    let (uid, version) = (writer.uid(), writer.resource_version());
+    let uid = writer.uid();
+    let version = writer.resource_version();
     format!(
         "{}.{}",
         uid.unwrap_or_default(),

@@ -214,7 +214,9 @@ pub(super) fn precheck_token(token: &str, now_ms: u64) -> Result<String, Error> 
 /// Decodes the payload of a JSON Web Token.
 fn decode_claims(token: &str) -> Option<TokenClaims> {
     let mut parts = token.split('.');
-    let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
+    let _header = parts.next()?;
+    let claims = parts.next()?;
+    let _signature = parts.next()?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
 }
 

@@ -36,7 +36,8 @@ fn replica() -> Blocker {
 
 impl Fixture {
     fn new() -> Self {
-        let (clock, mut settings) = (TestClock::new(), Settings::for_tests());
+        let clock = TestClock::new();
+        let mut settings = Settings::for_tests();
         settings.pki.root_lifetime_seconds = (END_SECONDS + HOUR_SECONDS).try_into().unwrap();
         let root = Authority::generate("test.local", 300 * DAY + ROOT_EXPIRY_MARGIN, &clock);
         let secret = build_secret(&root.unwrap());
@@ -120,7 +121,8 @@ fn root_rotates_after_two_thirds_of_its_lifetime() {
         );
 
         assert_eq!(it.run(due, &[]), Phase::Next);
-        let (new, switch) = (it.get(NEXT_ROOT_FILE).unwrap(), due + DAY_SECONDS);
+        let new = it.get(NEXT_ROOT_FILE).unwrap();
+        let switch = due + DAY_SECONDS;
         assert_eq!(it.trust().bundle_pem, bundle::join(&[&old, &new]).unwrap());
         let waiting = format!(
             "{STEP_1} Waiting for clients until {}. {AFTER_1}",
@@ -164,7 +166,8 @@ fn request_rotates_once_and_waits_only_for_token_holders() {
 #[test]
 fn request_during_a_rotation_replaces_its_new_root_too() {
     for (leak, phase) in [(0, Phase::Next), (DAY_SECONDS, Phase::Previous)] {
-        let (mut it, leak) = (Fixture::new(), DUE_SECONDS + leak);
+        let mut it = Fixture::new();
+        let leak = DUE_SECONDS + leak;
         it.run(DUE_SECONDS, &[]);
         assert_eq!(it.run(leak, &[]), phase);
         let leaked = bundle::fingerprints(&it.trust().bundle_pem).unwrap();
@@ -210,7 +213,8 @@ fn tenant_cannot_keep_a_root_in_use() {
         (None, 30 * DAY_SECONDS, DAY_SECONDS),
         (Some("leak"), HOUR_SECONDS, HOUR_SECONDS),
     ] {
-        let (mut it, mut start) = (Fixture::new(), DUE_SECONDS);
+        let mut it = Fixture::new();
+        let mut start = DUE_SECONDS;
         if let Some(value) = request {
             it.request(value);
         }
@@ -248,7 +252,8 @@ fn tenant_cannot_keep_a_root_in_use() {
 fn pinned_webhook_blocks_until_the_root_is_about_to_end() {
     let mut it = Fixture::new();
     it.settings.writes_webhook_bundle = false;
-    let (blockers, latest) = ([Blocker::Webhook], END_SECONDS - 2 * DAY_SECONDS);
+    let blockers = [Blocker::Webhook];
+    let latest = END_SECONDS - 2 * DAY_SECONDS;
     it.run(DUE_SECONDS, &blockers);
     assert_eq!(it.run(latest - 1, &blockers), Phase::Next);
     let waiting = "Waiting for the webhook's caBundle; update the chart value injector.caBundle.";
@@ -317,7 +322,8 @@ fn own_root_is_never_replaced_and_warns_of_its_expiry() {
 #[test]
 fn manual_rotation_is_told_when_each_step_is_safe() {
     let mut it = Fixture::new();
-    let (old, new) = (it.get(CERTIFICATE_FILE).unwrap(), it.own_root());
+    let old = it.get(CERTIFICATE_FILE).unwrap();
+    let new = it.own_root();
     it.set(NEXT_ROOT_FILE, new.bundle_pem());
     it.run(0, &[]);
     assert_eq!(it.run(DAY_SECONDS, &[]), Phase::Next);

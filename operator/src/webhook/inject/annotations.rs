@@ -99,7 +99,8 @@ impl InjectionRequest {
         annotations: &BTreeMap<&str, &str>,
     ) -> Result<InjectionMode, InjectionRefusal> {
         let value = |name| annotations.get(name).map(|value| value.trim());
-        let (subscriptions, append) = (value(SUBSCRIPTIONS), value(APPEND));
+        let subscriptions = value(SUBSCRIPTIONS);
+        let append = value(APPEND);
         if subscriptions.is_none() && append.is_none() {
             return Ok(InjectionMode::Disabled);
         }

@@ -403,7 +403,8 @@ fn annotated_pod() -> impl Strategy<Value = Value> {
                 ("imagePullSecrets", secrets),
                 ("other", Some(other)),
             ];
-            let (metadata, spec) = (object(metadata.to_vec()), object(spec.to_vec()));
+            let metadata = object(metadata.to_vec());
+            let spec = object(spec.to_vec());
             object(vec![("metadata", Some(metadata)), ("spec", Some(spec))])
         },
     )

@@ -177,7 +177,8 @@ fn collect(
     parsed: impl IntoIterator<Item = (usize, ParsedRecord)>,
     shared: &RecordDefaults,
 ) -> Result<Records, Problem> {
-    let (mut bytes, mut count) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut count = 0;
     for (number, record) in parsed {
         let mut record =
             record.map_err(|error| Problem::invalid(format!("{noun} {number}: {error}")))?;
@@ -398,7 +399,8 @@ mod tests {
             ("ce-source", "/s"),
             ("ce-type", "t"),
         ];
-        let (event, batch) = (format!("{{{REQUIRED}}}"), format!("[{{{REQUIRED}}}]"));
+        let event = format!("{{{REQUIRED}}}");
+        let batch = format!("[{{{REQUIRED}}}]");
         for (mode, body) in [
             (binary.to_vec(), &event),
             (vec![EVENT], &event),

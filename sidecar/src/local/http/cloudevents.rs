@@ -91,7 +91,8 @@ pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
     let data = fields.remove("data");
     fields.retain(|_, value| value.get() != "null");
     let mut take = |name: &str| fields.remove(name).map(|it| string(name, it)).transpose();
-    let (base64, content_type) = (take("data_base64")?, take("datacontenttype")?);
+    let base64 = take("data_base64")?;
+    let content_type = take("datacontenttype")?;
     let is_json = content_type
         .as_ref()
         .is_none_or(|it| is_json_type(it.as_bytes()));
@@ -153,7 +154,8 @@ fn into_record(
     {
         return Err(format!("the attribute `{name}` is required"));
     }
-    let (mut key, mut headers) = (Bytes::new(), Vec::new());
+    let mut key = Bytes::new();
+    let mut headers = Vec::new();
     for (name, encoded) in attributes {
         let text = percent_decode(&encoded).and_then(|bytes| String::from_utf8(bytes).ok());
         let text = text.ok_or_else(|| not_encoded(&name))?;
@@ -340,7 +342,8 @@ mod tests {
 
     #[test]
     fn data_follows_its_content_type() {
-        let (json, text) = (Some("application/json"), Some("text/plain"));
+        let json = Some("application/json");
+        let text = Some("text/plain");
         for (fields, value, content_type) in [
             (r#""data":"a""#, "\"a\"", json),
             (r#""data":null"#, "null", json),

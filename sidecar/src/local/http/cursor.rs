@@ -1,8 +1,7 @@
-//! The cursor of an append, in headers and in JSON. This module performs no I/O.
+//! The cursor of an append, in its headers. This module performs no I/O.
 
 use axum::http::HeaderMap;
 use pyramid_protocol::pb::v1 as pb;
-use serde_json::Value;
 
 use super::key::percent_decode;
 use super::problem::Problem;
@@ -12,13 +11,12 @@ pub(super) const HEADER: &str = "pyramid-cursor";
 
 /// Returns the update in the headers. Its limits are not checked.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<pb::CursorUpdate>, Problem> {
-    let (base, next) = (
-        text(headers, "pyramid-cursor-base")?,
-        text(headers, "pyramid-cursor-next")?,
-    );
+    let base = text(headers, "pyramid-cursor-base")?;
+    let next = text(headers, "pyramid-cursor-next")?;
     match text(headers, HEADER)? {
         Some(name) => {
-            let (base, next) = (base.unwrap_or_default(), next.unwrap_or_default());
+            let base = base.unwrap_or_default();
+            let next = next.unwrap_or_default();
             Ok(Some(pb::CursorUpdate {
                 name,
                 base,
@@ -30,15 +28,6 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<pb::CursorUpdat
         None => Err(Problem::invalid(
             "Pyramid-Cursor-Base and Pyramid-Cursor-Next need Pyramid-Cursor",
         )),
-    }
-}
-
-/// Returns the value of a cursor, or null if it does not exist.
-pub(super) fn to_json(value: &str) -> Value {
-    if value.is_empty() {
-        Value::Null
-    } else {
-        value.into()
     }
 }
 
@@ -81,7 +70,8 @@ mod tests {
 
     #[test]
     fn missing_value_is_empty() {
-        let (name, next) = ((HEADER, "a%23%C3%A9"), ("pyramid-cursor-next", "1%25+"));
+        let name = (HEADER, "a%23%C3%A9");
+        let next = ("pyramid-cursor-next", "1%25+");
         assert_eq!(parsed(&[]).unwrap(), "");
         assert_eq!(parsed(&[name]).unwrap(), "a#é||");
         assert_eq!(

@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use pyramid_runtime::text::truncate;
 use serde_json::{Value, json};
 
-use super::{cursor, token};
+use super::{cursor_json, token};
 use crate::local::upload;
 
 /// The limit for a message, which may quote the request.
@@ -53,7 +53,7 @@ impl Problem {
             Some(Detail::WaitFor(at)) => {
                 Some(("wait_for", json!(token(at.stream_id, at.epoch, at.offset))))
             }
-            Some(Detail::CursorValue(value)) => Some(("cursor_value", cursor::to_json(value))),
+            Some(Detail::CursorValue(value)) => Some(("cursor_value", cursor_json(value))),
             Some(Detail::NewStreamId(_) | Detail::LeaderAddress(_)) | None => None,
         };
         if let Some(((name, value), fields)) = detail.zip(problem.as_object_mut()) {

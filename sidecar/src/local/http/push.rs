@@ -20,6 +20,7 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Position, PositionToken, Records};
+use pyramid_runtime::Reservation;
 use serde::Deserialize;
 use serde::de::{self, Deserializer as _, SeqAccess, Visitor};
 use serde_json::json;
@@ -27,8 +28,7 @@ use serde_json::value::RawValue;
 
 use super::body::{check_field_count, check_records};
 use super::problem::Problem;
-use super::{HttpApi, PathResult, append_options, cursor, receive_body, with_records};
-use crate::local::pool::Share;
+use super::{HttpApi, PathResult, append_options, cursor_json, receive_body, with_records};
 use crate::local::strip_redirect;
 use crate::local::upload::Upload;
 
@@ -47,10 +47,10 @@ struct RelayedPush<'a> {
 
 /// The append that stores a push.
 #[derive(Debug)]
-pub(crate) struct PushAppend {
+pub(crate) struct RelayedAppend {
     /// The request, without its stream.
     pub(crate) request: pb::AppendRequest,
-    /// The position to return if the append succeeds. After a split, the cursor has a seal instead.
+    /// The position to return if the append succeeds. After a split, the cursor has a marker instead.
     pub(crate) accepted: PositionToken,
 }
 
@@ -59,9 +59,10 @@ pub(super) async fn append(
     stream: PathResult<String>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let (stream, (head, body)) = (stream?.0, request.into_parts());
-    let (PushAppend { request, accepted }, _share) = receive(
-        Upload::http(body, head.version, Arc::clone(&api.limits)),
+    let stream = stream?.0;
+    let (head, body) = request.into_parts();
+    let (RelayedAppend { request, accepted }, _reservation) = receive(
+        Upload::http(body, head.version, Arc::clone(&api.service.limits)),
         &head,
     )
     .await
@@ -78,7 +79,10 @@ pub(super) async fn append(
 }
 
 /// Receives a push, and reserves the memory of its append.
-async fn receive(mut upload: Upload, head: &Parts) -> Result<(PushAppend, Share), Problem> {
+async fn receive(
+    mut upload: Upload,
+    head: &Parts,
+) -> Result<(RelayedAppend, Reservation), Problem> {
     if has_options(head) {
         upload.discard().await;
         return Err(Problem::invalid(
@@ -86,11 +90,11 @@ async fn receive(mut upload: Upload, head: &Parts) -> Result<(PushAppend, Share)
              put keys and headers into its records",
         ));
     }
-    let (body, share) = receive_body(&mut upload).await?;
+    let (body, reservation) = receive_body(&mut upload).await?;
     let append = parse(&body)?;
     drop(body);
-    let share = upload.cover_cursor(share, &append.request).await?;
-    Ok((append, share))
+    let reservation = upload.cover_cursor(reservation, &append.request).await?;
+    Ok((append, reservation))
 }
 
 /// Returns whether the request has anything that a caller could rely on, and that would be ignored.
@@ -106,7 +110,7 @@ fn has_options(head: &Parts) -> bool {
 fn respond_to_refusal(mut refusal: Refusal) -> Result<Response, Problem> {
     if let Some(Detail::CursorValue(stored)) = &refusal.detail {
         if stored.is_empty() || stored.parse::<PositionToken>().is_ok() {
-            let body = Json(json!({ "position": cursor::to_json(stored) }));
+            let body = Json(json!({ "position": cursor_json(stored) }));
             return Ok((StatusCode::CONFLICT, body).into_response());
         }
         refusal.message = format!(
@@ -135,7 +139,7 @@ fn invalid_push(error: impl fmt::Display) -> Problem {
 }
 
 /// Returns the append for the body of a push.
-pub(crate) fn parse(body: &[u8]) -> Result<PushAppend, Problem> {
+pub(crate) fn parse(body: &[u8]) -> Result<RelayedAppend, Problem> {
     let push: RelayedPush<'_> = serde_json::from_slice(body).map_err(invalid_push)?;
     let mut update = cursor_update(&push)?;
     let mut outputs = Outputs::new(push.base, push.next);
@@ -160,7 +164,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<PushAppend, Problem> {
         cursor: Some(update),
         ..pb::AppendRequest::default()
     };
-    Ok(PushAppend {
+    Ok(RelayedAppend {
         request: with_records(request, records),
         accepted,
     })
@@ -221,7 +225,8 @@ struct Outputs {
 
 impl Outputs {
     fn new(base: Option<PositionToken>, next: PositionToken) -> Self {
-        let (bytes, end) = (Vec::new(), next.0);
+        let bytes = Vec::new();
+        let end = next.0;
         Self {
             bytes,
             count: 0,
@@ -306,7 +311,7 @@ mod tests {
     use super::*;
 
     /// Returns a push from offset 10 to 20 with these outputs, in which `changes` replace members.
-    fn push(outputs: &[Value], changes: &Value) -> Result<PushAppend, u16> {
+    fn push(outputs: &[Value], changes: &Value) -> Result<RelayedAppend, u16> {
         let mut push = json!({
             "subscription": "s", "stream": "a", "cursor": "a", "base": "7:0:10", "next": "7:1:20",
             "positions": {"a": "7:1:20"}, "stream_next_offset": 30, "records": outputs,
@@ -324,7 +329,7 @@ mod tests {
             vec![json!({ "next": next, "value": "x".repeat(len) }); count]
         };
         let outputs: Vec<_> = runs.iter().flat_map(run).collect();
-        let PushAppend { request, accepted } = push(&outputs, &json!({}))?;
+        let RelayedAppend { request, accepted } = push(&outputs, &json!({}))?;
         assert_eq!(request.cursor.unwrap().next, accepted.to_string());
         Ok((
             records::Iter::new(request.records).count(),
@@ -349,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn split_stores_the_seal_and_accepts_next() {
+    fn split_stores_the_marker_and_accepts_next() {
         let split = |children: usize| {
             let mut positions = json!({"a": "7:1:999"});
             for index in 0..children {
@@ -357,7 +362,7 @@ mod tests {
             }
             push(&[], &json!({"base": "7:1:20", "positions": positions}))
         };
-        let PushAppend { request, accepted } = split(CURSOR_OTHERS_MAX).unwrap();
+        let RelayedAppend { request, accepted } = split(CURSOR_OTHERS_MAX).unwrap();
         let update = request.cursor.unwrap();
         assert_eq!([accepted.to_string(), update.next], ["7:1:20", "7:1:999"]);
         assert_eq!(
@@ -369,7 +374,9 @@ mod tests {
 
     #[test]
     fn longest_prefix_of_whole_inputs_is_stored() {
-        let (first, second, third) = (Some("7:1:11"), Some("7:1:15"), Some("7:1:20"));
+        let first = Some("7:1:11");
+        let second = Some("7:1:15");
+        let third = Some("7:1:20");
         assert_eq!(stored(&[(None, 4096, 0)]), Ok((4096, 20)));
         assert_eq!(
             stored(&[(first, 1, 0), (second, 4095, 0), (third, 1, 0)]),
@@ -390,7 +397,8 @@ mod tests {
 
     #[test]
     fn outputs_without_a_safe_cut_are_too_large() {
-        let (first, second) = (Some("7:1:12"), Some("7:1:15"));
+        let first = Some("7:1:12");
+        let second = Some("7:1:15");
         assert_eq!(stored(&[(first, 4097, 0), (second, 1, 0)]), Err(413));
         assert_eq!(stored(&[(first, 1, RECORD_BYTES_MAX)]), Err(413));
         for late in [None, first, Some("7:1:21"), Some("7:0:16"), Some("8:1:16")] {

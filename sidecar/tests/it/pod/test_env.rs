@@ -201,6 +201,7 @@ impl TestEnv {
             token: self.path("token"),
             identity: self.path("identity"),
             pushes_max: 16,
+            memory_bytes: pyramid_pusher::DEFAULT_MEMORY_BYTES,
             timing: TIMING,
             pod_timing: pod::Timing {
                 poll: Duration::from_millis(20),

@@ -38,10 +38,8 @@ pub(super) async fn check(cluster: &TestCluster) {
         .run(&["stream", "info", "orders", "--output", "json"])
         .json()
         .remove(0);
-    let (id, epoch) = (
-        info["stream_id"].as_u64().unwrap(),
-        info["epoch"].as_u64().unwrap(),
-    );
+    let id = info["stream_id"].as_u64().unwrap();
+    let epoch = info["epoch"].as_u64().unwrap();
     check_status(cluster, id, epoch).await;
     check_console(cluster).await;
     check_changes(cluster).await;
@@ -190,7 +188,8 @@ async fn check_changes(cluster: &TestCluster) {
 
 /// Grants a verb on Streams and Subscriptions to the user `bob`.
 async fn grant(cluster: &TestCluster, verb: &str) {
-    let (metadata, resources) = (json!({"name": verb}), ["streams", "subscriptions"]);
+    let metadata = json!({"name": verb});
+    let resources = ["streams", "subscriptions"];
     let rule = json!({"apiGroups": ["pyramid.dev"], "resources": resources, "verbs": [verb]});
     create::<Role>(
         cluster,

@@ -33,7 +33,8 @@ impl TestCase {
     pub(super) fn lose_cursors(&mut self) {
         let mut image = self.state.to_image();
         for stream in &mut image.streams {
-            (stream.cursors, stream.has_lost_cursors) = (Vec::new(), true);
+            stream.cursors = Vec::new();
+            stream.has_lost_cursors = true;
         }
         self.state = State::from_image(image).unwrap();
         self.unrestored_state = self.state.clone();
@@ -59,7 +60,9 @@ impl EntryGenerator {
                 command: Command::ChangeCursors(command),
             };
         }
-        let (mut ops, mut cursors, mut data_pos) = (Vec::new(), Vec::new(), 0);
+        let mut ops = Vec::new();
+        let mut cursors = Vec::new();
+        let mut data_pos = 0;
         for _ in 0..=self.random_below(3) {
             let plain = fixture::op(stream.id, u32::from(self.one_in(2)));
             let mut op = Op {

@@ -64,7 +64,8 @@ async fn start_range_server() -> TestServer {
             .strip_prefix("bytes=")
             .unwrap();
         let (first, last) = range.split_once('-').unwrap();
-        let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
+        let first: usize = first.parse().unwrap();
+        let last: usize = last.parse().unwrap();
         if first >= 10 {
             return CannedResponse::s3_error(416, "InvalidRange", "")
                 .with_header("content-range", "bytes */10");
@@ -130,7 +131,8 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
 #[tokio::test]
 async fn large_body_is_streamed_in_pieces() {
     let content: Bytes = (0..3_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
-    let (total, body) = (length(&content), content.clone());
+    let total = length(&content);
+    let body = content.clone();
     let server = TestServer::start(move |_| CannedResponse::part(body.clone(), 0, total)).await;
     let fetcher = plain_http_fetcher();
     for _ in 0..3 {
@@ -467,7 +469,8 @@ async fn url_with_user_info_or_no_host_is_refused() {
 
 #[tokio::test]
 async fn only_the_configured_ca_is_trusted() {
-    let (right, wrong) = (TestCa::new("right"), TestCa::new("wrong"));
+    let right = TestCa::new("right");
+    let wrong = TestCa::new("wrong");
     // This CA has the right name but a different key.
     let twin = TestCa::new("right");
     let dir = tempfile::tempdir().unwrap();
@@ -549,7 +552,8 @@ async fn tls_mismatch_is_diagnosed() {
 
 #[tokio::test]
 async fn changed_ca_file_is_reloaded() {
-    let (old, new) = (TestCa::new("old"), TestCa::new("new"));
+    let old = TestCa::new("old");
+    let new = TestCa::new("new");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ca.crt");
     fs::write(&path, old.pem()).unwrap();

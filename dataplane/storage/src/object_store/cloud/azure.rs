@@ -10,7 +10,7 @@ use http::{Request, Response, header, request::Builder};
 
 use super::{
     CloudStore, Service,
-    failure::{Advice, Failure},
+    failure::{Failure, ProviderTerms},
     no_retries,
     transport::Transport,
 };
@@ -75,7 +75,7 @@ impl Service for Azure {
     type Client = MicrosoftAzure;
 
     const KEY_FILE: &'static str = "accountKey";
-    const ADVICE: Advice = Advice {
+    const ADVICE: ProviderTerms = ProviderTerms {
         bucket: "container",
         roles: "Storage Blob Data Contributor on the container and Storage Blob Delegator on the \
                 storage account",

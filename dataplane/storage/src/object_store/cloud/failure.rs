@@ -122,7 +122,7 @@ impl ErrorResponse {
 
 /// The words in which a provider's users fix a problem.
 #[derive(Debug)]
-pub(in crate::object_store) struct Advice {
+pub(in crate::object_store) struct ProviderTerms {
     /// The provider's word for a bucket.
     pub(super) bucket: &'static str,
     /// The roles that Pyramid needs.
@@ -143,7 +143,7 @@ pub(super) struct FailureContext<'a> {
     pub(super) server: &'a str,
     /// The file with the credentials, unless they come from the environment.
     pub(super) key_file: Option<&'a Path>,
-    pub(super) advice: &'a Advice,
+    pub(super) advice: &'a ProviderTerms,
 }
 
 impl FailureContext<'_> {
@@ -187,7 +187,7 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
                 | Failure::InvalidResponse(_)
                 | Failure::UnsortedListing => (false, format!("{host} sent an invalid response")),
             };
-            let Advice {
+            let ProviderTerms {
                 identity, roles, ..
             } = advice;
             let fix = format!("set --store-credentials, or {identity} and grant it {roles}");
@@ -237,7 +237,8 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
         advice,
         ..
     } = *context;
-    let (summary, credentials) = (response.summary(server), context.credentials());
+    let summary = response.summary(server);
+    let credentials = context.credentials();
     let transient = |reason| {
         let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
         Error::Unavailable {

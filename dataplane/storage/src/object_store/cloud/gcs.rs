@@ -12,7 +12,7 @@ use pyramid_runtime::{Entropy, SystemEntropy};
 
 use super::{
     CloudStore, Service, client_path,
-    failure::{Advice, ErrorResponse, Failure},
+    failure::{ErrorResponse, Failure, ProviderTerms},
     no_retries,
     transport::Transport,
 };
@@ -44,7 +44,7 @@ impl Service for Gcs {
     type Client = GoogleCloudStorage;
 
     const KEY_FILE: &'static str = "serviceAccountKey";
-    const ADVICE: Advice = Advice {
+    const ADVICE: ProviderTerms = ProviderTerms {
         bucket: "bucket",
         roles: "roles/storage.objectUser on the bucket and, without a key, \
                 roles/iam.serviceAccountTokenCreator on the service account itself",

@@ -239,10 +239,8 @@ async fn bare_404_does_not_prove_that_an_object_is_missing() {
     for url in [GCS, AZURE] {
         let server = TestServer::start(|_| CannedResponse::new(404, "Not Found")).await;
         let (store, _dir) = open(url, &server).await;
-        let (got, deleted) = (
-            store.get(&key("a"), 0..1).await,
-            store.delete(&key("a")).await,
-        );
+        let got = store.get(&key("a"), 0..1).await;
+        let deleted = store.delete(&key("a")).await;
         for result in [got.map(drop), deleted] {
             let Err(Error::Refused { reason, .. }) = &result else {
                 panic!("{result:?}")

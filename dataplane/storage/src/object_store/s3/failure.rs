@@ -408,7 +408,8 @@ where
     }
     match error {
         SdkError::ServiceError(context) => {
-            let (code, message) = (context.err().code(), context.err().message());
+            let code = context.err().code();
+            let message = context.err().message();
             if code.is_none() && context.raw().status().is_success() {
                 return S3Failure::InvalidResponse("a response that cannot be parsed");
             }

@@ -13,7 +13,8 @@ use tokio::{
 
 use super::*;
 use crate::{
-    object_store::{StoreOptions, StoreSettings, check_access},
+    object_store::{StoreOptions, StoreSettings},
+    probe::check_access,
     test_server::{CannedResponse, RecordedRequest, TestCa, TestServer},
 };
 
@@ -189,7 +190,8 @@ fn object(
             .strip_prefix("bytes=")
             .unwrap();
         let (first, last) = range.split_once('-').unwrap();
-        let (first, last): (u64, u64) = (first.parse().unwrap(), last.parse().unwrap());
+        let first: u64 = first.parse().unwrap();
+        let last: u64 = last.parse().unwrap();
         if first >= total {
             return CannedResponse::s3_error(416, "InvalidRange", "");
         }
@@ -650,7 +652,8 @@ async fn rotated_credentials_apply_without_restart() {
 
 #[tokio::test]
 async fn only_the_configured_ca_is_trusted() {
-    let (right, wrong) = (TestCa::new("right"), TestCa::new("wrong"));
+    let right = TestCa::new("right");
+    let wrong = TestCa::new("wrong");
     let server = TestServer::start_tls(&right.issue(), |_| page(&[], None)).await;
     let keys = credentials();
     let open = |name: &'static str, pem: String| {
@@ -818,7 +821,8 @@ async fn serve(
     while !head.ends_with(b"\r\n\r\n") {
         head.push(socket.read_u8().await.unwrap());
     }
-    let (mut consumed_bytes, mut buffer) = (0, vec![0; 64 << 10]);
+    let mut consumed_bytes = 0;
+    let mut buffer = vec![0; 64 << 10];
     while consumed_bytes < STEPS * STEP {
         let remaining_bytes = *allowed.borrow_and_update() - consumed_bytes;
         if remaining_bytes == 0 {
@@ -865,14 +869,13 @@ async fn concurrent_uploads_survive_a_slow_link() {
     let store = S3Store::open(&settings(&endpoint, keys.path(), None))
         .await
         .unwrap();
-    let (store, body) = (Arc::new(store), Bytes::from(vec![7; STEPS * STEP]));
+    let store = Arc::new(store);
+    let body = Bytes::from(vec![7; STEPS * STEP]);
     let mut uploads = JoinSet::new();
     for number in 0..UPLOADS {
-        let (store, body, key) = (
-            Arc::clone(&store),
-            body.clone(),
-            key(&format!("dev/{number}")),
-        );
+        let store = Arc::clone(&store);
+        let body = body.clone();
+        let key = key(&format!("dev/{number}"));
         uploads.spawn(async move { store.put(&key, body, Condition::Absent).await });
     }
     for step in 1..=STEPS {

@@ -10,7 +10,7 @@ use pyramid_wal::WalIdentity;
 
 use crate::log::raft::PeerStatus;
 use crate::member::{Member, MemberPhase};
-use crate::objects::keks::fingerprint;
+use crate::objects::store::keks::fingerprint;
 
 /// The number of shares in a response.
 const TENANT_SHARES_MAX: usize = 16;
@@ -50,8 +50,11 @@ pub(super) fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInf
 
 fn member_info(member: &Member) -> pb::GetInfoResponse {
     let consensus = &member.consensus;
-    let (usage, log) = (member.usage(), member.wal.log_state());
-    let (raft, report, members) = (consensus.status(), consensus.report(), consensus.members());
+    let usage = member.usage();
+    let log = member.wal.log_state();
+    let raft = consensus.status();
+    let report = consensus.report();
+    let members = consensus.members();
     let peers = consensus
         .peers()
         .into_iter()
@@ -144,8 +147,10 @@ fn tenant_shares(member: &Member) -> Vec<pb::TenantShare> {
 
 /// Returns why a leader stores no append, whatever its stream.
 fn append_refusal(member: &Member, state: &State) -> Option<String> {
-    let (consensus, usage) = (&member.consensus, member.usage());
-    let (peers, faults) = (consensus.peers(), consensus.report().faults);
+    let consensus = &member.consensus;
+    let usage = member.usage();
+    let peers = consensus.peers();
+    let faults = consensus.report().faults;
     let acknowledges = |id: u64| {
         id == member.node_id
             || peers
@@ -216,7 +221,8 @@ fn peer_info(peer: PeerStatus, own: &pb::ReplicaReport) -> pb::PeerInfo {
 
 fn kek_infos(member: &Member, state: &State) -> Vec<pb::KekInfo> {
     let shared = &member.chunks.keks;
-    let (keks, has_active) = (shared.loaded(), shared.active(state).is_ok());
+    let keks = shared.loaded();
+    let has_active = shared.active(state).is_ok();
     let waiting = match shared.activation(&member.view, &member.consensus) {
         Ok(None) => String::new(),
         _ if member.consensus.leader_term().is_none() => {

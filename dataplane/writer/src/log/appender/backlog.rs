@@ -15,7 +15,7 @@ use pyramid_wal::WalUsage;
 use tokio::time::Instant;
 
 use super::fair_queue::FairQueue;
-use super::gate::{PADDING_BYTES, UNFLUSHED_APPENDS_MAX};
+use super::gate::{Capacity, PADDING_BYTES, UNFLUSHED_APPENDS_MAX};
 use super::{AppendReply, AppenderRequest};
 use crate::log::admission::{Permit, duration_at};
 use crate::pool::amount;
@@ -37,33 +37,6 @@ const THROTTLE_IDLE: Duration = Duration::from_secs(1);
 
 /// The log counts as shared for this long after appends of two tenants have followed each other.
 const SHARED_DURATION: Duration = Duration::from_secs(60);
-
-/// The kinds of work that the log can take now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Capacity {
-    pub(super) appends: bool,
-    /// Whether small appends may pass the others, if those have to wait.
-    pub(super) small_appends: bool,
-    pub(super) commands: bool,
-}
-
-impl Capacity {
-    /// With this capacity no work waits, so nothing needs to pass.
-    pub(super) const ALL: Self = Self {
-        appends: true,
-        small_appends: false,
-        commands: true,
-    };
-    pub(super) const NONE: Self = Self {
-        appends: false,
-        small_appends: false,
-        commands: false,
-    };
-
-    pub(super) fn takes_appends(self) -> bool {
-        self.appends || self.small_appends
-    }
-}
 
 /// The appends that may use [`Capacity::small_appends`].
 #[derive(Clone, Copy)]
@@ -151,7 +124,8 @@ impl Backlog {
     }
 
     fn enqueue(&mut self, (append, reply): WaitingAppend) {
-        let (tenant, bytes) = (reply.permit.tenant.clone(), reply.permit.bytes);
+        let tenant = reply.permit.tenant.clone();
+        let bytes = reply.permit.bytes;
         self.appends
             .push(tenant, append.stream_id, bytes, (append, reply));
     }
@@ -355,7 +329,8 @@ mod tests {
 
     #[test]
     fn tenant_with_an_entry_per_append_pays_for_the_padding() {
-        let (admission, mut backlog) = (Admission::new(1 << 20, Arc::default()), Backlog::new());
+        let admission = Admission::new(1 << 20, Arc::default());
+        let mut backlog = Backlog::new();
         let usage = |permille: u64| WalUsage {
             max_bytes: 100_000,
             used_bytes: permille * 100,
@@ -375,7 +350,8 @@ mod tests {
 
     #[test]
     fn throttled_append_delays_only_its_own_tenant() {
-        let (mut throttle, start) = (Throttle::default(), Instant::now() + BURST);
+        let mut throttle = Throttle::default();
+        let start = Instant::now() + BURST;
         let [loud, quiet] = ["loud", "quiet"].map(Tenant::named);
         throttle.charge(&loud, 1 << 20, THROTTLED_RATE_MIN, start);
         assert_eq!(

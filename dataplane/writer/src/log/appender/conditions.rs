@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use pyramid_protocol::{Canary, Offset, Position, StreamId};
+use pyramid_protocol::{Offset, Position, StreamId};
 use pyramid_state::Tenant;
 use tokio::time::Instant;
 
@@ -148,12 +148,7 @@ impl Conditions {
     ) -> Verdict {
         let stream_id = condition.since.stream_id;
         let mut table = self.take(stream_id).unwrap_or_else(|| {
-            let floor = if Canary::KeyTableStartsAtZero.is_planted() {
-                Offset::START
-            } else {
-                end
-            };
-            let keys = KeyTable::new(floor, self.proposed);
+            let keys = KeyTable::new(end, self.proposed);
             Box::new(StreamTable {
                 keys,
                 tenant: tenant.clone(),
@@ -275,7 +270,7 @@ fn decide(table: &mut KeyTable, condition: &mut Condition, completed: u64) -> Ve
     // A refusal that rests on the floor waits too. The append in flight may be an earlier attempt of
     // this one, and the client looks for its record only before `wait_for`.
     let number = table.newest_in_flight(keys);
-    if !is_certain && number > completed && !Canary::IgnoresKeysInFlight.is_planted() {
+    if !is_certain && number > completed {
         *wait_count += 1;
         return if *wait_count > WAITS_MAX {
             Verdict::Undecided

@@ -7,8 +7,6 @@ use pyramid_state::{Ledger, Tenant};
 use pyramid_wal as wal;
 use tokio::sync::watch;
 
-use super::backlog::Capacity;
-
 /// The maximum number of unflushed entries with appends: one being flushed and one ready.
 pub(super) const UNFLUSHED_APPENDS_MAX: usize = 2;
 
@@ -25,6 +23,33 @@ const UNFLUSHED_COMMAND_BYTES_MAX: u64 = 1 << 20;
 /// The bytes that an unflushed command or small entry counts for in addition to its length, because it
 /// may get a block of the log to itself.
 pub(super) const PADDING_BYTES: u64 = 4096;
+
+/// The kinds of work that the log can take now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Capacity {
+    pub(super) appends: bool,
+    /// Whether small appends may pass the others, if those have to wait.
+    pub(super) small_appends: bool,
+    pub(super) commands: bool,
+}
+
+impl Capacity {
+    /// With this capacity no work waits, so nothing needs to pass.
+    pub(super) const ALL: Self = Self {
+        appends: true,
+        small_appends: false,
+        commands: true,
+    };
+    pub(super) const NONE: Self = Self {
+        appends: false,
+        small_appends: false,
+        commands: false,
+    };
+
+    pub(super) fn takes_appends(self) -> bool {
+        self.appends || self.small_appends
+    }
+}
 
 /// The effect of an entry on log space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -329,7 +354,8 @@ mod tests {
     #[test]
     fn shared_log_takes_one_large_entry_and_small_ones_beside_it() {
         let (_files, receiver) = watch::channel(log(0, true));
-        let (mut gate, tenant) = (ProposalGate::new(receiver), Tenant::named("a"));
+        let mut gate = ProposalGate::new(receiver);
+        let tenant = Tenant::named("a");
         let mut record = |number, len_bytes| {
             gate.record_appends(
                 number,

@@ -85,7 +85,8 @@ impl Consensus {
     /// Succeeds if this replica or any peer reaches the Writer address of `own`. Some networks do not
     /// let a host call its own address.
     async fn check_writer_address(&self, own: &Node) -> Result<(), String> {
-        let (clients, members) = (&self.shared.clients, self.members());
+        let clients = &self.shared.clients;
+        let members = self.members();
         let Err(error) = clients.call_writer_address(own).await else {
             return Ok(());
         };
@@ -105,7 +106,8 @@ impl Consensus {
     /// Calls this replica's recorded Raft address until a call reaches this process, and announces a
     /// fault if that takes longer than an election.
     pub(super) async fn confirm_address(self) {
-        let (peers, clients) = (&self.shared.peers, &self.shared.clients);
+        let peers = &self.shared.peers;
+        let clients = &self.shared.clients;
         let RaftTiming {
             heartbeat,
             election_min,
@@ -116,11 +118,13 @@ impl Consensus {
         }
         let retries = stream::repeat(()).then(|()| sleep(heartbeat));
         let calls = stream::iter([()]).chain(retries).map(|()| async {
-            let (node, started) = (peers.own_node()?, Instant::now());
+            let node = peers.own_node()?;
+            let started = Instant::now();
             clients.reconnect(node.id);
             Some((clients.ping(&node).await, node.raft_address, started))
         });
-        let (mut calls, mut failing_since) = (pin!(calls.buffer_unordered(CALLS_MAX)), None);
+        let mut calls = pin!(calls.buffer_unordered(CALLS_MAX));
+        let mut failing_since = None;
         while let Some(call) = calls.next().await {
             let Some((result, address, started)) = call else {
                 continue;

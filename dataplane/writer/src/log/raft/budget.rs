@@ -35,7 +35,8 @@ impl Consensus {
     /// Returns why a learner with this budget must not vote, if it is too small for the log. The text
     /// does not change as the log grows, because the operator stores it.
     pub(super) fn too_small(&self, max_bytes: u64) -> Option<String> {
-        let (wal, budget_bytes) = (&self.shared.peers.wal, self.budget_usage().max_bytes);
+        let wal = &self.shared.peers.wal;
+        let budget_bytes = self.budget_usage().max_bytes;
         let is_too_small = max_bytes < budget_bytes && wal.usage_within(max_bytes).is_over_budget();
         let enough_bytes = budget_bytes.saturating_add(wal.reserved_bytes());
         is_too_small.then(|| {
@@ -69,7 +70,8 @@ impl Consensus {
 
     /// Returns the known budgets of the voters, sorted by node id. A single voter needs none.
     pub(crate) fn voter_budgets(&self, peers: &[PeerStatus]) -> Vec<VoterBudget> {
-        let (wal, view) = (&self.shared.peers.wal, &self.shared.peers.view);
+        let wal = &self.shared.peers.wal;
+        let view = &self.shared.peers.view;
         let announced = |peer: &PeerStatus| {
             (
                 peer.node_id,
@@ -180,11 +182,9 @@ mod tests {
 
     #[test]
     fn smallest_budget_is_lowered_only_if_all_its_equals_are() {
-        let (large, lowered, fitted) = (
-            budget(1, 11, false),
-            budget(2, 10, true),
-            budget(3, 10, false),
-        );
+        let large = budget(1, 11, false);
+        let lowered = budget(2, 10, true);
+        let fitted = budget(3, 10, false);
         assert_eq!(smallest(&[large, lowered]), Some(lowered));
         assert_eq!(smallest(&[large, lowered, fitted]), Some(fitted));
         assert_eq!(smallest(&[lowered, fitted]), None);

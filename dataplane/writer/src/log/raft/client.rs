@@ -185,7 +185,8 @@ impl ClientFactory {
     /// Opens or checks both connections to each other voter, and returns the voters that respond on
     /// both within `limit`.
     pub(super) async fn reach_voters(&self, limit: Duration) -> Vec<u64> {
-        let (members, mut calls) = (self.peers.members(), Vec::new());
+        let members = self.peers.members();
+        let mut calls = Vec::new();
         for node in members.nodes.values() {
             if node.id != self.peers.own.node_id && members.is_voter(node.id) {
                 calls.push(self.reach(node, limit));
@@ -302,7 +303,8 @@ impl ConnectionPool {
     }
 
     fn get(&self, node_id: u64, address: &str) -> Result<PeerConnections, Status> {
-        let (mut by_node, key) = (self.by_node.lock(), (node_id, address.to_owned()));
+        let mut by_node = self.by_node.lock();
+        let key = (node_id, address.to_owned());
         if let Some(connections) = by_node.get(&key) {
             return Ok(connections.clone());
         }
@@ -406,7 +408,8 @@ impl PeerClient {
         let error = result.as_ref().err().map(describe);
         // Heartbeats continue while a follower refuses entries, so they would make the log flap.
         if !self.is_heartbeat && self.peers.set_error(self.target.node_id, error.clone()) {
-            let (replica, address) = (self.target.node_id, self.address());
+            let replica = self.target.node_id;
+            let address = self.address();
             match &error {
                 Some(error) => {
                     tracing::warn!(
@@ -428,10 +431,8 @@ impl PeerClient {
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, Status> {
-        let (mut rpc, request) = (
-            self.control()?,
-            wire::encode_vote_request(self.header(), request),
-        );
+        let mut rpc = self.control()?;
+        let request = wire::encode_vote_request(self.header(), request);
         let response = if is_pre_vote {
             rpc.pre_vote(request).await
         } else {
@@ -527,7 +528,8 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (replica, index) = (self.target.node_id, snapshot.snapshot.index);
+        let replica = self.target.node_id;
+        let index = snapshot.snapshot.index;
         let attempt = SnapshotAttempt::start(&self.peers, replica, index);
         if attempt.is_first {
             tracing::info!(
@@ -620,7 +622,8 @@ impl<'s> AppendPipeline<'s> {
         input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
     ) -> Self {
         let (requests, body) = mpsc::channel(window::REQUESTS_MAX);
-        let (connections, is_heartbeat) = (client.connections(), client.is_heartbeat);
+        let connections = client.connections();
+        let is_heartbeat = client.is_heartbeat;
         let call = async move {
             let PeerConnections {
                 entries, control, ..
@@ -649,7 +652,8 @@ impl<'s> AppendPipeline<'s> {
     fn forward(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
         let Some(request) = request else {
             self.send_delayed();
-            (self.requests, self.waiting_since) = (None, Instant::now());
+            self.requests = None;
+            self.waiting_since = Instant::now();
             return;
         };
         // This request announces the same commit, or a later one.

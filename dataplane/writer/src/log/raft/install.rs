@@ -57,7 +57,8 @@ impl Installer {
         let in_progress =
             in_progress.map_err(|_| Status::unavailable("the replica is installing a snapshot"))?;
         let attempt = SnapshotAttempt::start(peers, peers.own.node_id, descriptor.index);
-        let (raft, requests) = (raft.clone(), self.requests.clone());
+        let raft = raft.clone();
+        let requests = self.requests.clone();
         // The task outlives a cancelled call, so that the steps of two installations never mix.
         let installing = tokio::spawn(async move {
             let _in_progress = in_progress;

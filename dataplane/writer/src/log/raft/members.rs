@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::{self as stored, Node};
-use pyramid_protocol::{Canary, LogId};
 
 /// A membership. A replica uses the newest one in its log, whether it is committed or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,10 +67,6 @@ impl Members {
     /// Returns whether the replicas that satisfy `counts` are a majority of the voters, and also of
     /// the outgoing voters.
     pub fn is_quorum(&self, counts: impl Fn(u64) -> bool) -> bool {
-        // The canary is a deliberate bug for `make canaries`.
-        if Canary::CountsLearners.is_planted() {
-            return 2 * self.nodes.keys().filter(|id| counts(**id)).count() > self.voters.len();
-        }
         let is_majority =
             |set: &BTreeSet<u64>| 2 * set.iter().filter(|id| counts(**id)).count() > set.len();
         !self.voters.is_empty() && self.voter_sets().all(is_majority)
@@ -128,7 +124,8 @@ pub(crate) mod tests {
     #[test]
     fn quorum_needs_a_majority_of_each_set_and_no_learner() {
         let is_quorum = |members: &Members, ids: &[u64]| members.is_quorum(|id| ids.contains(&id));
-        let (three, joint) = (members(&[], &[1, 2, 3]), members(&[1, 2, 3], &[1, 4, 5]));
+        let three = members(&[], &[1, 2, 3]);
+        let joint = members(&[1, 2, 3], &[1, 4, 5]);
         assert!(is_quorum(&three, &[1, 3]));
         assert!(!is_quorum(&three, &[1, 4, 5, 6]));
         assert!(is_quorum(&joint, &[1, 2, 4]));

@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::stored::v1::{Fence, Node, VoterBudget};
 use pyramid_protocol::pb::v1::{RaftHeader, ReplicaId, ReplicaReport};
 use pyramid_runtime::{Clock, millis};
@@ -214,7 +213,9 @@ impl SnapshotAttempt {
 
     pub(super) fn succeed(self) {
         self.peers.update(self.node_id, |record| {
-            (record.snapshot, record.install_error, record.waiting) = (None, None, None);
+            record.snapshot = None;
+            record.install_error = None;
+            record.waiting = None;
         });
     }
 
@@ -318,7 +319,8 @@ impl Peers {
 
     /// Returns the header of a message in a call that has already carried the report `sent`.
     pub(super) fn next_header(&self, receiver: &ReplicaId, sent: &mut Bytes) -> RaftHeader {
-        let (usage, report) = (self.wal.usage(), self.report.lock().1.clone());
+        let usage = self.wal.usage();
+        let report = self.report.lock().1.clone();
         let is_known = std::mem::replace(sent, report.clone()) == report;
         RaftHeader {
             cluster_id: self.cluster_id.clone(),
@@ -340,10 +342,8 @@ impl Peers {
     /// replica was away.
     pub(super) fn receive_request(&self, header: Option<RaftHeader>) -> Result<ReplicaId, Status> {
         let header = header.unwrap_or_default();
-        let (members, node_id) = (
-            self.members(),
-            header.sender.as_ref().map_or(0, |it| it.node_id),
-        );
+        let members = self.members();
+        let node_id = header.sender.as_ref().map_or(0, |it| it.node_id);
         let known = members.nodes.get(&node_id);
         // A lost log may have had members that the log of a later epoch does not know.
         if known.is_none() && header.cluster_id == self.cluster_id {
@@ -373,10 +373,8 @@ impl Peers {
                 )));
             }
         }
-        self.receive(header, |sender| match known {
-            Some(node) => node.disk_id == sender.disk_id,
-            // The canary is a deliberate bug for `make canaries`.
-            None => !Canary::RefusesUnknownLeader.is_planted() || members.nodes.is_empty(),
+        self.receive(header, |sender| {
+            known.is_none_or(|node| node.disk_id == sender.disk_id)
         })
     }
 
@@ -394,17 +392,16 @@ impl Peers {
                 "the replica belongs to another cluster",
             ));
         }
-        // The canary is a deliberate bug for `make canaries`: one disk can count as two voters.
-        let is_checked = !Canary::AcknowledgesForOtherNode.is_planted();
-        if is_checked && receiver != self.own {
-            let (own, meant) = (self.own.node_id, receiver.node_id);
+        if receiver != self.own {
+            let own = self.own.node_id;
+            let meant = receiver.node_id;
             return Err(Status::permission_denied(if own == meant {
                 format!("replica {own} has another volume than the one it joined with")
             } else {
                 format!("the address belongs to replica {own}, not to replica {meant}")
             }));
         }
-        if is_checked && !is_expected(&sender) {
+        if !is_expected(&sender) {
             return Err(Status::permission_denied(format!(
                 "replica {} has another volume than the one it joined with",
                 sender.node_id
@@ -450,7 +447,7 @@ impl Peers {
     pub(super) fn receive_refusal(&self, node_id: u64, status: &Status) {
         if status.metadata().contains_key(REMOVED_KEY) {
             self.update(node_id, |record| {
-                record.reported_removal_at = Some(Instant::now())
+                record.reported_removal_at = Some(Instant::now());
             });
         }
     }
@@ -512,7 +509,7 @@ impl Peers {
     /// Records that a peer has called this replica as the leader of `term`.
     pub(super) fn record_leader_call(&self, node_id: u64, term: u64) {
         self.update(node_id, |record| {
-            record.led = record.led.max(Some((term, Instant::now())))
+            record.led = record.led.max(Some((term, Instant::now())));
         });
     }
 
@@ -575,10 +572,6 @@ impl Peers {
     /// Returns the time that the clocks of a majority have reached.
     pub(super) fn majority_wall_ms(&self) -> u64 {
         let own_ms = self.clock.wall_ms();
-        // The canary is a deliberate bug for `make canaries`.
-        if Canary::TrustsLeaderClock.is_planted() {
-            return own_ms;
-        }
         let records = self.records.lock().clone();
         let readings = records.into_iter().filter_map(|(id, record)| {
             let contact = record

@@ -54,7 +54,8 @@ impl Consensus {
         &self,
         change: impl Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
     ) -> Result<(), ChangeError> {
-        let (mut status, term) = (self.watch_status(), self.leader_term());
+        let mut status = self.watch_status();
+        let term = self.leader_term();
         let deposed = async {
             drop(
                 status
@@ -74,7 +75,8 @@ impl Consensus {
             },
         }
         // The monitor may not have seen the change yet, and the caller's next step depends on it.
-        let (raft, consensus) = (&self.raft, self.clone());
+        let raft = &self.raft;
+        let consensus = self.clone();
         let update = raft.with_raft_state(move |state| {
             consensus.set_members(&Arc::clone(state.membership_state.effective()));
         });

@@ -147,12 +147,16 @@ impl Consensus {
 
     /// Announces the hash of this replica's State after the entry at `index`.
     pub(crate) fn set_state_hash(&self, index: u64, hash: [u8; 32]) {
-        let (hash, mut hashes) = (Bytes::copy_from_slice(&hash), self.shared.hashes.lock());
+        let hash = Bytes::copy_from_slice(&hash);
+        let mut hashes = self.shared.hashes.lock();
         hashes.insert(index, hash.clone());
         if hashes.len() > HASHES_MAX {
             hashes.pop_first();
         }
-        self.update_report(|report| (report.state_hash_index, report.state_hash) = (index, hash));
+        self.update_report(|report| {
+            report.state_hash_index = index;
+            report.state_hash = hash;
+        });
     }
 
     /// Compares the hashes that the peers have announced with this replica's.

@@ -315,7 +315,7 @@ impl Raft for RaftService {
         let mut reached_node_ids = Vec::new();
         if as_successor {
             self.check_may_lead()?;
-            // This is also the time that openraft allows a vote request.
+            // `election_min` is openraft's timeout for a vote request.
             reached_node_ids = self.clients.reach_voters(self.timing.election_min).await;
             reached_node_ids.push(self.peers.own.node_id);
         }
@@ -424,7 +424,8 @@ impl AppendReader {
     /// Waits until all entries fit, or until some do and no flush is pending. Returns their number.
     async fn wait_for_space(&mut self, entries: &[pb::RaftEntry]) -> Option<usize> {
         let wal = &self.call.service.wal;
-        let (mut space, mut flushed) = (wal.space(), wal.flushed());
+        let mut space = wal.space();
+        let mut flushed = wal.flushed();
         let mut unflushed = self.call.unflushed.subscribe();
         // The free space does not account for the unflushed entries of an earlier call.
         while !self.has_entries && !is_flushed(wal, &mut flushed) {

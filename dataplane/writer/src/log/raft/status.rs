@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures::future::join_all;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use pyramid_protocol::Canary;
 use pyramid_protocol::pb::v1::ReplicaReport;
 use pyramid_wal::{Vote, WalUsage};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -96,7 +95,7 @@ pub struct PeerStatus {
     pub is_caught_up: bool,
     /// Whether the peer is a learner whose budget is too small for the current log.
     pub is_too_small: bool,
-    /// Why the peer does not receive the log, or is too small for it.
+    /// Why replication to this peer fails, such as a WAL budget that is too small.
     pub error: Option<String>,
     /// What the peer has last announced.
     pub report: Arc<ReplicaReport>,
@@ -243,9 +242,7 @@ impl Consensus {
     pub(super) fn set_members(&self, stored: &StoredMembership) {
         let id = stored.log_id().as_ref().map(wal_log_id);
         let members = Members::from_stored(id, stored_membership(stored.membership()));
-        // The canary is a deliberate bug for `make canaries`.
-        let is_single = members.nodes.keys().eq([&self.node_id()])
-            || (Canary::StaysSingleAfterGrowth.is_planted() && !self.is_replicated());
+        let is_single = members.nodes.keys().eq([&self.node_id()]);
         self.shared.clients.retain(&members);
         self.shared.peers.set_members(members);
         self.shared
@@ -265,7 +262,8 @@ impl Consensus {
                 metrics.last_log.map(|id| id.index()),
             )
         };
-        let (members, election_max) = (self.members(), self.shared.timing.election_max);
+        let members = self.members();
+        let election_max = self.shared.timing.election_max;
         let caught_up_at = self.shared.progress.lock().recent_commit;
         let others = members
             .nodes
@@ -362,7 +360,8 @@ impl Consensus {
 
     /// Keeps the status current until Raft stops. A single replica needs no timer.
     pub(super) async fn monitor(self) {
-        let (mut metrics, mut known) = (self.raft.server_metrics(), None);
+        let mut metrics = self.raft.server_metrics();
+        let mut known = None;
         loop {
             let stored = Arc::clone(&metrics.borrow_watched().membership_config);
             // The first metrics may be older than the membership that the replica started with.
@@ -545,11 +544,9 @@ impl Consensus {
                 metrics.cluster_committed.as_ref().map(wal_log_id),
             )
         };
-        let (members, own_id, lease) = (
-            self.members(),
-            self.node_id(),
-            self.shared.timing.election_max,
-        );
+        let members = self.members();
+        let own_id = self.node_id();
+        let lease = self.shared.timing.election_max;
         // Without the lease, openraft refuses proposals. The only voter needs none.
         let has_lease = members.is_quorum(|id| id == own_id)
             || acknowledged.is_some_and(|at| openraft::Instant::elapsed(&at.into_inner()) < lease);
@@ -621,11 +618,13 @@ impl Consensus {
 
     /// Samples the commit index of the leader of `term`. Returns whether that term is new.
     fn sample_commit(&self, term: Option<u64>) -> bool {
-        let (committed, now) = (self.committed(), Instant::now());
+        let committed = self.committed();
+        let now = Instant::now();
         let mut progress = self.shared.progress.lock();
         let is_new = progress.elected.map(|(term, _)| term) != term;
         if is_new {
-            let (elected, sample) = (term.map(|term| (term, now)), Some((committed, now)));
+            let elected = term.map(|term| (term, now));
+            let sample = Some((committed, now));
             *progress = LeaderProgress {
                 elected,
                 recent_commit: committed,
@@ -733,7 +732,8 @@ fn majority_usage(own_id: u64, members: &Members, peers: &[PeerStatus]) -> Optio
         .filter_map(|peer| Some((peer.node_id, peer.usage?)))
         .collect();
     usages.sort_by_key(|(_, usage)| usage.fullness());
-    let (mut majority, mut fullest) = (vec![own_id], None);
+    let mut majority = vec![own_id];
+    let mut fullest = None;
     for (node_id, usage) in usages {
         if members.is_quorum(|id| majority.contains(&id)) {
             break;
@@ -850,7 +850,8 @@ mod tests {
             status = status.next(1, term, leader, now);
             (status.role, status.leader_changes)
         });
-        let (none, follower) = ((Role::Leaderless, 0), (Role::Follower, 0));
+        let none = (Role::Leaderless, 0);
+        let follower = (Role::Follower, 0);
         assert_eq!(
             seen,
             [none, follower, none, follower, none, (Role::Leader, 1)]

@@ -19,7 +19,7 @@ use openraft::impls::ProgressResponder;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder};
 use parking_lot::Mutex;
-use pyramid_protocol::{Canary, LogId};
+use pyramid_protocol::LogId;
 use pyramid_state::ApplyResult;
 use pyramid_state::entry::{self, Entry, Stamp};
 use pyramid_state::view::View;
@@ -126,7 +126,9 @@ impl LogStore {
     /// Returns the store, and a watch on the stamp of the newest flushed appender entry.
     pub(super) fn new(wal: Wal, node_id: u64) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
-        let (wal, shared, unsupported) = (Arc::new(wal), Arc::default(), Arc::default());
+        let wal = Arc::new(wal);
+        let shared = Arc::default();
+        let unsupported = Arc::default();
         (
             Self {
                 wal,
@@ -223,7 +225,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RangeInclusive<LogIdOf>,
     ) -> io::Result<Vec<LogIdOf>> {
-        let (first, last) = (wal_log_id(range.start()), wal_log_id(range.end()));
+        let first = wal_log_id(range.start());
+        let last = wal_log_id(range.end());
         // The default implementation searches the entries, but the WAL already knows the terms.
         Ok(self
             .wal
@@ -266,7 +269,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> Self {
-        // Each reader has its own cursor.
+        // Each reader has its own resume point.
         Self {
             wal: Arc::new(Wal::clone(&self.wal)),
             ..self.clone()
@@ -274,10 +277,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf) -> io::Result<()> {
-        // This is a deliberate bug for `make canaries`: a crash can forget a granted vote.
-        if Canary::VotesBeforeFlush.is_planted() {
-            return Ok(self.wal.save_vote(wal_vote(vote), Box::new(drop))?);
-        }
         until_flushed(|on_flushed| self.wal.save_vote(wal_vote(vote), on_flushed)).await
     }
 
@@ -308,11 +307,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .iter()
             .rev()
             .find_map(|entry| entry::stamp_of(&entry.payload));
-        let (newest, shared, started) = (
-            self.flushed.clone(),
-            Arc::clone(&self.shared),
-            Instant::now(),
-        );
+        let newest = self.flushed.clone();
+        let shared = Arc::clone(&self.shared);
+        let started = Instant::now();
         let on_flushed: wal::Callback = Box::new(move |result| {
             shared.flush_time.lock().record(started, Instant::now());
             if let (Ok(()), Some(stamp)) = (&result, stamp) {
@@ -320,12 +317,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             callback.io_completed(result);
         });
-        // This is a deliberate bug for `make canaries`: it acknowledges entries before the flush.
-        if Canary::AcknowledgesBeforeFlush.is_planted() {
-            self.wal.append(entries, Box::new(drop))?;
-            on_flushed(Ok(()));
-            return Ok(());
-        }
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         let is_following = || {
             self.wal

@@ -28,7 +28,8 @@ impl RaftThread {
     pub(crate) fn start(threads: Threads, has_peers: bool) -> io::Result<Self> {
         let tasks = Mutex::default();
         if threads == Threads::Inline {
-            let (runtime, stop) = (Handle::current(), CancellationToken::new());
+            let runtime = Handle::current();
+            let stop = CancellationToken::new();
             return Ok(Self {
                 runtime,
                 stop,

@@ -113,7 +113,8 @@ mod tests {
             window.push(&request(&[]));
         }
         window.push(&request(&[1]));
-        let (whole, before) = (|| Acknowledgement::Full, Acknowledgement::UpTo(PREV_LOG_ID));
+        let whole = || Acknowledgement::Full;
+        let before = Acknowledgement::UpTo(PREV_LOG_ID);
         assert_eq!(
             [(); 4].map(|()| window.pop()),
             [before, Acknowledgement::Skip, whole(), whole()]

@@ -34,40 +34,40 @@ pub(super) struct Round {
     /// are.
     visited: Vec<String>,
     /// The subscription after which the next round starts.
-    pub(super) cursor: String,
+    pub(super) resume_after: String,
     /// Whether further changes did not fit.
     is_full: bool,
 }
 
 /// Records positions whenever this replica leads. Never returns.
 pub(crate) async fn run(member: Arc<Member>) {
-    let mut cursor = String::new();
+    let mut resume_after = String::new();
     loop {
         member.appender.wait_for_leadership().await;
         sleep(INTERVAL).await;
-        record_round(&member, &mut cursor).await;
+        record_round(&member, &mut resume_after).await;
     }
 }
 
 /// Records what has changed since the last round, before a leader shuts down. Pushers report their
 /// positions again, but one that has left was the only other holder of its count of parked records.
 pub(crate) async fn finish(member: &Member) {
-    let mut cursor = String::new();
-    let rounds = async { while record_round(member, &mut cursor).await {} };
+    let mut resume_after = String::new();
+    let rounds = async { while record_round(member, &mut resume_after).await {} };
     if timeout(FINISH_TIMEOUT, Box::pin(rounds)).await.is_err() {
         tracing::info!("shutting down without recording the last positions of pushers");
     }
 }
 
 /// Writes at most one entry. Returns whether it was written and further changes did not fit.
-async fn record_round(member: &Member, cursor: &mut String) -> bool {
+async fn record_round(member: &Member, resume_after: &mut String) -> bool {
     if member.check_serving().is_err() {
         return false;
     }
     let Some(mut snapshot) = LagSnapshot::take(member) else {
         return false;
     };
-    let round = next_round(&snapshot, cursor).await;
+    let round = next_round(&snapshot, resume_after).await;
     let (mut final_reports, deleted): (BTreeMap<_, _>, _) = take(&mut snapshot.final_reports)
         .into_iter()
         .partition(|(name, _)| snapshot.state.subscription(name).is_some());
@@ -88,13 +88,13 @@ async fn record_round(member: &Member, cursor: &mut String) -> bool {
     }
     final_reports.retain(|name, _| round.visited.binary_search(name).is_ok());
     member.attachments.forget_final_reports(&final_reports);
-    *cursor = round.cursor;
+    *resume_after = round.resume_after;
     round.is_full
 }
 
-/// Collects changes until an entry is full, starting after the subscription `cursor`. It lets other
-/// tasks run in between.
-pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
+/// Collects changes until an entry is full, starting after the subscription `resume_after`. It lets
+/// other tasks run in between.
+pub(super) async fn next_round(snapshot: &LagSnapshot, resume_after: &str) -> Round {
     let LagSnapshot {
         state,
         pushers,
@@ -103,9 +103,10 @@ pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
     } = snapshot;
     let earlier = state
         .subscriptions("")
-        .take_while(|it| it.name.as_str() <= cursor);
-    let (mut round, mut bytes) = (Round::default(), 0);
-    for subscription in state.subscriptions(cursor).chain(earlier) {
+        .take_while(|it| it.name.as_str() <= resume_after);
+    let mut round = Round::default();
+    let mut bytes = 0;
+    for subscription in state.subscriptions(resume_after).chain(earlier) {
         let name = &subscription.name;
         let has_final_reports = final_reports.contains_key(name);
         if !(has_final_reports || pushers.contains_key(name) || state.has_positions(name)) {
@@ -113,7 +114,8 @@ pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
         }
         let positions = snapshot.of(subscription).changed_positions();
         if !positions.is_empty() {
-            let (name, uid) = (name.clone(), uid(subscription).to_owned());
+            let name = name.clone();
+            let uid = uid(subscription).to_owned();
             let changes = SubscriptionPositions {
                 name,
                 uid,
@@ -129,7 +131,7 @@ pub(super) async fn next_round(snapshot: &LagSnapshot, cursor: &str) -> Round {
         round
             .visited
             .extend(has_final_reports.then(|| name.clone()));
-        round.cursor.clone_from(name);
+        round.resume_after.clone_from(name);
         tokio::task::yield_now().await;
     }
     round.visited.sort_unstable();

@@ -54,7 +54,8 @@ fn ten_records() -> TestLog {
 fn ship(log: &mut TestLog) {
     log.command(key_stored(ORDERS, 3));
     for number in 0..5 {
-        let (intent, base) = (log.next_id().index, u64::from(number) * 2);
+        let intent = log.next_id().index;
+        let base = u64::from(number) * 2;
         log.command(seal(ORDERS, base, base + 2));
         let mut committed = commit(intent, base, base + 2, (number, number + 1));
         let chunk = committed.chunk.as_mut().unwrap();
@@ -187,15 +188,15 @@ fn lag(log: &TestLog, reports: &[pb::StreamReport]) -> (Option<u64>, Option<u64>
 }
 
 /// Runs one round, and returns the names of the subscriptions that it recorded.
-async fn record(log: &mut TestLog, pushers: &[Pusher], cursor: &mut String) -> Vec<String> {
-    let round = next_round(&snapshot(log, pushers), cursor).await;
+async fn record(log: &mut TestLog, pushers: &[Pusher], resume_after: &mut String) -> Vec<String> {
+    let round = next_round(&snapshot(log, pushers), resume_after).await;
     let names = round.changes.iter().map(|it| it.name.clone()).collect();
     let command = stored::RememberPositions {
         subscriptions: round.changes,
     };
     assert!(command.encoded_len() <= ENTRY_BYTES_MAX);
     log.command(Command::RememberPositions(command));
-    *cursor = round.cursor;
+    *resume_after = round.resume_after;
     names
 }
 
@@ -550,7 +551,7 @@ async fn large_subscriptions_do_not_hide_a_halt() {
 async fn subscriptions_take_turns_when_an_entry_is_full() {
     let names = ["a", "b", "c"].map(|name| name.repeat(NAME_BYTES_MAX));
     let (mut log, mut reports) = large_subscriptions(names.each_ref().map(String::as_str));
-    let mut cursor = String::new();
+    let mut resume_after = String::new();
     for (round, expected) in (0..).zip(["a", "b", "c", "a"]) {
         // These are the largest numbers that a pusher can get recorded.
         for report in &mut reports {
@@ -560,13 +561,15 @@ async fn subscriptions_take_turns_when_an_entry_is_full() {
                 epoch: u32::MAX,
                 offset,
             });
-            (report.parked_in_a_row, report.retry_hash) = (u32::MAX, u32::MAX);
-            (report.parked_records, report.parked_time_ms) = (u64::MAX, u64::MAX);
+            report.parked_in_a_row = u32::MAX;
+            report.retry_hash = u32::MAX;
+            report.parked_records = u64::MAX;
+            report.parked_time_ms = u64::MAX;
         }
         let pushers = names
             .each_ref()
             .map(|name| pusher(name, "p", reports.clone()));
-        let recorded = record(&mut log, &pushers, &mut cursor).await;
+        let recorded = record(&mut log, &pushers, &mut resume_after).await;
         assert_eq!(
             recorded.iter().map(|name| &name[..1]).collect::<String>(),
             expected
@@ -610,7 +613,8 @@ async fn outdated_report_is_shown_without_its_state() {
 
 #[tokio::test(start_paused = true)]
 async fn append_error_of_any_pod_is_shown() {
-    let (log, healthy) = (ten_records(), pusher("s", "p", [at(10)]));
+    let log = ten_records();
+    let healthy = pusher("s", "p", [at(10)]);
     let failing = Pusher {
         append_error: "cause".into(),
         ..pusher("s", "q", [])
@@ -716,7 +720,9 @@ async fn pod_that_has_gone_counts_for_its_shard_and_the_children() {
 async fn outlived_pod_is_unknown_even_without_pushers() {
     let is_known = |is_outlived| {
         let mut snapshot = snapshot(&ten_records(), &[]);
-        let (name, uid, caller) = ("gone".to_owned(), "uid".to_owned(), Caller::Local);
+        let name = "gone".to_owned();
+        let uid = "uid".to_owned();
+        let caller = Caller::Local;
         let pod = VanishedPod {
             name,
             caller,
@@ -734,7 +740,9 @@ async fn outlived_pod_is_unknown_even_without_pushers() {
 async fn vanished_pod_makes_a_broadcast_lag_unknown() {
     let shown = |log: &TestLog, uid: &str| {
         let mut snapshot = snapshot(log, &[pusher("s", "p", [at(10)])]);
-        let (name, uid, caller) = ("gone".to_owned(), uid.to_owned(), Caller::Local);
+        let name = "gone".to_owned();
+        let uid = uid.to_owned();
+        let caller = Caller::Local;
         let pod = VanishedPod {
             name,
             caller,
@@ -751,7 +759,8 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
             stats.streams.remove(0).pod,
         )
     };
-    let (mut log, caught_up) = (ten_records(), (1, Some(0), 0, "p".to_owned()));
+    let mut log = ten_records();
+    let caught_up = (1, Some(0), 0, "p".to_owned());
     assert_eq!(shown(&log, "uid"), (1, None, 1, "gone".to_owned()));
     assert_eq!(shown(&log, "earlier object"), caught_up);
     let mode = DeliveryMode::Exclusive.into();

@@ -121,7 +121,8 @@ impl Model {
                     if report.state() == PushState::Standby {
                         report.retrying_ms = 0;
                     }
-                    (report.state, report.accepted) = (PushState::Standby.into(), None);
+                    report.state = PushState::Standby.into();
+                    report.accepted = None;
                 });
             }
             let (state, offset) = if pod.health == Down {
@@ -204,7 +205,8 @@ impl Model {
             let claims: Vec<_> = self.streams_of(*id).into_iter().map(claim).collect();
             table.claim(&candidate(*id, pod), &claims, self.now);
         }
-        (self.table, self.may_grant) = (table, false);
+        self.table = table;
+        self.may_grant = false;
         self.run(3);
         self.may_grant = true;
     }
@@ -265,7 +267,9 @@ fn lease_of_a_silent_pusher_lasts_three_seconds() {
     assert_eq!(model.loads(), [0, 1]);
     model.pod(1).is_silent = false;
     model.run(30);
-    let (stream, from, to) = ("0000".into(), "1".into(), "2".into());
+    let stream = "0000".into();
+    let from = "1".into();
+    let to = "2".into();
     assert_eq!(
         model.moves,
         [Move {

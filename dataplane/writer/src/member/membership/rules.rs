@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use pyramid_protocol::Canary;
 use pyramid_protocol::limits::{MEMBERS_MAX, VOTERS_MAX};
 use pyramid_protocol::pb::stored::v1::Node;
 use pyramid_protocol::pb::v1::{FaultKind, Reason, Refusal, ReplicaFault};
@@ -13,7 +12,7 @@ use pyramid_state::{NODE_IDS_PER_EPOCH, State};
 
 use crate::log::raft::{Members, PeerStatus};
 use crate::member::refusals::bad_request;
-use crate::objects::keks;
+use crate::objects::store::keks;
 
 /// What the leader knows while no change is under way.
 pub(super) struct ClusterView {
@@ -45,7 +44,8 @@ impl ClusterView {
 
     /// Checks that `node` may become a learner.
     pub(super) fn check_learner(&self, node: &Node) -> Result<(), Refusal> {
-        let (id, known) = (node.id, self.members.nodes.get(&node.id));
+        let id = node.id;
+        let known = self.members.nodes.get(&node.id);
         if known.is_some_and(|known| known.disk_id == node.disk_id) {
             return Err(bad_request(format!(
                 "replica {id} is a member with other addresses; set its address instead"
@@ -53,8 +53,7 @@ impl ClusterView {
         }
         let is_retired = self.state.removed_node_ids().contains(&id)
             || id <= u64::from(self.state.epoch()) * NODE_IDS_PER_EPOCH;
-        // The canary is a deliberate bug for `make canaries`.
-        if known.is_some() || (is_retired && !Canary::ReusesNodeId.is_planted()) {
+        if known.is_some() || is_retired {
             return Err(bad_request(format!(
                 "the id {id} has been used before; empty the data directory of the replica at {}, \
                  and add it again",
@@ -140,10 +139,6 @@ impl ClusterView {
             return Err(bad_request(format!(
                 "a Writer has at most {VOTERS_MAX} voters"
             )));
-        }
-        // The canary is a deliberate bug for `make canaries`.
-        if Canary::PromotesAnyLearner.is_planted() {
-            return Ok(());
         }
         let is_promoted = |peer: &&PeerStatus| voters.contains(&peer.node_id) && !peer.is_voter;
         for peer in self.peers.iter().filter(is_promoted) {
@@ -251,8 +246,7 @@ impl ClusterView {
             ..
         } in &self.peers
         {
-            // The canary is a deliberate bug for `make canaries`.
-            if !is_reachable && !Canary::RaisesLevelWithoutMember.is_planted() {
+            if !is_reachable {
                 return Err(wait(format!(
                     "replica {node_id} does not respond, and may have been rolled back; start or \
                      remove it"
@@ -296,7 +290,8 @@ mod tests {
             nodes,
             ..Members::default()
         };
-        let (members, state) = (members.into(), State::default());
+        let members = members.into();
+        let state = State::default();
         ClusterView {
             own_id: 1,
             own_faults: vec![],

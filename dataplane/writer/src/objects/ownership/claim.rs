@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::Canary;
 use pyramid_runtime::Entropy;
 use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
 use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
@@ -93,10 +92,7 @@ impl ChallengeTimer {
 
     /// Records the challenge in a file that was read or written.
     pub(super) fn record(&mut self, challenge: Option<RandomId>, now: Instant) {
-        // The canary is a deliberate bug for `make canaries`.
-        if self.pending.map(|(id, _)| id) != challenge
-            || Canary::RestartsChallengeTimer.is_planted()
-        {
+        if self.pending.map(|(id, _)| id) != challenge {
             self.pending = challenge.map(|id| (id, now));
         }
     }
@@ -234,7 +230,8 @@ impl ClaimState {
                 Some(current) => Ok(ClaimStep::Restore(current)),
             };
         };
-        let (found, holder) = (file.incarnation, file.holder);
+        let found = file.incarnation;
+        let holder = file.holder;
         let is_known = match own {
             Some(own) => found == own.current || own.before == Some(found),
             // The cluster was bootstrapped before, but nothing else was stored.
@@ -310,7 +307,10 @@ mod tests {
 
     /// Returns the claim state of a process that has just started.
     fn initial_state(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
-        let (place, generated, live_terms, challenge) = (LOCAL_PLACE, None, None, None);
+        let place = LOCAL_PLACE;
+        let generated = None;
+        let live_terms = None;
+        let challenge = None;
         ClaimState {
             place,
             restores_file: false,
@@ -541,7 +541,8 @@ mod tests {
 
     #[test]
     fn timer_restarts_only_for_another_challenge_or_an_outage() {
-        let (start, mut timer) = (Instant::now(), ChallengeTimer::default());
+        let start = Instant::now();
+        let mut timer = ChallengeTimer::default();
         let mut read = |failed_ms: u64, at_ms: u64, challenge: Option<u8>| {
             let at = start + Duration::from_millis(at_ms);
             timer.start_read(start + Duration::from_millis(failed_ms));

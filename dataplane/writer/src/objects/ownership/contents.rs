@@ -15,7 +15,7 @@ use pyramid_storage::{ObjectKey, archive_object, object_store};
 use super::claim::FileOwner;
 use super::{BucketParts, Error, with_timeout};
 use crate::objects::archive::{self, Archive, ListedArchive};
-use crate::objects::retry::call_timeout;
+use crate::objects::store::retry::call_timeout;
 
 /// How often an object is read before it counts as damaged. A bit may be flipped in transit.
 const READS_MAX: u32 = 2;
@@ -69,8 +69,10 @@ impl BucketParts {
                 Err(object_store::Error::NotFound { .. }) => Bytes::new(),
                 Err(error) => return Err(Error::Compare(error)),
             };
-            let (cluster_id, keks) = (self.chunks.names.cluster_id(), self.chunks.keks.loaded());
-            let (wal, name) = (self.wal.clone(), object.name);
+            let cluster_id = self.chunks.names.cluster_id();
+            let keks = self.chunks.keks.loaded();
+            let wal = self.wal.clone();
+            let name = object.name;
             let comparing = self.chunks.threads.spawn_blocking(move || {
                 let content = match archive_object::open("", &bytes, cluster_id, &name, &keks) {
                     Err(OpenError::Unsupported { .. }) => return Some(Err(())),

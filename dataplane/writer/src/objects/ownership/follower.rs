@@ -36,8 +36,10 @@ impl BucketParts {
     /// Reads `cluster.json` every few seconds while this replica does not lead, and at once when the
     /// leader changes it. Never returns.
     pub(crate) async fn follow_store(self: Arc<Self>) {
-        let (mut check, mut last) = (FollowerCheck::default(), None);
-        let (mut due_at, mut changed_at) = (Instant::now(), Instant::now());
+        let mut check = FollowerCheck::default();
+        let mut last = None;
+        let mut due_at = Instant::now();
+        let mut changed_at = Instant::now();
         loop {
             let is_replicated = self.consensus.is_replicated();
             sleep(if is_replicated {

@@ -16,8 +16,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::claim::{FileOwner, is_running_elsewhere};
 use super::volume::{Comparison, LogObject, compare, term_at};
-use super::{BucketParts, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, Error, Ownership, StopReason};
-use crate::objects::retry::retry_delay;
+use super::{
+    BucketParts, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, Error, Ownership, StartupState,
+    StopReason,
+};
+use crate::objects::store::retry::retry_delay;
 
 /// How long after its start a replica serves nothing while the object store does not respond.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,35 +31,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), CHECK_INTERVAL
 /// The delay between claim attempts during startup.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What a replica knows about a rollback of its volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum StartupState {
-    /// It serves without a comparison.
-    #[default]
-    Unverified,
-    /// It serves nothing.
-    Withheld,
-    /// This comparison or a claim has found no rollback. The state never changes again.
-    Verified,
-}
-
 impl BucketParts {
-    /// Returns whether this replica must serve nothing, because its volume may be rolled back.
-    pub(crate) fn may_be_rolled_back(&self) -> bool {
-        *self.findings.startup.lock() == StartupState::Withheld
-    }
-
-    pub(super) fn is_verified(&self) -> bool {
-        *self.findings.startup.lock() == StartupState::Verified
-    }
-
-    pub(super) fn set_startup_state(&self, next: StartupState) {
-        let mut state = self.findings.startup.lock();
-        if *state != StartupState::Verified {
-            *state = next;
-        }
-    }
-
     /// Lets this replica serve once its log has the newest entry that the objects had at startup,
     /// or while they cannot be listed. Fences it if its log has diverged from them.
     pub(crate) async fn compare_at_startup(self: Arc<Self>) {
@@ -77,7 +52,8 @@ impl BucketParts {
             listing.await
         };
         let newest = objects.iter().max_by_key(|it| (it.epoch, it.last.index));
-        let (mut progress, mut is_logged) = (self.view.progress(), false);
+        let mut progress = self.view.progress();
+        let mut is_logged = false;
         while let Some(object) = newest
             && !self.is_verified()
         {
@@ -154,9 +130,9 @@ impl BucketParts {
                     epoch: file.epoch,
                 })
             }
-            FileOwner::Other => {
-                Some(self.other_writer(is_running_elsewhere(file.holder, self.claimant.place)))
-            }
+            FileOwner::Other => Some(
+                self.ownership_conflict(is_running_elsewhere(file.holder, self.claimant.place)),
+            ),
         }
     }
 }

@@ -9,13 +9,12 @@ use pyramid_storage::object_store::ListedObject;
 use pyramid_wal::Wal;
 use tokio::sync::oneshot;
 
-use super::startup::StartupState;
-use super::{BucketParts, Error, FILE_TIMEOUT, Ownership, StopReason, with_timeout};
+use super::{BucketParts, Error, FILE_TIMEOUT, Ownership, StartupState, StopReason, with_timeout};
 use crate::log::appender::AppenderFailure;
 use crate::objects::archive::ListedArchive;
-use crate::objects::chunks::ChunkStore;
-use crate::objects::log_listing::{self, Directory};
-use crate::objects::retry::call_timeout;
+use crate::objects::archive::log_listing::{self, Directory};
+use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::call_timeout;
 
 /// A snapshot or an archive object.
 pub(super) struct LogObject {
@@ -85,7 +84,9 @@ impl BucketParts {
     pub(super) async fn objects_after_snapshot(&self) -> Result<Vec<LogObject>, Error> {
         let names = &self.chunks.names;
         let starts = self.view.snapshot().map(|own| {
-            let (epoch, first, max) = (own.epoch, own.index, u64::MAX);
+            let epoch = own.epoch;
+            let first = own.index;
+            let max = u64::MAX;
             let archive = ArchiveName {
                 epoch,
                 first,
@@ -201,7 +202,8 @@ impl Ownership {
             consensus,
             ..
         } = &*self.parts;
-        let (epoch, end) = (view.read(|state, _| state.epoch()), self.log_end());
+        let epoch = view.read(|state, _| state.epoch());
+        let end = self.log_end();
         let applied = (
             epoch,
             end.map(|index| LogId {
@@ -218,7 +220,8 @@ impl Ownership {
             compare((it.epoch, it.last), own_term, applied) != Comparison::Contained
         });
         if let Some(newer) = newer {
-            let (key, log_end) = (newer.key.clone(), self.parts.describe_log_end(end));
+            let key = newer.key.clone();
+            let log_end = self.parts.describe_log_end(end);
             return Ok(Some(StopReason::RolledBack { key, log_end }));
         }
         let archive = objects.iter().filter_map(|it| it.archive).collect();
@@ -286,7 +289,8 @@ mod tests {
             (Some(2), (2, 10), Diverged),
         ];
         for (own_term, (term, index), expected) in cases {
-            let (entry, applied) = (LogId { term: 3, index: 10 }, LogId { term, index });
+            let entry = LogId { term: 3, index: 10 };
+            let applied = LogId { term, index };
             let in_epoch = |epoch| compare((epoch, entry), own_term, (1, Some(applied)));
             let expected = [Contained, expected, Behind];
             assert_eq!(

@@ -76,7 +76,8 @@ async fn assert_stream(name: &str, stream: &Stream, writer: &mut Writer) {
         .await
         .unwrap()
         .into_inner();
-    let (info, declared) = (writer.info(name).await, stream.declaration(name));
+    let info = writer.info(name).await;
+    let declared = stream.declaration(name);
     assert_eq!(
         (config.object, info.settings, config.permissions),
         (declared.object, declared.settings, declared.permissions),
@@ -204,7 +205,8 @@ pub(super) async fn assert_records(
         .with_memory(Arc::clone(store) as _)
         .with_threads(Threads::Inline);
     for fetcher in [None, Some(&fetcher)] {
-        let (mut found, mut from) = (Vec::new(), stream.first_offset);
+        let mut found = Vec::new();
+        let mut from = stream.first_offset;
         for end in stream
             .lost_offsets
             .iter()
@@ -248,7 +250,9 @@ async fn read_batches(
     name: &str,
     from: u64,
 ) -> (Vec<Batch>, usize) {
-    let (mut batches, mut location_count, mut next) = (Vec::new(), 0, Some(from));
+    let mut batches = Vec::new();
+    let mut location_count = 0;
+    let mut next = Some(from);
     while let Some(from) = next.take() {
         let request = match fetcher {
             Some(_) => pb::ReadRequest {

@@ -52,7 +52,8 @@ fn known_kinds() -> BTreeSet<String> {
 }
 
 fn stored_kinds(golden: &GoldenWriter) -> BTreeSet<String> {
-    let (mut kinds, keks) = (BTreeSet::new(), golden.keks());
+    let mut kinds = BTreeSet::new();
+    let keks = golden.keks();
     for (key, bytes) in [BUCKET, PRUNED]
         .into_iter()
         .flat_map(|it| golden.objects(it))

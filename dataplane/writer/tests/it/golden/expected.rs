@@ -120,7 +120,8 @@ pub(super) struct Position {
 }
 
 fn object(name: &str, generation: u64) -> pb::ObjectRef {
-    let (uid, namespace_uid) = (format!("uid of {name}"), NAMESPACE_UID.to_owned());
+    let uid = format!("uid of {name}");
+    let namespace_uid = NAMESPACE_UID.to_owned();
     pb::ObjectRef {
         uid,
         generation,
@@ -146,7 +147,8 @@ impl Expected {
     pub(super) fn after_recovery(mut self) -> Self {
         for stream in self.streams.values_mut() {
             stream.truncate(stream.next_offset - stream.unarchived_records);
-            (stream.shipped_offset, stream.unarchived_records) = (stream.next_offset, 0);
+            stream.shipped_offset = stream.next_offset;
+            stream.unarchived_records = 0;
         }
         self.start_epoch();
         self

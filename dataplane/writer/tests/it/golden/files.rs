@@ -99,7 +99,8 @@ impl GoldenWriter {
     }
 
     fn below(&self, directory: &str) -> Vec<(&str, &[u8])> {
-        let (prefix, files) = (format!("{directory}/"), self.0.iter());
+        let prefix = format!("{directory}/");
+        let files = self.0.iter();
         files
             .filter_map(|(path, bytes)| Some((path.strip_prefix(&prefix)?, &bytes[..])))
             .collect()
@@ -191,7 +192,8 @@ fn subdirectories(directory: &Path) -> Vec<String> {
 }
 
 fn read_tree(directory: &Path) -> Files {
-    let (mut files, mut paths) = (Files::new(), vec![directory.to_owned()]);
+    let mut files = Files::new();
+    let mut paths = vec![directory.to_owned()];
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(
@@ -234,7 +236,8 @@ pub(super) fn checksum(version: &str) -> String {
 /// Stores the Writers as those of this version, or as [`NEXT`] if the version already has some.
 /// Returns the name of the directory.
 pub(super) fn save(writers: &[(&str, GoldenWriter)]) -> &'static str {
-    let (mut releases, own) = (releases(), env!("CARGO_PKG_VERSION"));
+    let mut releases = releases();
+    let own = env!("CARGO_PKG_VERSION");
     let version = if releases.contains_key(own) {
         NEXT
     } else {

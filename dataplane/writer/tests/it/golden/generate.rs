@@ -122,9 +122,12 @@ fn quiet_config(machine: &Machine) -> Config {
 fn busy_config(machine: &Machine) -> Config {
     let mut config = machine.dir.config(&BINARY_SEGMENT_FLAGS);
     let chunks = &mut config.chunks;
-    (chunks.chunk_age, chunks.delete_wait) = (Duration::from_secs(3), Duration::from_secs(4));
-    (chunks.recovery_window, chunks.orphan_age) = (Duration::from_secs(1), Duration::from_secs(1));
-    (chunks.index.merge_chunks, chunks.index.page_chunks_max) = (3, 4);
+    chunks.chunk_age = Duration::from_secs(3);
+    chunks.delete_wait = Duration::from_secs(4);
+    chunks.recovery_window = Duration::from_secs(1);
+    chunks.orphan_age = Duration::from_secs(1);
+    chunks.index.merge_chunks = 3;
+    chunks.index.page_chunks_max = 4;
     config
 }
 
@@ -172,7 +175,8 @@ async fn single() -> GoldenWriter {
         store,
         pruned: MemoryStore::new(),
     });
-    let (config, (phase, phases)) = (busy_config(&machine), watch::channel(MemberPhase::Empty));
+    let config = busy_config(&machine);
+    let (phase, phases) = watch::channel(MemberPhase::Empty);
     let mut expected = Expected {
         segment_bytes: config.segment_bytes,
         ..Expected::default()
@@ -242,8 +246,10 @@ async fn drain_and_end_the_window(writer: &mut Writer) {
 
 async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
     let declaring = expected.declare(writer, "orders", |it| {
-        (it.chunk_bytes, it.chunk_age_ms) = (1 << 20, 86_400_000);
-        (it.retention_bytes, it.retention_ms) = (1 << 40, 30 * 86_400_000);
+        it.chunk_bytes = 1 << 20;
+        it.chunk_age_ms = 86_400_000;
+        it.retention_bytes = 1 << 40;
+        it.retention_ms = 30 * 86_400_000;
         it.appenders = vec![CHECKOUT.to_owned()];
         it.readers = vec![
             "spiffe://td/ns/billing/sa/*".to_owned(),
@@ -265,7 +271,9 @@ async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
     let split = [("relay", "split"), ("relay#0/2", "2"), ("relay#1/2", "3")];
     expected.move_cursors(writer, "orders", &split, 0).await;
     for name in ["manual", "removed"] {
-        let (name, value, owner) = (name.into(), Some("7".into()), Some(CHECKOUT.into()));
+        let name = name.into();
+        let value = Some("7".into());
+        let owner = Some(CHECKOUT.into());
         let set = Change::Set(pb::SetCursor { name, value, owner });
         expected.change_cursors(writer, "orders", set).await;
     }
@@ -605,10 +613,8 @@ async fn replicated() -> GoldenWriter {
     expected.produce(&mut cluster[0], "events", "sensor").await;
 
     // The survivor keeps this record, but cannot know whether it was acknowledged.
-    let (mut session, uncertain) = (
-        cluster[0].session().await,
-        expected.next_records("events", 1),
-    );
+    let mut session = cluster[0].session().await;
+    let uncertain = expected.next_records("events", 1);
     cluster.kill(1).await;
     cluster.kill(2).await;
     session

@@ -105,7 +105,8 @@ impl Expected {
     /// Appends a batch on the condition that the stream ends where it is expected to.
     pub(super) async fn append(&mut self, writer: &mut Writer, name: &str, count: u64) {
         let records = self.next_records(name, count);
-        let (stream_id, offset) = (self.streams[name].id, records[0].offset);
+        let stream_id = self.streams[name].id;
+        let offset = records[0].offset;
         let expected_next = Some(pb::Position {
             stream_id,
             epoch: self.epoch,
@@ -145,7 +146,8 @@ impl Expected {
 
     /// Sends an append that is logged, but not written.
     pub(super) async fn append_refused(&self, writer: &mut Writer, name: &str) {
-        let (stream_id, offset) = (self.streams[name].id, self.streams[name].next_offset + 1);
+        let stream_id = self.streams[name].id;
+        let offset = self.streams[name].next_offset + 1;
         let expected_next = Some(pb::Position {
             stream_id,
             epoch: self.epoch,
@@ -184,7 +186,7 @@ impl Expected {
             .await;
         let pb::InitProducerResponse {
             id,
-            epoch,
+            instance,
             next_sequence,
             written_crc32c,
             ..
@@ -192,7 +194,7 @@ impl Expected {
         let numbered = |sequence: u64, records: &[Record]| pb::AppendRequest {
             producer: Some(pb::Producer {
                 id,
-                epoch,
+                instance,
                 sequence,
             }),
             ..request(name, records)
@@ -211,7 +213,8 @@ impl Expected {
                 (true, Some(known.last_offset))
             );
         }
-        let (before, records) = (known.unwrap_or_default(), self.next_records(name, 1));
+        let before = known.unwrap_or_default();
+        let records = self.next_records(name, 1);
         let request = numbered(before.next_sequence, &records);
         let producer = Producer {
             id,

@@ -52,16 +52,15 @@ async fn requests_depend_on_time_and_not_on_streams() {
     let streams: Vec<_> = (0..50).map(|number| format!("s{number}")).collect();
     writer.put_streams(&streams).await;
     archived(&writer, &machine.store).await;
-    let (before, started) = (machine.store.changes(), tokio::time::Instant::now());
+    let before = machine.store.changes();
+    let started = tokio::time::Instant::now();
     for stream in streams.iter().cycle().take(200) {
         writer.append(stream, &["record"]).await;
         sleep(Duration::from_millis(100)).await;
     }
     archived(&writer, &machine.store).await;
-    let (uploads, intervals) = (
-        machine.store.changes() - before,
-        started.elapsed().as_secs() / 2,
-    );
+    let uploads = machine.store.changes() - before;
+    let intervals = started.elapsed().as_secs() / 2;
     assert!(
         (intervals - 1..=intervals + 1).contains(&uploads),
         "{uploads} in {intervals}"

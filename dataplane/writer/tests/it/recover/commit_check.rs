@@ -49,7 +49,8 @@ async fn with_pending_read() -> (Machine, Writer, Arc<LateResponses>) {
         delay: Mutex::default(),
     };
     let store = Arc::new(store);
-    let (config, of_replica) = (machine.dir.config(&[]), Arc::clone(&store));
+    let config = machine.dir.config(&[]);
+    let of_replica = Arc::clone(&store);
     let mut writer = machine
         .start_with(config, |parts| parts.store = of_replica)
         .await;

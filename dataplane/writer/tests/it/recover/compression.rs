@@ -12,7 +12,8 @@ async fn lost_chunk_and_live_records_are_rebuilt_from_frames() {
     let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
     let mut expected = Vec::new();
     for name in ["shipped", "live"] {
-        let (texts, small) = (texts(name), format!("small {name}"));
+        let texts = texts(name);
+        let small = format!("small {name}");
         writer
             .session()
             .await

@@ -23,7 +23,9 @@ async fn append_with_cursor(
     base: &str,
     next: &str,
 ) -> Result<pb::Appended, pb::Refusal> {
-    let (name, base, next) = ("c".to_owned(), base.to_owned(), next.to_owned());
+    let name = "c".to_owned();
+    let base = base.to_owned();
+    let next = next.to_owned();
     let cursor = Some(pb::CursorUpdate {
         name,
         base,

@@ -29,7 +29,8 @@ struct OldStore(Arc<MemoryStore>);
 
 /// Returns the old objects with this number. The log of epoch 1 starts far beyond them.
 fn old_keys(index: u64) -> [ObjectKey; 3] {
-    let (names, stream_id) = (names(), StreamId::new(1).unwrap());
+    let names = names();
+    let stream_id = StreamId::new(1).unwrap();
     let chunk = ChunkName {
         stream_id,
         base_offset: Offset::new(index),
@@ -67,7 +68,8 @@ impl ObjectStore for OldStore {
         let Listing { mut objects, more } = self.0.list(prefix, after).await?;
         for kind in (0..3_usize).filter(|kind| old_keys(0)[*kind].as_str().starts_with(prefix)) {
             let key = |index| old_keys(index)[kind].clone();
-            let (mut low, mut high) = (0_u64, OLD_OBJECTS);
+            let mut low = 0_u64;
+            let mut high = OLD_OBJECTS;
             while low < high {
                 let middle = low.midpoint(high);
                 let is_after = Some(&key(middle)) > after;
@@ -126,7 +128,8 @@ async fn ten_million_objects_are_recovered_in_two_minutes() {
         archived(&writer, &lost.store).await;
         lost.kill(writer).await;
 
-        let (machine, started) = (replacement_machine(&lost), Instant::now());
+        let machine = replacement_machine(&lost);
+        let started = Instant::now();
         let store = Arc::new(OldStore(Arc::clone(&machine.store)));
         let report = recover_from(&machine, store, DEFAULT).await.unwrap();
         let time = started.elapsed();

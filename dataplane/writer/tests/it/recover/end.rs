@@ -45,7 +45,8 @@ pub(super) async fn export(
     name: &str,
     options: Options,
 ) -> Result<Vec<u64>, Error> {
-    let (changes, mut bases) = (machine.store.changes(), Vec::new());
+    let changes = machine.store.changes();
+    let mut bases = Vec::new();
     let source = super::source(machine, Arc::clone(&machine.store) as _);
     let opening = Recovery::open_stream(source, options, Some(name), watch::Sender::default());
     let recovery = Box::pin(opening).await?;
@@ -193,7 +194,8 @@ async fn until_starts_from_a_snapshot_before_that_time() {
     }
     lost.kill(writer).await;
     // An object ends at most one archive interval after its first entry.
-    let [second, third] = [times[1] + 3_000, times[2] + 3_000];
+    let second = times[1] + 3_000;
+    let third = times[2] + 3_000;
     for (time_ms, next) in [(times[1] - 1, 1), (second, 2), (third, 3), (u64::MAX, 3)] {
         let report = plan(&lost, until(time_ms)).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, next, vec![])]);
@@ -376,10 +378,8 @@ async fn until_warns_of_an_undone_rotation_and_revocation() {
     writer
         .put_permissions("a", pb::StreamPermissions::default())
         .await;
-    let (path, new) = (
-        machine.dir.path().join("kek"),
-        Keks::generate("kek-2", &SystemEntropy),
-    );
+    let path = machine.dir.path().join("kek");
+    let new = Keks::generate("kek-2", &SystemEntropy);
     let old = std::fs::read_to_string(&path).unwrap();
     std::fs::write(&path, format!("{old}\n{}", *new)).unwrap();
     wait_until("the rotation", async || {
@@ -466,7 +466,8 @@ async fn objects_that_were_never_deleted_are_not_listed() {
     };
     let calls = count_calls().await;
     // These would fill 300 pages. The log of epoch 1 starts far beyond them.
-    let (names, stream_id) = (names(), StreamId::new(1).unwrap());
+    let names = names();
+    let stream_id = StreamId::new(1).unwrap();
     for index in 1..=100_000 {
         let chunk = ChunkName {
             stream_id,

@@ -10,7 +10,7 @@ use pyramid_runtime::SystemEntropy;
 use pyramid_state::entry::Entry;
 use pyramid_storage::archive_object::Sections;
 use pyramid_storage::chunk::{self, ChunkIdentity, outline};
-use pyramid_storage::key_object::{KeyObject, Origin, sealing_kek_id};
+use pyramid_storage::key_object::{KeyObject, Origin, peek_kek_id};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
 use pyramid_writer::recover::RecoveryReport;
@@ -86,9 +86,11 @@ fn plant_chunk(
         digest_before,
     };
     let batch = Batch::new(Offset::new(offset), 1 << 42, &records(&["forged"]));
-    let sealed = chunk::seal(&identity, &[batch], &SystemEntropy).unwrap();
-    machine.store.tamper(sealed.key(), sealed.bytes().clone());
-    sealed.key().clone()
+    let encrypted = chunk::encrypt(&identity, &[batch], &SystemEntropy).unwrap();
+    machine
+        .store
+        .tamper(encrypted.key(), encrypted.bytes().clone());
+    encrypted.key().clone()
 }
 
 fn ignored(report: &RecoveryReport) -> BTreeSet<&ObjectKey> {
@@ -126,13 +128,13 @@ async fn leaked_keys_open_no_chunk_after_a_rotation() {
         writer.get_info().await.keks[0].unused
     })
     .await;
-    let sealed = machine
+    let encrypted = machine
         .store
         .objects()
         .into_iter()
-        .filter_map(|(_, it)| sealing_kek_id(&it));
+        .filter_map(|(_, it)| peek_kek_id(&it));
     assert_eq!(
-        sealed.collect::<BTreeSet<_>>(),
+        encrypted.collect::<BTreeSet<_>>(),
         BTreeSet::from(["kek-2".to_owned()])
     );
     let generations = key_objects(&machine)
@@ -152,7 +154,8 @@ async fn recovery_needs_the_keys_of_its_snapshot_and_archive() {
     let mut machine = Machine::new(ROTATION_TASKS);
     let mut writer = ship_past_snapshot(&machine).await;
     let path = machine.dir.path().join("kek");
-    let (old_file, before) = (fs::read_to_string(&path).unwrap(), machine.store.objects());
+    let old_file = fs::read_to_string(&path).unwrap();
+    let before = machine.store.objects();
     rotate(&machine, &writer).await;
     writer.ship("a", "4").await;
     wait_until("the old KEK is unused", async || {
@@ -214,7 +217,7 @@ async fn recovery_ignores_forged_chunks() {
     };
     let [first, second] =
         [&leaked, &stranger].map(|object| plant_chunk(&machine, object, 1, digest));
-    // The leaked KEK is still in the key file, and seals a newer stream with the same name.
+    // The leaked KEK is still in the key file, and encrypts a newer stream with the same name.
     let origin = Origin {
         created_index: 9_000,
         ..Origin::default()
@@ -228,11 +231,12 @@ async fn recovery_ignores_forged_chunks() {
         .unwrap()
         .with_newest("kek-1");
     let key = names().key_object(twin.stream_id, 1);
-    machine
-        .store
-        .tamper(&key, twin.seal(names().cluster_id(), &keks, &SystemEntropy));
+    machine.store.tamper(
+        &key,
+        twin.encrypt(names().cluster_id(), &keks, &SystemEntropy),
+    );
     let third = plant_chunk(&machine, &twin, 0, chunk::DIGEST_START);
-    // It also seals the next archive object.
+    // It also encrypts the next archive object.
     let newest = names()
         .parse_archive(&super::archive(&machine.store).pop().unwrap())
         .unwrap();
@@ -263,7 +267,7 @@ async fn recovery_ignores_forged_chunks() {
     machine.store.tamper(
         &fourth,
         sections
-            .seal(names().cluster_id(), &name, &keks, &SystemEntropy)
+            .encrypt(names().cluster_id(), &name, &keks, &SystemEntropy)
             .unwrap(),
     );
 
@@ -317,7 +321,7 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
         let key = names().key_object(object.stream_id, 1);
         machine.store.tamper(
             &key,
-            object.seal(names().cluster_id(), &keks, &SystemEntropy),
+            object.encrypt(names().cluster_id(), &keks, &SystemEntropy),
         );
         plant_chunk(&machine, &object, 0, chunk::DIGEST_START);
     }

@@ -375,7 +375,8 @@ async fn two_recoveries_of_one_epoch_are_two_histories() {
 #[tokio::test(start_paused = true)]
 async fn archive_of_another_recovery_is_never_applied() {
     let lost = killed_after_snapshot().await;
-    let (own, other) = (with_copy_of_store(&lost), with_copy_of_store(&lost));
+    let own = with_copy_of_store(&lost);
+    let other = with_copy_of_store(&lost);
     for machine in [&own, &other] {
         recover(machine, TAKE_OVER).await.unwrap();
     }

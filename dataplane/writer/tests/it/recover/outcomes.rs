@@ -51,7 +51,8 @@ pub(super) fn open_index(
 /// object and the log index of that append.
 fn flip_refusal(machine: &Machine) -> (ObjectKey, u64) {
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
-    let (cluster_id, no_effect) = (names().cluster_id(), i32::from(ArchivedOutcome::NoEffect));
+    let cluster_id = names().cluster_id();
+    let no_effect = i32::from(ArchivedOutcome::NoEffect);
     let flipped = machine
         .store
         .objects()
@@ -63,14 +64,15 @@ fn flip_refusal(machine: &Machine) -> (ObjectKey, u64) {
                 .zip(&mut index.entries)
                 .find(|(_, it)| it.stream_ids.len() == 1 && it.outcomes == [no_effect])?;
             entry.outcomes = vec![ArchivedOutcome::TookEffect.into()];
-            let (mut sections, index) = (Sections::default(), index.encode_to_vec());
+            let mut sections = Sections::default();
+            let index = index.encode_to_vec();
             sections.write(&u32::try_from(index.len()).unwrap().to_le_bytes());
             sections.write(&index);
             sections.write(&rest);
-            let sealed = sections
-                .seal(cluster_id, &name, &keks, &SystemEntropy)
+            let encrypted = sections
+                .encrypt(cluster_id, &name, &keks, &SystemEntropy)
                 .unwrap();
-            machine.store.tamper(&key, sealed);
+            machine.store.tamper(&key, encrypted);
             Some((key, log_index))
         });
     flipped.expect("the archive has the refusal")
@@ -82,7 +84,7 @@ async fn outcomes_from_before_a_restart_are_archived() {
     let session = writer.init_producer("a", "p", None).await.unwrap();
     let producer = Some(pb::Producer {
         id: session.id,
-        epoch: session.epoch,
+        instance: session.instance,
         sequence: 0,
     });
     for duplicate in [false, true] {

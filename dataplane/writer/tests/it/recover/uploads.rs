@@ -67,7 +67,8 @@ impl StoreLayer for Link {
             0
         };
         if is_upload {
-            let (number, mut held) = (self.start_upload(), self.held.subscribe());
+            let number = self.start_upload();
+            let mut held = self.held.subscribe();
             held.wait_for(|held| !held.contains(&number))
                 .await
                 .map(drop)
@@ -111,7 +112,8 @@ async fn start_with(
     tasks: &'static [Task],
     flags: &[&str],
 ) -> (Machine, Writer, Arc<Link>) {
-    let (machine, link) = (Machine::with_store(tasks, &link.store), Arc::new(link));
+    let machine = Machine::with_store(tasks, &link.store);
+    let link = Arc::new(link);
     let mut config = machine.dir.config(&[&LONG_INTERVAL[..], flags].concat());
     config.chunks.archive_bytes_max = memory_bytes;
     let store = Arc::clone(&link);
@@ -154,7 +156,8 @@ pub(super) async fn with_gap() -> (Machine, Writer) {
 /// The memory and the rates are a hundredth of those of a Writer with 1 GiB on S3.
 #[tokio::test(start_paused = true)]
 async fn archive_takes_250_mb_per_second_on_a_slow_store() {
-    let (latency, byte_time) = (Duration::from_millis(30), Duration::from_secs(1) / 900_000);
+    let latency = Duration::from_millis(30);
+    let byte_time = Duration::from_secs(1) / 900_000;
     let link = Link {
         latency,
         byte_time,
@@ -208,7 +211,8 @@ async fn large_entries_reduce_the_number_of_concurrent_uploads() {
 async fn parts_do_not_repeat_each_others_reads() {
     let machine = Machine::new(&[Archiver]);
     let mut config = machine.dir.config(&LONG_INTERVAL[..]);
-    (config.cache_bytes_max, config.chunks.archive_bytes_max) = (16 << 10, 200_000);
+    config.cache_bytes_max = 16 << 10;
+    config.chunks.archive_bytes_max = 200_000;
     let mut writer = machine.start_with(config, |_| {}).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_runtime::SystemEntropy;
-use pyramid_storage::{Keks, ObjectKey, reseal};
+use pyramid_storage::{Keks, ObjectKey, reencrypt};
 use pyramid_writer::recover::{Options, Verification, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::time::sleep;
@@ -50,10 +50,8 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
         .unwrap();
     // A recovery reads none of these bytes.
     let older_snapshot = snapshots(&lost.store).remove(0).0;
-    let (chunk, older_archive) = (
-        all_chunks(&lost.store).remove(0),
-        archive(&lost.store).remove(0),
-    );
+    let chunk = all_chunks(&lost.store).remove(0);
+    let older_archive = archive(&lost.store).remove(0);
     let base = names().parse_snapshot(&older_snapshot).unwrap().index;
     let mut later = archive(&lost.store).into_iter();
     let after_base = later
@@ -128,7 +126,7 @@ async fn only_an_unauthenticated_object_may_be_moved_away() {
     ] {
         let (_, bytes) = stored.iter().find(|(found, _)| *found == key).unwrap();
         let change = |content: &[u8]| with_unknown_field(content, is_archive);
-        let authentic = reseal::with_keks(bytes, &keks, &SystemEntropy, change).unwrap();
+        let authentic = reencrypt::with_keks(bytes, &keks, &SystemEntropy, change).unwrap();
         // The header names version 2, and the head is not authentic as version 1 either.
         let mut unknown = bytes.to_vec();
         unknown[8] = 2;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::SystemEntropy;
-use pyramid_storage::key_object::sealing_kek_id;
+use pyramid_storage::key_object::peek_kek_id;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Keks, MemoryStore, ObjectKey};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
@@ -48,7 +48,7 @@ fn needed_keks(store: &MemoryStore) -> Vec<String> {
     let ids = store
         .objects()
         .into_iter()
-        .filter_map(|(_, bytes)| sealing_kek_id(&bytes));
+        .filter_map(|(_, bytes)| peek_kek_id(&bytes));
     ids.collect::<BTreeSet<_>>().into_iter().collect()
 }
 

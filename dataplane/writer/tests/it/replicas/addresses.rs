@@ -62,7 +62,8 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn unreachable_leader_hands_over_and_is_not_ready() {
     let mut cluster = Cluster::with_confirmed_addresses().await;
-    let (listener, closed_at) = (cluster.close_writer_address(0), Instant::now());
+    let listener = cluster.close_writer_address(0);
+    let closed_at = Instant::now();
     let new = cluster.leader_among(&[1, 2]).await;
     let seconds = closed_at.elapsed().as_secs();
     assert!((8..12).contains(&seconds), "{seconds}");

@@ -154,7 +154,8 @@ impl Pusher {
 
     async fn attach(writer: &mut Writer, pod: &str) -> Result<Self, Refusal> {
         let (requests, received) = mpsc::channel(16);
-        let (subscription, pod) = ("s".to_owned(), pod.to_owned());
+        let subscription = "s".to_owned();
+        let pod = pod.to_owned();
         let hello = pb::AttachHello {
             subscription,
             pod,
@@ -197,7 +198,8 @@ impl Pusher {
 
     /// Renews the lease until the call ends. Returns the last expiry and the refusal.
     async fn hold(&mut self) -> (Option<Instant>, Refusal) {
-        let (deadline, mut last) = (Instant::now() + DEADLINE, None);
+        let deadline = Instant::now() + DEADLINE;
+        let mut last = None;
         loop {
             assert!(Instant::now() < deadline, "the attachment did not end");
             match self.renew().await {
@@ -247,7 +249,8 @@ async fn follower_redirects_and_does_not_respond_from_its_state() {
     cluster.wait_until_caught_up(number).await;
     let transferred = cluster.transfer(number, 0).await;
     let follower = &mut cluster[number];
-    let (cluster_id, name) = (CLUSTER.to_vec().into(), "unknown".to_owned());
+    let cluster_id = CLUSTER.to_vec().into();
+    let name = "unknown".to_owned();
     let config = pb::GetStreamConfigRequest { name: name.clone() };
     let close = pb::SetClosedRequest {
         cluster_id,
@@ -342,7 +345,7 @@ async fn lost_majority_refuses_appends_within_two_seconds() {
     let ready = cluster[leader].init_producer("a", "p", None).await.unwrap();
     let producer = Some(pb::Producer {
         id: ready.id,
-        epoch: ready.epoch,
+        instance: ready.instance,
         sequence: 0,
     });
     let mut session = cluster[leader].session().await;
@@ -480,7 +483,8 @@ async fn client_errors_name_the_missing_replicas() {
 async fn producer_continues_as_soon_as_a_leader_is_elected() {
     let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let client = client_of(&cluster, &ALL_REPLICAS);
-    let (mut producer, mut reader) = (producer(&client).await, follow(&client));
+    let mut producer = producer(&client).await;
+    let mut reader = follow(&client);
     for round in 0..3 {
         let old = cluster.leader().await;
         let in_flight = producer.append(&records(&["in flight"])).await;
@@ -561,7 +565,8 @@ async fn transfers_fail_no_append_even_without_a_producer() {
 /// Returns the longest wait for an append during `event` and the second after it. The appends are so
 /// frequent that the leader sends no heartbeats.
 async fn longest_pause(client: &Client, event: impl Future<Output = ()>) -> Duration {
-    let (mut producer, is_over) = (producer(client).await, Cell::new(false));
+    let mut producer = producer(client).await;
+    let is_over = Cell::new(false);
     produce(&mut producer, "first").await;
     let appending = Box::pin(async {
         let mut longest = Duration::ZERO;
@@ -588,10 +593,8 @@ async fn handover_after_a_followers_restart_is_no_election() {
     // Attempts to reach the old Pod are still open at the handover, or have timed out by then.
     for (downtime_ms, uptime_ms) in [(1_000, 0), (1_000, 4_000), (4_000, 0), (4_000, 4_000)] {
         let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
-        let (client, term) = (
-            client_of(&cluster, &ALL_REPLICAS),
-            cluster[0].get_info().await.term,
-        );
+        let client = client_of(&cluster, &ALL_REPLICAS);
+        let term = cluster[0].get_info().await.term;
         let restarts = Box::pin(async {
             cluster
                 .replace_pod(2, Duration::from_millis(downtime_ms))
@@ -680,7 +683,8 @@ async fn leader_without_followers_is_left_by_its_clients() {
     let cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let old = cluster.leader().await;
     let client = client_of(&cluster, &ALL_REPLICAS);
-    let (mut producer, mut reader) = (producer(&client).await, follow(&client));
+    let mut producer = producer(&client).await;
+    let mut reader = follow(&client);
     tokio::join!(produce(&mut producer, "before"), read_to(&mut reader, 1));
     cluster.network.isolate(old);
     let started = Instant::now();

@@ -31,7 +31,8 @@ impl Cluster {
     /// Returns a stopped machine that has recovered the Writer from a copy of the store.
     async fn rehearse_recovery(&self) -> Machine {
         let mut machine = self.machines[0].copy();
-        (machine.disk, machine.store) = (SimDisk::new(), self.copy_store());
+        machine.disk = SimDisk::new();
+        machine.store = self.copy_store();
         let mut recovered = machine.start(&[]).await;
         let request = pb::RecoverRequest {
             cluster_id: CLUSTER.to_vec().into(),
@@ -250,7 +251,8 @@ async fn survivor_on_a_copy_of_the_store_stops_nothing() {
 #[tokio::test(start_paused = true)]
 async fn removal_in_a_copy_of_the_writer_stops_nothing() {
     let mut cluster = Cluster::idle().await;
-    let (mut copy, store) = (Cluster::new(SNAPSHOT_TASKS, &[]), cluster.copy_store());
+    let mut copy = Cluster::new(SNAPSHOT_TASKS, &[]);
+    let store = cluster.copy_store();
     copy.machines = cluster.machines.each_ref().map(Machine::copy);
     copy.configs = cluster.configs.clone();
     for replica in ALL_REPLICAS {

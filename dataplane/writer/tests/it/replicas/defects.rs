@@ -33,10 +33,8 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn bootstrap_names_a_replica_with_other_keys_or_another_store() {
     let mut cluster = Cluster::new(BASE_TASKS, &[]);
-    let (key_file, store) = (
-        cluster.configs[1].kek_file.clone(),
-        Arc::clone(&cluster.machines[2].store),
-    );
+    let key_file = cluster.configs[1].kek_file.clone();
+    let store = Arc::clone(&cluster.machines[2].store);
     let keys = std::fs::read(&key_file).unwrap();
     std::fs::write(
         &key_file,

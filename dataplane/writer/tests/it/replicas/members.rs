@@ -50,7 +50,8 @@ impl Cluster {
             .unwrap()
             .into_inner()
             .disk_id;
-        let (raft_address, writer_address) = (raft_address(replica), writer_address(replica));
+        let raft_address = raft_address(replica);
+        let writer_address = writer_address(replica);
         pb::Replica {
             node_id,
             disk_id,

@@ -145,7 +145,8 @@ async fn each_new_leader_ships_and_publishes_at_once() {
     let mut cluster = Cluster::with_stream_a(SNAPSHOT_TASKS, &SHORT_AGES).await;
     let mut incarnations = BTreeSet::new();
     for round in 0..6 {
-        let (leader, started) = (cluster.leader().await, Instant::now());
+        let leader = cluster.leader().await;
+        let started = Instant::now();
         cluster.ship_and_publish(leader, "x").await;
         assert!(
             started.elapsed() < FAST_CLAIM_MAX,
@@ -597,7 +598,8 @@ fn damage_log(machine: &Machine, offset: usize) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn leader_exits_if_a_follower_needs_a_damaged_block() {
-    let (in_header, in_record) = (8, 5_000);
+    let in_header = 8;
+    let in_record = 5_000;
     for offset in [in_header, in_record] {
         let mut cluster = without_cache().await;
         let damaged = cluster.leader().await;

@@ -382,7 +382,8 @@ async fn votes_from_another_cluster_or_volume_are_refused() {
             node_id,
             disk_id: vec![9; 16].into(),
         });
-        let (cluster_id, receiver) = (cluster_id.to_vec().into(), receiver.clone());
+        let cluster_id = cluster_id.to_vec().into();
+        let receiver = receiver.clone();
         let request = pb::VoteRequest {
             header: Some(pb::RaftHeader {
                 cluster_id,

@@ -72,7 +72,8 @@ impl Cluster {
 
     /// Lets the lease of replica 1 lapse again and again within its term, until `is_done`.
     async fn hiccup_until(&self, is_done: impl Fn() -> bool) {
-        let (started, term) = (Instant::now(), self[1].get_info().await.term);
+        let started = Instant::now();
+        let term = self[1].get_info().await.term;
         while !is_done() {
             assert!(
                 started.elapsed() < DEADLINE,
@@ -130,7 +131,8 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn hiccups_do_not_restart_the_wait_for_the_claim() {
     let mut cluster = Box::pin(Cluster::without_last_leader(SNAPSHOT_TASKS, &[])).await;
-    let (started, term) = (Instant::now(), cluster[1].get_info().await.term);
+    let started = Instant::now();
+    let term = cluster[1].get_info().await.term;
     cluster[1].append("a", &["1"]).await;
     let is_archived = || {
         let keys = cluster.object_keys();
@@ -248,12 +250,11 @@ async fn last_leader_is_challenged_unless_it_follows_in_its_place() {
         for replica in ALL_REPLICAS {
             cluster.start(replica).await;
         }
-        let (leader, started) = (cluster.leader_among(&[1, 2]).await, Instant::now());
+        let leader = cluster.leader_among(&[1, 2]).await;
+        let started = Instant::now();
         cluster[leader].ship("a", "1").await;
-        let (took, expected) = (
-            started.elapsed().as_secs(),
-            if is_moved { 19..40 } else { 0..5 },
-        );
+        let took = started.elapsed().as_secs();
+        let expected = if is_moved { 19..40 } else { 0..5 };
         assert!(expected.contains(&took), "{took} s");
     }
 }

@@ -116,7 +116,8 @@ impl Workload {
     }
 
     pub(super) fn add_position(&self, position: Position) {
-        let (mut state, order) = (self.state.lock(), |it: &Position| (it.epoch, it.offset));
+        let mut state = self.state.lock();
+        let order = |it: &Position| (it.epoch, it.offset);
         if state.positions.last().map(order) < Some(order(&position)) {
             state.positions.push(position);
         }
@@ -165,7 +166,8 @@ impl Workload {
         let outcome = match result {
             None => Outcome::Unknown,
             Some(AppendResult::Appended(appended)) => {
-                let (stream_id, epoch) = (appended.stream_id, appended.epoch);
+                let stream_id = appended.stream_id;
+                let epoch = appended.epoch;
                 let offset = appended.next_offset.context("no next offset")?;
                 self.add_position(Position {
                     stream_id,
@@ -197,7 +199,8 @@ impl Workload {
             .attempts
             .last_mut()
             .context("no attempt")?;
-        (attempt.ended_at, attempt.outcome) = (ended_at, outcome.clone());
+        attempt.ended_at = ended_at;
+        attempt.outcome = outcome.clone();
         Ok(outcome)
     }
 }
@@ -303,7 +306,8 @@ impl SimClient {
         } else {
             0
         };
-        let (since, records) = (self.workload.older_position(age), self.records());
+        let since = self.workload.older_position(age);
+        let records = self.records();
         let append = Append {
             records,
             unchanged_since: Some(since),
@@ -400,7 +404,8 @@ impl SimClient {
             ..AppendRequest::default()
         };
         let may_resend = request.unchanged_since.is_some() || request.cursor.is_some();
-        let (index, mut is_resent) = (self.workload.add_append(append), false);
+        let index = self.workload.add_append(append);
+        let mut is_resent = false;
         loop {
             self.workload.start_attempt(index);
             let call = Box::pin(call(self.replicas[0].clone(), request.clone()));

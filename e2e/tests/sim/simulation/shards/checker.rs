@@ -1,6 +1,6 @@
 //! The invariants of a database with shards, which hold after every commit.
 //!
-//! - Each key has exactly one position that is not sealed, and it is after the key's last record.
+//! - Each key has exactly one position that is not a split marker, and it is after the key's last record.
 //! - The records of each key are a prefix of its records in the log of some epoch, with gaps
 //!   only where a skip covers the record.
 //! - No record is applied if every pusher had its skip before it could read the record.
@@ -18,7 +18,7 @@ use pyramid_protocol::{KeyHash, ShardCount};
 
 use super::ShardEvent;
 use crate::simulation::admin::ORDERS;
-use crate::simulation::database::{Tables, is_seal};
+use crate::simulation::database::{Tables, is_split_marker};
 
 /// The record numbers of each key, in the order of the log.
 type LogByKey = BTreeMap<&'static str, Vec<u64>>;
@@ -137,7 +137,8 @@ impl ShardChecker {
             .for_each(|safe| *safe = safe_offset.min(*safe));
         self.safe_offsets.insert(epoch, safe_offset);
         // No skip covers a record that replaces a lost one.
-        (self.skips, self.known_skips) = (Vec::new(), 0);
+        self.skips = Vec::new();
+        self.known_skips = 0;
         self.earlier.push(std::mem::take(&mut self.current));
         let survivors = (0..safe_offset).zip(std::mem::take(&mut self.log));
         survivors.for_each(|(_, number)| self.push(number));
@@ -162,7 +163,7 @@ impl ShardChecker {
         let is_passed = |(offset, number): (u64, &u64)| {
             let cursors = self.cursors[record_key(*number)].iter();
             let mut stored = cursors.filter_map(|cursor| tables.positions.get(cursor));
-            stored.any(|position| !is_seal(*position) && offset < position.offset)
+            stored.any(|position| !is_split_marker(*position) && offset < position.offset)
         };
         let mut skipped = (0_u64..)
             .zip(&self.log)
@@ -186,7 +187,9 @@ impl ShardChecker {
             let stored = cursors
                 .iter()
                 .filter_map(|cursor| tables.positions.get(cursor));
-            let open: Vec<_> = stored.filter(|position| !is_seal(**position)).collect();
+            let open: Vec<_> = stored
+                .filter(|position| !is_split_marker(**position))
+                .collect();
             let [position] = open[..] else {
                 bail!("key {key:?} has the positions {open:?}")
             };
@@ -262,10 +265,10 @@ mod tests {
         }
     }
 
-    fn seal() -> Position {
+    fn marker() -> Position {
         ShardCount::new(2)
             .unwrap()
-            .seal(at(0, 0).try_into().unwrap())
+            .split_marker(at(0, 0).try_into().unwrap())
             .into()
     }
 
@@ -306,7 +309,7 @@ mod tests {
     }
 
     fn split(first: Position, second: Position) -> [(&'static str, Position); 3] {
-        [(ORDERS, seal()), (FIRST, first), (SECOND, second)]
+        [(ORDERS, marker()), (FIRST, first), (SECOND, second)]
     }
 
     #[test]
@@ -314,8 +317,8 @@ mod tests {
         assert_eq!(check(&split(at(0, 2), at(0, 0)), &[1], 0), Ok(()));
         let behind = check(&split(at(0, 1), at(0, 2)), &[1], 0);
         assert!(behind.unwrap_err().contains("but the position"));
-        let unsealed = [(ORDERS, at(0, 2)), (FIRST, at(0, 2)), (SECOND, at(0, 2))];
-        for positions in [&unsealed[..], &[(ORDERS, seal()), (FIRST, at(0, 2))]] {
+        let unmarked = [(ORDERS, at(0, 2)), (FIRST, at(0, 2)), (SECOND, at(0, 2))];
+        for positions in [&unmarked[..], &[(ORDERS, marker()), (FIRST, at(0, 2))]] {
             assert!(
                 check(positions, &[], 0)
                     .unwrap_err()
@@ -345,7 +348,8 @@ mod tests {
         let check = |numbers: &[u64]| {
             let mut checker = ShardChecker::new();
             checker.append(0..10);
-            let (at_start, key) = (Some(at(0, 0)), "a".into());
+            let at_start = Some(at(0, 0));
+            let key = "a".into();
             checker.add_skip(Skip {
                 at: at_start,
                 to_offset: 40,

@@ -69,7 +69,8 @@ impl SimEnv {
         let mut minority = self.pick_others(leader, 1);
         minority.truncate(self.plan.replicas / 2 - 1);
         minority.push(leader);
-        let (network, changes) = (self.network.clone(), self.leader_changes());
+        let network = self.network.clone();
+        let changes = self.leader_changes();
         let defect = *Fault::DEFECTS.choose(&mut self.rng).unwrap();
         minority
             .iter()
@@ -91,7 +92,8 @@ impl SimEnv {
         let shipped = self
             .run_until(SHIPPING_DELAY_MAX, "a stream is shipped", shipping)
             .await;
-        let (leader, changes) = (self.writer.leader(), self.leader_changes() - changes);
+        let leader = self.writer.leader();
+        let changes = self.leader_changes() - changes;
         let may_lead = [Fault::OtherSettings, Fault::UnsharedKey].contains(&defect);
         ensure!(
             shipped.is_ok()

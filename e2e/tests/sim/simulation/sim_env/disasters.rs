@@ -144,7 +144,8 @@ impl SimEnv {
 
     /// Appends until an archive object has overtaken an earlier one, or until [`GAP_TIMEOUT`].
     async fn advance_to_gap(&mut self) -> anyhow::Result<()> {
-        let (store, end) = (Arc::clone(&self.writer.store), Instant::now() + GAP_TIMEOUT);
+        let store = Arc::clone(&self.writer.store);
+        let end = Instant::now() + GAP_TIMEOUT;
         while Instant::now() < end && last_archived(&store)? < Some(archive_end(&store)?) {
             self.load.record_permits.add_permits(1);
             self.advance(GAP_POLL_INTERVAL).await?;
@@ -198,7 +199,8 @@ impl SimEnv {
     async fn expect_no_service(&mut self) -> anyhow::Result<()> {
         let acknowledged = *self.load.acknowledged.borrow();
         for address in self.writer.addresses() {
-            let (name, seed) = (format!("restored-{address}"), self.rng.random());
+            let name = format!("restored-{address}");
+            let seed = self.rng.random();
             let endpoint = self.endpoint(TargetService::Writer, vec![address]);
             let kind = AppenderKind::Plain;
             let appender = Appender::new(&name, ORDERS, endpoint, kind, &self.load, seed);
@@ -259,8 +261,10 @@ impl SimEnv {
     fn destroy(&mut self) -> anyhow::Result<()> {
         tracing::info!("losing all volumes");
         // The clients have state about records that may be lost, so they are replaced.
-        (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
-        (self.reconciler, self.lost_node_id) = (JoinSet::new(), None);
+        self.appenders = JoinSet::new();
+        self.readers = JoinSet::new();
+        self.reconciler = JoinSet::new();
+        self.lost_node_id = None;
         let concerns_process = |action: &ScheduledAction| {
             matches!(
                 action,
@@ -345,10 +349,8 @@ impl SimEnv {
 
     /// Checks that a recovery has the State of the lost Writer at its index.
     fn check_prefix(&self, recovery: &Recovery) -> anyhow::Result<()> {
-        let (state, index) = (
-            recovery.state(),
-            recovery.report().index.context("no index")?,
-        );
+        let state = recovery.state();
+        let index = recovery.report().index.context("no index")?;
         let observer = self.writer.observer.as_ref().context("no observer")?;
         let expected = observer
             .state_at(index)
@@ -379,7 +381,8 @@ impl SimEnv {
                     .filter(|_| self.rng.random_ratio(share, 100)),
             );
         }
-        let (copy, names) = (Arc::new(MemoryStore::new()), objects::names()?);
+        let copy = Arc::new(MemoryStore::new());
+        let names = objects::names()?;
         objects
             .into_iter()
             .for_each(|(key, bytes)| copy.tamper(&key, bytes));

@@ -82,10 +82,8 @@ impl SimEnv {
             .committed_state()?
             .context("no log")?
             .next_index();
-        let (store, end) = (
-            Arc::clone(&self.writer.store),
-            Instant::now() + ARCHIVE_TIMEOUT,
-        );
+        let store = Arc::clone(&self.writer.store);
+        let end = Instant::now() + ARCHIVE_TIMEOUT;
         Ok(move || -> anyhow::Result<bool> {
             ensure!(
                 Instant::now() < end,
@@ -245,7 +243,8 @@ impl SimEnv {
             .into_iter()
             .for_each(|(key, bytes)| copy.tamper(&key, bytes));
         // Clients do not know this machine. Otherwise they would append to the wrong Writer.
-        let (spare, absent) = (self.plan.replicas, self.pick_replica());
+        let spare = self.plan.replicas;
+        let absent = self.pick_replica();
         let mut drill = self.writer[0].stranger(spare, copy)?;
         let options = recover::Options {
             take_over: true,
@@ -259,7 +258,8 @@ impl SimEnv {
         self.writer[absent].crash(CrashKind::Kill);
         self.writer.route_raft(absent, spare);
         drill.start();
-        let (address, mut is_called) = (ReplicaAddresses::for_replica(absent).raft, false);
+        let address = ReplicaAddresses::for_replica(absent).raft;
+        let mut is_called = false;
         let end = Instant::now() + DRILL_DURATION;
         while Instant::now() < end {
             self.expect_append(size_of::<u64>()).await?;

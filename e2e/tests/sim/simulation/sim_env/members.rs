@@ -9,7 +9,8 @@ use crate::simulation::reconciler::reconcile;
 
 impl SimEnv {
     pub(super) fn start_reconciler(&mut self) {
-        let (network, wanted) = (self.network.clone(), self.wanted.subscribe());
+        let network = self.network.clone();
+        let wanted = self.wanted.subscribe();
         self.reconciler
             .spawn(reconcile(network, self.plan.replicas, wanted));
     }

@@ -34,7 +34,8 @@ impl SimEnv {
             ..connection::Options::tcp(self.writer.addresses())
         })?;
         let producer = Arc::new(SteadyProducer::new(STEADY_INTERVAL, timeout));
-        let (load, seed) = (Arc::clone(&self.load), self.rng.random());
+        let load = Arc::clone(&self.load);
+        let seed = self.rng.random();
         self.appenders
             .spawn(producer.run(client, ORDERS, load, seed));
         Ok(())
@@ -88,7 +89,7 @@ impl SimEnv {
         for near in near {
             far.iter().for_each(|far| {
                 self.network
-                    .partition(Host::Writer(near), Host::Writer(*far))
+                    .partition(Host::Writer(near), Host::Writer(*far));
             });
         }
         if self.rng.random() {
@@ -125,7 +126,8 @@ impl SimEnv {
         let Some(from) = self.writer.leader() else {
             return false;
         };
-        let (network, to) = (self.network.clone(), self.pick_others(from, 1)[0]);
+        let network = self.network.clone();
+        let to = self.pick_others(from, 1)[0];
         self.transfers
             .spawn(async move { admin::transfer(&network, from, to).await });
         true

@@ -147,7 +147,8 @@ fn variable(
     }: Variable,
 ) -> EnvVar {
     let value_from = value_from.map(|source| {
-        let (name, key) = (source.secret_key_ref.name, source.secret_key_ref.key);
+        let name = source.secret_key_ref.name;
+        let key = source.secret_key_ref.key;
         let secret_key_ref = Some(SecretKeySelector {
             name,
             key,

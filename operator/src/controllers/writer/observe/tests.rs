@@ -170,7 +170,8 @@ fn offline_expansion_needs_one_restart() {
         one.writer.spec.storage.size = "20Gi".to_owned();
         one.observe().slots[0].claim.as_ref().unwrap().size
     };
-    let (before, after) = ("2030-01-01T11:00:00Z", "2030-01-01T12:00:01Z");
+    let before = "2030-01-01T11:00:00Z";
+    let after = "2030-01-01T12:00:01Z";
     assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeState::Expanding);
     assert_eq!(
         size(before, "2030-01-01T12:10:00Z"),
@@ -544,7 +545,8 @@ fn only_some_failures_are_blamed_on_the_volume() {
         change(&mut one);
         one.observe().slots[0].failure()
     };
-    let (damaged, stranded) = (Some(PodFailure::Damaged), Some(PodFailure::Stranded));
+    let damaged = Some(PodFailure::Damaged);
+    let stranded = Some(PodFailure::Stranded);
     for (code, expected) in [
         (81, damaged),
         (82, damaged),

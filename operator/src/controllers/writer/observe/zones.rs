@@ -150,7 +150,8 @@ mod tests {
                 .unwrap();
             std::future::ready(Ok::<_, Infallible>(response))
         });
-        let (client, slots) = (Client::new(server, "shop"), Deployment::new(3).live.slots);
+        let client = Client::new(server, "shop");
+        let slots = Deployment::new(3).live.slots;
         assert!(Box::pin(read(&client, &slots)).await.is_unknown);
     }
 

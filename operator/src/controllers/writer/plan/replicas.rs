@@ -283,7 +283,7 @@ fn plan_without_quorum(state: &ObservedState, cluster_id: ClusterId) -> WriterAc
 fn plan_founding(state: &ObservedState, own: ClusterId, first: &Slot) -> WriterAction {
     let found = first.found_clusters();
     if found.is_empty() {
-        // This is also how a replica that has restarted finds the clusters again.
+        // A restarted replica has forgotten the clusters. `Bootstrap` makes it search again.
         return WriterAction::Bootstrap {
             cluster_id: own,
             ignore_other_clusters: false,
@@ -344,7 +344,8 @@ fn next_change(state: &ObservedState, leader: &Leader<'_>) -> Step {
         .iter()
         .find_map(|it| Some((it, leader.original_of(it)?)));
     if let Some((copy, original)) = copy {
-        let (copy, original) = (&copy.pod_name, &original.pod_name);
+        let copy = &copy.pod_name;
+        let original = &original.pod_name;
         return Step::Blocked(format!(
             "the volume of {copy} is a copy of that of {original}; delete the claim of {copy}"
         ));

@@ -177,7 +177,8 @@ fn foreign_data_stalls_a_bootstrapped_writer() {
 fn new_writer_adopts_retained_volumes() {
     let new = |change: fn(&mut ObservedState)| {
         plan_with(|state| {
-            (state.cluster_id, state.epoch) = (None, None);
+            state.cluster_id = None;
+            state.epoch = None;
             change(state);
         })
     };
@@ -346,7 +347,8 @@ fn invalid_size_stalls_but_renews_the_certificate() {
     let stall = WriterAction::Stall(StallReason::SizeUnreadable);
     assert_eq!(plan_with(|state| state.is_size_readable = false), stall);
     let old = |state: &mut ObservedState| {
-        (state.is_size_readable, state.is_tls_applied) = (false, false);
+        state.is_size_readable = false;
+        state.is_tls_applied = false;
     };
     assert_eq!(plan_with(old), WriterAction::ApplyTls);
     let deletion = DeletionState {
@@ -354,8 +356,10 @@ fn invalid_size_stalls_but_renews_the_certificate() {
         is_forced: false,
         streams: 0,
     };
-    let deleted =
-        plan_with(|state| (state.is_size_readable, state.deletion) = (false, Some(deletion)));
+    let deleted = plan_with(|state| {
+        state.is_size_readable = false;
+        state.deletion = Some(deletion);
+    });
     assert_eq!(deleted, WriterAction::Deleted);
 }
 
@@ -397,7 +401,9 @@ fn missing_input_blocks_only_a_new_stateful_set() {
         WriterAction::Stable
     );
     let new = plan_with(|state| {
-        (state.missing_inputs, state.set, state.slots[0].pod) = (missing(), None, None);
+        state.missing_inputs = missing();
+        state.set = None;
+        state.slots[0].pod = None;
     });
     assert_eq!(new, WriterAction::Wait(WaitReason::MissingInput));
 }
@@ -528,23 +534,30 @@ fn claim_is_deleted_after_streams_set_and_pod() {
         deleting(deletion, |state| state.set = None),
         WriterAction::Wait(WaitReason::Deletion)
     );
-    let claim_only = |state: &mut ObservedState| (state.set, state.slots[0].pod) = (None, None);
+    let claim_only = |state: &mut ObservedState| {
+        state.set = None;
+        state.slots[0].pod = None;
+    };
     assert_eq!(
         deleting(deletion, claim_only),
         WriterAction::DeleteClaim { ordinal: 0 }
     );
     let going = deleting(deletion, |state| {
-        (state.set, state.slots[0].pod) = (None, None);
+        state.set = None;
+        state.slots[0].pod = None;
         claim(state).is_terminating = true;
     });
     assert_eq!(going, WriterAction::Wait(WaitReason::Deletion));
     let foreign = deleting(deletion, |state| {
-        (state.set, state.slots[0].pod) = (None, None);
+        state.set = None;
+        state.slots[0].pod = None;
         claim(state).cluster_id_annotation = Some(OTHER_CLUSTER_ID.to_string());
     });
     assert_eq!(foreign, WriterAction::RemoveFinalizer);
     let gone = deleting(deletion, |state| {
-        (state.set, state.slots[0].pod, state.slots[0].claim) = (None, None, None);
+        state.set = None;
+        state.slots[0].pod = None;
+        state.slots[0].claim = None;
     });
     assert_eq!(gone, WriterAction::RemoveFinalizer);
 }
@@ -578,7 +591,9 @@ fn refused_account_never_reaches_the_stateful_set() {
         is_forced: false,
         streams: 0,
     };
-    (state.deletion, state.has_finalizer, state.set) = (Some(deletion), true, None);
+    state.deletion = Some(deletion);
+    state.has_finalizer = true;
+    state.set = None;
     pod(&mut state).is_orphaned = true;
     assert_eq!(plan(&state), stall);
 }

@@ -20,7 +20,8 @@ impl StatusInputs<'_> {
         stall: &StallReason,
         token: &str,
     ) -> (&'static str, String) {
-        let (namespace, names) = (self.parent.namespace, self.parent.names());
+        let namespace = self.parent.namespace;
+        let names = self.parent.names();
         match stall {
             StallReason::NamespaceNotEnabled => (
                 reasons::NAMESPACE_NOT_ENABLED,
@@ -238,7 +239,8 @@ impl StatusInputs<'_> {
         ));
         let ignored = match observed.approval {
             Some(Approval::ContinueFrom { ordinal }) => {
-                let (key, pod) = (annotation::CONTINUE_FROM, self.parent.names().pod(ordinal));
+                let key = annotation::CONTINUE_FROM;
+                let pod = self.parent.names().pod(ordinal);
                 format!(
                     ". The annotation {key} waits for {pod}, which has no running replica with a log; correct or remove it"
                 )
@@ -257,7 +259,8 @@ impl StatusInputs<'_> {
 
     /// Returns how a single replica that was refused keeps its volume.
     fn continue_refused_advice(&self, Slot { pod_name, .. }: &Slot, token: &str) -> String {
-        let (set, namespace) = (self.parent.names().base(), self.parent.namespace);
+        let set = self.parent.names().base();
+        let namespace = self.parent.namespace;
         let set_env = format!("kubectl set env statefulset/{set} -n {namespace} PYRAMID_READ_ONLY");
         let approve =
             self.annotate_command(annotation::CONTINUE_FROM, &format!("{pod_name}@{token}"));
@@ -329,7 +332,8 @@ impl StatusInputs<'_> {
         let keys: Vec<_> = keys
             .map(|key| format!("{} ({})", key.id, key.fingerprint))
             .collect();
-        let (list, secret) = (keys.join(", "), self.live.kek.as_ref());
+        let list = keys.join(", ");
+        let secret = self.live.kek.as_ref();
         let list = truncate_detail(&list);
         let problem = match (secret, defect(secret)) {
             (None, _) => format!("does not exist; create it with the keys {list}"),

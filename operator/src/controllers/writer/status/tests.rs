@@ -17,7 +17,8 @@ const NOW: &str = "2026-03-01T00:00:00Z";
 impl Deployment {
     /// Returns the status after `step`.
     fn status_after(&self, step: &WriterAction) -> WriterStatus {
-        let (parent, observed) = (parent(&self.writer), self.observe());
+        let parent = parent(&self.writer);
+        let observed = self.observe();
         let inputs = StatusInputs {
             parent,
             settings: &settings(),
@@ -156,10 +157,8 @@ fn dead_node_degrades_but_leaves_the_writer_ready() {
     let mut three = Deployment::new(3);
     three.reconcile();
     three.strand(2);
-    (
-        three.info(0).committed_index,
-        three.info(0).peers[1].matched_index,
-    ) = (5000, Some(1001));
+    three.info(0).committed_index = 5000;
+    three.info(0).peers[1].matched_index = Some(1001);
     assert_eq!(three.reconcile(), ["ReplicasUnhealthy!"]);
     let status = three.status();
     let states = ["Ready", "Degraded", "StorageReady"].map(|r#type| state(&status, r#type));
@@ -295,7 +294,8 @@ fn intact_majority_is_offered_no_destructive_way_out() {
 
 #[test]
 fn only_replica_without_its_volume_offers_the_bucket() {
-    let (mut empty, mut damaged) = (Deployment::new(1), Deployment::new(1));
+    let mut empty = Deployment::new(1);
+    let mut damaged = Deployment::new(1);
     empty.wipe(0);
     damaged.crash(0, 81);
     for (one, expected) in [
@@ -344,7 +344,8 @@ fn replaced_volume_is_a_new_member() {
     let mut three = Deployment::new(3);
     three.reconcile();
     three.info(0).voters = vec![1, 2, 4];
-    (three.info(0).peers[1].node_id, three.info(2).node_id) = (4, 4);
+    three.info(0).peers[1].node_id = 4;
+    three.info(2).node_id = 4;
     assert_eq!(three.reconcile(), ["VoterAdded", "VoterRemoved"]);
 }
 
@@ -487,7 +488,8 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
             "data-billing-writer-2 does not belong to this Writer: odd",
         ),
     ] {
-        let (step, mut one) = (WriterAction::Stall(stall), Deployment::new(1));
+        let step = WriterAction::Stall(stall);
+        let mut one = Deployment::new(1);
         assert_eq!(state(&one.status_after(&step), "Ready"), "True/Ready");
         one.crash(0, 70);
         let status = one.status_after(&step);
@@ -507,7 +509,8 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
 fn recovery_reports_progress_and_result() {
     let mut one = Deployment::new(1);
     one.wipe(0);
-    let (step, error) = ("listing the objects".to_owned(), "no response".to_owned());
+    let step = "listing the objects".to_owned();
+    let error = "no response".to_owned();
     one.info(0).recovery = Some(pb::Recovery {
         step,
         error,
@@ -805,7 +808,8 @@ fn retirement_of_a_key_is_reported_without_churn() {
 fn with_found_clusters(count: u8) -> Deployment {
     let mut new = Deployment::new(1);
     let status = new.writer.status.as_mut().unwrap();
-    (status.members, status.epoch) = (Vec::new(), None);
+    status.members = Vec::new();
+    status.epoch = None;
     new.live.slots[0]
         .claim
         .as_mut()
@@ -954,7 +958,8 @@ fn missing_credentials_are_reported() {
     let status = one.status_after(&WriterAction::Wait(WaitReason::MissingInput));
     assert_eq!(states(&status), ["True/Ready", "False/CredentialsMissing"]);
     assert_eq!(state(&status, "Progressing"), "True/InputMissing");
-    (one.live.stateful_set, one.live.slots[0]) = (None, LiveSlot::default());
+    one.live.stateful_set = None;
+    one.live.slots[0] = LiveSlot::default();
     assert_eq!(
         states(&one.status()),
         ["False/InputMissing", "False/CredentialsMissing"]

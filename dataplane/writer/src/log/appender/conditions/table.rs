@@ -180,7 +180,8 @@ impl KeyTable {
 
     /// Drops at least one key, from the largest of the three sets. `proposed` is the newest append.
     pub(super) fn shrink(&mut self, proposed: u64) {
-        let (recent, watched) = (self.recent.by_key.len(), self.watched.by_key.len());
+        let recent = self.recent.by_key.len();
+        let watched = self.watched.by_key.len();
         if self.in_flight.len() > recent.max(watched) {
             self.in_flight.clear();
             self.newest_by_key.clear();

@@ -217,7 +217,8 @@ fn append_before_the_table_changes_every_key() {
 
 #[test]
 fn append_waits_16_times_and_no_more() {
-    let (mut model, mut waiting) = (Model::with_table(), condition(1, &[7], 0));
+    let mut model = Model::with_table();
+    let mut waiting = condition(1, &[7], 0);
     let tenant = Tenant::named("first");
     for number in 1..=u64::from(WAITS_MAX) + 1 {
         model.propose(1, vec![7], None);
@@ -310,9 +311,11 @@ fn random_condition(model: &mut Model, rng: &mut StdRng, stream: u64) -> Verdict
 
 #[test]
 fn no_conflict_is_missed_in_random_histories() {
-    let (mut passed, mut refused) = (0, 0);
+    let mut passed = 0;
+    let mut refused = 0;
     for seed in 0..60 {
-        let (mut model, mut rng) = (Model::new(), StdRng::seed_from_u64(seed));
+        let mut model = Model::new();
+        let mut rng = StdRng::seed_from_u64(seed);
         // These budgets drop whole tables, single keys, and nothing.
         let budgets = [
             2 * TABLE_BYTES_MIN + 1_000,

@@ -231,7 +231,8 @@ impl ClusterModel {
             let fence = if is_spent { "removed" } else { "" }.to_owned();
             return Some(pb::GetInfoResponse { fence, ..identity });
         };
-        let (running, leader) = (self.running_members(raft), self.leader(raft));
+        let running = self.running_members(raft);
+        let leader = self.leader(raft);
         let peers =
             raft.members
                 .iter()
@@ -288,9 +289,10 @@ impl ClusterModel {
             is_replacement_approved: claim.is_approved,
             size: SizeState::Sufficient,
         });
-        let (raft_address, writer_address) =
-            (address(Some(ordinal), 7401), address(Some(ordinal), 7400));
-        let (pod_name, info) = (ordinal.to_string(), self.info(ordinal));
+        let raft_address = address(Some(ordinal), 7401);
+        let writer_address = address(Some(ordinal), 7400);
+        let pod_name = ordinal.to_string();
+        let info = self.info(ordinal);
         Slot {
             ordinal,
             pod_name,
@@ -488,7 +490,8 @@ impl ClusterModel {
                 cluster_id,
                 ordinals,
             } => {
-                (writer.cluster_id, writer.epoch) = (Some(*cluster_id), Some(0));
+                writer.cluster_id = Some(*cluster_id);
+                writer.epoch = Some(0);
                 writer.voters.clone_from(ordinals);
             }
             WriterAction::Recover { .. } | WriterAction::ContinueFrom { .. } => {
@@ -497,7 +500,8 @@ impl ClusterModel {
             step if step.is_final() || *step == WriterAction::RecordEpoch => {
                 writer.has_outage = state.is_bootstrapped() && state.leader().is_none();
                 let Some(leader) = state.leader() else { return };
-                (writer.epoch, writer.approval) = (Some(leader.info.epoch), None);
+                writer.epoch = Some(leader.info.epoch);
+                writer.approval = None;
                 if !writer.voters.is_empty() || leader.voters().count() >= state.replicas {
                     writer.voters = leader
                         .voters()
@@ -599,7 +603,8 @@ impl ClusterModel {
         let first_id = 1000 * u64::from(epoch) + 1;
         let node_id = survivor.unwrap_or(first_id);
         let members = [(node_id, (disk_id, survivor.map(|_| ordinal)))].into();
-        let (voters, caught_up) = ([node_id].into(), [node_id].into());
+        let voters = [node_id].into();
+        let caught_up = [node_id].into();
         let raft = Raft {
             epoch,
             members,
@@ -619,7 +624,8 @@ impl ClusterModel {
     }
 
     fn change_members(&mut self, state: &ObservedState, step: &Step, disk_id: u64) {
-        let (cluster_id, leader) = (state.cluster_id.unwrap(), state.leader().unwrap());
+        let cluster_id = state.cluster_id.unwrap();
+        let leader = state.leader().unwrap();
         if let Step::Adopt { index, node_id } = *step {
             if self.info(index).is_some() {
                 let identity = Identity {
@@ -679,7 +685,8 @@ impl ClusterModel {
         let Some(owner) = self.writer.as_ref().map(|writer| writer.uid) else {
             return;
         };
-        let (replicas, template) = (scale.pods, self.template);
+        let replicas = scale.pods;
+        let template = self.template;
         let set = self.set.get_or_insert(SetObject {
             uid,
             owner,
@@ -704,7 +711,8 @@ impl ClusterModel {
         self.set.iter_mut().for_each(|set| set.is_observed = true);
         for ordinal in 0..SLOTS {
             let uid = self.next_uid();
-            let (pod, claim) = (&mut self.pods[ordinal], &mut self.claims[ordinal]);
+            let pod = &mut self.pods[ordinal];
+            let claim = &mut self.claims[ordinal];
             let set = self.set.as_ref().filter(|set| ordinal < set.replicas);
             let is_node_up = claim.as_ref().is_none_or(|claim| !claim.is_node_down);
             pod.take_if(|pod| pod.is_terminating && is_node_up);
@@ -717,7 +725,8 @@ impl ClusterModel {
                     uid,
                     ..ClaimObject::default()
                 });
-                let (set, template) = (set.uid, set.template);
+                let template = set.template;
+                let set = set.uid;
                 *pod = Some(PodObject {
                     uid,
                     set,
@@ -760,7 +769,10 @@ impl ClusterModel {
             ModelEvent::OperatorStep => drop(self.run_operator_step(None)),
             ModelEvent::ControllerStep => self.run_controllers(),
             ModelEvent::Converge => drop(self.run_rounds(6)),
-            ModelEvent::Crash => (self.applied, self.is_tls_applied) = (None, false),
+            ModelEvent::Crash => {
+                self.applied = None;
+                self.is_tls_applied = false;
+            }
             ModelEvent::CreateWriter => {
                 self.writer.get_or_insert(WriterObject {
                     uid,
@@ -791,7 +803,10 @@ impl ClusterModel {
             }
             ModelEvent::DeleteSet => self.set = None,
             ModelEvent::Wipe(ordinal) => {
-                self.change_claim(ordinal, |it| (it.data, it.is_damaged) = (None, false));
+                self.change_claim(ordinal, |it| {
+                    it.data = None;
+                    it.is_damaged = false;
+                });
             }
             ModelEvent::Damage(ordinal) => {
                 self.change_claim(ordinal, |it| it.is_damaged = it.stamp.is_some());

@@ -104,7 +104,8 @@ fn full_logs_do_not_block_the_update_that_enlarges_them() {
     for (index, hold) in holds.into_iter().enumerate() {
         let mut three = full(&[0, 2]);
         let peer = &mut three.info(0).peers[0];
-        (peer.full, peer.can_acknowledge) = (true, false);
+        peer.full = true;
+        peer.can_acknowledge = false;
         assert_eq!(next(&three), evict(2, Eviction::Update));
         hold(&mut three);
         assert_eq!(
@@ -154,7 +155,8 @@ fn overwritten_key_stops_an_update_at_once() {
     let update = |stored: &str| {
         let mut one = Deployment::new(1);
         outdate(&mut one, &[0]);
-        let (id, fingerprint) = ("1".to_owned(), vec![0xaa].into());
+        let id = "1".to_owned();
+        let fingerprint = vec![0xaa].into();
         one.info(0).keks = vec![pb::KekInfo {
             id,
             fingerprint,
@@ -403,7 +405,8 @@ fn lost_majority_takes_the_approved_way_out() {
             ..three.observe()
         })
     };
-    let (cluster_id, lost) = (CLUSTER_ID, WriterAction::Stall(StallReason::QuorumLost));
+    let cluster_id = CLUSTER_ID;
+    let lost = WriterAction::Stall(StallReason::QuorumLost);
     assert_eq!(approve(None), lost);
     assert_eq!(approve(Some(Approval::ContinueFrom { ordinal: 1 })), lost);
     assert_eq!(
@@ -481,11 +484,9 @@ fn volumes_grow_one_at_a_time_with_the_template() {
         }
         plan_applied(state)
     };
-    let (small, growing, done) = (
-        SizeState::Expandable,
-        SizeState::Expanding,
-        SizeState::Sufficient,
-    );
+    let small = SizeState::Expandable;
+    let growing = SizeState::Expanding;
+    let done = SizeState::Sufficient;
     assert_eq!(grow([small; 3]), WriterAction::ExpandClaim { ordinal: 1 });
     assert_eq!(
         grow([small, growing, small]),
@@ -634,7 +635,8 @@ fn drain_follows_the_annotation() {
         cluster_id: CLUSTER_ID,
         drained,
     };
-    let (mut asked, mut drained) = (Deployment::new(1), Deployment::new(1));
+    let mut asked = Deployment::new(1);
+    let mut drained = Deployment::new(1);
     asked.annotate(annotation::DRAIN, annotation::TRUE);
     drained.info(0).set_drain_state(pb::DrainState::Drained);
     assert_eq!([next(&asked), next(&drained)], [set(true), set(false)]);
@@ -675,7 +677,9 @@ fn window_ends_once_per_token() {
         }
     );
 
-    let (mut ended, mut recovered, mut rebuilt) = (asked.clone(), asked.clone(), asked.observe());
+    let mut ended = asked.clone();
+    let mut recovered = asked.clone();
+    let mut rebuilt = asked.observe();
     ended.info(0).window_ended_index = 8;
     recovered.writer.status.as_mut().unwrap().epoch = Some(1);
     (0..3).for_each(|ordinal| recovered.info(ordinal).epoch = 1);

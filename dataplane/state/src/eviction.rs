@@ -1,0 +1,77 @@
+//! Finds the idle producers of all streams, and removes producers.
+
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+
+use pyramid_protocol::limits::PRODUCER_IDLE_MS;
+use pyramid_protocol::pb::stored::v1::{ProducerRef, RemoveProducers};
+
+use super::data::State;
+use super::outcome::ControlOutcome;
+use super::producers::Producer;
+use super::tenant::Tenant;
+
+/// The result of a search for producers to evict.
+#[derive(Debug, PartialEq, Eq)]
+pub struct IdleProducers {
+    /// The producers that have been idle for a day, the longest idle first.
+    pub producers: Vec<ProducerRef>,
+    /// The running time before which the same search finds no others, including future producers.
+    pub next_idle_ms: u64,
+}
+
+impl State {
+    /// Returns up to `len_max` producers to evict, of one tenant, or of all.
+    /// This visits all producers, so call it on a clone of State.
+    #[must_use]
+    pub fn idle_producers(&self, owner: Option<&Tenant>, len_max: usize) -> IdleProducers {
+        let mut next_idle_ms = self.running_ms.saturating_add(PRODUCER_IDLE_MS);
+        // The root is the most recently used one, which is the first to leave a full heap.
+        let mut oldest = BinaryHeap::new();
+        let is_owned =
+            |it: &Producer| owner.is_none_or(|own| *own == Tenant::of_producer(&it.identity));
+        for stream in self.streams() {
+            for (id, producer) in stream.producers.iter().filter(|&(_, it)| is_owned(it)) {
+                oldest.push((producer.idle_from_ms(), stream.id.get(), id));
+                if oldest.len() > len_max
+                    && let Some((idle_from_ms, ..)) = oldest.pop()
+                {
+                    next_idle_ms = next_idle_ms.min(idle_from_ms);
+                }
+            }
+        }
+        let mut producers = Vec::new();
+        for (idle_from_ms, stream_id, id) in oldest.into_sorted_vec() {
+            if idle_from_ms <= self.running_ms {
+                producers.push(ProducerRef { stream_id, id });
+            } else {
+                next_idle_ms = next_idle_ms.min(idle_from_ms);
+            }
+        }
+        IdleProducers {
+            producers,
+            next_idle_ms,
+        }
+    }
+
+    /// Idleness is checked again here, because an append may have overtaken the command.
+    pub(super) fn remove_producers(&mut self, command: &RemoveProducers) -> ControlOutcome {
+        let running_ms = self.running_ms;
+        let mut count = 0;
+        for &ProducerRef { stream_id, id } in &command.producers {
+            let Ok(stream) = self.existing_stream(stream_id) else {
+                continue;
+            };
+            let Some(producer) = stream.producers.by_id(id) else {
+                continue;
+            };
+            if !command.only_idle || producer.idle_from_ms() <= running_ms {
+                let stream_id = stream.id;
+                self.streams
+                    .resize(stream_id, |it| Arc::make_mut(&mut it.producers).remove(id));
+                count += 1;
+            }
+        }
+        ControlOutcome::ProducersRemoved { count }
+    }
+}

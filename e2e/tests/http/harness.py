@@ -1,0 +1,72 @@
+"""Runs programs in a temporary directory for each test.
+
+The tests use the ports of the documentation, so `e2e/tests/process/http.rs` runs them in a private
+network, with the programs in PATH.
+"""
+
+import json
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+import httpx
+
+ROOT = Path(__file__).resolve().parents[3]
+RECIPES = ROOT / "docs/examples/recipes"
+DEADLINE_SECONDS = 120
+
+
+class TestCase(unittest.TestCase):
+    maxDiff = 2000
+
+    def setUp(self):
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.log = self.enterContext(open(self.directory / "log", "a"))
+        self.api = self.enterContext(httpx.Client(
+            base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=DEADLINE_SECONDS))
+
+    def start(self, *command, **options):
+        options = {"stdout": self.log, "stderr": self.log} | options
+        process = self.enterContext(subprocess.Popen(command, cwd=self.directory, **options))
+        self.addCleanup(process.kill)
+        return process
+
+    def start_python(self, program, *arguments):
+        return self.start(sys.executable, program, *arguments)
+
+    def start_dev(self, *flags, **options):
+        dev = self.start("pyramid", "dev", "--segment-bytes=16MiB", "--output=json", *flags, stdout=subprocess.PIPE, **options)
+        self.dev = json.loads(dev.stdout.readline() or self.fail(self.logged()))
+        return dev
+
+    def run_command(self, *command, **options):
+        return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, **options)
+
+    def pyramid(self, *arguments, **options):
+        result = self.run_command("pyramid", *arguments, **options)
+        self.assertEqual(result.returncode, 0, result)
+        return result.stdout
+
+    def records(self, stream):
+        return [json.loads(line) for line in self.pyramid("stream", "read", stream, "--output=json").splitlines()]
+
+    def wait_applied(self, stream):
+        """Waits until all applications have the whole stream."""
+        def is_applied():
+            end = self.api.get(f"/streams/{stream}").json()["next"]
+            return self.api.get(f"/streams/{stream}/applied", params={"position": end}).is_success
+
+        self.until(f"{stream} is applied", is_applied)
+
+    def logged(self):
+        return (self.directory / "log").read_text()
+
+    def until(self, what, condition):
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        while not (value := condition()):
+            self.assertLess(time.monotonic(), deadline, f"timed out waiting until {what}\n{self.logged()[-3000:]}")
+            time.sleep(0.02)
+        return value

@@ -1,0 +1,424 @@
+"""Uses the console in headless Chromium. With SCREENSHOTS=DIR, it also saves a picture of each page."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import threading
+import time
+from base64 import b64encode
+from datetime import UTC, datetime, timedelta, timezone
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import httpx
+from playwright.sync_api import expect, sync_playwright
+
+from harness import DEADLINE_SECONDS, ROOT, TestCase
+
+ORDERS = (ROOT / "docs/examples/orders/orders.jsonl").read_text()
+POISON = '{"order":12345678901234567890,"lines":[],"total_cents":"free"}'
+HOSTILE = "\"><img src=x onerror=alert(1)><script>alert(2)</script>"
+
+expect.set_options(timeout=DEADLINE_SECONDS * 1000)
+
+
+class Application(BaseHTTPRequestHandler):
+    """Rejects the record `bad`, and fails on `error`."""
+
+    def do_POST(self):
+        push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        first = next((it for it in push["records"] if it["value"] in ["bad", "error"]), None)
+        stored = self.server.positions.get(push["cursor"])
+        if push["base"] != stored:
+            status, body = 409, {"position": stored}
+        elif first:
+            status, body = 422 if first["value"] == "bad" else 500, {"offset": first["offset"], "reason": "no; never"}
+        else:
+            self.server.positions.update(push["positions"])
+            status, body = 200, {"position": push["next"]}
+        self.send_response(status)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+class ConsoleTestCase(TestCase):
+    def open(self, url):
+        chromium = shutil.which("chromium")
+        self.assertTrue(chromium, "Chromium is missing; on Debian: apt-get install chromium")
+        browser = self.enterContext(sync_playwright()).chromium.launch(executable_path=chromium)
+        self.addCleanup(browser.close)
+        self.page = browser.new_page(viewport={"width": 1100, "height": 760}, timezone_id="America/New_York",
+                                     permissions=["clipboard-read", "clipboard-write"])
+        self.page.set_default_timeout(DEADLINE_SECONDS * 1000)
+        self.incidents = []
+        self.page.on("dialog", lambda dialog: (self.incidents.append(dialog.message), dialog.dismiss()))
+        self.page.on("pageerror", lambda error: self.incidents.append(error.stack))
+        self.page.on("console", lambda it: "Policy" in it.text and self.incidents.append(it.text))
+        self.page.on("request", lambda it: it.url.startswith(url.partition("#")[0]) or self.incidents.append(it.url))
+        self.addCleanup(lambda: self.assertEqual(self.incidents, []))
+        self.page.goto(url)
+        self.main = self.page.locator("main")
+
+    def start_application(self):
+        server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 8081), Application))
+        server.positions = {}
+        threading.Thread(target=server.serve_forever).start()
+        self.addCleanup(server.shutdown)
+
+    def click(self, name, role="link"):
+        self.page.get_by_role(role, name=name).first.click()
+
+    def shows(self, text):
+        expect(self.main).to_contain_text(text)
+
+    def screenshot(self, name, **options):
+        if directory := os.environ.get("SCREENSHOTS"):
+            self.page.wait_for_timeout(5000)
+            self.page.screenshot(path=f"{directory}/{name}.png", **options)
+
+
+class Pages(ConsoleTestCase):
+    def test_poison_is_found_and_records_are_followed_through_a_failover(self):
+        self.start("orders", "--database=billing.db", f"--reject={POISON}")
+        self.start("orders", "--database=search.db", "--listen=127.0.0.1:50052")
+        self.start_dev("--replicas=3", "--subscribe=orders=50051", "--subscribe=orders=50052")
+        self.open(self.dev["console"])
+        self.shows("Everything is well")
+        self.pyramid("stream", "append", "orders", "--header=source=shop", input=ORDERS)
+        self.pyramid("stream", "seal", "orders", "--wait")
+        self.pyramid("stream", "append", "orders", input=f"{POISON}\n" + "\n".join(ORDERS.splitlines()[:900]))
+        self.shows("dev-orders is halted")
+        self.shows("pyramid sub skip dev-orders --stream=orders --offset=4000")
+        self.screenshot("overview")
+        self.click("record 4000 of orders")
+        self.shows('"order": 12345678901234567890,')
+        self.shows("4,000 shipped to the object store")
+        self.shows(re.compile(r"Compression\d+\.\d×"))
+        expect(self.main.locator("tr", has_text="halted: rejected")).to_contain_text(re.compile("dev-orders.*4000901"))
+        self.screenshot("stream")
+
+        self.page.keyboard.press("/")
+        self.page.keyboard.type('"ORDER": 3999,')
+        self.page.keyboard.press("Enter")
+        self.shows("1 found in 4,901 records")
+        expect(self.page.get_by_label("Value contains")).to_be_focused()
+        self.check_filters()
+        self.click("Subscriptions")
+        self.shows('"total_cents": "free"')
+        expect(self.main.locator("h2")).to_have_text(["dev-orders halted"])
+        expect(self.main.locator("table").last.locator("a")).to_have_text(["dev-orders", "dev-orders-2"])
+        top, middle, bottom = (int(it.replace(",", "")) for it in self.main.locator(".y-axis span").all_inner_texts())
+        self.assertEqual((1000 <= top <= 6000, 2 * middle, bottom), (True, top, 0))
+        expect(self.main.locator("svg title").last).to_have_text(re.compile(r" UTC: ([\d,]+ records|unknown)$"))
+        self.screenshot("subscriptions", full_page=True)
+        suggested = self.main.locator("pre", has_text="pyramid sub skip").inner_text()
+        self.pyramid(*suggested.replace("TEXT", "poison").split()[1:], "--yes")
+        self.click("Overview")
+        self.shows("Everything is well")
+
+        self.click("Streams")
+        expect(self.main.locator("tbody td").nth(6)).to_have_text("2")
+        self.screenshot("streams")
+        self.click("orders")
+        self.click("Follow live", "button")
+        self.shows("following")
+        self.pyramid("stream", "append", "orders", "before")
+        leaders = []
+
+        def has_leader():
+            replicas = map(json.loads, self.pyramid("replica", "list", "--output=json").splitlines())
+            leaders.extend(it["pid"] for it in replicas if it["role"] == "leader")
+            return leaders
+
+        self.until("a replica leads", has_leader)
+        os.kill(leaders[0], signal.SIGKILL)
+        self.pyramid("stream", "append", "orders", "after", "--producer=test")
+        rows = self.main.locator("summary")
+        expect(rows.first).to_contain_text("after")
+        expect(rows.nth(1)).to_contain_text("before")
+        self.pyramid("stream", "append", "orders", input=ORDERS * 5 + "newest")
+        expect(rows.first).to_contain_text("newest")
+        expect(rows).to_have_count(50)
+        self.pyramid("stream", "rm", "orders", "--yes")
+        self.pyramid("stream", "create", "orders")
+        self.pyramid("stream", "append", "orders", "recreated")
+        expect(rows.first).to_contain_text("recreated")
+
+    def check_filters(self):
+        for start, header, expected in [("3990", "source=shop", "10 found in 911 records"), ("1h", "source", "50 found in 50 ")]:
+            for label, value in [("Start at", start), ("Header", header), ("Value contains", "")]:
+                self.page.get_by_label(label).fill(value)
+            self.click("Show", "button")
+            self.shows(expected)
+        # The requests of this search get no response.
+        self.page.route("**/api/records?*", lambda _: None)
+        self.click("Continue")
+        self.click("Cancel", "button")
+        self.shows("Cancelled.")
+        self.page.unroute("**/api/records?*")
+
+    def test_parked_failing_and_skipped_records_are_explained(self):
+        self.start_application()
+        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/", "--park-to=parked", "--park-max-in-a-row=1")
+        self.pyramid("stream", "append", "orders", "tea", "bad", "milk")
+        self.open(self.dev["console"])
+        self.shows("dev-orders has parked 1 record, the last ")
+        self.shows("pyramid stream read parked --output=json")
+        expect(self.main.locator("td .badge.warn")).to_contain_text("1, the last ")
+        self.screenshot("parked")
+
+        self.click("Subscriptions")
+        self.click("parked")
+        self.main.locator("summary").click()
+        original = self.records("orders")[0]["next"]
+        self.click(original)
+        expect(self.main.locator("details[open] pre")).to_have_text("bad")
+        for start, first in [(self.records("orders")[1]["next"], "milk"), (f" {original} ", "bad")]:
+            self.page.get_by_label("Start at").fill(start)
+            self.click("Show", "button")
+            expect(self.main.locator("summary").first).to_contain_text(first)
+        self.page.get_by_label("Start at").fill("1:0:1")
+        self.click("Show", "button")
+        self.shows("recreated")
+
+        # This one lags more, but the one that is stuck comes first.
+        self.pyramid("sub", "apply", "absent", "--stream=orders", "--attach=pusher")
+        self.pyramid("stream", "append", "orders", "error", "error", "bad", "bad", "tea")
+        self.click("Subscriptions")
+        expect(self.main.locator("h2")).to_have_text(["dev-orders retrying", "absent no pusher"])
+        cause = self.main.locator("p", has_text="The application fails on record 3 of orders")
+        expect(cause.locator("strong")).to_have_text(re.compile(r'^the application .*500.*never"}[^`]*$'))
+        for text in ["An outage of your database", "skip dev-orders --stream=orders --offset=3", "--to-offset", "pass --subscribe"]:
+            self.shows(text)
+        self.screenshot("failing", full_page=True)
+        self.pyramid("sub", "skip", "dev-orders", "--stream=orders", "--offset=3", "--to-offset=5", "--reason=INC-18", "--yes")
+        self.shows("Skips 2 records of orders at offsets 3 to 4: INC-18")
+        self.shows(re.compile("rejected record 6 of orders: no; never; the record was not parked.*a retry parks as many again"))
+        self.screenshot("limit", full_page=True)
+
+    def test_halted_shard_leads_to_its_key(self):
+        self.start_application()
+        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/")
+        self.pyramid("sub", "scale", "dev-orders", "--shards=4", "--yes")
+        orders = [("ann", "tea"), ("customer-17", "bad"), ("ann", "milk"), ("customer-17", "bad")]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps({"key": k, "value": v}) for k, v in orders))
+        self.open(self.dev["console"] + "#subscriptions?name=dev-orders")
+        self.shows("4 shards")
+        self.shows("rejected record 1 of orders#3/4")
+        shards = self.main.locator("tbody a")
+        expect(shards).to_have_count(4)
+        expect(shards.first).to_have_text("orders#3/4")
+        suggested = self.main.locator("pre", has_text="--key=customer-17").inner_text()
+        self.screenshot("shards", full_page=True)
+
+        shards.first.click()
+        expect(self.main.locator("details[open] summary .key")).to_have_text("customer-17")
+        expect(self.main.locator("tbody tr", has_text="dev-orders")).to_have_count(3)
+        self.shows("Only the worst shards are shown.")
+
+        self.pyramid(*suggested.replace("END", "4").replace("TEXT", "till").split()[1:], "--yes")
+        self.click("dev-orders")
+        self.shows("Skips the key customer-17 in orders at offsets 1 to 3: till")
+        self.shows("No record is waiting")
+
+    def test_problems_are_limited_in_number_and_age(self):
+        self.start_dev()
+        for stream in ["orders", "returns"]:
+            self.pyramid("stream", "create", stream)
+        self.pyramid("sub", "apply", "billing", "--stream=orders", "--attach=pusher")
+        status = httpx.get(f"{self.dev['console']}api/status").json()
+        [billing] = status["subscriptions"]
+        self.open(self.dev["console"])
+        self.page.route("**/api/status?*", lambda route: route.fulfill(json=status))
+
+        def report(count=1, **fields):
+            status["subscriptions"] = [billing | {"name": f"s{n}", "state": "DELIVERING"} | fields for n in range(count)]
+
+        titles = self.main.locator(".card:is(.good, .warn) h2")
+        lagging = [f"s{n} is 5 records behind" for n in range(10)]
+        for count, more in [(11, ["1 more subscription with a problem"]), (10, [])]:
+            report(count, lag_records=5, lag_seconds=61)
+            expect(titles).to_have_text(lagging + more)
+        self.shows("docs/guides/scale-a-consumer.md#a-slow-handler")
+        expect(self.main.locator("td .badge.warn")).to_have_text(["lagging"] * 10)
+        report(lag_records=5, lag_seconds=60)
+        expect(titles).to_have_text(["Everything is well"])
+        for hours, title in [(23, "s0 has parked 2 records, the last 23 h ago"), (24, "Everything is well")]:
+            report(parked_records=2, parked_time_ms=int(1000 * (time.time() - 3600 * hours)))
+            expect(titles).to_have_text([title])
+        self.shows("2, the last 24 h ago")
+
+        self.click("s0")
+        rate = self.main.locator("td").nth(4)
+        expect(rate).to_have_text("unknown")
+        billing["streams"][0]["accepted_offset"] = 0
+        expect(rate).to_have_text("0/s")
+        billing["streams"][0]["accepted_offset"] = 100_000
+        expect(rate).to_have_text(re.compile("^[1-9].*/s$"))
+
+        self.page.goto(self.dev["console"] + "#stream?name=returns")
+        self.shows("No subscription delivers this stream.")
+        report(omitted_stream_count=1)
+        self.shows("may have this one too: s0")
+
+    def test_overview_leads_with_the_impact(self):
+        self.start_dev("--replicas=3")
+        self.open(self.dev["console"])
+        first = self.main.locator("h2").first
+        expect(first).to_have_text("Everything is well")
+        self.pyramid("drain")
+        expect(first).to_have_text("Appends are failing")
+        self.shows("pyramid drain --undo")
+        self.pyramid("drain", "--undo")
+        expect(first).to_have_text("Everything is well")
+        replicas = map(json.loads, self.pyramid("replica", "list", "--output=json").splitlines())
+        titles = ["Appends work, but a replica needs attention", "Appends are failing", "Appends may be failing"]
+        for number, (replica, title) in enumerate(zip(sorted(replicas, key=lambda it: it["role"] == "leader"), titles), 1):
+            os.kill(replica["pid"], signal.SIGSTOP)
+            self.addCleanup(os.kill, replica["pid"], signal.SIGCONT)
+            expect(first).to_have_text(title)
+            self.screenshot(f"frozen-{number}")
+
+    def test_stream_shows_its_rate_and_times_in_utc(self):
+        self.start_dev("--subscribe=orders=50051")
+        self.open(self.dev["console"] + "#stream?name=orders")
+        expect(self.main.locator("table a")).to_have_text(["dev-orders"])
+        rate = self.main.locator(".tiles strong").first
+        expect(rate).to_have_text("0/s")
+        self.until("the rate rises", lambda: self.api.post("/streams/orders/records", content="tea").is_success
+                   and re.search("[1-9]", rate.inner_text()))
+        self.pyramid("stream", "append", "orders", "last")
+        records = self.records("orders")
+        time_ms = records[-1]["time_ms"]
+        appended = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
+        shown = f"{appended:%F %T}.{time_ms % 1000:03} UTC"
+        offset = next(it["offset"] for it in records if it["time_ms"] == time_ms)
+        in_tokyo = appended.astimezone(timezone(timedelta(hours=9))).isoformat(timespec="milliseconds")
+        for start in [shown, shown.removesuffix(" UTC"), in_tokyo]:
+            self.page.get_by_label("Start at").fill(start)
+            with self.page.expect_request(f"**/api/records?*time_ms={time_ms}"):
+                self.click("Show", "button")
+            expect(self.main.locator("summary").first).to_contain_text(f"{offset}{shown}")
+
+    def test_keys_are_shown_searched_and_copied(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        keys = [{"key": HOSTILE}, {"key_base64": "/wA="}, {}, {"key": HOSTILE + "2"}, {"key": HOSTILE}]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps(it | {"value": "tea"}) for it in keys))
+        self.open(self.dev["console"] + "#stream?name=orders")
+        expect(self.main.locator("summary .key")).to_have_text([HOSTILE, "hex ff 00", HOSTILE + "2", HOSTILE])
+        for number, expected in enumerate([HOSTILE, "/wA="]):
+            row = self.main.locator("details").nth(number)
+            row.locator("summary").click()
+            row.get_by_role("button", name="Copy key").click()
+            self.until("it is copied", lambda: self.page.evaluate("navigator.clipboard.readText()") == expected)
+        self.click("All records with this key")
+        self.shows("2 found in 5 records")
+        expect(self.page.get_by_label("Key", exact=True)).to_have_value(HOSTILE)
+
+    def test_cursors_and_their_loss_are_shown(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        self.pyramid("stream", "append", "orders", "tea", f"--cursor={HOSTILE}\u202e", f"--next={HOSTILE}")
+        self.open(self.dev["console"] + "#stream?name=orders")
+        rows = self.main.locator("tbody tr")
+        expect(rows.locator("td")).to_have_text([HOSTILE + "\\u202e", HOSTILE, re.compile("/sa/user$"), re.compile(" ago$")])
+        for number in range(10):
+            self.pyramid("stream", "cursor", "set", "orders", f"outbox-{number}", "1")
+        self.shows("The stream has 11 cursors.")
+        expect(rows).to_have_count(10)
+
+        stream = httpx.get(f"{self.dev['console']}api/stream?stream=orders").json()
+        self.assertIs(stream["info"]["has_lost_cursors"], False)
+        stream["info"]["has_lost_cursors"], stream["cursors"] = True, {"error": "no leader"}
+        self.page.route("**/api/stream?stream=*", lambda route: route.fulfill(json=stream))
+        for text in ["pyramid stream cursor allow-new orders", "The cursors cannot be shown"]:
+            self.shows(text)
+
+    def test_records_are_copied_downloaded_and_decoded(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        message = b"\x08\x96\x01\x12\x02hi\x1a\x0b\x08" + b"\xff" * 9 + b"\x01\x25\x00\x00\xc0\x3f\x2a\x02\xff\x00"
+        large = "\ufeff" + "é" * 100_000
+        values = [(message, "bin"), (POISON.encode(), "json"), (large.encode(), "txt"), (b"", "txt")]
+        lines = [json.dumps({"value_base64": b64encode(value).decode(), "headers": [{"name": "a", "value": "b"}]}) for value, _ in values]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(lines))
+        self.open(self.dev["console"] + "#stream?name=orders")
+
+        def clipboard():
+            return self.page.evaluate("navigator.clipboard.readText()")
+
+        for record, (value, extension) in zip(self.records("orders"), values, strict=True):
+            row = self.main.locator("details").nth(record["offset"])
+            row.locator("summary").click()
+            with self.page.expect_download() as saved:
+                row.get_by_role("button", name="Download value").click()
+            self.assertEqual((saved.value.suggested_filename, saved.value.path().read_bytes()), (f"record-{record['offset']}.{extension}", value))
+            for label, parse, expected in [("Copy value", str, record.get("value", record.get("value_base64"))), ("Copy record", json.loads, record)]:
+                self.page.evaluate("navigator.clipboard.writeText('old')")
+                row.get_by_role("button", name=label).click()
+                self.until("it is copied", lambda: clipboard() != "old")
+                self.assertEqual(parse(clipboard()), expected)
+        fields = '1: 150\n2: "hi"\n3 {\n  1: -1\n}\n4: 1069547520 (as float: 1.5)\n5: hex ff 00'
+        self.assertEqual(self.main.locator("details pre").first.text_content(), fields)
+        self.main.locator("details").first.scroll_into_view_if_needed()
+        self.screenshot("records")
+
+        def decode(data, length=10_000):
+            script = "async ([data, length]) => (await import('./protobuf.js')).decode(Uint8Array.from(data), length)"
+            return self.page.evaluate(script, [list(data), length])
+
+        def nested(depth):
+            return b"\x12" + bytes([2 * depth]) + nested(depth - 1) if depth else b"\x08\x01"
+
+        invalid = [message[:-1], b"\x00\x01", b"\x0b", b"\x08\x80", b"\x08" + b"\xff" * 9 + b"\x02", b"\x80\x80\x80\x80\x10\x01"]
+        self.assertEqual(list(map(decode, invalid)), [None] * len(invalid))
+        self.assertEqual(decode(b"\xf8\xff\xff\xff\x0f\x01"), "536870911: 1")
+        self.assertEqual(decode(b"\x09" + bytes(6) + b"\xf8\x3f"), "1: 4609434218613702656 (as double: 1.5)")
+        self.assertEqual(decode(b"\x0a\x0c\x0a\x0a0123456789"), '1 {\n  1: "0123456789"\n}')
+        self.assertEqual([decode(b"\x08\x01", length) for length in [4, 3]], ["1: 1", "1: …"])
+        self.assertEqual(["hex 08 01" in decode(nested(depth)) for depth in [32, 33]], [False, True])
+
+
+class Security(ConsoleTestCase):
+    def test_hostile_records_are_only_text(self):
+        self.start("orders", "--database=orders.db", f"--reject={HOSTILE}")
+        self.start_dev(f"--subscribe={HOSTILE}=50051")
+        records = [
+            {"value": HOSTILE, "headers": [{"name": HOSTILE, "value": "javascript:alert(3)\u202e"}]},
+            {"value_base64": b64encode(b"\x00\xff<b>").decode()},
+            {"value": "[" * 400_000 + "]" * 400_000},
+        ]
+        self.pyramid("stream", "append", HOSTILE, "--import", input="\n".join(map(json.dumps, records)))
+        console = self.start("pyramid", "console", "--no-open", "--output=json", stdout=subprocess.PIPE)
+        url = json.loads(console.stdout.readline())["url"]
+        self.open(url)
+        self.page.set_viewport_size({"width": 380, "height": 700})
+        self.page.emulate_media(color_scheme="dark")
+        for page in ["Overview", "Subscriptions", "Streams"]:
+            self.click(page)
+            expect(self.main.locator("h1")).to_have_text(page)
+            self.shows(HOSTILE)
+            self.assertFalse(self.page.evaluate("document.documentElement.scrollWidth > innerWidth"), page)
+        self.click("onerror")
+        expect(self.main.locator("summary")).to_have_count(3)
+        for row in self.main.locator("summary").all():
+            row.press("Enter")
+        for text in ["javascript:alert(3)\\u202e", "00 ff 3c 62 3e", "Only the first 64 KiB"]:
+            self.shows(text)
+        expect(self.main.locator("img, script, b")).to_have_count(0)
+        self.screenshot("narrow")
+
+        origin = url.rsplit("/", 2)[0]
+        self.assertEqual([httpx.get(it).status_code for it in [origin, f"{origin}/{'0' * 32}/api/status"]], [404, 404])
+        self.assertEqual(httpx.get(url, headers={"Host": "example.org:80"}).status_code, 403)
+        self.assertEqual(httpx.post(f"{url}api/records").status_code, 405)
+        self.assertIn("default-src 'none'", httpx.get(url).headers["content-security-policy"])
+        console.kill()
+        self.shows("The console has stopped")

@@ -1,0 +1,274 @@
+"""Checks that `pyramid test-app` passes a correct handler, and names the fault of each wrong one."""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from playwright.sync_api import sync_playwright
+
+from harness import RECIPES, TestCase
+
+TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"order":{i}}', "--output=json"]
+
+
+def with_next(push, position):
+    return push | {"next": position, "positions": {push["cursor"]: position}}
+
+
+class Application:
+    """A correct handler with a database in memory. Each subclass has one fault."""
+
+    def __init__(self):
+        self.lock, self.positions, self.applied = threading.Lock(), {}, 0
+
+    def allows(self, headers):
+        return "Origin" not in headers
+
+    def matches(self, stored, base):
+        return stored == base
+
+    def apply(self, push):
+        if any(record["value"] == "bad" for record in push["records"]):
+            return 500, None
+        self.applied += len(push["records"])
+        self.positions.update(push["positions"])
+        return 200, push["next"]
+
+    def handle(self, push):
+        with self.lock:
+            stored = self.positions.get(push["cursor"])
+            return self.apply(push) if self.matches(stored, push["base"]) else (409, stored)
+
+
+class ChecksOutsideTheTransaction(Application):
+    def handle(self, push):
+        stored = self.positions.get(push["cursor"])
+        if stored != push["base"]:
+            return 409, stored
+        time.sleep(0.02)
+        with self.lock:
+            return self.apply(push)
+
+
+class AcceptsEverything(Application):
+    def matches(self, stored, base):
+        return True
+
+
+class ComparesOnlyTheOffset(Application):
+    def matches(self, stored, base):
+        return str(stored).split(":")[-1] == str(base).split(":")[-1]
+
+
+class IgnoresEmptyPushes(Application):
+    def apply(self, push):
+        return super().apply(push) if push["records"] or not push["base"] else (200, push["next"])
+
+
+class HasOnePosition(Application):
+    def handle(self, push):
+        return super().handle(with_next(push | {"cursor": "all"}, push["next"]))
+
+
+class RestartsWithEachPusher(Application):
+    def matches(self, stored, base):
+        return base is None or stored == base
+
+
+class Has32BitOffsets(Application):
+    def apply(self, push):
+        history, offset = push["next"].rsplit(":", 1)
+        return super().apply(with_next(push, f"{history}:{int(offset) % 2**32}"))
+
+
+class DoesNotRollBack(Application):
+    def apply(self, push):
+        status, position = super().apply(push)
+        self.applied += status == 500
+        return status, position
+
+
+class AppliesTenRecords(Application):
+    def apply(self, push):
+        return super().apply(push | {"records": push["records"][:10]})
+
+
+class AppliesBeforeTheCheck(Application):
+    def handle(self, push):
+        status, position = super().handle(push)
+        self.applied += len(push["records"]) * (status == 409)
+        return status, position
+
+
+class IgnoresTheCursor(Application):
+    def handle(self, push):
+        return super().handle(with_next(push | {"cursor": push["stream"]}, push["next"]))
+
+
+class StoresOnlyNext(Application):
+    def apply(self, push):
+        return super().apply(with_next(push, push["next"]))
+
+
+class KeepsOldShards(Application):
+    def apply(self, push):
+        positions = {name: it for name, it in push["positions"].items() if name == push["cursor"] or name not in self.positions}
+        return super().apply(push | {"positions": positions})
+
+
+class OverwritesTheSplitMarker(Application):
+    def apply(self, push):
+        return super().apply(push | {"positions": push["positions"] | {push["cursor"]: push["next"]}})
+
+
+class CountsRecords(Application):
+    def apply(self, push):
+        if push["records"]:
+            history, offset = push["base"].rsplit(":", 1)
+            push = with_next(push, f"{history}:{int(offset) + len(push['records'])}")
+        return super().apply(push)
+
+
+class RefusesKeys(Application):
+    def apply(self, push):
+        return (400, None) if any("key" in record for record in push["records"]) else super().apply(push)
+
+
+class SavesAllPositionsAtOnce(Application):
+    def handle(self, push):
+        if "#" not in push["cursor"] or not push["records"]:
+            return super().handle(push)
+        read = dict(self.positions)
+        time.sleep(0.02)
+        response = super().handle(push)
+        if response[0] == 200:
+            self.positions = read | push["positions"]
+        return response
+
+
+class AcceptsOneRecord(Application):
+    """This one is correct too."""
+
+    def apply(self, push):
+        records = push["records"][:1]
+        return super().apply(with_next(push | {"records": records}, records[0]["next"]) if records else push)
+
+
+class ChecksOnlyTheHost(Application):
+    def allows(self, headers):
+        return headers["Host"] == "127.0.0.1:8081"
+
+
+class ChecksOnlyTheContentType(Application):
+    def allows(self, headers):
+        return headers["Content-Type"] == "application/json"
+
+
+class AssumesJsonWithoutAType(ChecksOnlyTheHost):
+    def allows(self, headers):
+        return super().allows(headers) and headers["Content-Type"] in (None, "application/json")
+
+
+class ChecksAllButTheOrigin(ChecksOnlyTheHost):
+    def allows(self, headers):
+        return super().allows(headers) and headers["Content-Type"] == "application/json"
+
+
+class Handlers(TestCase):
+    def results(self, *flags):
+        result = self.run_command(*TEST_APP, *flags)
+        rules = [json.loads(line) for line in result.stdout.splitlines()]
+        self.assertEqual((len(rules), result.returncode), (19, 3 if any(rule["fix"] for rule in rules) else 0), result)
+        self.assertIn("warning: this writes", result.stderr)
+        return {rule["check"]: rule["state"] for rule in rules}
+
+    def failed_rules(self, application):
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self):
+                push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                status, position = application.handle(push) if application.allows(self.headers) else (403, None)
+                self.respond(status, {"position": position})
+
+            def do_GET(self):
+                self.respond(200, application.applied)
+
+            def respond(self, status, body):
+                self.send_response_only(status)
+                self.end_headers()
+                self.wfile.write(json.dumps(body).encode())
+
+        with ThreadingHTTPServer(("127.0.0.1", 8081), Handler) as server:
+            server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
+            threading.Thread(target=server.serve_forever).start()
+            try:
+                results = self.results("--bad-record=bad", "--count-command", "curl -s 127.0.0.1:8081")
+            finally:
+                server.shutdown()
+        return [rule for rule, result in results.items() if result == "failed"]
+
+    def test_each_wrong_handler_fails_its_rule(self):
+        self.assertEqual(self.failed_rules(Application()), [])
+        self.assertEqual(self.failed_rules(AcceptsOneRecord()), [])
+        for application, rule in [
+            (ChecksOutsideTheTransaction, "Of concurrent pushes, only one takes effect"),
+            (AcceptsEverything, "A repeated push has no effect"),
+            (ComparesOnlyTheOffset, "Another epoch or stream id is another position"),
+            (IgnoresEmptyPushes, "A skip moves the position without records"),
+            (AcceptsEverything, "A stale push or a gap has no effect"),
+            (HasOnePosition, "Each stream has its own position"),
+            (RestartsWithEachPusher, "The first push stores a position, once"),
+            (Has32BitOffsets, "Large offsets are exact"),
+            (DoesNotRollBack, "A push that fails has no effect"),
+            (AppliesTenRecords, "Records are accepted"),
+            (AppliesBeforeTheCheck, "An overlapping push has no effect"),
+            (IgnoresTheCursor, "Each shard has its own position"),
+            (StoresOnlyNext, "A split stores a position for each shard"),
+            (KeepsOldShards, "A split stores a position for each shard"),
+            (OverwritesTheSplitMarker, "A split marker accepts nothing"),
+            (CountsRecords, "A shard's records can have keys and gaps"),
+            (RefusesKeys, "A shard's records can have keys and gaps"),
+            (SavesAllPositionsAtOnce, "Parallel shards keep their positions"),
+            (ChecksOnlyTheHost, "A request from a web page has no effect"),
+            (ChecksOnlyTheContentType, "A request from a web page has no effect"),
+            (AssumesJsonWithoutAType, "A request from a web page has no effect"),
+            (ChecksAllButTheOrigin, "A request from a web page has no effect"),
+        ]:
+            self.assertIn(rule, self.failed_rules(application()), application)
+        self.assertNotIn("A shard's records can have keys and gaps", self.failed_rules(IgnoresTheCursor()))
+
+    def test_restart_shows_whether_the_position_is_durable(self):
+        pid_file = self.directory / "pid"
+        start = f"{sys.executable} {RECIPES}/consumer.py >>log 2>&1 & echo $! >pid"
+        stop = "kill -9 $(cat pid); while curl -s 127.0.0.1:8081; do sleep 0.1; done"
+        self.run_command("sh", "-c", start)
+        self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
+        results = self.results("--restart", f"{stop}; {start}")
+        self.assertEqual(list(results.values()), ["ok"] * 14 + ["not_seen"] * 4 + ["ok"])
+        self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "not_seen")
+        results = self.results("--restart", f"{stop}; rm consumer.db*; {start}")
+        self.assertEqual(results["The position survives a restart"], "failed")
+
+    def test_browser_cannot_push_to_the_samples(self):
+        flags = ["--no-sandbox", "--host-resolver-rules=MAP attacker.test 127.0.0.1"]
+        chromium = self.enterContext(sync_playwright()).chromium
+        page = self.enterContext(chromium.launch(executable_path=shutil.which("chromium"), args=flags)).new_page()
+        push = {"subscription": "s", "stream": "forged", "cursor": "forged", "base": None, "next": "1:0:0",
+                "positions": {"forged": "1:0:0"}, "stream_next_offset": 0, "records": []}
+        request = {"method": "POST", "headers": {"Content-Type": "application/json"}, "body": json.dumps(push)}
+        for command in [[sys.executable, RECIPES / "consumer.py"], ["orders", "--http", "--listen=127.0.0.1:8081", "--database=db"]]:
+            sample = self.start(*command)
+            self.until("the sample listens", lambda: self.run_command("curl", "127.0.0.1:8081").returncode == 0)
+            if page.url == "about:blank":
+                # Flask's error page stands for a page whose name leads to the handler, as after DNS rebinding.
+                page.goto("http://attacker.test:8081/page")
+            for policy in ["", "no-referrer"]:
+                status = page.evaluate("it => fetch('/', it).then(it => it.status)", request | {"referrerPolicy": policy})
+                self.assertEqual(status, 403, command)
+            self.assertEqual(self.api.post("http://127.0.0.1:8081/", json=push).status_code, 200)
+            sample.kill()
+            sample.wait()

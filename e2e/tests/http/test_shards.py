@@ -1,0 +1,176 @@
+"""Runs the PostgreSQL recipes with shards."""
+
+import json
+import os
+import runpy
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from unittest import mock
+
+import psycopg
+
+from harness import RECIPES, ROOT, TestCase
+
+SPLIT_MARKER = 9007199254740000
+# The waits only make the tests slow.
+HANDLER = (RECIPES / "parallel.py").read_text().replace("sleep(0.02)", "sleep(0.0002)")
+WITHOUT_POSITIONS = HANDLER.replace('db.cursor().executemany(STORE, push["positions"].items())', "")
+WITHOUT_CURSOR = WITHOUT_POSITIONS.replace("%(cursor)s", "%(stream)s")
+
+
+class Database(TestCase):
+    def setUp(self):
+        super().setUp()
+        self.db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
+        self.db.execute("DROP TABLE IF EXISTS positions, totals, invoices, missed, orders")
+
+    @contextmanager
+    def transaction(self, statement):
+        with psycopg.connect(os.environ["DATABASE_URL"]) as db:
+            db.execute(statement)
+            yield
+
+    def wait_blocked(self, pushes):
+        self.until(f"{pushes} pushes wait", lambda: self.db.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount >= pushes)
+
+
+class Splits(Database):
+    def setUp(self):
+        super().setUp()
+        self.orders = []
+        self.write_manifest(shards=1)
+        self.dev_process = self.start_dev("-f", "app.yaml")
+
+    def write_manifest(self, shards):
+        spec = {"streams": [{"name": "orders"}], "target": {"protocol": "HTTP", "port": 8081},
+                "delivery": {"mode": "Exclusive", "shards": shards}}
+        manifest = {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
+        (self.directory / "app.yaml").write_text(json.dumps(manifest))
+
+    def raise_shards(self, shards):
+        count = self.logged().count("reloaded the manifests")
+        self.write_manifest(shards)
+        self.until("the manifest is reloaded", lambda: self.logged().count("reloaded the manifests") > count)
+
+    def append_orders(self):
+        """Appends orders of 250 customers, who cover all of 32 shards. `cents` counts the orders."""
+        orders = [{"customer": f"c{n % 250}", "cents": n} for n in range(len(self.orders), len(self.orders) + 1000)]
+        self.pyramid("stream", "append", "orders", "--key-field=customer", input="\n".join(map(json.dumps, orders)))
+        self.orders += orders
+
+    def offsets(self):
+        return {cursor: int(position.split(":")[2]) for cursor, position in self.db.execute("SELECT * FROM positions")}
+
+    def assert_exact_and_in_order(self):
+        def by_customer(rows):
+            return sorted(((it["customer"], it["cents"]) for it in rows), key=lambda it: it[0])
+
+        self.wait_applied("orders")
+        invoices = [it for (it,) in self.db.execute("SELECT invoice FROM invoices ORDER BY id")]
+        self.assertEqual(by_customer(invoices), by_customer(self.orders))
+
+    def test_shards_are_raised_under_a_backlog_with_kills(self):
+        handler = self.start_python("-c", HANDLER)
+        self.append_orders()
+        self.wait_applied("orders")
+        for shards, victim in [(4, "handler"), (16, "pusher"), (32, None)]:
+            # The lock keeps the backlog, and an old push in flight, until the number has been raised.
+            with self.transaction("LOCK invoices IN EXCLUSIVE MODE"):
+                self.append_orders()
+                self.wait_blocked(1)
+                self.raise_shards(shards)
+                if victim == "handler":
+                    handler.kill()
+                    handler.wait()
+                    handler = self.start_python("-c", HANDLER)
+                elif victim == "pusher":
+                    self.dev_process.kill()
+                    self.dev_process.wait()
+                    self.dev_process = self.start_dev("-f", "app.yaml")
+            self.until("all shards exist", lambda: sum(it.endswith(f"/{shards}") for it in self.offsets()) == shards)
+        self.assert_exact_and_in_order()
+        markers = {cursor: offset - SPLIT_MARKER for cursor, offset in self.offsets().items() if offset > SPLIT_MARKER}
+        self.assertEqual(markers, {"orders": 4} | {f"orders#{i}/4": 16 for i in range(4)} | {f"orders#{i}/16": 32 for i in range(16)})
+
+        with self.transaction("LOCK invoices IN EXCLUSIVE MODE"):
+            self.append_orders()
+            self.wait_blocked(32)
+        self.assert_exact_and_in_order()
+
+    def test_replay_of_the_guide_is_exact_despite_an_open_push(self):
+        replay = (ROOT / "docs/guides/replay-a-stream.md").read_text().split("```sql")[1].split("```")[0].replace("shop/", "")
+        self.start_python("-c", HANDLER)
+        self.until("the stream has a position", lambda: self.db.execute("SELECT to_regclass('invoices')").fetchone()[0] and self.offsets())
+        with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as db, ThreadPoolExecutor() as pool:
+            with self.transaction("LOCK invoices IN EXCLUSIVE MODE"):
+                self.append_orders()
+                self.wait_blocked(1)
+                replayed = pool.submit(db.execute, replay)
+                self.wait_blocked(2)
+            replayed.result()
+        self.assert_exact_and_in_order()
+
+    def check_old_handler(self, source):
+        old = self.start_python("-c", source)
+        self.append_orders()
+        self.wait_applied("orders")
+        self.raise_shards(4)
+        self.until("all shards halt",
+                   lambda: self.pyramid("sub", "status", "billing").count("HALTED_SHARD_MISMATCH") >= 4)
+        self.append_orders()
+        self.assertEqual((self.offsets(), self.db.execute("SELECT FROM invoices").rowcount), ({"orders": 1000}, 1000))
+        old.kill()
+        old.wait()
+        self.start_python("-c", HANDLER)
+        self.assert_exact_and_in_order()
+        self.assertEqual(self.offsets()["orders"], SPLIT_MARKER + 4)
+
+    def test_handler_that_ignores_cursor_halts_until_it_is_replaced(self):
+        self.check_old_handler(WITHOUT_CURSOR)
+
+    def test_handler_that_ignores_positions_halts_until_it_is_replaced(self):
+        self.check_old_handler(WITHOUT_POSITIONS)
+
+
+class Recipes(Database):
+    def load(self, name):
+        """Returns a function that pushes records to a recipe, and returns the status."""
+        with mock.patch("uvicorn.run"):
+            recipe = runpy.run_path(RECIPES / name)
+        self.addCleanup(recipe["pool"].close)
+
+        def push(cursor, base, end, records=(), **fields):
+            body = {"stream": cursor.split("#")[0], "cursor": cursor, "base": base, "next": end,
+                    "positions": {cursor: end}, "records": records}
+            return getattr(recipe["handle"](body | fields, mock.Mock(headers={})), "status_code", 200)
+
+        return push
+
+    def test_parked_copy_waits_only_for_the_shard_of_its_key(self):
+        push = self.load("parked.py")
+        push("orders", None, "7:0:0")
+        push("orders-parked", None, "8:0:0")
+        for parent, count, indexes in [("orders", 2, [0, 1]), ("orders#1/2", 32, range(1, 32, 2))]:
+            shards = {f"orders#{index}/{count}": "7:0:0" for index in indexes}
+            push(parent, "7:0:0", "7:0:0", positions={parent: f"7:0:{SPLIT_MARKER + count}"} | shards)
+
+        # These are the shards of a key as text, a binary key and no key.
+        keys = [({"key": "customer-17"}, "orders#27/32"), ({"key_base64": "AA=="}, "orders#0/2"), ({}, "orders#3/32")]
+        for n, (key, shard) in enumerate(keys):
+            headers = [{"name": "parked-stream", "value": "orders"}, {"name": "parked-position", "value": f"7:0:{n}"}]
+            copy = key | {"offset": n, "value": '{"customer":"a","cents":1}', "headers": headers}
+            self.assertEqual(push("orders-parked", f"8:0:{n}", f"8:0:{n + 1}", [copy]), 503)
+            push(shard, "7:0:0", "7:0:9", omitted={"cause": "parked", "position": f"7:0:{n}"})
+            self.assertEqual(push("orders-parked", f"8:0:{n}", f"8:0:{n + 1}", [copy, copy]), 200)
+            self.assertEqual(self.db.execute("SELECT FROM orders").rowcount, n + 1)
+
+    def test_projection_locks_its_rows_in_one_order(self):
+        push = self.load("projection.py")
+        self.db.execute("INSERT INTO totals VALUES ('a', 0), ('b', 0)")
+        records = [{"offset": n, "value": json.dumps({"customer": name, "cents": 1})} for n, name in enumerate("ba")]
+        with ThreadPoolExecutor() as threads, self.transaction("UPDATE totals SET cents = 1 WHERE customer = 'a'"):
+            pushed = threads.submit(push, "orders", None, "7:0:2", records)
+            self.wait_blocked(1)
+            # If the push held this row, a shard that went on from `a` to `b` would deadlock with it.
+            self.db.execute("SELECT FROM totals WHERE customer = 'b' FOR UPDATE NOWAIT")
+        self.assertEqual(pushed.result(), 200)

@@ -1,0 +1,56 @@
+# Builds and publishes a release. The top-level Makefile includes this file, and docs/internals/releasing.md
+# describes the variables.
+
+ARCHS := amd64 arm64
+OUT := target/publish
+RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" e2e/tools/release/release.sh
+
+.PHONY: freeze release release-check release-linux release-macos release-files release-push release-test demo-arm64
+
+##@ Release (see docs/internals/releasing.md)
+
+# The checks come first, because the build takes up to an hour.
+release: release-check tools $(SYFT)/installed ## build the images for ARCHS and the chart, and push them to REGISTRY
+	$(call require,buildah,on Debian: apt-get install buildah)
+	rm -rf $(OUT)/images $(OUT)/files
+	for arch in $(ARCHS); do $(MAKE) release-linux ARCH=$$arch || exit 1; done
+	$(MAKE) release-files
+	$(MAKE) release-push
+
+freeze: tools $(PYTHON) ## record this version's interfaces, which `make lint` then protects from breaking changes
+	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py --freeze
+
+release-check: ## check REGISTRY, and that Cargo.toml, the chart and TAG name the same version
+	@$(RELEASE) check $(TAG)
+
+release-linux: $(if $(PREBUILT),,programs) ## build the images and the CLI archive for ARCH
+	PROFILE=$(PROFILE) e2e/tools/cluster/images.sh $(or $(PREBUILT),$(DIST)) $(OUT)/images/$(ARCH) $(IMAGES)
+	$(RELEASE) cli $(or $(PREBUILT),$(DIST)) linux-$(ARCH)
+
+release-macos: ## build the CLI archive for ARCH; needs macOS
+	$(call add_target,$(CPU)-apple-darwin)
+	$(CARGO) build --profile $(PROFILE) --locked -p pyramid --target $(CPU)-apple-darwin
+	$(RELEASE) cli $(TARGET)/$(CPU)-apple-darwin/$(PROFILE_DIR) darwin-$(ARCH)
+
+release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and write the CRDs, the SBOM and the checksums
+	$(RELEASE) chart
+	$(RELEASE) crds
+	$(RELEASE) sbom $(SYFT)/bin/syft
+	$(RELEASE) checksums
+
+release-push: tools ## push the images for ARCHS and the chart to REGISTRY
+	$(RELEASE) push "$(ARCHS)" "$(IMAGES)"
+
+# The builds are not prerequisites, so that a missing tool is reported before them. The launcher of the
+# cluster always comes from the debug build.
+release-test: cluster-tools ## release the optimised programs, or those in PREBUILT, to a local registry, and install from it on the local cluster
+	$(call require,docker-registry,on Debian: apt-get install docker-registry)
+	$(MAKE) $(if $(PREBUILT),,programs) build
+	MAKE="$(MAKE)" e2e/tools/release/install-test.sh $(or $(PREBUILT),$(DIST)) $(HOST_ARCH) $(TARGET)/debug/pyramid-cluster
+
+demo-arm64: $(ZIGBUILD) ## build the demo for arm64, and run it under qemu
+	$(call require,qemu-aarch64,on Debian: apt-get install qemu-user)
+	$(call add_target,aarch64-unknown-linux-musl)
+	CARGO_PROFILE_DEV_DEBUG=false $(cross_build) --locked -p pyramid -p orders --no-default-features \
+		--target aarch64-unknown-linux-musl
+	e2e/tools/release/qemu-demo.sh $(TARGET)/aarch64-unknown-linux-musl/debug

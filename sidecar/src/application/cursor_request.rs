@@ -1,0 +1,100 @@
+//! Builds the pushes that address a cursor, and sends those that only read or replace positions.
+
+use std::time::Duration;
+
+use pyramid_protocol::limits::PROBE_OFFSET;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Offset, Position, StreamId};
+
+use crate::application::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
+use crate::application::{self, ApplicationClient};
+use crate::subscribed_stream::SubscribedStream;
+
+/// The application's response to a push without records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// It has stored the positions of the push.
+    Accepted,
+    /// It has changed nothing, because the cursor has this position instead of the push's base.
+    Stored(Option<Position>),
+}
+
+/// The reason why a push without records got no [`Reply`]. All of these errors can be retried.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Application(#[from] application::Error),
+    #[error("the application is not ready")]
+    NotReady,
+    #[error(transparent)]
+    Violation(#[from] ProtocolViolation),
+}
+
+/// Returns a push without records that changes the cursor's position from `base` to `next`.
+pub(crate) fn empty(
+    key: &SubscribedStream,
+    base: Option<Position>,
+    next: Position,
+) -> pb::PushRequest {
+    pb::PushRequest {
+        subscription: key.subscription.to_string(),
+        stream: key.cursor.stream.to_string(),
+        base: base.map(pb::Position::from),
+        batches: Vec::new(),
+        next: Some(next.into()),
+        stream_next_offset: next.offset.get(),
+        omitted: None,
+        cursor: key.cursor.to_string(),
+        positions: [(key.cursor.to_string(), pb::Position::from(next))].into(),
+    }
+}
+
+/// Returns a push from a position that cannot exist, which therefore changes nothing.
+pub(crate) fn probe(key: &SubscribedStream, stream_id: StreamId) -> pb::PushRequest {
+    let position = Position {
+        stream_id,
+        epoch: 0,
+        offset: Offset::new(PROBE_OFFSET),
+    };
+    empty(key, Some(position), position)
+}
+
+/// Returns the position that the application has stored for a cursor, which may be a split marker. It
+/// creates none. `stream_id` is only sent, so the position may be that of another stream.
+pub(crate) async fn query(
+    application: &ApplicationClient,
+    key: &SubscribedStream,
+    stream_id: StreamId,
+    timeout: Duration,
+) -> Result<Option<Position>, Error> {
+    match send(application, probe(key, stream_id), timeout).await? {
+        Reply::Stored(stored) => Ok(stored),
+        Reply::Accepted => Err(ProtocolViolation::ProbeAccepted.into()),
+    }
+}
+
+/// Sends a push that was built by [`empty`] or [`probe`].
+pub(crate) async fn send(
+    application: &ApplicationClient,
+    request: pb::PushRequest,
+    timeout: Duration,
+) -> Result<Reply, Error> {
+    let parse = |position: Option<pb::Position>| Position::try_from(position?).ok();
+    let next = parse(request.next).ok_or(application::Error::Corrupt)?;
+    let pushed = PushSummary {
+        base: parse(request.base),
+        next,
+        runs: Vec::new(),
+        is_move: true,
+    };
+    match next_step(&pushed, application.push(request, timeout).await?.result)? {
+        PushAction::Accepted(_) => Ok(Reply::Accepted),
+        PushAction::Resume(stored) => Ok(Reply::Stored(Some(stored))),
+        PushAction::StartOver => Ok(Reply::Stored(None)),
+        // Only the first of these can answer a push without records.
+        PushAction::Wait(_)
+        | PushAction::AcceptedNothing
+        | PushAction::PushBefore(_)
+        | PushAction::Rejected { .. } => Err(Error::NotReady),
+    }
+}

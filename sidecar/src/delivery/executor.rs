@@ -1,0 +1,229 @@
+//! [`Executor`]: turns each [`Action`] into a request or a wait, and holds the slots and the memory
+//! that it has acquired. `docs/decisions/0025-shared-resources.md` has the rules for those.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use pyramid_client::{AppendSession, append, read};
+use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use pyramid_protocol::{Position, StreamName};
+use pyramid_runtime::Reservation;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::action::{Action, Event, FinishedPush, Probe, Push, Slot};
+use super::context::WorkerContext;
+use super::machine::Delivery;
+use super::shard_group::GroupClient;
+use crate::application::negotiation::PushSummary;
+use crate::memory::PushReservation;
+
+/// Performs the actions of one delivery.
+pub(super) struct Executor {
+    shared: Arc<WorkerContext>,
+    stream: StreamName,
+    group: GroupClient,
+    retry_slot: Option<OwnedSemaphorePermit>,
+    /// The memory for the next push with records.
+    reservation: Option<PushReservation>,
+    /// These two are only kept for the action that directly follows their acquisition.
+    push_slot: Option<OwnedSemaphorePermit>,
+    park_slot: Option<Reservation>,
+}
+
+impl Executor {
+    pub(super) fn new(shared: Arc<WorkerContext>, stream: StreamName, group: GroupClient) -> Self {
+        Self {
+            shared,
+            stream,
+            group,
+            retry_slot: None,
+            reservation: None,
+            push_slot: None,
+            park_slot: None,
+        }
+    }
+
+    /// Returns the result of an action, if it has one. The future may be dropped at any time. The
+    /// large and rare ones within it are boxed, because a pusher can have thousands of workers.
+    pub(super) async fn execute(
+        &mut self,
+        action: Action,
+        push_timeout: Duration,
+    ) -> Option<Event> {
+        let is_send = matches!(action, Action::Send { .. });
+        let is_park = matches!(action, Action::Park(..));
+        let push_slot = self.push_slot.take().filter(|_| is_send);
+        let _park_slot = self.park_slot.take().filter(|_| is_park);
+        let event = match action {
+            // The worker owns the reader, because records end a wait.
+            Action::Read(_) => return None,
+            Action::Suspend | Action::Wait { until: None, .. } => pending().await,
+            Action::Wait {
+                until: Some(until), ..
+            } => {
+                sleep_until(until).await;
+                return None;
+            }
+            Action::BackOff(wait) => {
+                self.retry_slot = None;
+                sleep(wait).await;
+                return None;
+            }
+            Action::Reserve(push) => Event::Reserved(self.reserve(push).await?),
+            Action::Acquire(slot) => {
+                self.acquire(&slot).await;
+                Event::Acquired(slot)
+            }
+            Action::Send {
+                request,
+                summary,
+                timeout: limit,
+            } => {
+                let _reservation = self.reservation.take_if(|_| summary.records() > 0);
+                let mut sending = pin!(send(&self.shared, &self.stream, request, summary, limit));
+                if let Ok(push) = timeout(push_timeout, &mut sending).await {
+                    return Some(Event::Pushed(push));
+                }
+                // A single record may get extra time, but it must not hold a slot for that long.
+                drop(push_slot);
+                self.retry_slot = None;
+                Event::Pushed(sending.await)
+            }
+            Action::Park(rejection, request) => {
+                Event::Parked(rejection, Box::pin(self.append(request)).await)
+            }
+            Action::Fetch(purpose) => {
+                let stream = Box::pin(self.shared.stream_view(&self.stream)).await;
+                stream.map_or_else(Event::Failed, |stream| Event::Fetched(purpose, stream))
+            }
+            Action::Probe(position) => {
+                let probe = timeout(self.shared.timing.call_timeout, self.probe(position)).await;
+                Event::Probed(probe.unwrap_or(Probe::TimedOut))
+            }
+            Action::Resolve => {
+                let found = Box::pin(self.group.resolve()).await;
+                found.map_or_else(Event::Failed, Event::Resolved)
+            }
+            // The position check that follows reports any failure.
+            Action::CheckMarker => Event::MarkerChecked {
+                is_missing: Box::pin(self.group.finds_marker()).await == Ok(false),
+            },
+            Action::PassGate(stream) => {
+                let gate = Box::pin(self.group.pass_gate(stream)).await;
+                gate.map_or_else(Event::Failed, |gate| Event::Gate(stream, gate))
+            }
+            Action::Survey(halt, stream) => {
+                let survey = Box::pin(self.group.survey(stream)).await;
+                Event::Surveyed(halt, survey.ok().and_then(Result::ok).unwrap_or_default())
+            }
+        };
+        Some(event)
+    }
+
+    /// Stores the last position of a shard that stops. Returns whether that was accepted.
+    pub(super) async fn store(&mut self, stored: Position, next: Position) -> bool {
+        self.push_slot = None;
+        Box::pin(self.group.store(stored, next)).await
+    }
+
+    pub(super) fn has_retry_slot(&self) -> bool {
+        self.retry_slot.is_some()
+    }
+
+    /// Returns the size of a push for which there is memory.
+    pub(super) fn push_bytes_max(&self) -> usize {
+        match &self.reservation {
+            Some(reservation) => reservation.bytes,
+            None => self.shared.push_budget.push_bytes_max(),
+        }
+    }
+
+    pub(super) fn release_unneeded(&mut self, delivery: &Delivery) {
+        self.retry_slot.take_if(|_| !delivery.needs_retry_slot());
+        self.reservation.take_if(|_| !delivery.needs_reservation());
+    }
+
+    /// Returns the push if its memory is available at once. A push that waited would keep its
+    /// records in memory even after the buffer has released them.
+    async fn reserve(&mut self, push: Push) -> Option<Push> {
+        let bytes = push.content.batches.iter().map(Bytes::len).sum();
+        let is_retry = self.has_retry_slot();
+        let budget = &self.shared.push_budget;
+        let held = self.reservation.take().filter(|held| held.bytes >= bytes);
+        self.reservation = held.or_else(|| budget.try_reserve(bytes, is_retry));
+        if self.reservation.is_some() {
+            return Some(push);
+        }
+        drop(push);
+        self.reservation = Some(budget.reserve(bytes, is_retry).await);
+        None
+    }
+
+    async fn acquire(&mut self, slot: &Slot) {
+        let shared = &self.shared;
+        // The semaphores are never closed.
+        match slot {
+            Slot::Retry => {
+                self.retry_slot = Arc::clone(&shared.retry_slots).acquire_owned().await.ok();
+            }
+            Slot::Push(_) => {
+                self.push_slot = Arc::clone(&shared.push_slots).acquire_owned().await.ok();
+            }
+            Slot::Park { record_bytes, .. } => {
+                self.park_slot = Some(shared.push_budget.reserve_parking(*record_bytes).await);
+            }
+        }
+    }
+
+    /// Appends with the pusher's identity to the subscription's Writer.
+    async fn append(&self, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
+        let options = append::Options {
+            timeout: self.shared.timing.call_timeout,
+            in_flight_max: 1,
+            ..append::Options::default()
+        };
+        let session = AppendSession::new(self.shared.reads.context().client.clone(), options);
+        session.append(request).await.await
+    }
+
+    async fn probe(&self, position: Position) -> Probe {
+        let mut reader = self.shared.reads.context().read_one(&self.stream, position);
+        while let Some(item) = reader.next().await {
+            if let Err(read::Error::Refused(refusal)) = item {
+                return Probe::Refused(*refusal);
+            }
+        }
+        Probe::Readable
+    }
+}
+
+async fn send(
+    shared: &WorkerContext,
+    stream: &StreamName,
+    mut request: pb::PushRequest,
+    summary: PushSummary,
+    limit: Duration,
+) -> FinishedPush {
+    // Another shard may have seen more of the stream.
+    let stream_next = shared.board.stream_next(stream).get();
+    request.stream_next_offset = request.stream_next_offset.max(stream_next);
+    let records = summary.records();
+    let bytes = request.batches.iter().map(Bytes::len).sum();
+    let started_at = Instant::now();
+    let application = &shared.application;
+    let result = application.push_within_limit(request, records, limit).await;
+    if let Ok(result) = &result {
+        shared.application_health.record_push(result);
+        shared.metrics.record_push(records, bytes);
+    }
+    FinishedPush {
+        summary,
+        took: started_at.elapsed(),
+        result,
+    }
+}

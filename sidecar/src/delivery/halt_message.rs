@@ -1,0 +1,474 @@
+//! Explains a halt or a failing record, and names the commands that end it. This module performs no
+//! I/O.
+
+use pyramid_protocol::{Offset, Position, PositionToken};
+use pyramid_runtime::text::truncate;
+use pyramid_telemetry::terminal::{escape, shell_quote};
+
+use crate::application::negotiation::StreamView;
+use crate::delivery::halt::{HaltContext, HaltReason};
+use crate::subscribed_stream::SubscribedStream;
+
+/// The part of a report's message that the Writer keeps. The cause is shortened so that the
+/// commands at the end fit.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1000;
+/// The room that the commands leave for the cause. Names that are too long for that are replaced
+/// by placeholders, because a truncated name could be that of another stream.
+const CAUSE_BYTES_MIN: usize = 200;
+/// The longest key that a message shows.
+const SHOWN_KEY_BYTES_MAX: usize = 64;
+
+/// Returns the message for a halt, of at most [`MESSAGE_BYTES_MAX`] bytes.
+pub(crate) fn halt_message(
+    key: &SubscribedStream,
+    halt: &HaltReason,
+    context: &HaltContext,
+) -> String {
+    let commands = fit_names(key, |name, stream| advice(name, stream, halt, context));
+    let room = MESSAGE_BYTES_MAX - commands.len();
+    let note = match (halt, &context.failed_move) {
+        (
+            HaltReason::Rejected {
+                not_parked: Some(why),
+                ..
+            },
+            _,
+        ) => {
+            format!("; the record was not parked, because {why}")
+        }
+        (_, Some(why)) => format!("; the recorded move was not made: {why}"),
+        (_, None) => context.shards.as_ref().map_or_else(String::new, |shards| {
+            let indexes: Vec<String> = shards.indexes.iter().map(usize::to_string).collect();
+            format!("; affected shards: {}", indexes.join(", "))
+        }),
+    };
+    let cause = cause(halt);
+    let note = truncate(&note, room - cause.len().min(room / 2));
+    let cause = truncate(&cause, room - note.len());
+    // The application's reason may quote a record, which must not reach a terminal unchanged.
+    format!("{cause}{note}").replace(char::is_control, " ") + &commands
+}
+
+/// Returns the message for a single record that fails with `error`, of at most
+/// [`MESSAGE_BYTES_MAX`] bytes.
+pub(crate) fn failing_record_message(
+    key: &SubscribedStream,
+    offset: Offset,
+    error: &str,
+) -> String {
+    let commands = fit_names(key, |name, stream| {
+        format!(
+            "; if the record is the cause, run {}",
+            skip_command(name, stream, offset)
+        )
+    });
+    format!(
+        "{}{commands}",
+        truncate(error, MESSAGE_BYTES_MAX - commands.len())
+    )
+}
+
+/// Returns the commands for the subscription and the stream, or with placeholders if they are too
+/// long.
+fn fit_names(key: &SubscribedStream, commands: impl Fn(&str, &str) -> String) -> String {
+    let named = commands(&key.subscription, key.cursor.stream.as_str());
+    if named.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
+        commands("NAME", "STREAM")
+    } else {
+        named
+    }
+}
+
+fn cause(halt: &HaltReason) -> String {
+    match halt {
+        HaltReason::StreamRecreated { stored, now } => {
+            format!("the application is at {stored}, but the stream was recreated with id {now}")
+        }
+        HaltReason::EpochChanged { stored, safe } => {
+            let lost = match safe {
+                Some(offset) => format!("from offset {offset} on"),
+                None => "before that position".to_owned(),
+            };
+            format!("the application is at {stored}, but the Writer has lost records {lost}")
+        }
+        HaltReason::SiblingPastLoss { past, safe } => format!(
+            "this shard waits for another one, which is at {past}, although the Writer has lost \
+             records from offset {safe} on"
+        ),
+        HaltReason::Shards(fault) => fault.to_string(),
+        HaltReason::Trimmed { stored } => {
+            format!("the application is at {stored}, but the next records were trimmed")
+        }
+        HaltReason::RecordsLost { stored, end } => format!(
+            "the application is at {stored}, but the records at offsets {} to {end} (exclusive) are \
+             lost",
+            stored.offset
+        ),
+        HaltReason::AheadOfStream { stored, next } => {
+            format!("the application is at {stored}, but the stream ends at {next}")
+        }
+        HaltReason::Rejected { offset, reason, .. } => {
+            format!("the application rejected the record at offset {offset}: {reason}")
+        }
+    }
+}
+
+/// Formats a `pyramid sub` command.
+fn command(verb: &str, subscription: &str, flags: &str) -> String {
+    let name = shell_quote(subscription);
+    // A name that starts with a dash must not be taken for a flag.
+    match subscription.starts_with('-') {
+        true => format!("`pyramid sub {verb}{flags} -- {name}`"),
+        false => format!("`pyramid sub {verb} {name}{flags}`"),
+    }
+}
+
+fn stream_flag(stream: &str) -> String {
+    let separator = if stream.starts_with('-') { '=' } else { ' ' };
+    format!(" --stream{separator}{}", shell_quote(stream))
+}
+
+fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
+    let flags = format!("{} --offset {offset} --reason TEXT", stream_flag(stream));
+    format!(
+        "{}, with --to-offset for a range",
+        command("skip", subscription, &flags)
+    )
+}
+
+/// Names the flag that limits a skip to `key`. A key that is long or not plain text is left out.
+fn key_advice(key: &[u8]) -> String {
+    let is_shown = |text: &&str| text.len() <= SHOWN_KEY_BYTES_MAX && escape(key) == *text;
+    let text = match str::from_utf8(key).ok().filter(is_shown) {
+        Some("") => return String::new(),
+        Some(text) => text,
+        None => "KEY",
+    };
+    let separator = if text.starts_with('-') { '=' } else { ' ' };
+    format!(
+        "; add --key{separator}{} to limit the range to this record's key",
+        shell_quote(text)
+    )
+}
+
+fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
+    let (stored, lead_in, offset) = match *halt {
+        HaltReason::Rejected {
+            offset, ref key, ..
+        } => {
+            let skip = skip_command(subscription, stream, offset) + key_advice(key).as_str();
+            let retry = command("retry", subscription, "");
+            return format!("; fix the cause and run {retry}, or run {skip}");
+        }
+        HaltReason::StreamRecreated { stored, .. } => (
+            stored,
+            "decide what to do with the old records, then",
+            Some(Offset::START),
+        ),
+        HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects, then", safe),
+        HaltReason::SiblingPastLoss { past, safe } => {
+            (past, "undo their effects, then", Some(safe))
+        }
+        // No command ends it, and its cause names the fix.
+        HaltReason::Shards(_) => return String::new(),
+        HaltReason::Trimmed { stored } => (
+            stored,
+            "restore the missing data, then",
+            Some(stored.offset),
+        ),
+        HaltReason::RecordsLost { stored, end } => (
+            stored,
+            "restore their objects, which ends the halt; or, to do without them,",
+            Some(end),
+        ),
+        HaltReason::AheadOfStream { stored, next } => (stored, "find the cause, then", Some(next)),
+    };
+    let to = match (context.stream, offset) {
+        (
+            Some(StreamView {
+                stream_id,
+                epoch,
+                first_offset,
+                ..
+            }),
+            Some(offset),
+        ) => {
+            let offset = offset.max(first_offset);
+            PositionToken(Position {
+                stream_id,
+                epoch,
+                offset,
+            })
+            .to_string()
+        }
+        // A guess could leave records out or repeat them.
+        (Some(view), None) => format!("{}:{}:OFFSET", view.stream_id, view.epoch),
+        (None, _) => "ID:EPOCH:OFFSET".to_owned(),
+    };
+    let stream = stream_flag(stream);
+    let from = match &context.shards {
+        Some(shards) => format!(
+            "{} --through {}",
+            PositionToken(shards.from),
+            shards.through
+        ),
+        None => PositionToken(stored).to_string(),
+    };
+    let flags = format!("{stream} --from {from} --to {to} --reason TEXT");
+    format!("; {lead_in} run {}", command("move", subscription, &flags))
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::StreamId;
+
+    use super::*;
+    use crate::delivery::halt::HaltedShards;
+    use crate::delivery::parking::NotParked;
+
+    const SKIP_END: &str = "--offset 4 --reason TEXT`, with --to-offset for a range";
+
+    fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
+        let key = SubscribedStream::whole(subscription, stream);
+        let first_offset = Offset::new(5);
+        let next_offset = Offset::new(20);
+        let stream_id = StreamId::new(8).unwrap();
+        let stream = Some(StreamView {
+            stream_id,
+            epoch: 2,
+            first_offset,
+            next_offset,
+        });
+        halt_message(
+            &key,
+            halt,
+            &HaltContext {
+                stream,
+                ..HaltContext::default()
+            },
+        )
+    }
+
+    fn rejected(reason: &str, not_parked: Option<NotParked>) -> HaltReason {
+        let offset = Offset::new(4);
+        let reason = reason.to_owned();
+        HaltReason::Rejected {
+            offset,
+            key: "".into(),
+            reason,
+            not_parked,
+        }
+    }
+
+    #[test]
+    fn key_is_shown_if_it_can_be_pasted() {
+        let longest = "k".repeat(SHOWN_KEY_BYTES_MAX);
+        let too_long = format!("{longest}k");
+        let shown = format!(" {longest}");
+        let cases: [(&[u8], &str); 6] = [
+            (b"a b", " 'a b'"),
+            (b"-a", "=-a"),
+            (longest.as_bytes(), &shown),
+            (too_long.as_bytes(), " KEY"),
+            (b"\x1b[2J", " KEY"),
+            (b"\xff", " KEY"),
+        ];
+        for (key, value) in cases {
+            let expected = format!("; add --key{value} to limit the range to this record's key");
+            assert_eq!(key_advice(key), expected);
+        }
+    }
+
+    #[test]
+    fn rejection_names_retry_and_skip() {
+        assert_eq!(
+            message("shop/s", "shop/a", &rejected("bad\x1b[2J", None)),
+            "the application rejected the record at offset 4: bad [2J; fix the cause and run \
+             `pyramid sub retry shop/s`, or run `pyramid sub skip shop/s --stream shop/a \
+             --offset 4 --reason TEXT`, with --to-offset for a range"
+        );
+    }
+
+    #[test]
+    fn skip_command_survives_a_long_error() {
+        let key = SubscribedStream::whole("s", "a");
+        let message = failing_record_message(&key, Offset::new(4), &"e".repeat(MESSAGE_BYTES_MAX));
+        assert_eq!(message.len(), MESSAGE_BYTES_MAX);
+        assert!(message.ends_with(&format!("run `pyramid sub skip s --stream a {SKIP_END}")));
+    }
+
+    #[test]
+    fn other_halts_name_a_move_into_the_stream() {
+        let stream_id = StreamId::new(8).unwrap();
+        let stored = Position {
+            stream_id,
+            epoch: 1,
+            offset: Offset::new(3),
+        };
+        for (halt, to) in [
+            (
+                HaltReason::StreamRecreated {
+                    stored,
+                    now: stream_id,
+                },
+                "8:2:5",
+            ),
+            (HaltReason::Trimmed { stored }, "8:2:5"),
+            (
+                HaltReason::RecordsLost {
+                    stored,
+                    end: Offset::new(7),
+                },
+                "8:2:7",
+            ),
+            (
+                HaltReason::EpochChanged {
+                    stored,
+                    safe: Some(Offset::new(9)),
+                },
+                "8:2:9",
+            ),
+            (
+                HaltReason::EpochChanged { stored, safe: None },
+                "8:2:OFFSET",
+            ),
+            (
+                HaltReason::AheadOfStream {
+                    stored,
+                    next: Offset::new(12),
+                },
+                "8:2:12",
+            ),
+        ] {
+            let command = format!("move s --stream a --from 8:1:3 --to {to} --reason TEXT`");
+            let message = message("s", "a", &halt);
+            assert!(message.ends_with(&command), "{message}");
+        }
+    }
+
+    #[test]
+    fn one_move_covers_the_shards_with_the_same_halt() {
+        let stream_id = StreamId::new(8).unwrap();
+        let at = |epoch, offset| Position {
+            stream_id,
+            epoch,
+            offset: Offset::new(offset),
+        };
+        let first_offset = Offset::new(5);
+        let next_offset = Offset::new(20);
+        let stream = StreamView {
+            stream_id,
+            epoch: 2,
+            first_offset,
+            next_offset,
+        };
+        let positions = [3, 4, 5, 9, 10, 30].map(|offset| at(1, offset));
+        let positions = [&positions[..], &[at(2, 4), at(2, 12)]].concat();
+        let safe = Offset::new(9);
+        for (halt, shards, flags) in [
+            (
+                HaltReason::Trimmed { stored: at(1, 4) },
+                "0, 1",
+                "8:1:3 --through 4 --to 8:2:5",
+            ),
+            (
+                HaltReason::EpochChanged {
+                    stored: at(1, 10),
+                    safe: Some(safe),
+                },
+                "4, 5",
+                "8:1:10 --through 30 --to 8:2:9",
+            ),
+            (
+                HaltReason::SiblingPastLoss {
+                    past: at(1, 30),
+                    safe,
+                },
+                "4, 5",
+                "8:1:10 --through 30 --to 8:2:9",
+            ),
+            (
+                HaltReason::RecordsLost {
+                    stored: at(1, 5),
+                    end: Offset::new(10),
+                },
+                "2, 3",
+                "8:1:5 --through 9 --to 8:2:10",
+            ),
+        ] {
+            let found = HaltedShards::find(&halt, stream, &positions);
+            let context = HaltContext {
+                stream: Some(stream),
+                failed_move: None,
+                shards: found,
+            };
+            let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
+            assert!(
+                message.contains(&format!("; affected shards: {shards};")),
+                "{message}"
+            );
+            assert!(
+                message.ends_with(&format!("--from {flags} --reason TEXT`")),
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn restoring_lost_records_needs_no_move() {
+        let stream_id = StreamId::new(8).unwrap();
+        let stored = Position {
+            stream_id,
+            epoch: 2,
+            offset: Offset::new(6),
+        };
+        let message = message(
+            "s",
+            "a",
+            &HaltReason::RecordsLost {
+                stored,
+                end: Offset::new(7),
+            },
+        );
+        let advice = "which ends the halt; or, to do without them, run `pyramid sub move s ";
+        assert!(message.contains(advice), "{message}");
+    }
+
+    #[test]
+    fn names_are_quoted_for_a_shell() {
+        for (subscription, stream, command) in [
+            (
+                "a b",
+                "it's $x",
+                r"skip 'a b' --stream 'it'\''s $x' --offset 4 --reason TEXT`",
+            ),
+            (
+                "-s",
+                "-a",
+                "skip --stream=-a --offset 4 --reason TEXT -- -s`",
+            ),
+        ] {
+            let message = message(subscription, stream, &rejected("bad", None));
+            let end = format!("{command}, with --to-offset for a range");
+            assert!(message.ends_with(&end), "{message}");
+        }
+    }
+
+    #[test]
+    fn commands_survive_long_reasons_and_names() {
+        let halt = rejected(&"r".repeat(700), Some(NotParked::Refused("w".repeat(2000))));
+        let subscription = "s".repeat(256);
+        let fixed = advice(&subscription, "a", &halt, &HaltContext::default()).len() - 1;
+        let longest = "a".repeat(MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN - fixed);
+        for (stream, shown) in [
+            ("a", "a"),
+            (&longest, &longest),
+            (&format!("{longest}a"), "STREAM"),
+        ] {
+            let message = message(&subscription, stream, &halt);
+            assert_eq!(message.len(), MESSAGE_BYTES_MAX);
+            assert!(message.ends_with(&format!("--stream {shown} {SKIP_END}")));
+            assert!(message.contains("offset 4: rrr") && message.contains("refused: www"));
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Halts a delivery, and gets past a halt by parking a record or moving the application.
+
+use bytes::Bytes;
+use pyramid_client::read;
+use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use pyramid_protocol::{Position, PositionToken};
+
+use super::status::Activity;
+use super::{Delivery, Phase};
+use crate::application::negotiation::{PushSummary, StreamView};
+use crate::delivery::action::{Action, Effect, Inputs, Probe, Purpose, Push, Rejection, Slot};
+use crate::delivery::halt::{
+    Halt, HaltReason, HaltedShards, RefusalAction, check_against_leader, classify_refused_read,
+};
+use crate::delivery::parking::{NotParked, Omission, RejectedRecord, is_permanent};
+use crate::read::buffer::{PushContent, ReadBuffer};
+use crate::status::{FailedPush, RetryCause};
+
+impl Delivery {
+    /// Halts the delivery, or replaces its halt.
+    pub(super) fn enter_halt(&mut self, halt: Halt) {
+        if self.halt().is_none_or(|it| it.reason != halt.reason) {
+            // The shards of a stream halt together, except on a record.
+            let is_shared =
+                self.has_siblings() && !matches!(halt.reason, HaltReason::Rejected { .. });
+            self.effects.push(Effect::Halted { is_shared });
+        }
+        self.failures.push = None;
+        self.failures.has_timed_out = false;
+        self.progress.activity = Activity::Asking;
+        let stored = self.stored();
+        self.phase = Phase::Halted { stored, halt };
+    }
+
+    /// Ends the halt, if there is one.
+    pub(super) fn end_halt(&mut self, inputs: &Inputs<'_>) {
+        if let Phase::Halted { stored, .. } = self.phase {
+            self.phase = Phase::at(stored, inputs.now);
+        }
+    }
+
+    /// Notes that the halt, if there is one, may have ended or may need other advice.
+    pub(super) fn request_review(&mut self) {
+        if let Phase::Halted { halt, .. } = &mut self.phase {
+            halt.needs_review = true;
+        }
+    }
+
+    pub(super) fn take_unparked(&mut self) -> Option<Rejection> {
+        match &mut self.phase {
+            Phase::Delivering { unparked, .. } => unparked.take(),
+            Phase::Standby | Phase::Locating | Phase::Halted { .. } => None,
+        }
+    }
+
+    /// Parks a rejected record, or halts on it.
+    pub(super) fn park(&mut self, rejection: Rejection, inputs: &Inputs<'_>) -> Option<Action> {
+        if !self.may_continue(inputs) {
+            return None;
+        }
+        let Some(target) = &self.settings.parking else {
+            self.halt_on_record(rejection, None);
+            return None;
+        };
+        if let Phase::Delivering {
+            buffer: None,
+            unparked,
+            ..
+        } = &mut self.phase
+        {
+            *unparked = Some(rejection);
+            return None;
+        }
+        let Some(record) = self.buffer()?.first_record() else {
+            self.release_buffer();
+            return Some(self.back_off("failed to decode the rejected record".to_owned(), inputs));
+        };
+        let rejected = RejectedRecord {
+            key: &self.key,
+            at: rejection.at,
+            record,
+            reason: &rejection.reason,
+        };
+        match target.request(rejected, self.omissions.parked_in_a_row()) {
+            Ok(request) => Some(Action::Park(rejection, request)),
+            Err(not_parked) => {
+                self.halt_on_record(rejection, Some(not_parked));
+                None
+            }
+        }
+    }
+
+    pub(super) fn handle_parked(
+        &mut self,
+        rejection: Rejection,
+        result: Result<pb::Appended, Refusal>,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        let target = self.settings.parking.as_ref()?.stream.clone();
+        match result {
+            Ok(appended) => {
+                let Rejection { at, reason } = rejection;
+                self.omissions.start(at, Omission::Parked);
+                self.report_parked(appended.append_time_ms);
+                self.effects.push(Effect::Parked { at, target, reason });
+                None
+            }
+            Err(refusal) if is_permanent(&refusal) => {
+                self.halt_on_record(rejection, Some(NotParked::Refused(refusal.message)));
+                None
+            }
+            // The record is pushed again, and parked if it is rejected again.
+            Err(refusal) => {
+                let offset = rejection.at.offset;
+                let error = format!(
+                    "record at offset {offset}: failed to park it in {target}, retrying: {}",
+                    refusal.message
+                );
+                self.failures.push = Some(FailedPush {
+                    first_offset: offset,
+                    cause: RetryCause::Parking,
+                    error: error.clone(),
+                    record_fails: false,
+                });
+                Some(self.back_off(error, inputs))
+            }
+        }
+    }
+
+    fn halt_on_record(&mut self, rejection: Rejection, not_parked: Option<NotParked>) {
+        let record = self.buffer().and_then(ReadBuffer::first_record);
+        // A slice would keep the whole batch in memory.
+        let key = record.map(|record| Bytes::copy_from_slice(&record.key));
+        self.enter_halt(Halt::new(HaltReason::Rejected {
+            offset: rejection.at.offset,
+            key: key.unwrap_or_default(),
+            reason: rejection.reason,
+            not_parked,
+        }));
+    }
+
+    /// Handles the error that has ended a read at the application's position.
+    pub(super) fn handle_read_error(
+        &mut self,
+        stored: Position,
+        error: read::Error,
+        inputs: &Inputs<'_>,
+    ) -> Action {
+        self.release_buffer();
+        let refusal = match error {
+            read::Error::Refused(refusal) => *refusal,
+            read::Error::NoAnswer { last } => return self.back_off(last, inputs),
+        };
+        let halt = match classify_refused_read(stored, &refusal) {
+            // Even a certain halt needs the leader's view, for the command in its message.
+            RefusalAction::Halt(halt) => Some(halt),
+            RefusalAction::QueryLeader => None,
+            RefusalAction::Retry => return self.back_off(refusal.message, inputs),
+        };
+        let message = refusal.message;
+        Action::Fetch(Purpose::RefusedRead { halt, message })
+    }
+
+    pub(super) fn judge_refusal(
+        &mut self,
+        halt: Option<HaltReason>,
+        message: String,
+        stream: StreamView,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        match halt.or(check_against_leader(self.stored()?, stream)) {
+            Some(reason) => self.halt_in(stream, Halt::new(reason)),
+            None => Some(self.back_off(message, inputs)),
+        }
+    }
+
+    /// Halts because of a position that the stream lacks. A shard first finds the siblings that the
+    /// same move would cover.
+    pub(super) fn halt_in(&mut self, stream: StreamView, mut halt: Halt) -> Option<Action> {
+        self.release_buffer();
+        halt.context.stream = Some(stream);
+        if self.has_siblings() {
+            Some(Action::Survey(halt, stream))
+        } else {
+            self.handle_survey(halt, &[])
+        }
+    }
+
+    pub(super) fn handle_survey(
+        &mut self,
+        mut halt: Halt,
+        positions: &[Position],
+    ) -> Option<Action> {
+        halt.context.shards = HaltedShards::find(&halt.reason, halt.context.stream?, positions);
+        // The stream has no record at the application's position, and a shard has passed none.
+        self.progress.accepted = self.stored();
+        self.progress.unaccepted_time_ms = 0;
+        self.enter_halt(halt);
+        None
+    }
+
+    /// Finds out whether a halt has ended, or can be ended.
+    pub(super) fn review_halt(&self, stored: Option<Position>, reason: HaltReason) -> Action {
+        let Some(stored) = stored else {
+            return Action::Resolve;
+        };
+        match reason {
+            // Retention must be free to remove the records of other shards before this one.
+            HaltReason::Rejected { offset, .. } if stored.offset < offset => {
+                self.store(Position { offset, ..stored })
+            }
+            HaltReason::Rejected { .. } => Action::IDLE,
+            HaltReason::SiblingPastLoss { .. } | HaltReason::Shards(_) => {
+                Action::Fetch(Purpose::Gate)
+            }
+            // The objects may have been restored, or the loss may reach further than was known.
+            HaltReason::RecordsLost { .. } => Action::Probe(stored),
+            // Another recovery may have lowered the safe offset, to which the advised move leads.
+            HaltReason::EpochChanged { .. } => Action::Probe(stored),
+            HaltReason::StreamRecreated { .. }
+            | HaltReason::Trimmed { .. }
+            | HaltReason::AheadOfStream { .. } => Action::Fetch(Purpose::Review(reason)),
+        }
+    }
+
+    pub(super) fn handle_probe(&mut self, probe: Probe, inputs: &Inputs<'_>) -> Option<Action> {
+        let known = self.halt()?.reason.clone();
+        let verdict = match probe {
+            Probe::Readable => RefusalAction::Retry,
+            Probe::Refused(refusal) => classify_refused_read(self.stored()?, &refusal),
+            Probe::TimedOut => return Some(Action::Fetch(Purpose::Review(known))),
+        };
+        let reason = match verdict {
+            RefusalAction::Halt(reason) => reason,
+            // What a recovery has lost does not come back.
+            _ if matches!(known, HaltReason::EpochChanged { .. }) => known,
+            RefusalAction::QueryLeader | RefusalAction::Retry => {
+                self.end_halt(inputs);
+                return None;
+            }
+        };
+        Some(Action::Fetch(Purpose::Review(reason)))
+    }
+
+    /// Makes the move that an administrator has recorded for this halt. Without one, it updates the
+    /// suggested move, because retention keeps advancing the start of the stream.
+    pub(super) fn move_or_advise(
+        &mut self,
+        reason: HaltReason,
+        stream: StreamView,
+    ) -> Option<Action> {
+        let stored = self.stored()?;
+        let reason = match check_against_leader(stored, stream) {
+            Some(recreated @ HaltReason::StreamRecreated { .. }) => recreated,
+            Some(_) | None => reason,
+        };
+        let requested = self.settings.skips.move_from(stored);
+        let Some(to) = requested.filter(|to| stream.contains(*to)) else {
+            let mut halt = Halt::reviewed(reason);
+            halt.context.failed_move =
+                requested.map(|to| format!("the stream does not contain {}", PositionToken(to)));
+            return self.halt_in(stream, halt);
+        };
+        let mut halt = Halt::new(reason);
+        halt.context.stream = Some(stream);
+        halt.context.failed_move = self.failures.push.as_ref().map(|it| it.error.clone());
+        let base = Some(stored);
+        self.phase = Phase::Halted { stored: base, halt };
+        let content = PushContent::omit(pb::OmissionCause::Moved, stored, to);
+        Some(Action::Acquire(Slot::Push(Push { base, content })))
+    }
+
+    /// Ends the halt if the push was a recorded move. A shard that is halted on a record only moves
+    /// up to that record.
+    pub(super) fn finish_move(&mut self, pushed: &PushSummary, to: Position, inputs: &Inputs<'_>) {
+        if let Some((halt, from)) = self.halt().zip(pushed.base)
+            && pushed.is_move
+            && !matches!(halt.reason, HaltReason::Rejected { .. })
+        {
+            self.end_halt(inputs);
+            self.effects.push(Effect::ForgetSiblings);
+            self.effects.push(Effect::Moved { from, to });
+        }
+    }
+}

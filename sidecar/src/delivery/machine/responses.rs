@@ -1,0 +1,240 @@
+//! Acts on the result of a push.
+
+use std::time::Duration;
+
+use pyramid_protocol::{Position, ShardCount};
+
+use super::Delivery;
+use crate::application::negotiation::{
+    PushAction, PushOutcome, PushSummary, has_advanced, next_step, records_before,
+};
+use crate::application::{self, PushFailure};
+use crate::delivery::action::{Action, Effect, FinishedPush, Inputs, Rejection};
+use crate::delivery::halt::{Halt, HaltReason};
+use crate::delivery::position_checks::{CheckCause, must_check_all};
+use crate::delivery::resolver::ShardFault;
+use crate::status::{FailedPush, RetryCause};
+
+const ACCEPTED_NOTHING: &str = "the application accepted none of the records; it should return \
+                                NotReady if it cannot process them now";
+
+impl Delivery {
+    pub(super) fn handle_push(
+        &mut self,
+        push: FinishedPush,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        let pushed = &push.summary;
+        self.pushed_at = inputs.now;
+        let result = match push.result {
+            Ok(result) => result,
+            Err(oversized) => {
+                // The application works, so the smaller push needs no backoff.
+                self.size.record_oversized(oversized.records_max);
+                return None;
+            }
+        };
+        // A position check says nothing about the records that timed out.
+        if pushed.records() > 0 || self.failures.push.is_none() {
+            self.failures.has_timed_out = false;
+        }
+        let step = match result {
+            Ok(response) => next_step(pushed, response.result),
+            Err(error) => return Some(self.handle_error(pushed, &error, inputs)),
+        };
+        self.effects.push(Effect::Responded {
+            outcome: step
+                .as_ref()
+                .map_or(PushOutcome::Invalid, PushAction::outcome),
+            records: pushed.records(),
+            took: push.took,
+        });
+        match step {
+            Ok(step) => self.handle_response(pushed, step, push.took, inputs),
+            Err(violation) => {
+                let error = violation.to_string();
+                self.effects.push(Effect::Violation(violation));
+                Some(self.retry_smaller(pushed, RetryCause::Invalid, &error, inputs))
+            }
+        }
+    }
+
+    fn handle_response(
+        &mut self,
+        pushed: &PushSummary,
+        step: PushAction,
+        took: Duration,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        let check = self.needs_check.take();
+        match step {
+            PushAction::Accepted(position) => {
+                self.finish_move(pushed, position, inputs);
+                self.handle_accepted(pushed, position, took, inputs);
+                None
+            }
+            PushAction::Resume(position) => {
+                self.finish_move(pushed, position, inputs);
+                self.handle_mismatch(pushed, check, Some(position), inputs)
+            }
+            PushAction::StartOver => self.handle_mismatch(pushed, check, None, inputs),
+            PushAction::AcceptedNothing => {
+                Some(self.retry_smaller(pushed, RetryCause::Invalid, ACCEPTED_NOTHING, inputs))
+            }
+            PushAction::Wait(advised) => {
+                // `NotReady` is unrelated to the records, so the push size stays the same.
+                self.record_failure(pushed, RetryCause::NotReady, "the application is not ready");
+                let delays = &mut self.failures.delays;
+                let wait = delays.after_not_ready(advised, inputs.entropy);
+                Some(self.retry_after(wait, inputs))
+            }
+            PushAction::PushBefore(rejected) => {
+                self.size.record_rejection(pushed.records(), rejected);
+                None
+            }
+            PushAction::Rejected { offset, reason } => {
+                let at = Position {
+                    offset,
+                    ..pushed.next
+                };
+                Some(self.reserve_parking(Rejection { at, reason }))
+            }
+        }
+    }
+
+    fn handle_accepted(
+        &mut self,
+        pushed: &PushSummary,
+        position: Position,
+        took: Duration,
+        inputs: &Inputs<'_>,
+    ) {
+        let records = records_before(&pushed.runs, position.offset);
+        if records > 0 {
+            self.size
+                .record_accepted(records, took, self.settings.push_timeout);
+            self.omissions.reset();
+        } else {
+            self.track_omissions(position);
+        }
+        if records > 0 || pushed.is_move {
+            self.failures.push = None;
+        }
+        // A successful position check does not mean that the failed records would succeed.
+        if self.failures.push.is_none() {
+            self.failures.delays.reset();
+        }
+        self.resume_at(position, inputs);
+        self.request_review();
+    }
+
+    /// Continues at the position that the application has instead of the push's base.
+    fn handle_mismatch(
+        &mut self,
+        pushed: &PushSummary,
+        check: Option<CheckCause>,
+        actual: Option<Position>,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        let base = pushed.base;
+        // Another stream may have noticed the same restore during this push.
+        let is_known = inputs.signals.mismatches != self.signals.mismatches;
+        if !is_known && base.is_some_and(|base| must_check_all(check, base, actual)) {
+            self.check_all();
+        }
+        self.end_halt(inputs);
+        self.failures.push = None;
+        if let Some(count) = actual.and_then(ShardCount::of_split_marker) {
+            self.forget_position();
+            if !self.has_siblings() {
+                self.enter_halt(Halt::new(HaltReason::Shards(ShardFault::TooFew(count))));
+            }
+            return self.wait_after_correction(inputs);
+        }
+        self.effects.push(Effect::Mismatch(actual));
+        // After a restore, the split markers may no longer lead to a shard's position.
+        let is_usable = |actual: &Position| {
+            !self.has_siblings() || base.is_some_and(|base| has_advanced(base, *actual))
+        };
+        match actual.filter(is_usable) {
+            Some(position) => {
+                self.track_omissions(position);
+                self.resume_at(position, inputs);
+            }
+            None => self.forget_position(),
+        }
+        self.wait_after_correction(inputs)
+    }
+
+    /// Handles a push without a response. If the application has applied it, the next push finds out.
+    fn handle_error(
+        &mut self,
+        pushed: &PushSummary,
+        error: &application::Error,
+        inputs: &Inputs<'_>,
+    ) -> Action {
+        let failure = PushFailure::from(error);
+        self.effects.push(Effect::PushFailed(failure));
+        self.failures.has_timed_out |= failure == PushFailure::Timeout;
+        if failure == PushFailure::Timeout || *error == application::Error::Corrupt {
+            // Retries may take a long time, so release the memory for other streams.
+            self.release_buffer();
+        }
+        if pushed.records() > 0 {
+            let is_disconnected = matches!(error, application::Error::Disconnected { .. });
+            let [last, _] = self.failures.disconnected_at;
+            self.failures.disconnected_at = [is_disconnected.then(|| pushed.first()), last];
+        }
+        self.retry_smaller(
+            pushed,
+            RetryCause::Push(failure),
+            &error.to_string(),
+            inputs,
+        )
+    }
+
+    fn retry_smaller(
+        &mut self,
+        pushed: &PushSummary,
+        cause: RetryCause,
+        error: &str,
+        inputs: &Inputs<'_>,
+    ) -> Action {
+        let is_timeout = cause == RetryCause::Push(PushFailure::Timeout);
+        self.size.record_failure(pushed.records(), is_timeout);
+        self.record_failure(pushed, cause, error);
+        let wait = self.failures.delays.after_failure(inputs.entropy);
+        self.retry_after(wait, inputs)
+    }
+
+    /// Reports a failed push, and remembers it unless it was a position check.
+    fn record_failure(&mut self, pushed: &PushSummary, cause: RetryCause, error: &str) {
+        let described = pushed.describe(error);
+        if pushed.records() > 0 || pushed.is_move {
+            let has_seen_records = match cause {
+                RetryCause::Push(PushFailure::Failed | PushFailure::Timeout) => true,
+                // Any outage can break one push. Before the second, the application has responded
+                // to a position check.
+                RetryCause::Push(PushFailure::Unreachable) => {
+                    self.failures.disconnected_at == [Some(pushed.first()); 2]
+                }
+                RetryCause::NotReady | RetryCause::Invalid | RetryCause::Parking => false,
+            };
+            let moved_from = pushed.base.filter(|_| pushed.is_move);
+            self.failures.push = Some(FailedPush {
+                first_offset: moved_from.map_or(pushed.first(), |base| base.offset),
+                cause,
+                error: described.clone(),
+                record_fails: pushed.records() == 1 && has_seen_records,
+            });
+        }
+        let fault = if cause == RetryCause::Push(PushFailure::Unreachable) {
+            // This is one fault, whichever records each stream was pushing.
+            Some("the application is unreachable")
+        } else {
+            // Shards that fail in the same way differ only in their offsets.
+            self.has_siblings().then_some(error)
+        };
+        self.report_error(described, fault);
+    }
+}

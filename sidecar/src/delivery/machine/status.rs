@@ -1,0 +1,212 @@
+//! Derives the status of a delivery from its phase and its [`Progress`].
+
+use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::{Offset, Position, Shard};
+
+use super::{Delivery, Phase};
+use crate::application::PushFailure;
+use crate::delivery::action::{Effect, Inputs};
+use crate::delivery::halt::{HaltContext, HaltReason};
+use crate::delivery::halt_message::{failing_record_message, halt_message};
+use crate::delivery::settings::retry_hash;
+use crate::health::has_caught_up;
+use crate::read::buffer::{PushContent, ReadBuffer};
+use crate::status::{PushStatus, RetryCause};
+
+/// What a delivery reports besides its phase. [`PushStatus`] describes the figures.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) activity: Activity,
+    pub(super) accepted: Option<Position>,
+    pub(super) stream_next: Offset,
+    pub(super) unaccepted_time_ms: u64,
+    push_records: u64,
+    parked_in_a_row: u32,
+    retry_hash: u32,
+    parked_records: u64,
+    parked_time_ms: u64,
+}
+
+/// What a delivery is doing while it is locating or delivering.
+#[derive(Default)]
+pub(super) enum Activity {
+    #[default]
+    Asking,
+    /// The position of this ancestor must be split first.
+    Splitting(Shard),
+    Pushing,
+    Waiting,
+    Retrying(String),
+}
+
+impl Delivery {
+    pub(crate) fn status(&self) -> PushStatus {
+        let (state, message) = self.state();
+        // A later, different error means that the record is not the only problem. But an application
+        // that crashes on the record is expected to be down afterwards.
+        let failing_record = self.failures.push.as_ref().filter(|failed| {
+            let crashes = failed.cause == RetryCause::Push(PushFailure::Unreachable);
+            let is_only_error = crashes || failed.error == message;
+            state == PushState::Retrying && failed.record_fails && is_only_error
+        });
+        let progress = &self.progress;
+        PushStatus {
+            failing_record_message: failing_record
+                .map(|failed| failing_record_message(&self.key, failed.first_offset, &message)),
+            state,
+            message,
+            failed_push: self.failures.push.clone(),
+            accepted: progress.accepted,
+            stream_next: progress.stream_next,
+            unaccepted_time_ms: progress.unaccepted_time_ms,
+            push_records: progress.push_records,
+            parked_in_a_row: progress.parked_in_a_row,
+            retry_hash: progress.retry_hash,
+            parked_records: progress.parked_records,
+            parked_time_ms: progress.parked_time_ms,
+        }
+    }
+
+    fn state(&self) -> (PushState, String) {
+        if self.settings.paused {
+            // A pause must not hide a halt.
+            let context = HaltContext::default();
+            let halt = self.halt();
+            let message = halt.map(|halt| halt_message(&self.key, &halt.reason, &context));
+            return (PushState::Paused, message.unwrap_or_default());
+        }
+        match &self.phase {
+            Phase::Standby => (PushState::Standby, String::new()),
+            Phase::Locating | Phase::Delivering { .. } => self.state_of_activity(),
+            Phase::Halted { halt, .. } => {
+                let mut message = halt_message(&self.key, &halt.reason, &halt.context);
+                // A halt matters more than a later error, unless the handler has caused it. That
+                // handler may have been replaced by one that fails in another way.
+                if let (HaltReason::Shards(_), Some(error)) = (&halt.reason, &halt.later_error) {
+                    message = format!("{message}; since then: {error}");
+                }
+                (halt.reason.state(), message)
+            }
+        }
+    }
+
+    /// The error of a failed push is reported until the application accepts records.
+    fn state_of_activity(&self) -> (PushState, String) {
+        match (&self.progress.activity, &self.failures.push) {
+            (Activity::Retrying(error), Some(failed)) => {
+                (PushState::Retrying, failed.chain_error(error))
+            }
+            (Activity::Retrying(error), None) => (PushState::Retrying, error.clone()),
+            (_, Some(failed)) => (PushState::Retrying, failed.error.clone()),
+            (Activity::Asking, None) => (PushState::Asking, String::new()),
+            (Activity::Pushing, None) => (PushState::Pushing, String::new()),
+            (Activity::Waiting, None) => (PushState::Waiting, String::new()),
+            (Activity::Splitting(parent), None) => {
+                let parent = self.key.with_shard(*parent).cursor;
+                let message =
+                    format!("waiting for the split of {parent}, which follows its running push");
+                (PushState::Asking, message)
+            }
+        }
+    }
+
+    /// Reports a query of the position, unless that would hide an error.
+    pub(super) fn report_asking(&mut self) {
+        if self.failures.delays.failures() == 0 {
+            self.progress.activity = Activity::Asking;
+        }
+    }
+
+    /// Reports an error. `fault` identifies it in the log if the messages of the streams differ.
+    pub(super) fn report_error(&mut self, error: String, fault: Option<&str>) {
+        if let Phase::Halted { halt, .. } = &mut self.phase {
+            halt.later_error = Some(error);
+            return;
+        }
+        let fault = fault.unwrap_or(&error).to_owned();
+        self.effects.push(Effect::Retrying { fault });
+        self.progress.activity = Activity::Retrying(error);
+    }
+
+    /// Reports the position of an ancestor that is not split yet as the shard's own.
+    pub(crate) fn report_parent(&mut self, parent: Shard, at: Position) {
+        if self.stored().is_some() || matches!(self.phase, Phase::Standby) {
+            return;
+        }
+        let progress = &mut self.progress;
+        progress.accepted = Some(at);
+        progress.stream_next = progress.stream_next.max(at.offset);
+        if matches!(progress.activity, Activity::Asking | Activity::Splitting(_)) {
+            progress.activity = Activity::Splitting(parent);
+        }
+    }
+
+    /// Reports what was read. The records of other shards count as accepted, so that they are no lag,
+    /// even if they have to be read again.
+    pub(super) fn report_buffer(&mut self, stored: Position) {
+        let Phase::Delivering {
+            buffer: Some(buffer),
+            ..
+        } = &self.phase
+        else {
+            return;
+        };
+        let progress = &mut self.progress;
+        progress.stream_next = progress.stream_next.max(buffer.stream_next());
+        if let Some(time_ms) = buffer.first_time_ms() {
+            progress.unaccepted_time_ms = time_ms;
+        }
+        if let Some(passed) = buffer.passed(stored)
+            && progress.accepted.is_none_or(|it| it.offset < passed.offset)
+        {
+            progress.accepted = Some(passed);
+        }
+    }
+
+    pub(super) fn report_push(&mut self, content: &PushContent) {
+        self.progress.activity = Activity::Pushing;
+        self.progress.push_records = content.records;
+    }
+
+    /// Reports a position that the application has returned.
+    pub(super) fn report_position(&mut self, position: Position, has_moved: bool) {
+        let time_ms = self.buffer().and_then(ReadBuffer::first_time_ms);
+        let is_halted = self.halt().is_some();
+        let progress = &mut self.progress;
+        progress.stream_next = progress.stream_next.max(position.offset);
+        progress.parked_in_a_row = self.omissions.parked_in_a_row();
+        progress.retry_hash = retry_hash(&self.settings.retry_token);
+        if !has_moved {
+            return;
+        }
+        // A halted shard has no buffer, and stores a position that it has already reported.
+        if !is_halted || progress.accepted != Some(position) {
+            progress.unaccepted_time_ms = time_ms.unwrap_or(0);
+        }
+        progress.accepted = Some(position);
+        if progress.parked_in_a_row > 0 {
+            // The pusher's next process continues the count from the Writer's copy.
+            self.effects.push(Effect::ReportNow);
+        }
+    }
+
+    /// Reports the position at which a stopped delivery leaves the application.
+    pub(crate) fn report_stored(&mut self, stored: Position) {
+        self.progress.accepted = Some(stored);
+    }
+
+    pub(super) fn report_caught_up(&mut self, stored: Position, inputs: &Inputs<'_>) {
+        let Some(buffer) = self.buffer() else { return };
+        let accepted = buffer.passed(stored).unwrap_or(stored).offset;
+        if has_caught_up(accepted, buffer.end_of_stream(inputs.now), inputs.now) {
+            self.effects.push(Effect::CaughtUp);
+        }
+    }
+
+    pub(super) fn report_parked(&mut self, time_ms: u64) {
+        let progress = &mut self.progress;
+        let before = progress.parked_records.max(self.settings.parked_records);
+        progress.parked_records = before.saturating_add(1);
+        progress.parked_time_ms = time_ms;
+    }
+}

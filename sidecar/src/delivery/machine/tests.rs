@@ -1,0 +1,293 @@
+//! Tests the state machine against a [`Model`], with chosen and with generated incidents.
+
+mod model;
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use pyramid_protocol::Shard;
+use pyramid_protocol::pb::v1::PushState;
+
+use self::model::Incident::*;
+use self::model::Kind::{Foreign, Good, Poison};
+use self::model::{Fault, Incident, Kind, Model, at};
+use crate::delivery::action::{Action, Effect, Slot};
+use crate::status::RetryCause;
+
+fn first_of_two() -> Shard {
+    Shard::new(0, 2).unwrap()
+}
+
+fn model_with(shard: Shard, records: &[Kind]) -> Model {
+    let mut model = Model::new(shard);
+    for kind in records {
+        model.inject(Append(*kind));
+    }
+    model
+}
+
+fn is_in(state: PushState) -> impl Fn(&mut Model) -> bool {
+    move |model| model.delivery.status().state == state
+}
+
+fn sends_records(model: &mut Model) -> bool {
+    matches!(&model.action, Action::Send { summary, .. } if summary.records() > 0)
+}
+
+fn is_idle(model: &mut Model) -> bool {
+    matches!(model.action, Action::Wait { .. })
+}
+
+fn incident() -> impl Strategy<Value = Incident> {
+    let faults = vec![
+        Fault::CrashBeforeCommit,
+        Fault::CrashAfterCommit,
+        Fault::Timeout,
+        Fault::NotReady,
+        Fault::AcceptsOneRecord,
+        Fault::EmptyResponse,
+        Fault::WriterDown,
+    ];
+    let others = vec![
+        FollowAdvice,
+        ToggleParking,
+        BackUp,
+        Restore,
+        LatePush,
+        ReleaseBuffer,
+        RestartPusher,
+    ];
+    prop_oneof![
+        16 => select(vec![Good, Good, Good, Foreign, Foreign, Poison]).prop_map(Append),
+        6 => select(faults).prop_map(Fail),
+        10 => select(others),
+        3 => (0..3_usize).prop_map(Skip),
+        1 => (0..4_usize).prop_map(Trim),
+        2 => (0..4_usize).prop_map(Recover),
+        2 => select(vec![TogglePause, ToggleLease]),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(512))]
+
+    #[test]
+    fn any_incidents_deliver_each_record_exactly_once(
+        shard in select(vec![Shard::WHOLE, first_of_two()]),
+        script in prop::collection::vec((incident(), 0..6, prop::bool::weighted(0.05)), 0..80),
+    ) {
+        let mut model = Model::new(shard);
+        for (incident, steps, interrupts) in script {
+            model.inject(incident);
+            if interrupts {
+                model.take_action();
+            }
+            (0..steps).for_each(|_| model.step());
+            // A long suspension would waste the rest of the script.
+            if matches!(incident, TogglePause | ToggleLease) {
+                model.inject(incident);
+            }
+        }
+        model.heal();
+    }
+}
+
+#[test]
+fn status_follows_the_phases() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    let mut states = Vec::new();
+    for incident in [
+        Append(Good),
+        Append(Poison),
+        Skip(0),
+        ToggleLease,
+        TogglePause,
+    ] {
+        model.inject(incident);
+        model.run_until(|model| {
+            states.push(model.delivery.status().state);
+            matches!(model.action, Action::Wait { .. } | Action::Suspend)
+        });
+    }
+    states.dedup();
+    use PushState::{Asking, HaltedRejected, Paused, Pushing, Standby, Waiting};
+    assert_eq!(
+        states,
+        [
+            Asking,
+            Pushing,
+            Waiting,
+            Pushing,
+            HaltedRejected,
+            Asking,
+            Pushing,
+            Waiting,
+            Standby,
+            Paused
+        ]
+    );
+}
+
+#[test]
+fn queued_push_is_dropped_when_its_record_is_skipped() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(|model| matches!(model.action, Action::Reserve(_)));
+    model.step();
+    model.inject(Skip(0));
+    model.run_until(is_idle);
+    assert!(model.effects.contains(&Effect::Skipped {
+        records: 1,
+        before: at(0, 1)
+    }));
+}
+
+#[test]
+fn timeout_releases_the_records_and_needs_a_retry_slot() {
+    let mut model = model_with(Shard::WHOLE, &[Good, Good]);
+    model.run_until(sends_records);
+    model.inject(Fail(Fault::Timeout));
+    model.step();
+    assert!(model.delivery.buffer().is_none() && !model.delivery.needs_reservation());
+    model.step();
+    assert!(matches!(model.action, Action::Acquire(Slot::Retry)));
+    model.run_until(sends_records);
+    assert_eq!(model.delivery.status().push_records, 1);
+    model.step();
+    assert!(!model.delivery.needs_retry_slot());
+}
+
+#[test]
+fn record_is_blamed_only_if_the_application_has_seen_it() {
+    for (fault, expected) in [
+        (Fault::Timeout, [true, true]),
+        (Fault::CrashBeforeCommit, [false, true]),
+        (Fault::NotReady, [false, false]),
+        (Fault::EmptyResponse, [false, false]),
+    ] {
+        let mut model = model_with(Shard::WHOLE, &[Good]);
+        for is_blamed in expected {
+            model.run_until(sends_records);
+            model.inject(Fail(fault));
+            model.step();
+            let advice = model.delivery.status().failing_record_message;
+            assert_eq!(advice.is_some(), is_blamed, "{fault:?}");
+        }
+    }
+}
+
+#[test]
+fn application_passes_a_record_only_after_it_is_parked() {
+    let mut model = model_with(Shard::WHOLE, &[Poison; 3]);
+    model.inject(ToggleParking);
+    model.run_until(|model| matches!(model.action, Action::Park(..)));
+    model.inject(Fail(Fault::WriterDown));
+    model.run_until(sends_records);
+    let failed = model.delivery.status().failed_push.unwrap();
+    assert_eq!(failed.cause, RetryCause::Parking);
+    assert_eq!(model.database.position, Some(at(0, 0)));
+    model.run_until(is_in(PushState::HaltedRejected));
+    assert_eq!(model.database.position, Some(at(0, 2)));
+    assert_eq!(model.delivery.status().parked_in_a_row, 2);
+}
+
+#[test]
+fn released_record_is_parked_without_another_push() {
+    let mut model = model_with(Shard::WHOLE, &[Poison]);
+    model.inject(ToggleParking);
+    model.run_until(sends_records);
+    model.inject(ReleaseBuffer);
+    model.run_until(|model| sends_records(model) || is_idle(model));
+    assert_eq!(model.database.position, Some(at(0, 1)));
+}
+
+#[test]
+fn retry_discards_a_rejection_that_waits_to_be_parked() {
+    let mut model = model_with(Shard::WHOLE, &[Poison]);
+    model.inject(ToggleParking);
+    model.run_until(sends_records);
+    model.inject(ReleaseBuffer);
+    model.run_until(|model| matches!(model.action, Action::Read(_)));
+    model.inject(ToggleParking);
+    model.heal();
+}
+
+#[test]
+fn halt_survives_a_pause_but_not_the_loss_of_the_lease() {
+    let mut model = model_with(Shard::WHOLE, &[Poison]);
+    model.run_until(is_idle);
+    let halted = model.delivery.status();
+    model.inject(TogglePause);
+    model.step();
+    assert_eq!(model.delivery.status().message, halted.message);
+    model.inject(TogglePause);
+    model.run_until(|model| sends_records(model) || is_idle(model));
+    assert_eq!(model.delivery.status(), halted);
+    model.inject(ToggleLease);
+    model.step();
+    assert_eq!(model.delivery.status().accepted, None);
+    assert_eq!(model.effects.last(), Some(&Effect::ReportNow));
+    model.inject(ToggleLease);
+    model.run_until(sends_records);
+}
+
+#[test]
+fn idle_stream_notices_a_restore_and_alerts_the_others() {
+    for shard in [Shard::WHOLE, first_of_two()] {
+        let mut model = model_with(shard, &[Good]);
+        model.run_until(is_idle);
+        assert!(!model.effects.contains(&Effect::CheckAll));
+        model.inject(Restore);
+        model.run_until(|model| model.database.records == [0]);
+        assert!(model.effects.contains(&Effect::CheckAll));
+    }
+}
+
+#[test]
+fn lost_records_halt_until_the_advised_move() {
+    for shard in [Shard::WHOLE, first_of_two()] {
+        let mut model = model_with(shard, &[Good, Good]);
+        model.run_until(is_idle);
+        model.inject(Recover(1));
+        model.inject(Append(Good));
+        model.run_until(is_in(PushState::HaltedEpochChanged));
+        model.inject(FollowAdvice);
+        model.run_until(is_in(PushState::Waiting));
+        assert_eq!(model.database.records, [0, 2]);
+        assert!(model.effects.contains(&Effect::Moved {
+            from: at(0, 2),
+            to: at(1, 1)
+        }));
+    }
+}
+
+#[test]
+fn second_recovery_lowers_the_advised_offset() {
+    let mut model = model_with(Shard::WHOLE, &[Good; 3]);
+    model.run_until(is_idle);
+    for advice in ["--to 7:1:2", "--to 7:2:1"] {
+        model.inject(Recover(1));
+        model.run_until(|model| model.delivery.status().message.contains(advice));
+    }
+}
+
+#[test]
+fn error_ends_when_a_recovery_loses_its_record() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(sends_records);
+    model.inject(Fail(Fault::Timeout));
+    model.inject(Recover(1));
+    model.run_until(is_in(PushState::Waiting));
+}
+
+#[test]
+fn stopping_shard_stores_or_withdraws_what_it_has_passed() {
+    for has_lease in [true, false] {
+        let mut model = model_with(first_of_two(), &[Foreign, Foreign]);
+        model.run_until(is_idle);
+        assert_eq!(model.delivery.status().accepted, Some(at(0, 2)));
+        if !has_lease {
+            model.inject(ToggleLease);
+        }
+        assert_eq!(model.stop(), has_lease.then_some((at(0, 0), at(0, 2))));
+        assert_eq!(model.delivery.status().accepted, Some(at(0, 0)));
+    }
+}

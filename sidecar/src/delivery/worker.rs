@@ -1,0 +1,263 @@
+//! [`StreamWorker`]: the loop around a [`Delivery`]. It samples the inputs, lets the [`Executor`]
+//! perform each action, and handles all interruptions in [`StreamWorker::perform`].
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_protocol::{Position, Shard};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::action::{Action, Event, Inputs, Signals};
+use super::context::WorkerContext;
+use super::executor::Executor;
+use super::lease::{self, Lease};
+use super::machine::Delivery;
+use super::publisher::Publisher;
+use super::settings::StreamSettings;
+use super::shard_group::{GroupClient, ShardGroup};
+use crate::read::shared::ShardReader;
+use crate::subscribed_stream::SubscribedStream;
+
+/// The time that a shard gets to store its position when it stops.
+const FINAL_STORE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the delivery of one shard.
+pub(crate) struct StreamWorker {
+    shared: Arc<WorkerContext>,
+    key: SubscribedStream,
+    group: Arc<ShardGroup>,
+    executor: Executor,
+    publisher: Publisher,
+    /// The read that fills the delivery's buffer.
+    reader: Option<ShardReader>,
+    /// The stream's turn in the subscription's schedule of position checks.
+    check_turn: Option<Instant>,
+    settings: watch::Receiver<Arc<StreamSettings>>,
+    lease: watch::Receiver<Lease>,
+    signals: SignalReceivers,
+    /// The ancestor whose split the shard waits for, and its position.
+    parent: watch::Receiver<Option<(Shard, Position)>>,
+    stop: CancellationToken,
+}
+
+impl StreamWorker {
+    pub(crate) fn new(
+        shared: Arc<WorkerContext>,
+        key: SubscribedStream,
+        group: Arc<ShardGroup>,
+        settings: watch::Receiver<Arc<StreamSettings>>,
+        lease: watch::Receiver<Lease>,
+        stop: CancellationToken,
+    ) -> Self {
+        let (parent_sender, parent) = watch::channel(None);
+        let group_client = GroupClient {
+            shared: Arc::clone(&shared),
+            group: Arc::clone(&group),
+            key: key.clone(),
+            settings: settings.clone(),
+            parent: parent_sender,
+        };
+        Self {
+            executor: Executor::new(Arc::clone(&shared), key.cursor.stream.clone(), group_client),
+            publisher: Publisher::new(Arc::clone(&shared), key.clone(), Arc::clone(&group)),
+            signals: SignalReceivers {
+                disconnects: shared.application.disconnects(),
+                mismatches: shared.checks.mismatches(),
+                group_progress: group.progress(),
+            },
+            reader: None,
+            check_turn: None,
+            shared,
+            key,
+            group,
+            settings,
+            lease,
+            parent,
+            stop,
+        }
+    }
+
+    /// Delivers until the worker is stopped, and then waits for any push in flight.
+    pub(crate) async fn run(mut self) {
+        let delivery = &mut Delivery::new(self.key.clone(), &self.inputs());
+        while !self.stop.is_cancelled() {
+            self.collect(delivery);
+            if self
+                .next_check(delivery)
+                .is_some_and(|at| at <= Instant::now())
+            {
+                delivery.request_check();
+            }
+            let inputs = self.inputs();
+            let action = delivery.next_action(&inputs);
+            let Inputs {
+                settings,
+                has_lease,
+                ..
+            } = inputs;
+            self.follow(delivery);
+            if let Some(event) = self.perform(action, delivery, &settings, has_lease).await {
+                if matches!(event, Event::Pushed(_)) {
+                    // The application may be past the records that were buffered before the push.
+                    self.collect(delivery);
+                }
+                delivery.apply(event, &self.inputs());
+                self.follow(delivery);
+            }
+        }
+        if let Some((stored, next)) = delivery.stop(&self.inputs())
+            && timeout(FINAL_STORE_TIMEOUT, self.executor.store(stored, next)).await == Ok(true)
+        {
+            delivery.report_stored(next);
+        }
+        self.publisher.publish(delivery);
+    }
+
+    /// Performs an action that was decided with these settings and this state of the lease. Returns
+    /// `None` if it is interrupted or has no result.
+    async fn perform(
+        &mut self,
+        action: Action,
+        delivery: &mut Delivery,
+        settings: &StreamSettings,
+        had_lease: bool,
+    ) -> Option<Event> {
+        self.shared.board.set_wait(&self.key, action.wait_cause());
+        if let Action::Read(position) = action {
+            self.reader = None;
+            self.reader = Some(self.shared.reads.join(&self.key.cursor, position));
+        }
+        let in_flight = action.offsets_in_flight();
+        let is_abortable = !matches!(action, Action::Send { .. } | Action::Park(..));
+        let may_stall = matches!(action, Action::Send { .. } | Action::Reserve(_));
+        let is_idle = matches!(action, Action::Wait { .. });
+        if let Some(reader) = self.reader.as_ref().filter(|_| !may_stall && !is_idle) {
+            reader.hold();
+        }
+        let check_at = is_idle.then(|| self.next_check(delivery)).flatten();
+        let interrupts = |latest: &Arc<StreamSettings>| match &in_flight {
+            // The application may hang on a skipped record for minutes. As after a timeout, the next
+            // push detects whether this one was applied.
+            Some(offsets) => latest.skips.has_new_skip(&settings.skips, offsets),
+            None => is_abortable && latest.is_reconfigured(settings),
+        };
+        let mut reconfigured = pin!(async { self.settings.wait_for(interrupts).await.is_ok() });
+        let mut contended = pin!(self.shared.wait_for_memory_contention());
+        let mut operation = pin!(self.executor.execute(action, settings.push_timeout));
+        loop {
+            tokio::select! {
+                biased;
+                event = &mut operation => return event,
+                () = self.stop.cancelled() => break,
+                is_assigned = &mut reconfigured => {
+                    if !is_assigned {
+                        self.stop.cancel();
+                    }
+                    return None;
+                }
+                () = lease::wait_for_change(&mut self.lease, had_lease), if is_abortable => {
+                    return None;
+                }
+                () = or_never(self.reader.as_ref().map(ShardReader::changed)), if is_idle => {
+                    return None;
+                }
+                () = self.signals.changed(), if is_idle => return None,
+                () = or_never(check_at.map(sleep_until)) => return None,
+                // The action continues after the following two.
+                () = &mut contended, if may_stall && self.reader.is_some() => {
+                    delivery.release_buffer();
+                    self.reader = None;
+                }
+                Ok(()) = self.parent.changed() => {
+                    if let Some((parent, at)) = *self.parent.borrow() {
+                        delivery.report_parent(parent, at);
+                    }
+                    self.publisher.publish(delivery);
+                }
+            }
+        }
+        // Only a push in flight delays the stop.
+        in_flight.as_ref()?;
+        let wait = self.shared.graceful_stop.final_push_timeout();
+        timeout(wait, operation).await.ok()?
+    }
+
+    fn inputs(&mut self) -> Inputs<'_> {
+        let application = &self.shared.application;
+        let reads = self.shared.reads.context();
+        Inputs {
+            now: Instant::now(),
+            entropy: reads.client.entropy(),
+            settings: Arc::clone(&self.settings.borrow()),
+            signals: self.signals.sample(),
+            has_lease: self.lease.borrow().is_held(),
+            has_retry_slot: self.executor.has_retry_slot(),
+            open_gate: self.group.open_gate(),
+            is_memory_contended: reads.budget.is_contended(),
+            push_records_max: application.push_records_max(),
+            push_bytes_max: application
+                .push_bytes_max()
+                .min(self.executor.push_bytes_max()),
+        }
+    }
+
+    /// Moves what was read into the delivery's buffer.
+    fn collect(&mut self, delivery: &mut Delivery) {
+        if let Some((reader, buffer)) = self.reader.as_mut().zip(delivery.buffer_mut()) {
+            reader.collect(buffer);
+        }
+    }
+
+    /// Publishes the delivery's new state, and releases what it no longer needs.
+    fn follow(&mut self, delivery: &mut Delivery) {
+        self.reader.take_if(|_| delivery.buffer().is_none());
+        self.executor.release_unneeded(delivery);
+        self.publisher.publish(delivery);
+    }
+
+    /// Returns when the periodic position check is next considered.
+    fn next_check(&mut self, delivery: &Delivery) -> Option<Instant> {
+        let due = delivery.check_due_at(&self.shared.timing)?;
+        let checks = &self.shared.checks;
+        Some(checks.check_at(&mut self.check_turn, due, Instant::now()))
+    }
+}
+
+/// The sources of the [`Signals`].
+struct SignalReceivers {
+    disconnects: watch::Receiver<u64>,
+    mismatches: watch::Receiver<u64>,
+    group_progress: watch::Receiver<u64>,
+}
+
+impl SignalReceivers {
+    fn sample(&mut self) -> Signals {
+        Signals {
+            disconnects: *self.disconnects.borrow_and_update(),
+            mismatches: *self.mismatches.borrow_and_update(),
+            group_progress: *self.group_progress.borrow_and_update(),
+        }
+    }
+
+    /// Waits for a change since the last sample.
+    async fn changed(&mut self) {
+        tokio::select! {
+            biased;
+            Ok(()) = self.disconnects.changed() => {}
+            Ok(()) = self.mismatches.changed() => {}
+            Ok(()) = self.group_progress.changed() => {}
+            else => pending().await,
+        }
+    }
+}
+
+async fn or_never(future: Option<impl Future<Output = ()>>) {
+    match future {
+        Some(future) => future.await,
+        None => pending().await,
+    }
+}

@@ -1,0 +1,36 @@
+//! [`SubscribedStream`]: the key of a delivery.
+
+use std::sync::Arc;
+
+use pyramid_protocol::{Cursor, Shard};
+
+/// Identifies a stream, or one of its shards, within a subscription.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SubscribedStream {
+    pub(crate) subscription: Arc<str>,
+    pub(crate) cursor: Cursor,
+}
+
+impl SubscribedStream {
+    /// Returns the key of another shard of the same stream.
+    pub(crate) fn with_shard(&self, shard: Shard) -> Self {
+        let cursor = Cursor {
+            stream: self.cursor.stream.clone(),
+            shard,
+        };
+        Self {
+            subscription: Arc::clone(&self.subscription),
+            cursor,
+        }
+    }
+
+    /// Returns the key of a stream without shards.
+    #[cfg(any(test, feature = "fuzz"))]
+    pub(crate) fn whole(subscription: &str, stream: &str) -> Self {
+        let stream: pyramid_protocol::StreamName = stream.parse().expect("the name is valid");
+        Self {
+            subscription: subscription.into(),
+            cursor: stream.into(),
+        }
+    }
+}
