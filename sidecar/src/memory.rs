@@ -24,10 +24,13 @@ const PUSH_BYTES_MIN: usize = 64 << 10;
 /// The append session in which a record is parked.
 const PARKING_SESSION_BYTES: usize = 64 << 10;
 
-/// Returns the memory limit of the pusher's container, or else [`DEFAULT_MEMORY_BYTES`].
+/// Logs and returns the memory limit of the pusher's container, or else [`DEFAULT_MEMORY_BYTES`].
 pub(crate) fn memory_limit() -> usize {
     let limit = cgroup::own_memory_limit().and_then(|bytes| bytes.try_into().ok());
-    limit.unwrap_or(DEFAULT_MEMORY_BYTES)
+    let memory_bytes = limit.unwrap_or(DEFAULT_MEMORY_BYTES);
+    let has_limit = limit.is_some();
+    tracing::info!(memory_bytes, has_limit, "sized the memory budgets");
+    memory_bytes
 }
 
 /// The division of the memory limit, in bytes.

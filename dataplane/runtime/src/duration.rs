@@ -16,20 +16,28 @@ const UNITS: [(&str, u64); 6] = [
 ];
 
 const EXPECTED: &str =
-    "expected a number with a unit (ms, s, m, h, d or w), such as 500ms, 90s, 1h30m or 7d";
+    "expected a whole number with a unit (ms, s, m, h, d or w), such as 500ms, 90s, 1h30m or 7d";
 
-/// Parses one or more numbers, each with a unit. Returns `None` if the text is malformed, or if a
-/// `u64` of milliseconds cannot hold the duration exactly.
+/// Parses one or more whole numbers, each with a unit that is shorter than the one before. Returns
+/// `None` if the text is malformed or overflows. A number without a unit is malformed, even 0.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
-    // `humantime` also accepts months and years, which have no fixed length, and a bare 0, which
-    // often stands for "unlimited".
-    let is_unit = |c| "wdhms".contains(c);
-    if !text.ends_with(is_unit) || text.contains(|c: char| c.is_alphabetic() && !is_unit(c)) {
-        return None;
+    let mut rest = text;
+    let mut units = UNITS.iter();
+    let mut total_ms = 0_u64;
+    loop {
+        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+        let unit_len = tail
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at(unit_len);
+        let (_, unit_ms) = units.find(|(name, _)| *name == unit)?;
+        total_ms = total_ms.checked_add(number.parse::<u64>().ok()?.checked_mul(*unit_ms)?)?;
+        if tail.is_empty() {
+            return Some(Duration::from_millis(total_ms));
+        }
+        rest = tail;
     }
-    let duration = humantime::parse_duration(text).ok()?;
-    (Duration::from_millis(millis(duration)) == duration).then_some(duration)
 }
 
 /// Formats the whole milliseconds of a duration in the longest unit that divides them.
@@ -72,7 +80,7 @@ mod tests {
             ("12h", 43_200_000),
             ("30d", 2_592_000_000),
             ("2w", 1_209_600_000),
-            ("18446744073709551s", u64::MAX / 1_000 * 1_000),
+            ("18446744073709551615ms", u64::MAX),
         ] {
             assert_eq!(parse(text), Some(Duration::from_millis(ms)), "{text}");
             assert_eq!(format(Duration::from_millis(ms)), text);
@@ -80,20 +88,20 @@ mod tests {
     }
 
     #[test]
-    fn units_combine_and_numbers_may_have_fractions() {
-        assert_eq!(parse("1.5h"), Some(Duration::from_secs(5_400)));
+    fn units_are_combined_longest_first() {
         assert_eq!(parse("1h30m"), Some(Duration::from_secs(5_400)));
         assert_eq!(
             parse("1w1d1h1m1s1ms"),
             Some(Duration::from_millis(694_861_001))
         );
+        assert_eq!(["30m1h", "1m1m"].map(parse), [None, None]);
     }
 
     #[test]
     fn malformed_durations_are_refused() {
         let without_unit = ["", "0", "500", "1h30"];
         let other = [
-            "d", "-1d", "+1d", "1H", "7days", "1mo", "1M", "1y1d", "1\u{b5}s", "1.5ms",
+            "d", "-1d", "+1d", "1.5h", "1 h", "1H", "7days", "1mo", "1\u{b5}s",
         ];
         let too_long = [
             "18446744073709551616ms",

@@ -2,20 +2,38 @@
 
 use std::ops::RangeInclusive;
 
-use bytesize::ByteSize;
+/// The unit suffixes and their sizes in bytes. The binary ones also have their Kubernetes spelling.
+const UNITS: [(&str, u64); 13] = [
+    ("TiB", 1 << 40),
+    ("GiB", 1 << 30),
+    ("MiB", 1 << 20),
+    ("KiB", 1 << 10),
+    ("Ti", 1 << 40),
+    ("Gi", 1 << 30),
+    ("Mi", 1 << 20),
+    ("Ki", 1 << 10),
+    ("TB", 1_000_000_000_000),
+    ("GB", 1_000_000_000),
+    ("MB", 1_000_000),
+    ("kB", 1_000),
+    ("KB", 1_000),
+];
 
-const EXPECTED: &str = "expected a number of bytes, or one with a unit (KiB, MiB, GiB, TiB, kB, \
-                        MB, GB or TB), such as 512MiB";
+const EXPECTED: &str = "expected a whole number of bytes, or one with a unit (KiB, MiB, GiB, TiB, \
+                        kB, MB, GB or TB), such as 512MiB";
 
-/// Parses a number with an optional unit. Returns `None` if it is malformed or overflows.
+/// Parses a whole number with an optional unit. Returns `None` if it is malformed or overflows.
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
-    let ByteSize(bytes) = text.parse().ok()?;
-    // `ByteSize` saturates, so the maximum is valid only if it is spelled out.
-    if bytes == u64::MAX {
-        return text.parse().ok();
-    }
-    Some(bytes)
+    let with_unit = UNITS
+        .iter()
+        .find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, *bytes)));
+    let (number, unit_bytes) = with_unit.unwrap_or((text, 1));
+    number
+        .trim_end()
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(unit_bytes)
 }
 
 /// Returns the value parser of a flag that accepts the sizes in `range`.
@@ -33,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_is_a_number_with_an_optional_unit() {
+    fn size_is_a_whole_number_with_an_optional_unit() {
         let binary = ["7", "1KiB", "3MiB", "2 GiB", "1TiB"].map(parse);
         assert_eq!(binary, [7, 1 << 10, 3 << 20, 2 << 30, 1 << 40].map(Some));
         assert_eq!(["7", "1Ki", "3Mi", "2Gi", "1Ti"].map(parse), binary);
@@ -43,9 +61,16 @@ mod tests {
             [1, 2, 3, 4].map(|power| Some(5 * 1_000_u64.pow(power)))
         );
         assert_eq!(parse("5KB"), Some(5_000));
-        assert_eq!(["1.5Ki", "5k"].map(parse), [1_536, 5_000].map(Some));
-        assert_eq!(parse("18446744073709551615"), Some(u64::MAX));
-        for text in ["", "MiB", "-1", "7d", "99999999TiB"] {
+        for text in [
+            "",
+            "MiB",
+            "-1",
+            "1.5GiB",
+            "512M",
+            "30m",
+            "512mib",
+            "99999999TiB",
+        ] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

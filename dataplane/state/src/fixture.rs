@@ -19,7 +19,7 @@ use stored::command::Command;
 use crate::entry::{Entry, Expectation, Op, Producer, Stamp};
 use crate::live_index::LiveIndex;
 use crate::{
-    AppendOutcome, ApplyResult, ControlOutcome, ControlRefusal, ProducerSession, State, Stream,
+    AppendOutcome, ApplyResult, ControlOutcome, ControlRefusal, ProducerInstance, State, Stream,
 };
 
 /// The log time of the first entry.
@@ -148,7 +148,7 @@ impl TestLog {
     }
 
     /// Initializes a producer of `orders`.
-    pub fn producer(&mut self, name: &str, new_id: u64) -> ProducerSession {
+    pub fn producer(&mut self, name: &str, new_id: u64) -> ProducerInstance {
         let outcome = self.command(init_producer(ORDERS, name, new_id, None));
         let ControlOutcome::ProducerReady(ready) = outcome else {
             panic!("no producer: {outcome:?}");

@@ -67,7 +67,7 @@ pub use self::extents::{Extent, Extents};
 pub use self::image::ImageError;
 pub use self::outcome::{
     AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
-    CursorRefusal, ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
+    CursorRefusal, ProducerInstance, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
 pub use self::producers::{IDENTITY_BYTES_MAX, Producer, Producers, id_in_epoch, is_ended};

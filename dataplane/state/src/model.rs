@@ -14,7 +14,7 @@ use self::cursors::ModelCursors;
 use crate::entry::{Entry, Op, Stamp};
 use crate::{
     AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, DeletingStream,
-    ProducerSession,
+    ProducerInstance,
 };
 
 /// The complete history of a log.
@@ -843,7 +843,7 @@ impl StateModel {
                         usize::try_from(batch.len).unwrap(),
                     )
                 });
-                let ready = ProducerSession {
+                let ready = ProducerInstance {
                     id,
                     instance,
                     next_sequence,
@@ -883,7 +883,7 @@ impl StateModel {
             instance: 1,
             used_ms: running_ms,
         });
-        let ready = ProducerSession {
+        let ready = ProducerInstance {
             id,
             instance: 1,
             next_sequence: 0,

@@ -292,7 +292,7 @@ pub enum ControlOutcome {
     /// The snapshot was recorded as the newest one.
     SnapshotPublished,
     /// The producer was created or taken over.
-    ProducerReady(ProducerSession),
+    ProducerReady(ProducerInstance),
     /// The producers that matched the command were removed.
     ProducersRemoved {
         /// Their number.
@@ -339,7 +339,7 @@ pub enum ControlOutcome {
 
 /// The state from which an initialized producer continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProducerSession {
+pub struct ProducerInstance {
     /// The producer id.
     pub id: u64,
     /// The new instance, which fences all older ones.

@@ -1,6 +1,6 @@
 //! [`Producers`] tracks the idempotent producers of a stream and their recent appends.
 //!
-//! A producer id contains the Writer's epoch. A recovery therefore ends all sessions, including those
+//! A producer id contains the Writer's epoch. So a recovery ends all instances, including those
 //! that only the lost part of the log knew. The random bits of the id stay the same for the life of
 //! a producer, so they distinguish it from another one that has had its name.
 //!
@@ -18,7 +18,7 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 use sha2::{Digest, Sha256};
 
-use super::outcome::{AppendRefusal, ControlRefusal, ProducerSession};
+use super::outcome::{AppendRefusal, ControlRefusal, ProducerInstance};
 use super::size::{PRODUCER_BYTES, TOMBSTONE_BYTES};
 use crate::entry::{self, Op};
 
@@ -214,7 +214,7 @@ impl Producers {
         &mut self,
         request: &InitProducerArgs<'_>,
         running_ms: u64,
-    ) -> Result<ProducerSession, ControlRefusal> {
+    ) -> Result<ProducerInstance, ControlRefusal> {
         let named = |producer: &Producer| {
             producer.identity == request.identity && producer.name == request.name
         };
@@ -255,7 +255,7 @@ impl Producers {
             } = producer;
             self.by_id.remove(&old_id);
             self.by_id.insert(id, Arc::new(producer));
-            return Ok(ProducerSession {
+            return Ok(ProducerInstance {
                 id,
                 instance,
                 next_sequence,
@@ -291,7 +291,7 @@ impl Producers {
             batches: VecDeque::new(),
         };
         self.by_id.insert(request.new_id, Arc::new(producer));
-        Ok(ProducerSession {
+        Ok(ProducerInstance {
             id: request.new_id,
             instance: FIRST_INSTANCE,
             next_sequence: 0,

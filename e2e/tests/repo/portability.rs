@@ -53,6 +53,7 @@ const NEWER_MAKE: &[&str] = &[
 /// The Rust files that `make check` compiles may name `/proc` only if their paths start like this.
 const PROC_USERS: &[&str] = &[
     // These have an alternative for other systems, or do not open the path.
+    "dataplane/runtime/src/cgroup.rs",
     "dataplane/storage/src/fetcher.rs",
     "dataplane/wal/src/disk.rs",
     "dataplane/writer/src/memory.rs",

@@ -17,7 +17,7 @@ use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::Reservation;
 use pyramid_runtime::net::LOCAL_SOCKET_BUFFER_BYTES;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::limits::{APPEND_COPIES, Limits, STALL_TIMEOUT};
@@ -28,6 +28,11 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCARDED_BYTES_MAX: usize = 64 << 20;
 /// An upload has stalled if it neither ends nor sends this many bytes within [`STALL_TIMEOUT`].
 const PROGRESS_BYTES_MIN: usize = 256 << 10;
+/// hyper reads a body in pieces, so after a read of this size the socket may hold more.
+const LARGE_READ_BYTES: usize = 4 << 10;
+/// The time that hyper then gets to read again, so that a pusher that is short of CPU does not blame
+/// the client. One large read in each such time is more than [`PROGRESS_BYTES_MIN`] requires.
+const NEXT_READ_TIMEOUT: Duration = Duration::from_millis(10);
 /// The start of an append is received in the memory of its call, so a client that only announces an
 /// append reserves nothing.
 const UNRESERVED_BYTES_MAX: usize = 4 << 10;
@@ -82,6 +87,8 @@ pub(super) struct Upload {
     stalls_at: Instant,
     /// The bytes that were received since `stalls_at` was set.
     progress_bytes: usize,
+    /// Whether nothing was read yet, or the last read had [`LARGE_READ_BYTES`].
+    may_have_unread_data: bool,
 }
 
 impl Upload {
@@ -106,6 +113,7 @@ impl Upload {
             deadline: now + UPLOAD_TIMEOUT,
             stalls_at: now + STALL_TIMEOUT,
             progress_bytes: 0,
+            may_have_unread_data: true,
         }
     }
 
@@ -218,6 +226,7 @@ impl Upload {
                 .into_data()
                 .unwrap_or_default();
             self.progress_bytes += self.data.len();
+            self.may_have_unread_data = self.data.len() >= LARGE_READ_BYTES;
         }
         Ok(true)
     }
@@ -235,7 +244,11 @@ impl Upload {
         let limits = Arc::clone(&self.limits);
         let stalls_at = self.stalls_at;
         let deadline = self.deadline;
+        let may_have_unread_data = self.may_have_unread_data;
         let blocks_others = async {
+            if may_have_unread_data {
+                sleep(NEXT_READ_TIMEOUT).await;
+            }
             sleep_until(stalls_at).await;
             tokio::select! {
                 biased;

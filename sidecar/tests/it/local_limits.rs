@@ -290,6 +290,21 @@ async fn upload_that_makes_progress_keeps_its_memory() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn upload_is_not_refused_between_two_large_reads() {
+    let (_writer, _application, pusher) = start().await;
+    let mut late = send(&pusher, &partial_post(4 << 20, 10_000)).await;
+    sleep(TICK).await;
+    let _waiting = send(&pusher, &partial_post(500_000, 10_000)).await;
+    sleep(STALL_TIMEOUT - 3 * TICK).await;
+    for _ in 0..32 {
+        late.write_all(&[b'x'; 5_000]).await.unwrap();
+        sleep(TICK / 2).await;
+    }
+    assert!(late.read_u8().now_or_never().is_none());
+    assert_retryable(&mut late, 408).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn append_beyond_the_queue_is_refused_and_can_be_resent() {
     let (writer, _application, pusher) = start().await;
     writer.change(|state| state.append_delay = TICK);

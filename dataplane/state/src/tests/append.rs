@@ -8,7 +8,7 @@ use crate::entry::{Entry, Op, Stamp};
 use crate::fixture::*;
 use crate::{
     AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal,
-    IDENTITY_BYTES_MAX, ProducerSession, State, StreamEndUpdate, WrittenBatch,
+    IDENTITY_BYTES_MAX, ProducerInstance, State, StreamEndUpdate, WrittenBatch,
 };
 
 fn append_position(first: u64, next: u64, epoch: u32, time_ms: u64) -> AppendPosition {
@@ -520,8 +520,8 @@ fn out_of_order(expected: u64) -> AppendOutcome {
 }
 
 /// Returns the state of a new producer. All records in these tests have the checksum 0.
-fn producer_session(id: u64, instance: u32, next_sequence: u64) -> ProducerSession {
-    ProducerSession {
+fn producer_instance(id: u64, instance: u32, next_sequence: u64) -> ProducerInstance {
+    ProducerInstance {
         id,
         instance,
         next_sequence,
@@ -533,7 +533,7 @@ fn producer_session(id: u64, instance: u32, next_sequence: u64) -> ProducerSessi
 #[test]
 fn sequences_count_records() {
     let mut log = TestLog::with_orders(4);
-    let new = producer_session(PRODUCER_ID, 1, 0);
+    let new = producer_instance(PRODUCER_ID, 1, 0);
     assert_eq!(log.producer("p", PRODUCER_ID), new);
     assert_eq!(log.appended(from(3, 1, 0)), 4);
     for gap_or_old in [1, 2, 4, 100, u64::MAX] {
@@ -591,9 +591,9 @@ fn new_instance_fences_old_one_and_continues_the_sequence() {
     log.appended(from(2, 1, 0));
     assert_eq!(
         log.producer("p", 71),
-        ProducerSession {
+        ProducerInstance {
             known: true,
-            ..producer_session(PRODUCER_ID, 2, 2)
+            ..producer_instance(PRODUCER_ID, 2, 2)
         }
     );
     let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { instance: 2 });
@@ -708,9 +708,9 @@ fn resuming_an_unknown_producer_name_is_refused() {
     assert_eq!(of_another, ControlRefusal::UnknownProducer);
     for instance in [2, 3] {
         let outcome = log.command(init_producer(ORDERS, "p", 71, Some(PRODUCER_ID)));
-        let known = ProducerSession {
+        let known = ProducerInstance {
             known: true,
-            ..producer_session(PRODUCER_ID, instance, 0)
+            ..producer_instance(PRODUCER_ID, instance, 0)
         };
         assert_eq!(outcome, ControlOutcome::ProducerReady(known));
     }
@@ -726,7 +726,7 @@ fn producer_names_are_scoped_by_identity() {
     }
     assert_eq!(
         log.command(other),
-        ControlOutcome::ProducerReady(producer_session(71, 1, 0))
+        ControlOutcome::ProducerReady(producer_instance(71, 1, 0))
     );
 }
 

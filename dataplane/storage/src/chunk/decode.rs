@@ -343,7 +343,7 @@ impl ExpectedHead<'_> {
 }
 
 /// Returns whether the header and the table are consistent. Both are already authenticated, so a
-/// mismatch indicates a bug in the encrypting code, and the chunk must not be read.
+/// mismatch indicates a bug in the encoder, and the chunk must not be read.
 fn table_matches_header(header: &ChunkHeader, rows: &[FrameRow]) -> bool {
     let batch_count: u64 = rows.iter().map(|row| u64::from(row.batch_count)).sum();
     let starts = rows.first().is_some_and(|first| {

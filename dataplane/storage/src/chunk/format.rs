@@ -33,7 +33,7 @@ pub const HEAD_LEN_MAX: usize = HEADER_LEN + FRAMES_MAX as usize * frame::ROW_LE
 /// other chunks through the Writer. Another codec or cipher therefore needs another version too.
 pub const READABLE_VERSIONS: &[u32] = &[1];
 
-/// The newest chunk version that this build encrypts.
+/// The newest chunk version that this build writes.
 pub const VERSION: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"PYRCHNK1";

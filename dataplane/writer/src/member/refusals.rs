@@ -73,7 +73,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         ),
         AppendRefusal::Fenced { instance } => Refusal::new(
             Reason::ProducerFenced,
-            format!("instance {instance} of this producer took over; stop this instance"),
+            format!("instance {instance} of this producer took over; stop the older one"),
         ),
         AppendRefusal::OutOfOrder { expected } => Refusal::new(
             Reason::OutOfOrder,
