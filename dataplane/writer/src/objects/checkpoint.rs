@@ -17,7 +17,7 @@
 //! but only after the log is flushed up to its last entry. Two checkpoints are kept, plus one that
 //! is waiting to be published as a snapshot. Startup uses the newest intact one.
 //!
-//! The [checkpointer](crate::objects::checkpoint::checkpointer) decides when to write one.
+//! The [`checkpointer`] decides when to write one.
 
 pub mod checkpointer;
 pub mod snapshot;
