@@ -37,7 +37,7 @@ help:
 
 # The demos leave out S3 and Kubernetes support, which halves the build time.
 demo-programs:
-	@echo "Compiling two programs: 3 to 7 minutes on two cores the first time. The demo then takes seconds."
+	@echo "Compiling two programs: several minutes on two cores the first time. The demo then takes seconds."
 	$(CARGO) build --locked -p pyramid -p orders --no-default-features
 
 demo: demo-programs ## send orders through a Writer and a pusher to the sample application, and check the result

@@ -488,6 +488,7 @@ fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<u32> {
         checksum = crc32c_append(checksum, piece);
     }
     file.sync_all()?;
+    #[cfg(target_os = "linux")]
     evict_from_page_cache(file);
     Ok(checksum)
 }
