@@ -25,7 +25,7 @@ include e2e/tools/release/release.mk
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs reference build programs images test-images \
 	examples examples-all generate test test-sim test-smoke test-crates test-servers test-cli test-processes \
-	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test \
+	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
 	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
 
@@ -129,8 +129,10 @@ examples: tools $(PYTHON) ## build the sample application and the producer in Py
 		CGO_ENABLED=0 go build -o $(CURDIR)/.tools/orders-go && \
 		CGO_ENABLED=0 go build -o $(CURDIR)/.tools/orders-go-produce ./produce
 
-examples-all: examples ## also build the TypeScript and Java samples; needs Node.js 24 and Maven
-	cd docs/examples/orders-typescript && npm install --no-audit --no-fund
+examples-all: examples $(NODEJS)/installed ## also build the TypeScript and Java samples; needs Maven
+	$(require_maven)
+	@ln -sfn $(NODEJS)/bin .tools/nodejs
+	cd docs/examples/orders-typescript && PATH="$(NODEJS)/bin:$$PATH" npm install --no-audit --no-fund
 	cd docs/examples/orders-java && mvn --quiet --batch-mode package
 
 # Each generator runs with its defaults, so every option must be in the .proto files.
@@ -189,11 +191,11 @@ sim: ## simulate the whole system with SEEDS seeds, starting at FROM; optionally
 		$(CARGO) test --workspace --locked --test sim \
 		$(if $(LOSSES),lost_volumes,$(if $(filter 1,$(SEEDS))$(REPLICAS),every_seed)) -- --nocapture
 
-torture: build examples ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
+torture: build ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \
 		PYRAMID_REPLAY_BYTES=1073741824 PYRAMID_PUSHERS=300 PYRAMID_REPLICA_ROUNDS=5 PYRAMID_PAUSE_SECONDS=30 \
 		$(CARGO) test --workspace --locked --no-fail-fast --lib --test it --test process --test s3 -- \
-		crash:: damage:: full:: model:: kill:: crash_points:: disk:: overload:: trims:: languages:: replay:: three_replicas_survive
+		crash:: damage:: full:: model:: kill:: crash_points:: disk:: overload:: trims:: replay:: three_replicas_survive
 
 # Only the workspace crates are instrumented. Dependencies are shared with other builds.
 fuzz: ## fuzz each decoder for SECONDS; TARGETS="records wal" selects decoders
@@ -236,8 +238,13 @@ clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE)
 		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON_CLIENTS)/bin/python -B -m unittest $(TESTS)'
 
 kafka-test: build $(PYTHON) $(KAFKA) ## test the import from Kafka against a real broker
-	cd e2e/tests/http && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../../bench NO_PROXY='*' no_proxy='*' KAFKA=$(KAFKA) \
+	cd e2e/tests/http && PATH="$(abspath $(TARGET))/debug:$$PATH" NO_PROXY='*' no_proxy='*' KAFKA=$(KAFKA) \
 		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON)/bin/python -B -m unittest test_kafka'
+
+# MYSQL=DIRECTORY uses the installation of MySQL in that directory instead of MariaDB.
+databases-test: build examples-all ## test the samples and recipes on real databases, under faults; TESTS="java outbox" selects tests
+	PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=$(CURDIR)/e2e/tests/http MYSQL=$(abspath $(MYSQL)) \
+		$(PYTHON)/bin/python -B e2e/tests/databases/run.py $(TESTS)
 
 ##@ Kubernetes on this machine (needs Linux and root)
 

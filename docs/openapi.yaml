@@ -29,7 +29,7 @@ paths:
         - {name: Pyramid-Cursor, in: header, schema: {type: string}, description: "The percent-encoded name of a cursor to compare and move. With it, an empty body without a key or record headers has no records."}
         - {name: Pyramid-Cursor-Base, in: header, schema: {type: string}, description: "The percent-encoded value that the cursor must have. If it is missing or empty, the cursor must not exist."}
         - {name: Pyramid-Cursor-Next, in: header, schema: {type: string}, description: "The percent-encoded value to store. If it equals the base, the cursor is only checked."}
-        - {name: Pyramid-Key, in: header, schema: {type: string}, description: The key of each record that has none of its own. It is percent-encoded and has at most 256 bytes.}
+        - {name: Pyramid-Key, in: header, schema: {type: string}, description: The key of each record that has none of its own. It is percent-encoded and has at most 2048 bytes.}
         - {name: Pyramid-Producer, in: header, schema: {type: string}, description: The `producer` of initProducer.}
         - {name: Pyramid-Sequence, in: header, schema: {type: integer, format: int64}, description: The producer's number for the first record.}
         - {name: traceparent, in: header, schema: {type: string}, description: Stored with each record.}
@@ -58,7 +58,7 @@ paths:
       parameters:
         - {name: from, in: query, schema: {$ref: "#/components/schemas/Position"}, description: Start at this position.}
         - {name: offset, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this offset.}
-        - {name: time_ms, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this Unix time in milliseconds.}
+        - {name: time_ms, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this Unix time in milliseconds. It may be at most 60 s in the future.}
         - {name: last, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start this many records before the end.}
         - {name: follow, in: query, schema: {type: boolean}, description: Wait for new records. It is the default for events.}
         - {name: max_records, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Stop after this many records.}
@@ -92,7 +92,7 @@ paths:
           description: The outputs are durable up to this position. It is before `next` if they exceed one append.
           content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
         "409":
-          description: The cursor `SUBSCRIPTION/CURSOR` is not at `base`. Nothing has changed.
+          description: The cursor of the push is not at `base`. Nothing has changed.
           content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
         default: {$ref: "#/components/responses/Problem"}
   /v1/streams/{stream}/producers/{name}:
@@ -171,11 +171,11 @@ components:
         offset: {type: integer, format: int64, description: The number of the record in its stream.}
         time_ms: {type: integer, format: int64, description: The Unix time of the append in milliseconds.}
         next: {$ref: "#/components/schemas/Position"}
-        key: {type: string, description: At most 256 bytes. Records with equal keys stay in order.}
+        key: {type: string, description: At most 2048 bytes. Records with equal keys stay in order.}
         key_base64: {type: string, contentEncoding: base64, description: Replaces `key` if that is not UTF-8 or has control characters.}
         value: {type: string, description: The value as text.}
         value_base64: {type: string, contentEncoding: base64, description: Replaces `value` if that is not UTF-8 or has control characters.}
-        headers: {type: array, maxItems: 64, items: {$ref: "#/components/schemas/Header"}}
+        headers: {type: array, maxItems: 256, items: {$ref: "#/components/schemas/Header"}}
     Header:
       type: object
       required: [name]
@@ -226,11 +226,11 @@ components:
     Push:
       type: object
       description: The records from `base`, the position that the application last reported, up to `next`.
-      required: [subscription, stream, cursor, base, next, positions, stream_next_offset, records]
+      required: [subscription, stream, cursor, base, next, positions, stream_next_offset, timeout_ms, records]
       properties:
         subscription: {type: string, description: The name of the subscription.}
         stream: {type: string, description: The name of the stream.}
-        cursor: {type: string, description: "The name of the stored position to compare with `base`: the stream, or a shard such as `orders#5/32`."}
+        cursor: {type: string, description: "The name of the stored position to compare with `base`, such as `shop/billing:shop/orders#5/32`. It is case-sensitive, and has at most 775 bytes."}
         base: {$ref: "#/components/schemas/OptionalPosition"}
         next: {$ref: "#/components/schemas/Position"}
         positions:
@@ -238,6 +238,7 @@ components:
           description: The positions to insert or replace, by cursor. This is only `next` under `cursor`, unless the push is a split.
           additionalProperties: {$ref: "#/components/schemas/Position"}
         stream_next_offset: {type: integer, format: int64, description: The current end of the stream.}
+        timeout_ms: {type: integer, minimum: 1, description: How long the pusher waits for the response. Limit the transaction to this time.}
         records: {type: array, description: "The pusher sends at most 4,096.", items: {$ref: "#/components/schemas/Record"}}
         omitted:
           type: object

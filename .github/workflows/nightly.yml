@@ -38,6 +38,7 @@ jobs:
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
           - {id: clients, command: make clients-test, minutes: 60, tools: true, root: true}
           - {id: kafka, command: make kafka-test, minutes: 60, tools: true, root: true}
+          - {id: databases, command: make databases-test, minutes: 90, tools: true, root: true}
           - {id: sim, command: make sim, minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}
@@ -84,6 +85,11 @@ jobs:
       - name: Install PostgreSQL
         if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
+      - name: Install the databases
+        if: matrix.id == 'databases'
+        run: >-
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends
+          postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables
       - name: Install Chromium and HAProxy
         if: matrix.id == 'test'
         run: sudo apt-get install --yes --no-install-recommends chromium haproxy

@@ -26,8 +26,11 @@ pub const STATUS_STREAMS_MAX: usize = 64;
 pub const SKIPS_MAX: usize = 100;
 /// The maximum length of [`Skip::reason`], in bytes of UTF-8.
 pub const SKIP_REASON_BYTES_MAX: usize = 256;
-/// The maximum length of [`Skip::key`], in bytes of UTF-8.
-pub const KEY_BYTES_MAX: usize = 256;
+/// The maximum length of [`Skip::key`], in bytes after decoding.
+pub const KEY_BYTES_MAX: usize = 2048;
+/// The maximum total length of the keys in [`SubscriptionSpec::skips`] as they are written, in
+/// bytes. The operator keeps all Subscriptions in memory.
+pub const SKIP_KEYS_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of Streams of a Subscription, multiplied by [`Delivery::shards`].
 pub const STREAMS_MAX: usize = 1024;
 /// The largest value of [`OnReject::max_in_a_row`].
@@ -172,7 +175,7 @@ pub struct SubscriptionSpec {
     pub service_accounts: Option<Vec<String>>,
     /// Up to 100 records, or ranges of them, that are never delivered. The command pyramid sub skip
     /// adds an entry, and pyramid sub unskip removes one. An entry for a Stream that is not
-    /// selected has no effect.
+    /// selected has no effect. All keys together have at most 32 KiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     // The API server evaluates no rule if a list exceeds its maximum length. One more entry is
     // allowed here, so that the user sees the message of the rule.
@@ -187,6 +190,13 @@ pub struct SubscriptionSpec {
         validation = Rule::new(format!("self.size() <= {SKIPS_MAX}")).message(
             "a Subscription has at most 100 skips; remove one that is no longer needed with \
              pyramid sub unskip"
+        ),
+        validation = Rule::new(format!(
+            "self.map(skip, size(bytes(skip.key))).sum() <= {SKIP_KEYS_BYTES_MAX}"
+        ))
+        .message(
+            "the keys of all skips must have at most 32 KiB together; remove a skip that is no \
+             longer needed with pyramid sub unskip"
         )
     )]
     pub skips: Vec<Skip>,
@@ -236,12 +246,18 @@ pub struct Skip {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub to_offset: Option<i64>,
-    /// If not empty, only the records with this key are skipped. It has at most 256 bytes.
+    /// If not empty, only the records with this key are skipped. It is percent-encoded: write % as
+    /// %25, and any byte as in %00%C8. It has at most 2048 bytes after decoding.
     #[serde(default)]
-    #[schemars(length(max = KEY_BYTES_MAX))]
+    #[schemars(
+        length(max = 3 * KEY_BYTES_MAX),
+        regex(pattern = "^([^%]|%[0-9A-Fa-f]{2})*$")
+    )]
     #[x_kube(
-        validation = Rule::new(format!("size(bytes(self)) <= {KEY_BYTES_MAX}"))
-            .message("the key of a skip must have at most 256 bytes")
+        validation = Rule::new(format!(
+            "size(bytes(self)) - 2 * (size(self.split('%')) - 1) <= {KEY_BYTES_MAX}"
+        ))
+        .message("the key of a skip must have at most 2048 bytes")
     )]
     pub key: String,
     /// Why the record is skipped, in at most 256 bytes.

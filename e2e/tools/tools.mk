@@ -36,6 +36,7 @@ REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk
 CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 DOCS_TOOLS := $(PYRAMID_TOOLS)/docs-$(call checksum,e2e/tools/docs.yml)
 HELM3 := $(PYRAMID_TOOLS)/helm3-$(call checksum,e2e/tools/helm3.yml)
+NODEJS := $(PYRAMID_TOOLS)/nodejs-$(call checksum,e2e/tools/nodejs.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/go.mod)/etcd
 COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
 KUBE_ROUTER := $(PYRAMID_TOOLS)/kube-router-$(call checksum,e2e/tools/kube-router/*)/kube-router
@@ -57,6 +58,7 @@ ZIGBUILD := $(PYRAMID_TOOLS)/zigbuild-$(ZIGBUILD_VERSION)-$(ZIG_VERSION)
 link = @mkdir -p .tools && ln -sfn $(1) .tools/
 require = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1; }
 require_go = $(call require,go,install Go 1.26 from https://go.dev/doc/install)
+require_maven = $(call require,mvn,install Maven and Java 17 or later (on Debian: apt-get install maven))
 cross_build = PATH="$(ZIGBUILD)/bin:$$PATH" $(CARGO) zigbuild
 comma := ,
 GO_FLAGS := -trimpath -ldflags "-s -w"
@@ -96,7 +98,8 @@ $(CONDA)/installed: ENVIRONMENT := environment.yml
 $(STORES)/installed: ENVIRONMENT := stores.yml
 $(DOCS_TOOLS)/installed: ENVIRONMENT := docs.yml
 $(HELM3)/installed: ENVIRONMENT := helm3.yml
-$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed $(HELM3)/installed:
+$(NODEJS)/installed: ENVIRONMENT := nodejs.yml
+$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed $(HELM3)/installed $(NODEJS)/installed:
 	$(call require,micromamba,the tools come from conda-forge. Install micromamba$(comma) a single program \
 		(brew install micromamba$(comma) or see https://mamba.readthedocs.io). make demo and make check do not need it)
 	rm -rf $(@D)
@@ -125,7 +128,7 @@ $(NATS_SERVER):
 	mv $(@D).part $(@D)
 
 $(KAFKA):
-	$(call require,mvn,install Maven and Java 17 or later (on Debian: apt-get install maven))
+	$(require_maven)
 	rm -rf $@.part
 	mvn --batch-mode --quiet --file e2e/tools/kafka/pom.xml -Dkafka.version=$(KAFKA_VERSION) \
 		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part

@@ -177,7 +177,7 @@ pub(crate) struct Oversized {
 
 /// A push that is ready to be sent with its transport.
 enum EncodedPush<'a> {
-    Grpc(&'a GrpcClient, pb::PushRequest),
+    Grpc(&'a GrpcClient, Box<pb::PushRequest>),
     Http(&'a HttpClient, Bytes),
 }
 
@@ -279,7 +279,7 @@ impl ApplicationClient {
         configured.unwrap_or(default)
     }
 
-    /// Sends one push.
+    /// Sends one push, with `deadline` as its `timeout_ms`.
     ///
     /// # Errors
     ///
@@ -289,7 +289,7 @@ impl ApplicationClient {
         request: pb::PushRequest,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
-        self.send(self.encode(request)?, deadline).await
+        self.send(self.encode(request, deadline)?, deadline).await
     }
 
     /// Sends a push of `records` records, and learns the application's [`RequestLimit`] from the
@@ -300,7 +300,7 @@ impl ApplicationClient {
         records: u64,
         deadline: Duration,
     ) -> Result<Result<pb::PushResponse, Error>, Oversized> {
-        let push = match self.encode(request) {
+        let push = match self.encode(request, deadline) {
             Ok(push) => push,
             Err(error) => return Ok(Err(error)),
         };
@@ -351,9 +351,14 @@ impl ApplicationClient {
         Ok(result)
     }
 
-    fn encode(&self, request: pb::PushRequest) -> Result<EncodedPush<'_>, Error> {
+    fn encode(
+        &self,
+        mut request: pb::PushRequest,
+        deadline: Duration,
+    ) -> Result<EncodedPush<'_>, Error> {
+        request.timeout_ms = timeout_ms(deadline);
         Ok(match &self.transport {
-            Transport::Grpc(client) => EncodedPush::Grpc(client, request),
+            Transport::Grpc(client) => EncodedPush::Grpc(client, Box::new(request)),
             Transport::Http(client) => EncodedPush::Http(client, http::encode(&request)?),
         })
     }
@@ -364,7 +369,7 @@ impl ApplicationClient {
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
         let result = match push {
-            EncodedPush::Grpc(client, request) => timeout(deadline, client.push(request)).await,
+            EncodedPush::Grpc(client, request) => timeout(deadline, client.push(*request)).await,
             EncodedPush::Http(client, body) => timeout(deadline, client.push(body)).await,
         };
         result.map_err(|_| Error::Timeout {
@@ -372,6 +377,12 @@ impl ApplicationClient {
             deadline,
         })?
     }
+}
+
+/// Returns the `timeout_ms` of a push. Databases take a signed 32-bit number, and read 0 as no limit.
+fn timeout_ms(deadline: Duration) -> u32 {
+    let millis = i32::try_from(deadline.as_millis()).unwrap_or(i32::MAX);
+    millis.max(1).unsigned_abs()
 }
 
 /// Returns the innermost cause, which is the most specific one.
@@ -385,6 +396,14 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn timeout_of_a_push_is_a_valid_limit_in_a_database() {
+        let sent = [0, 1, 30_000, (1 << 31) - 1, 1 << 31]
+            .map(Duration::from_millis)
+            .map(timeout_ms);
+        assert_eq!(sent, [1, 1, 30_000, (1 << 31) - 1, (1 << 31) - 1]);
+    }
 
     #[test]
     fn target_is_a_port_an_address_or_a_url() {

@@ -5,7 +5,8 @@ use std::num::ParseIntError;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pyramid_protocol::limits::{NAME_BYTES_MAX, PUSH_BYTES_MAX, SHARDS_MAX};
+use pyramid_protocol::limits::{PUSH_BYTES_MAX, SHARDS_MAX};
+use pyramid_protocol::shard::is_subscription_name;
 use pyramid_runtime::net::is_loopback;
 use pyramid_runtime::{Entropy, SystemEntropy, duration, size};
 
@@ -221,7 +222,8 @@ pub enum Error {
     /// A subscription has an invalid name or port.
     #[error(
         "invalid subscription {text:?}; expected NAME, NAME=PORT or \
-         NAME=http://127.0.0.1:PORT/PATH, with a name of 1 to 256 bytes"
+         NAME=http://127.0.0.1:PORT/PATH, with a name of 1 to 256 bytes that has no colon or \
+         control character"
     )]
     Subscription { text: String },
     /// A subscription is listed twice, so two tasks would push the same streams.
@@ -301,17 +303,16 @@ fn parse_subscription(text: &str, app_port: u16, limits: PushLimits) -> Option<S
         ..target.parse().ok()?
     };
     // Pushes have no TLS, so records must not leave this machine.
-    ((1..=NAME_BYTES_MAX).contains(&name.len()) && is_loopback(&application.address)).then(|| {
-        Subscription {
-            name: name.to_owned(),
-            application,
-        }
+    (is_subscription_name(name) && is_loopback(&application.address)).then(|| Subscription {
+        name: name.to_owned(),
+        application,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use pyramid_protocol::limits::NAME_BYTES_MAX;
 
     use super::*;
 
@@ -397,6 +398,8 @@ mod tests {
     fn subscriptions_have_a_name_and_a_port() {
         for text in [
             "=1",
+            "x:y=1",
+            "x\ty=1",
             "x=0",
             "x=65536",
             "x=",

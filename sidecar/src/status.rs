@@ -5,7 +5,7 @@ pub(crate) mod fault_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -34,6 +34,8 @@ pub(crate) struct PushStatus {
     /// The position that the application last stored, if known. For a shard, it is the later
     /// position up to which the stream has no record for the application.
     pub(crate) accepted: Option<Position>,
+    /// The position in the application's database from which `accepted` was derived.
+    pub(crate) stored: Option<Position>,
     pub(crate) state: PushState,
     /// A human-readable explanation of the state. It may be empty.
     pub(crate) message: String,
@@ -64,10 +66,35 @@ struct Entry {
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
     busy_since: Option<Instant>,
     wait: WaitCause,
+    /// When `wait` last changed.
+    wait_since: Option<Instant>,
+    /// The longest wait that has ended since `busy_since`, and its duration.
+    longest_wait: Option<(WaitCause, Duration)>,
     /// When a push of the stream was last in flight.
     pushed_at: Option<Instant>,
     /// The board's version at the last change.
     version: u64,
+}
+
+impl Entry {
+    /// Returns how long the current wait has kept the stream from its work.
+    fn wait_duration(&self) -> Duration {
+        let since = self.busy_since.and(self.busy_since.max(self.wait_since));
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Returns the cause of a stall. A push that follows a long wait for something else is not it,
+    /// until that push is slow too.
+    fn stall_cause(&self) -> WaitCause {
+        match (self.wait, self.longest_wait) {
+            (WaitCause::Application, Some((earlier, duration)))
+                if self.wait_duration() < duration.min(STALL_TIME) =>
+            {
+                earlier
+            }
+            (current, _) => current,
+        }
+    }
 }
 
 /// What a stream's worker is waiting for.
@@ -221,6 +248,9 @@ impl StatusBoard {
         let is_retrying = state == PushState::Retrying;
         let is_busy = is_retrying || matches!(state, PushState::Asking | PushState::Pushing);
         entry.retrying_since = is_retrying.then(|| entry.retrying_since.unwrap_or(now));
+        if entry.busy_since.is_none() {
+            entry.longest_wait = None;
+        }
         entry.busy_since = is_busy.then(|| entry.busy_since.unwrap_or(now));
         // Update the version under the lock, so that a reader that sees it also sees the change.
         self.0.version.send_modify(|version| {
@@ -231,12 +261,23 @@ impl StatusBoard {
 
     /// Records the cause to report if the stream stalls. This is not a change of its status.
     pub(crate) fn set_wait(&self, key: &SubscribedStream, wait: WaitCause) {
-        if let Some(entry) = self.0.statuses.lock().get_mut(key) {
-            if entry.wait == WaitCause::Application {
-                entry.pushed_at = Some(Instant::now());
-            }
-            entry.wait = wait;
+        let mut statuses = self.0.statuses.lock();
+        let Some(entry) = statuses.get_mut(key).filter(|entry| entry.wait != wait) else {
+            return;
+        };
+        let now = Instant::now();
+        if entry.wait == WaitCause::Application {
+            entry.pushed_at = Some(now);
         }
+        let duration = entry.wait_duration();
+        if entry
+            .longest_wait
+            .is_none_or(|(_, longest)| duration > longest)
+        {
+            entry.longest_wait = Some((entry.wait, duration));
+        }
+        entry.wait = wait;
+        entry.wait_since = Some(now);
     }
 
     /// Logs stalled streams and appends, which no event announces. Never returns.
@@ -279,7 +320,10 @@ impl StatusBoard {
             .filter(|(key, entry)| self.stalled_for(key, entry).is_some())
             .map(|(key, entry)| {
                 (
-                    (Arc::clone(&key.subscription), entry.wait.stall_message()),
+                    (
+                        Arc::clone(&key.subscription),
+                        entry.stall_cause().stall_message(),
+                    ),
                     key.cursor.clone(),
                 )
             })
@@ -321,6 +365,19 @@ impl StatusBoard {
             Some(link) => link.report_requests.notified().await,
             None => std::future::pending().await,
         }
+    }
+
+    /// Returns the count of unexpected positions in a subscription's database. Each increase makes
+    /// all of its streams check their positions.
+    pub(crate) fn mismatches(&self, subscription: &str) -> watch::Sender<u64> {
+        let link = self.0.links.get(subscription);
+        link.map(|link| link.mismatches.clone()).unwrap_or_default()
+    }
+
+    /// Makes all streams of a subscription check their positions now.
+    pub(crate) fn check_all(&self, subscription: &str) {
+        self.mismatches(subscription)
+            .send_modify(|count| *count += 1);
     }
 
     /// Returns the status of all streams.
@@ -391,6 +448,20 @@ impl StatusBoard {
         if let Some(link) = self.0.links.get(subscription) {
             link.received_sequence.store(number, Ordering::Release);
         }
+    }
+
+    /// Records the epoch of a subscription's Writer.
+    pub(crate) fn set_epoch(&self, subscription: &str, epoch: u32) {
+        let link = self.0.links.get(subscription);
+        if link.is_some_and(|link| link.epoch.swap(epoch, Ordering::AcqRel) != epoch) {
+            self.0.version.send_modify(|version| *version += 1);
+        }
+    }
+
+    /// Returns the last known epoch of a subscription's Writer.
+    pub(crate) fn epoch(&self, subscription: &str) -> u32 {
+        let link = self.0.links.get(subscription);
+        link.map_or(0, |link| link.epoch.load(Ordering::Acquire))
     }
 
     /// Records that the assignment was applied, so all its streams are on the board.
@@ -484,7 +555,10 @@ struct AttachmentState {
     received_sequence: AtomicU64,
     applied_sequence: AtomicU64,
     was_assigned: AtomicBool,
+    /// The epoch in the last assignment.
+    epoch: AtomicU32,
     report_requests: Notify,
+    mismatches: watch::Sender<u64>,
     /// When the position of one of its streams last changed.
     progress_at: Mutex<Option<Instant>>,
 }
@@ -540,7 +614,7 @@ fn report(
     let Some(stalled_for) = stalled_for else {
         return report;
     };
-    let stall = entry.wait.stall_message();
+    let stall = entry.stall_cause().stall_message();
     if status.state == PushState::Retrying {
         return pb::StreamReport {
             message: format!("{stall}; before that: {}", report.message),
@@ -670,6 +744,24 @@ mod tests {
             message(),
             format!("{}; before that: 500", WaitCause::Memory.stall_message())
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn push_after_a_stalled_read_is_not_blamed() {
+        let subscription: Arc<str> = "s".into();
+        let board = StatusBoard::new([Arc::clone(&subscription)]);
+        let key = SubscribedStream::whole(&subscription, "a");
+        let message = || board.all().remove(0).report.message;
+        let tick = Duration::from_millis(1);
+        board.update(&key, |it| it.state = PushState::Pushing);
+        board.set_wait(&key, WaitCause::Writer);
+        tokio::time::advance(2 * STALL_TIME).await;
+        board.set_wait(&key, WaitCause::PushSlot);
+        board.set_wait(&key, WaitCause::Application);
+        tokio::time::advance(STALL_TIME - tick).await;
+        assert_eq!(message(), WaitCause::Writer.stall_message());
+        tokio::time::advance(tick).await;
+        assert_eq!(message(), WaitCause::Application.stall_message());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Cursor, Shard};
 
 /// Identifies a stream, or one of its shards, within a subscription.
@@ -12,6 +13,12 @@ pub(crate) struct SubscribedStream {
 }
 
 impl SubscribedStream {
+    /// Returns the name under which the application stores the position.
+    pub(crate) fn position_name(&self) -> String {
+        let Cursor { stream, shard } = &self.cursor;
+        position_name(&self.subscription, stream.as_str(), shard.to_field())
+    }
+
     /// Returns the key of another shard of the same stream.
     pub(crate) fn with_shard(&self, shard: Shard) -> Self {
         let cursor = Cursor {

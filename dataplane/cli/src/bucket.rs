@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
-use pyramid_runtime::{SystemEntropy, Threads};
+use pyramid_runtime::{Clock, SystemClock, SystemEntropy, Threads, past_time};
 use pyramid_storage::object_store::StoreSettings;
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, cluster_file, clusters};
 use pyramid_writer::config::ObjectArgs;
@@ -12,7 +12,7 @@ use pyramid_writer::recover::{Error, Options, Recovery, RecoveryProgress, Recove
 use tokio::sync::watch;
 
 use crate::dev_dir::store;
-use crate::exit::EXIT_PROBLEMS;
+use crate::exit::{EXIT_PROBLEMS, UsageError};
 use crate::output;
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -78,9 +78,9 @@ fn is_damage(error: &Error) -> bool {
     )
 }
 
-/// Refuses a negative age, which could mean the past or the future.
+/// Refuses an age with a sign, which means the future or could mean it.
 pub(crate) fn parse_until(text: &str) -> Result<u64, String> {
-    if text.starts_with('-') {
+    if text.starts_with(['+', '-']) {
         return Err("expected a time, or an age without a sign, such as 15m".to_owned());
     }
     output::parse_time(text)
@@ -157,9 +157,25 @@ impl Bucket {
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
     ) -> anyhow::Result<Recovery> {
-        Recovery::open(self.source(), options, progress)
-            .await
-            .map_err(explain_error)
+        self.plan_stream(options, None, progress).await
+    }
+
+    /// Like [`Self::plan`], but if `only` names a stream, the chunks of all others are ignored.
+    pub(crate) async fn plan_stream(
+        &self,
+        options: Options,
+        only: Option<&str>,
+        progress: watch::Sender<RecoveryProgress>,
+    ) -> anyhow::Result<Recovery> {
+        // A future time must not become valid because a large bucket takes long to read.
+        let wall_ms = SystemClock.wall_ms();
+        let opened = Recovery::open_stream(self.source(), options, only, progress).await;
+        let recovery = opened.map_err(explain_error)?;
+        if let Some(until_ms) = options.until_ms {
+            past_time::check(until_ms, wall_ms, recovery.report().newest_ms)
+                .map_err(|error| UsageError(format!("--until: {error}")))?;
+        }
+        Ok(recovery)
     }
 
     pub(crate) fn source(&self) -> RecoverySource {

@@ -554,6 +554,7 @@ impl StartupContext<'_> {
         let local = connectable_address(pusher.local.address);
         let pusher_ops = Some(pusher.ops.address);
         let reloader = Reloader {
+            initial_plan: plan.clone(),
             args: args.plan.clone(),
             manifests,
             plan: plan.clone(),
@@ -841,7 +842,7 @@ async fn provision(
             .with_context(|| format!("remove {}", dir.grants_pending.display()))?;
     }
     let leader = admin.leader_info().await?.node_id;
-    let created = subscriptions::apply(admin, plan, None, pusher_identity).await?;
+    let created = subscriptions::apply(admin, plan, plan, None, pusher_identity).await?;
     Ok(ProvisionResult {
         cluster_id,
         leader,

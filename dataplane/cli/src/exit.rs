@@ -6,6 +6,9 @@ pub(crate) const EXIT_USAGE: u8 = 2;
 /// The exit code of a check that has run and found problems.
 pub(crate) const EXIT_PROBLEMS: u8 = 3;
 
+/// The exit code of a check that has found no problem, but could not check everything.
+pub(crate) const EXIT_INCOMPLETE: u8 = 4;
+
 /// The flags are valid one by one, but are probably a mistake.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]

@@ -1,28 +1,25 @@
 //! `pyramid export`: prints one stream from the object store, as a recovery would restore it.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::Context;
 use pyramid_protocol::Batch;
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_writer::recover::{Error, Options, Recovery};
+use pyramid_writer::recover::{Error, Loss, Options};
 
 use crate::bucket::{Bucket, BucketArgs, explain_error, parse_until, with_progress};
 use crate::dev_dir::DATA_DIR;
-use crate::output::{Output, format_time, pluralize, print_notice, print_record};
+use crate::export_file::{ExportPrinter, LOST_CURSORS};
+use crate::output::{Output, format_time, print_notice};
 use crate::signals::{InterruptedError, ShutdownSignal};
-use crate::stream::cursor;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid export orders --until 15m --output json > orders.jsonl  # Undo a mistake
-  pyramid export orders --cursors-file cursors.jsonl --output json > orders.jsonl
+  pyramid export orders --until 15m > orders.jsonl  # Undo a mistake
+  pyramid export orders > orders.jsonl
 
-Prints the records like `pyramid stream read`, but from the object store, also if they were trimmed
-or their stream was removed after --until. It only reads, so it is safe while the Writer is running.
-`pyramid stream append --import` appends the JSON output to another stream.
+Prints the records and cursors as JSON lines, like `pyramid stream export`, but from the object
+store, also if they were trimmed or their stream was removed after --until. It only reads, so it is
+safe while the Writer is running. `pyramid stream append --import` restores them in another stream.
 
 Exit codes:
   0   Success
@@ -40,12 +37,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", value_parser = parse_until, conflicts_with = "from_chunks")]
     until: Option<u64>,
 
-    /// Write the cursors that match the exported records to this file, for `pyramid stream cursor
-    /// set --file`.
-    #[arg(long, value_name = "FILE")]
-    cursors_file: Option<PathBuf>,
-
-    /// Print the records that are there, although objects are missing.
+    /// Print the records that are there, although objects are missing. The export names the gaps.
     #[arg(long)]
     allow_loss: bool,
 
@@ -66,7 +58,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args {
         stream,
         until,
-        cursors_file,
         allow_loss,
         from_chunks,
         data_dir,
@@ -84,112 +75,59 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         take_over: true,
         ..Options::default()
     };
-    export(&bucket, options, &stream, cursors_file.as_deref(), output).await
+    export(&bucket, options, &stream, output).await
 }
 
-/// Prints the records on standard output, and where they end on standard error.
+/// Prints the export on standard output, and where it ends on standard error.
 async fn export(
     bucket: &Bucket,
     options: Options,
     name: &str,
-    cursors_file: Option<&Path>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let recovery = with_progress(|progress| async move {
-        let opened = Recovery::open_stream(bucket.source(), options, Some(name), progress).await;
-        opened.map_err(explain_error)
-    })
-    .await?;
-    if options.allow_loss {
-        let causes = recovery
-            .report()
-            .losses
-            .iter()
-            .filter(|it| it.stream().is_none());
-        causes.for_each(|loss| print_notice(&loss.to_string()));
-    }
-    let print = |batch: &Batch| -> anyhow::Result<()> {
-        for record in batch.iter() {
-            let (offset, record) = record?;
-            print_record(None, offset, batch.append_time_ms, &record, output)?;
-        }
-        Ok(())
+    let recovery =
+        with_progress(|progress| bucket.plan_stream(options, Some(name), progress)).await?;
+    let report = recovery.report();
+    let found = report.streams.iter().find(|stream| stream.name == name);
+    let Some(found) = found else {
+        // A loss may be the reason why the stream is unknown, and `Recovery::export` reports that.
+        let exported = Box::pin(recovery.export(name, |_: &Batch| Ok::<(), Error>(()))).await;
+        exported.map_err(explain_error)?;
+        anyhow::bail!("stream {name} does not exist");
     };
+    let first = found.first_offset;
+    let next = found.next_offset;
+    let mut printer = ExportPrinter::start(name, first..next, output)?;
     let interrupt = ShutdownSignal::listen()?;
     tokio::select! {
         biased;
         () = interrupt.wait() => return Err(InterruptedError.into()),
-        exported = Box::pin(recovery.export(name, print)) => {
+        exported = Box::pin(recovery.export(name, |batch: &Batch| printer.batch(batch))) => {
             exported.map_err(|it| it.downcast::<Error>().map_or_else(|other| other, explain_error))?;
         }
     }
-    output.flush()?;
-    let report = recovery.report();
-    let time = format_time(recovery.report().time_ms);
-    for left_out in &report.tail {
-        print_notice(&left_out.to_string());
-    }
-    if let Some(stream) = report.streams.iter().find(|stream| stream.name == name) {
-        stream
-            .losses()
-            .for_each(|loss| print_notice(&loss.to_string()));
-        let known = recovery
-            .state()
-            .stream(stream.stream_id)
-            .into_iter()
-            .flat_map(|it| &it.losses);
-        for loss in known.filter(|loss| loss.accepted) {
-            let from = loss.base_offset;
-            let to = loss.next_offset;
-            print_notice(&format!(
-                "{name}: the loss of offsets {from} to {to} (exclusive) is accepted, so the export \
-                 may lack them"
-            ));
-        }
-        let first = stream.first_offset;
-        let next = stream.next_offset;
-        print_notice(&format!(
-            "exported offsets {first} to {next} (exclusive) of {name}, as of {time}"
-        ));
-        if let Some(state) = recovery.state().stream(stream.stream_id) {
-            let cursors = state.cursors.after("").map(|(name, it)| pb::Cursor {
-                name: name.to_owned(),
-                value: it.value.clone(),
-                owner: it.owner.clone(),
-                time_ms: it.time_ms,
-            });
-            let cursors: Vec<_> = cursors.collect();
-            export_cursors(name, &cursors, state.cursors.has_lost(), cursors_file)?;
+    for loss in report.losses.iter().chain(&report.tail) {
+        let is_gap = matches!(loss, Loss::MissingRecords { .. });
+        if !is_gap && loss.stream().is_none_or(|stream| stream == name) {
+            printer.warning(loss.to_string())?;
         }
     }
-    Ok(())
-}
-
-/// Writes the cursors to the file. Without one, it warns that they are left out.
-fn export_cursors(
-    name: &str,
-    cursors: &[pb::Cursor],
-    has_lost_cursors: bool,
-    file: Option<&Path>,
-) -> anyhow::Result<()> {
-    if has_lost_cursors {
-        print_notice(&format!(
-            "{name} had lost cursors, which you must set in a copy by hand"
-        ));
+    if options.from_chunks {
+        printer
+            .warning("the export is from chunks, so it lacks any unshipped records".to_owned())?;
     }
-    let count = pluralize(u64::try_from(cursors.len()).unwrap_or(u64::MAX), "cursor");
-    if let Some(file) = file {
-        let lines: String = cursors
-            .iter()
-            .map(|it| cursor::to_json(it).to_string() + "\n")
-            .collect();
-        fs::write(file, lines).with_context(|| format!("write {}", file.display()))?;
-        print_notice(&format!("exported {count} to {}", file.display()));
-    } else if !cursors.is_empty() {
-        print_notice(&format!(
-            "{name} has {count}, without which its producers would append everything to a copy \
-             again; export them with --cursors-file FILE"
-        ));
+    if let Some(stream) = recovery.state().stream(found.stream_id) {
+        if stream.cursors.has_lost() {
+            printer.warning(LOST_CURSORS.to_owned())?;
+        }
+        for (name, cursor) in stream.cursors.after("") {
+            printer.cursor(name.to_owned(), cursor.value.clone())?;
+        }
     }
+    printer.finish()?;
+    print_notice(&format!(
+        "exported offsets {first} to {next} (exclusive) of {name}, as of {}",
+        format_time(report.time_ms)
+    ));
     Ok(())
 }

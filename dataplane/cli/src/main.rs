@@ -6,8 +6,8 @@
 //! results and progress.
 //!
 //! The exit code is 0 on success, 1 on failure, 2 for invalid usage, 3 if a check has found problems,
-//! and 130 if interrupted. [`verify`], [`recover`] and [`export`] exit with 74 if the object store is
-//! unreadable. A closed output pipe is not a failure.
+//! 4 if it is incomplete, and 130 if interrupted. [`verify`], [`recover`] and [`export`] exit with 74
+//! if the object store is unreadable. A closed output pipe is not a failure.
 
 mod admin;
 mod backend;
@@ -27,6 +27,7 @@ mod dev_dir;
 mod drain;
 mod exit;
 mod export;
+mod export_file;
 #[cfg(feature = "kubernetes")]
 mod install_check;
 mod keys;
@@ -34,6 +35,7 @@ mod output;
 mod recover;
 mod replica;
 mod signals;
+mod sql;
 mod stream;
 mod sub;
 mod test_app;
@@ -101,6 +103,8 @@ enum Command {
     Sub(sub::Args),
     /// Show streams, records and lag in the browser.
     Console(Box<console::Args>),
+    /// Print the SQL with which a handler stores its positions in your database.
+    Sql(sql::Args),
     /// Check that the handler of an application applies each record exactly once.
     TestApp(Box<test_app::Args>),
     /// List, add, remove and replace the replicas of a Writer.
@@ -149,13 +153,14 @@ fn main() -> ExitCode {
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,
             Command::Console(args) => Box::pin(console::run(*args, &mut output)).await,
-            Command::TestApp(args) => Box::pin(test_app::run(*args, &mut output)).await,
+            Command::TestApp(args) => return Box::pin(test_app::run(*args, &mut output)).await,
             Command::Replica(args) => Box::pin(replica::run(args, &mut output)).await,
             Command::Bench(args) => Box::pin(bench::run(*args, &mut output)).await,
             #[cfg(feature = "kubernetes")]
             Command::InstallCheck(args) => Box::pin(install_check::run(args, &mut output)).await,
             Command::Certificate(command) => certificate::run(command, &mut output).await,
             Command::Chunk(command) => chunk::run(command, &mut output).await,
+            Command::Sql(args) => sql::run(&args, &mut output),
             Command::Completion(args) => print_completion(&args, &mut output),
         };
         result.map(|()| 0)

@@ -9,7 +9,6 @@ use std::borrow::Cow;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, IsTerminal, Stdout, Write};
-use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use jiff::Timestamp;
 use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position};
-use pyramid_runtime::{Clock, SystemClock, duration, millis};
+use pyramid_runtime::{Clock, SystemClock, duration, millis, past_time};
 use pyramid_telemetry::terminal;
 pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;
@@ -362,13 +361,6 @@ fn style(template: &str) -> ProgressStyle {
     )
 }
 
-/// The range of current Unix timestamps in seconds. As milliseconds, they would be dates in 1970.
-const UNIX_SECONDS_RANGE: RangeInclusive<u64> = 1_000_000_000..=9_999_999_999;
-
-/// The smallest number that is taken for a timestamp in a finer unit. As milliseconds, it would be
-/// millennia in the future.
-const UNIX_MICROS_MIN: u64 = 100_000_000_000_000;
-
 /// Formats milliseconds since the Unix epoch as RFC 3339: `2026-11-24T18:30:00.250Z`.
 pub(crate) fn format_time(time_ms: u64) -> String {
     // Out-of-range values are not real record times and are clamped.
@@ -402,23 +394,18 @@ fn parse_relative_time(text: &str, now_ms: u64) -> Option<u64> {
 
 fn parse_absolute_time(text: &str) -> Result<u64, String> {
     if let Ok(time_ms) = text.parse() {
-        return if UNIX_SECONDS_RANGE.contains(&time_ms) {
-            Err(format!(
-                "the timestamp looks like seconds, but milliseconds are expected; use {text}000"
-            ))
-        } else if (1..100_000).contains(&time_ms) {
-            Err(format!("an age needs a unit, such as {text}m or {text}s"))
-        } else if time_ms >= UNIX_MICROS_MIN {
-            Err("the timestamp looks like microseconds or nanoseconds; use milliseconds".to_owned())
-        } else {
-            Ok(time_ms)
-        };
+        if (1..100_000).contains(&time_ms) {
+            return Err(format!("an age needs a unit, such as {text}m or {text}s"));
+        }
+        past_time::check_unit(time_ms).map_err(|error| error.to_string())?;
+        return Ok(time_ms);
     }
     parse_rfc3339(text).ok_or_else(|| {
         // Local time is not assumed, because it differs between machines.
         if parse_rfc3339(&format!("{text}Z")).is_some() {
             return format!(
-                "missing time zone; use {text}Z for UTC, or an offset as in {text}+02:00"
+                "missing time zone; for a local time, add the offset that `date +%z` prints, as in \
+                 {text}+0200; add Z only if the time is in UTC"
             );
         }
         "expected a time such as 2026-11-24T18:30:00Z, an age such as 15m or 2d, or milliseconds \
@@ -502,6 +489,7 @@ mod tests {
     fn time_zones_and_fractions_are_parsed() {
         let noon = parse_time("2026-11-24T12:00:00Z").unwrap();
         assert_eq!(parse_time("2026-11-24t13:30:00+01:30"), Ok(noon));
+        assert_eq!(parse_time("2026-11-24T14:00:00+0200"), Ok(noon));
         assert_eq!(parse_time("2026-11-24 07:00:00-05:00"), Ok(noon));
         assert_eq!(parse_time("2026-11-24T12:00:00.5z"), Ok(noon + 500));
         assert_eq!(parse_time("2026-11-24T12:00:00.123456Z"), Ok(noon + 123));
@@ -541,7 +529,7 @@ mod tests {
     fn missing_time_zone_is_reported() {
         let error = parse_time("2026-11-24T12:00:00").unwrap_err();
         assert!(
-            error.starts_with("missing time zone; use 2026-11-24T12:00:00Z"),
+            error.starts_with("missing time zone; for a local time, add the offset"),
             "{error}"
         );
         assert!(

@@ -5,8 +5,9 @@ mod batch;
 mod conditional;
 pub(crate) mod control;
 pub(crate) mod cursor;
+mod export;
 pub(crate) mod input;
-mod key;
+pub(crate) mod key;
 mod loss;
 pub(crate) mod offset;
 mod permissions;
@@ -58,6 +59,8 @@ enum Command {
     Read(read::ReadArgs),
     /// Print the last records of a stream, and optionally follow it.
     Tail(read::TailArgs),
+    /// Print the records and cursors of a stream, for an import.
+    Export(export::Args),
     /// Seal the open chunk of a stream now.
     Seal(control::SealArgs),
     /// Discard the records before an offset.
@@ -91,6 +94,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Append(args) => append::run(args, backend, output).await,
         Command::Read(args) => read::read(args, backend, output).await,
         Command::Tail(args) => read::tail(args, backend, output).await,
+        Command::Export(args) => Box::pin(export::run(args, backend, output)).await,
         Command::Seal(args) => control::seal(args, backend, output).await,
         Command::Trim(args) => control::trim(args, backend, output).await,
         Command::AcceptLoss(args) => loss::accept(args, backend, output).await,

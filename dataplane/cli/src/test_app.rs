@@ -1,54 +1,56 @@
 //! `pyramid test-app`: checks that an application's handler follows the push protocol.
 //!
-//! The [`rules`] send their pushes through a [`probe`], which uses the pusher's own client.
+//! The [`rules`] name the checks in [`sequences`], [`races`] and [`faults`]. Those send their pushes
+//! through a [`probe`], which uses the pusher's own client, to the application in the [`setup`].
+//!
+//! A check fails only on evidence that a correct handler cannot produce at any speed. Timing decides
+//! only whether that evidence appears.
 
+mod faults;
 mod probe;
+mod races;
 mod rules;
+mod sequences;
+mod setup;
 
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_pusher::application::Target;
-use pyramid_runtime::duration;
 use serde::Serialize;
-use serde_json::json;
-use tokio::process::Command;
 
-use self::probe::{Failure, Probe};
-use self::rules::{RULES, Rule, Verdict};
-use crate::exit::ProblemsError;
-use crate::output::{Output, OutputFormat, ignore_closed, pluralize, print_notice};
+use self::probe::{CheckResult, Failure, Probe, Verdict};
+use self::rules::{RULES, Rule};
+use self::setup::Setup;
+use crate::exit::{EXIT_INCOMPLETE, EXIT_PROBLEMS, ProblemsError};
+use crate::output::{Output, ignore_closed, pluralize, print_notice};
 use crate::stream::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
 
-/// The number of samples that are read. The rules push fewer records than this.
-const SAMPLES_MAX: usize = 1_000;
-
-/// The longest `--timeout`. It can be added to any instant.
-const TIMEOUT_MAX: Duration = Duration::from_secs(u32::MAX as u64);
+/// The number of samples that are read. A run applies fewer records than this.
+const SAMPLES_MAX: usize = 10_000;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid test-app 50051 --record '{\"order\":{i}}'
-  pyramid test-app http://127.0.0.1:8081/ --file orders.jsonl --restart './restart.sh'
+  pyramid test-app http://127.0.0.1:8081/ --file orders.jsonl
+  pyramid test-app 50051 50052 --file orders.jsonl --bad-record x --count-command ./count --restart ./restart
 
-THIS WRITES TO THE APPLICATION'S DATABASE: about 400 of your sample records, and positions in about
-50 new streams and their shards. Use a test database. No Writer or pusher is needed.
+THIS WRITES TO THE APPLICATION'S DATABASE: up to 10,000 sample records, and several hundred
+positions. Use a test database. No Writer or pusher is needed.
 
-The samples are used in turn, and {i} in a value becomes a number that is never repeated. Use it for
-ids that must be unique.
+The samples are used in turn, and {i} in a value becomes a number that is never repeated. Put it
+into ids that must be unique, and into the field that your producer uses as the key.
 
-Each rule is reported as PASS, FAIL or NOT SEEN. A race cannot be ruled out from outside, so one
-that was not triggered is NOT SEEN, even for a correct handler. The exit code is 3 if a rule
-fails, and 1 if the test cannot run.")]
+Each rule is reported as PASS, FAIL or NOT CHECKED. Only the last example checks every rule.
+
+Exit codes:
+  0   Every rule passed
+  1   The test could not run, or the application did not respond in time
+  2   Invalid usage
+  3   A rule failed
+  4   No rule failed, but some were not checked")]
 pub(crate) struct Args {
-    /// The application: PORT or HOST:PORT for gRPC, or `http://HOST:PORT/PATH`.
-    #[arg(value_name = "TARGET")]
-    target: Target,
-
     /// Value of a record that the application accepts. Can be repeated.
     #[arg(
         long = "record",
@@ -65,28 +67,8 @@ pub(crate) struct Args {
     #[arg(long)]
     import: bool,
 
-    /// Value of a record that the application rejects or fails on.
-    #[arg(long, value_name = "VALUE", requires = "count_command")]
-    bad_record: Option<String>,
-
-    /// Shell command that kills the application and starts it again. It must not return before the
-    /// old process has ended.
-    #[arg(long, value_name = "COMMAND")]
-    restart: Option<String>,
-
-    /// Shell command that prints how many records the application has applied in total. With it,
-    /// each rule also checks the effects, and not only the responses.
-    #[arg(long, value_name = "COMMAND")]
-    count_command: Option<String>,
-
-    /// Start of the stream names, for a handler that looks at them.
-    #[arg(long, value_name = "TEXT", default_value = "test-app")]
-    stream_prefix: String,
-
-    /// How long the application may take to start, or to respond to a push.
-    #[arg(long, value_name = "DURATION", default_value = "30s",
-        value_parser = duration::within(Duration::from_secs(1)..=TIMEOUT_MAX))]
-    timeout: Duration,
+    #[command(flatten)]
+    setup: Setup,
 }
 
 /// The outcome of a rule, as it is printed.
@@ -94,7 +76,7 @@ pub(crate) struct Args {
 #[serde(rename_all = "snake_case")]
 enum RuleState {
     Ok,
-    NotSeen,
+    NotChecked,
     Failed,
 }
 
@@ -102,107 +84,131 @@ impl RuleState {
     fn text(self) -> &'static str {
         match self {
             Self::Ok => "PASS",
-            Self::NotSeen => "NOT SEEN",
+            Self::NotChecked => "NOT CHECKED",
             Self::Failed => "FAIL",
         }
     }
 }
 
-pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
+/// The result of one rule, which is also its JSON output.
+#[derive(Debug, Serialize)]
+struct RuleReport {
+    check: &'static str,
+    state: RuleState,
+    /// The evidence, or how to get it if the rule was not checked.
+    message: String,
+    fix: Option<&'static str>,
+}
+
+impl RuleReport {
+    fn lines(&self) -> Vec<String> {
+        let line = |label: &str, text: &str| format!("{label:<12} {text}");
+        let mut lines = vec![line(self.state.text(), self.check)];
+        if !self.message.is_empty() {
+            lines.push(line("", &self.message));
+        }
+        lines.extend(self.fix.map(|fix| line("", &format!("Fix: {fix}"))));
+        lines
+    }
+}
+
+/// Checks all rules, prints the report and returns the exit code.
+pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let samples = read_samples(&args).await?;
+    let setup = &args.setup;
+    setup.ensure_distinct_targets().await?;
     print_notice(&format!(
         "warning: this writes sample records and positions to the database of the application at {}",
-        args.target
+        setup.target
     ));
-    let mut probe = Probe::new(&args.target, samples, &args.stream_prefix, args.timeout)?;
+    let mut probe = Probe::new(setup, samples)?;
     probe.wait_until_reachable().await?;
-    let mut failed = 0;
-    for rule in &RULES {
-        let (state, detail) = match check(rule, &mut probe, &args).await {
+    let mut reports: Vec<RuleReport> = Vec::new();
+    for rule in RULES {
+        let has_failed = reports.iter().any(|it| it.state == RuleState::Failed);
+        let (state, message) = match check(rule, &mut probe, setup).await {
             Ok(Verdict::Pass) => (RuleState::Ok, String::new()),
             Ok(Verdict::NotApplicable) => continue,
-            Ok(Verdict::NotSeen(detail)) => (RuleState::NotSeen, detail),
-            Err(Failure::Unprepared(_)) if failed > 0 => {
-                (RuleState::NotSeen, "first fix the failure above".to_owned())
-            }
+            Ok(Verdict::NotChecked(advice)) => (RuleState::NotChecked, advice),
+            Err(Failure::Unprepared(_)) if has_failed => (
+                RuleState::NotChecked,
+                "first fix the failed rules".to_owned(),
+            ),
             Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => {
                 (RuleState::Failed, detail)
             }
-            Err(Failure::Fatal(error)) => return Err(error.context("the test cannot continue")),
+            Err(Failure::Fatal(error)) => {
+                let stopped = format!("the test stopped at {:?}", rule.name);
+                return Err(if has_failed {
+                    error.context(ProblemsError(stopped))
+                } else {
+                    error.context(stopped)
+                });
+            }
         };
-        let fix = (state == RuleState::Failed).then_some(rule.fix);
-        failed += u64::from(fix.is_some());
-        let notes = [Some(detail.clone()), fix.map(|fix| format!("Fix: {fix}"))];
-        let notes = notes.into_iter().flatten().filter(|note| !note.is_empty());
-        let lines = [format!("{:<9} {}", state.text(), rule.name)].into_iter();
-        let lines = lines.chain(notes.map(|note| format!("{:<9} {note}", "")));
-        let json = json!({ "check": rule.name, "state": state, "message": detail, "fix": fix });
-        ignore_closed(output.print_all(lines, [json]))?;
+        let report = RuleReport {
+            check: rule.name,
+            state,
+            message,
+            fix: (state == RuleState::Failed).then_some(rule.fix),
+        };
+        ignore_closed(output.print_all(report.lines(), [&report]))?;
+        reports.push(report);
     }
-    if output.format() == OutputFormat::Text {
-        print_notice("");
-    }
-    print_notice(
-        "Not visible from outside: effects beyond the database, such as emails; a crash between two \
-         commits; and a race between several Pods.",
-    );
-    if args.count_command.is_none() {
-        print_notice(
-            "Without --count-command, it is also not visible whether records were applied at all.",
-        );
-    }
-    let rules = pluralize(failed, "rule");
-    let problems = format!("{rules} failed; see docs/guides/write-a-consumer.md");
-    ensure!(failed == 0, ProblemsError(problems));
-    Ok(())
+    Ok(print_summary(&reports))
 }
 
 /// Checks a rule, and that the application has applied exactly the records that it accepted.
-async fn check(rule: &Rule, probe: &mut Probe, args: &Args) -> Result<Verdict, Failure> {
-    let counted_before = count(args).await?;
+async fn check(rule: &Rule, probe: &mut Probe, setup: &Setup) -> CheckResult {
+    let counted_before = setup.count().await?;
     let accepted_before = probe.accepted_records;
-    let verdict = (rule.check)(probe, args).await?;
+    let verdict = (rule.check)(probe, setup).await?;
+    if !matches!(verdict, Verdict::Pass) {
+        return Ok(verdict);
+    }
     let accepted = probe.accepted_records - accepted_before;
-    match count(args)
-        .await?
-        .zip(counted_before)
-        .map(|(after, before)| after - before)
+    if let Some(applied) = setup.count_since(counted_before).await?
+        && applied != i128::from(accepted)
     {
-        Some(applied) if applied != i128::from(accepted) => Err(Failure::Broken(format!(
+        return Err(Failure::Broken(format!(
             "the application accepted {}, but --count-command changed by {applied}",
             pluralize(accepted, "record")
-        ))),
-        Some(_) | None => Ok(verdict),
+        )));
     }
+    Ok(setup
+        .advice_for(rule.needs)
+        .map_or(Verdict::Pass, Verdict::NotChecked))
 }
 
-async fn count(args: &Args) -> anyhow::Result<Option<i128>> {
-    let Some(command) = &args.count_command else {
-        return Ok(None);
+/// Prints the overall result and everything that was not checked, and returns the exit code.
+fn print_summary(reports: &[RuleReport]) -> u8 {
+    let in_state = |state| reports.iter().filter(move |it| it.state == state);
+    let failed = in_state(RuleState::Failed).count() as u64;
+    let unchecked = in_state(RuleState::NotChecked).count() as u64;
+    print_notice("");
+    let exit_code = if failed > 0 {
+        let rules = pluralize(failed, "rule");
+        print_notice(&format!(
+            "FAILED: {rules} failed. Fix the first one first; see docs/guides/write-a-consumer.md"
+        ));
+        EXIT_PROBLEMS
+    } else if unchecked > 0 {
+        let rules = pluralize(unchecked, "rule");
+        print_notice(&format!(
+            "INCOMPLETE: no rule failed, but {rules} could not be checked."
+        ));
+        EXIT_INCOMPLETE
+    } else {
+        print_notice(&format!("PASSED: all {} rules passed.", reports.len()));
+        0
     };
-    let ran = shell(command)
-        .stdout(Stdio::piped())
-        .spawn()?
-        .wait_with_output()
-        .await?;
-    ensure!(
-        ran.status.success(),
-        "--count-command failed with {}",
-        ran.status
+    print_notice(
+        "No run can rule out a rare race, or see effects that are not counted, such as emails.",
     );
-    let text = String::from_utf8_lossy(&ran.stdout);
-    let count = text.trim().parse::<u64>().ok();
-    Ok(Some(
-        count
-            .with_context(|| format!("--count-command printed {text:?} instead of a number"))?
-            .into(),
-    ))
-}
-
-fn shell(command: &str) -> Command {
-    let mut shell = Command::new("sh");
-    shell.args(["-c", command]).stdin(Stdio::null());
-    shell
+    for RuleReport { check, message, .. } in in_state(RuleState::NotChecked) {
+        print_notice(&format!("Not checked: {check}: {message}"));
+    }
+    exit_code
 }
 
 async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {

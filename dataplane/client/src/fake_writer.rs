@@ -427,6 +427,9 @@ impl FakeWriter {
             assert_eq!(stream.next(), safe, "`safe` must be a batch boundary");
             stream.epoch += 1;
             stream.safe_offsets.push((stream.epoch, safe));
+            for assignment in state.assignments.values_mut() {
+                assignment.epoch = stream.epoch;
+            }
         });
         self.network.break_connections();
     }

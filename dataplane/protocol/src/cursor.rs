@@ -1,8 +1,8 @@
 //! The rules for producer cursors: named values that an append compares and stores together
 //! with its records.
 //!
-//! The Writer does not interpret names or values. A relay uses the name and the position of a
-//! [`Cursor`](crate::Cursor) of its subscription.
+//! The Writer does not interpret names or values. A relay stores each of its positions under
+//! its [`position_name`](crate::shard::position_name).
 
 use prost::Message as _;
 

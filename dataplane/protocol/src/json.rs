@@ -71,6 +71,7 @@ pub struct JsonPush {
     next: PositionToken,
     positions: BTreeMap<String, PositionToken>,
     stream_next_offset: u64,
+    timeout_ms: u32,
     #[serde(deserialize_with = "pushed_records")]
     records: Vec<JsonRecord>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -159,7 +160,7 @@ pub enum Error {
     #[error("{0}")]
     Syntax(#[from] serde_json::Error),
     /// A record or a header has no value, or two.
-    #[error("expected either `value` or `value_base64`")]
+    #[error("expected exactly one of `value` and `value_base64`")]
     Value,
     /// A record has two keys.
     #[error("expected only one of `key` and `key_base64`")]
@@ -311,6 +312,7 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
             next,
             positions,
             stream_next_offset: push.stream_next_offset,
+            timeout_ms: push.timeout_ms,
             records,
             omitted: push.omitted.map(JsonOmitted::try_from).transpose()?,
         })
@@ -330,6 +332,7 @@ impl TryFrom<JsonPush> for pb::PushRequest {
             next,
             positions,
             stream_next_offset,
+            timeout_ms,
             records,
             omitted,
         } = push;
@@ -348,6 +351,7 @@ impl TryFrom<JsonPush> for pb::PushRequest {
                 .collect::<Result<_, Error>>()?,
             next: Some(next.0.into()),
             stream_next_offset,
+            timeout_ms,
             omitted: omitted.map(pb::Omitted::from),
             cursor,
             positions: positions
@@ -462,13 +466,15 @@ mod tests {
             batches: (0..).zip(&records).map(batch).collect(),
             next: at(2),
             stream_next_offset: 5,
+            timeout_ms: 30_000,
             omitted: None,
-            cursor: "a#1/2".to_owned(),
-            positions: [("a#1/2".to_owned(), at(2).unwrap())].into(),
+            cursor: "s:a#1/2".to_owned(),
+            positions: [("s:a#1/2".to_owned(), at(2).unwrap())].into(),
         };
         let expected = json!({
             "subscription": "s", "stream": "a", "base": "7:1:0", "next": "7:1:2",
-            "cursor": "a#1/2", "positions": {"a#1/2": "7:1:2"}, "stream_next_offset": 5,
+            "cursor": "s:a#1/2", "positions": {"s:a#1/2": "7:1:2"}, "stream_next_offset": 5,
+            "timeout_ms": 30_000,
             "records": [
                 {"offset": 0, "time_ms": 99, "next": "7:1:1", "value": "tea ☕\r\n",
                  "headers": [{"name": "h", "value_base64": "/w=="}]},
@@ -491,7 +497,7 @@ mod tests {
             let push = json!({
                 "subscription": "s", "stream": "a", "base": "7:1:3", "next": "7:2:4",
                 "cursor": "a", "positions": {"a": "7:2:4"}, "stream_next_offset": 5, "records": [],
-                "omitted": {"cause": name, "position": "7:2:3"},
+                "omitted": {"cause": name, "position": "7:2:3"}, "timeout_ms": 1,
             });
             let parsed: JsonPush = serde_json::from_value(push.clone()).unwrap();
             let request = pb::PushRequest::try_from(parsed).unwrap();
@@ -517,7 +523,7 @@ mod tests {
             let push = json!({
                 "subscription": "s", "stream": "a", "base": "7:1:3", "next": "7:1:5", "new": 1,
                 "cursor": "a", "positions": {}, "stream_next_offset": 5, "records": records,
-                "omitted": {"cause": cause, "position": "7:1:3", "new": 1},
+                "omitted": {"cause": cause, "position": "7:1:3", "new": 1}, "timeout_ms": 1,
             });
             pb::PushRequest::try_from(serde_json::from_value::<JsonPush>(push).unwrap()).unwrap()
         };

@@ -41,6 +41,7 @@ mod exit_code;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod json;
+pub mod key;
 pub mod limits;
 mod log_id;
 pub mod offset;

@@ -23,11 +23,12 @@ pub const FRAME_BYTES_PER_BLOCK_MIN: usize = 1 << 10;
 /// The maximum number of records in one append.
 pub const APPEND_RECORDS_MAX: u32 = 4096;
 
-/// The maximum number of headers in one record.
-pub const HEADERS_MAX: usize = 64;
+/// The maximum number of headers in one record. Only [`RECORD_BYTES_MAX`] limits their values.
+pub const HEADERS_MAX: usize = 256;
 
-/// The maximum total size of the header names and values in one record.
-pub const HEADER_BYTES_MAX: usize = 32 << 10;
+/// The maximum total size of the header names in one record. Unlike values, names have no Base64
+/// form, and can take six times their size as JSON.
+pub const HEADER_NAMES_BYTES_MAX: usize = 32 << 10;
 
 /// Header names with this prefix are reserved for Pyramid.
 pub const RESERVED_HEADER_PREFIX: &str = "pyramid.";
@@ -38,8 +39,9 @@ pub const STREAM_NAME_BYTES_MAX: usize = 512;
 /// The maximum length of a producer or subscription name, in bytes of UTF-8.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// The maximum length of a record's key, in bytes.
-pub const KEY_BYTES_MAX: usize = 256;
+/// The maximum length of a record's key, in bytes. With every byte percent-encoded, it fits the
+/// 8 KiB that HTTP proxies allow for a URL or a header.
+pub const KEY_BYTES_MAX: usize = 2048;
 
 /// The maximum number of shards of a stream.
 pub const SHARDS_MAX: u32 = 64;
@@ -115,14 +117,15 @@ pub const CURSORS_PER_STREAM_MAX: usize = 2 * SUBSCRIPTION_STREAMS_MAX;
 /// a shard fit together.
 pub const CURSOR_NAME_BYTES_MAX: usize = 1024;
 
-/// The maximum length of a cursor's value, in bytes of UTF-8.
-pub const CURSOR_VALUE_BYTES_MAX: usize = 128;
+/// The maximum length of a cursor's value, in bytes of UTF-8. A set of transaction ids from 40
+/// database servers fits. Every cursor is charged for this much memory.
+pub const CURSOR_VALUE_BYTES_MAX: usize = 2048;
 
 /// The maximum number of `others` in a cursor update, which is that of the largest split.
 pub const CURSOR_OTHERS_MAX: usize = SHARDS_MAX as usize;
 
 /// The maximum number of cursors in a response of `ListCursors`.
-pub const CURSORS_PER_PAGE_MAX: usize = 256;
+pub const CURSORS_PER_PAGE_MAX: usize = 128;
 
 /// The largest stream or producer id. Every language can represent it exactly.
 pub const ID_MAX: u64 = (1 << 53) - 1;

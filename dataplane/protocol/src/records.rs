@@ -9,7 +9,7 @@ use prost::Message;
 use crate::checksum::crc32c;
 use crate::compression::{self, Frame, StoredRecords};
 use crate::limits::{
-    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX,
+    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_NAMES_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX,
     RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX,
 };
 use crate::pb::v1 as pb;
@@ -74,10 +74,10 @@ pub enum Error {
         /// The length of the key.
         len_bytes: usize,
     },
-    /// A record exceeds [`HEADERS_MAX`] or [`HEADER_BYTES_MAX`].
+    /// A record exceeds [`HEADERS_MAX`] or [`HEADER_NAMES_BYTES_MAX`].
     #[error(
-        "record {record} has more than {HEADERS_MAX} headers or {HEADER_BYTES_MAX} bytes of \
-         headers"
+        "record {record} has more than {HEADERS_MAX} headers or {HEADER_NAMES_BYTES_MAX} bytes of \
+         header names"
     )]
     TooManyHeaders {
         /// The zero-based index of the record.
@@ -294,7 +294,7 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
         });
     }
     let mut headers = 0;
-    let mut header_bytes = 0;
+    let mut names_bytes = 0;
     let mut has_value = false;
     let mut has_key = false;
     while let Some(&tag) = rest.first() {
@@ -313,8 +313,8 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
             }
             FIELD_2_TAG => {
                 headers += 1;
-                header_bytes += check_header(content, record)?;
-                if headers > HEADERS_MAX || header_bytes > HEADER_BYTES_MAX {
+                names_bytes += check_header(content, record)?;
+                if headers > HEADERS_MAX || names_bytes > HEADER_NAMES_BYTES_MAX {
                     return Err(Error::TooManyHeaders { record });
                 }
             }
@@ -324,7 +324,7 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Validates a header and returns the combined length of its name and value.
+/// Validates a header and returns the length of its name.
 fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
     let malformed = Error::Malformed { record };
     let mut name: Option<&[u8]> = None;
@@ -345,7 +345,7 @@ fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
     if text.is_empty() || text.starts_with(RESERVED_HEADER_PREFIX) {
         return Err(Error::HeaderName { record });
     }
-    Ok(name.len() + value.unwrap_or_default().len())
+    Ok(name.len())
 }
 
 /// Consumes one record and returns its key, which is empty if it has none.
@@ -504,16 +504,16 @@ mod tests {
     }
 
     #[test]
-    fn a_key_holds_256_bytes_and_no_more() {
+    fn a_key_holds_2048_bytes_and_no_more() {
         let keyed = |len: usize| pb::Record {
             key: vec![0xff; len].into(),
             ..record(b"x", &[])
         };
         assert_eq!(
-            Records::encode(&[keyed(256), keyed(257)]),
+            Records::encode(&[keyed(2048), keyed(2049)]),
             Err(Error::KeyTooLong {
                 record: 1,
-                len_bytes: 257
+                len_bytes: 2049
             })
         );
     }
@@ -535,18 +535,36 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_limited_to_64_and_32_kib() {
-        let headers: Vec<(&str, &[u8])> = vec![("k", b""); 65];
-        assert!(Records::encode(&[record(b"", &headers[..64])]).is_ok());
+    fn a_record_holds_256_headers_and_no_more() {
+        let headers: Vec<(&str, &[u8])> = vec![("k", b""); 257];
+        assert!(Records::encode(&[record(b"", &headers[..256])]).is_ok());
         assert_eq!(
             Records::encode(&[record(b"", &headers)]),
             Err(Error::TooManyHeaders { record: 0 })
         );
-        let longest = vec![0; HEADER_BYTES_MAX - 1];
+    }
+
+    #[test]
+    fn header_names_are_limited_in_total() {
+        let long = "n".repeat(HEADER_NAMES_BYTES_MAX - 1);
+        assert!(Records::encode(&[record(b"", &[(&long, b"v"), ("k", b"v")])]).is_ok());
+        assert_eq!(
+            Records::encode(&[record(b"", &[(&long, b"v"), ("kk", b"v")])]),
+            Err(Error::TooManyHeaders { record: 0 })
+        );
+    }
+
+    #[test]
+    fn one_header_may_fill_a_record() {
+        // The name takes 3 bytes, and the tags and lengths of the header and its value take 8.
+        let longest = vec![0; RECORD_BYTES_MAX - 11];
         assert!(Records::encode(&[record(b"", &[("k", &longest)])]).is_ok());
         assert_eq!(
             Records::encode(&[record(b"", &[("kk", &longest)])]),
-            Err(Error::TooManyHeaders { record: 0 })
+            Err(Error::RecordTooLong {
+                record: 0,
+                len_bytes: RECORD_BYTES_MAX + 1
+            })
         );
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Buf;
 use sha2::{Digest, Sha256};
 
-use crate::limits::SHARDS_MAX;
+use crate::limits::{NAME_BYTES_MAX, SHARDS_MAX};
 use crate::pb::stored::v1::Subscription;
 use crate::pb::v1 as pb;
 use crate::{Offset, Position, StreamName};
@@ -200,7 +200,8 @@ impl fmt::Display for Shard {
     }
 }
 
-/// Names one position of an application: `orders` for a whole stream, and `orders#5/32` for a shard.
+/// Names one position within a subscription: `orders` for a whole stream, and `orders#5/32` for a
+/// shard. An application stores it under its [`position_name`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cursor {
     /// The stream.
@@ -233,6 +234,23 @@ pub fn cursor_name(stream: &str, shard: Option<pb::Shard>) -> String {
     }
 }
 
+/// Returns the `cursor` of a push, under which an application stores a position, such as
+/// `shop/billing:shop/orders#5/32`.
+///
+/// No two positions have the same name, because a [subscription's name](is_subscription_name) has no
+/// colon, and a [`StreamName`] has no `#`.
+#[must_use]
+pub fn position_name(subscription: &str, stream: &str, shard: Option<pb::Shard>) -> String {
+    format!("{subscription}:{}", cursor_name(stream, shard))
+}
+
+/// Returns whether a subscription may have this name, which starts each [`position_name`].
+#[must_use]
+pub fn is_subscription_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && !name.contains(|it: char| it == ':' || it.is_control())
+}
+
 impl Subscription {
     /// Returns the number of shards of each stream. A Writer stores no invalid number.
     #[must_use]
@@ -255,7 +273,7 @@ mod tests {
 
     use super::*;
     use crate::StreamId;
-    use crate::limits::PROBE_OFFSET;
+    use crate::limits::{PROBE_OFFSET, STREAM_NAME_BYTES_MAX};
 
     fn count(count: u32) -> ShardCount {
         ShardCount::new(count).unwrap()
@@ -315,6 +333,39 @@ mod tests {
             ..whole
         };
         assert_eq!(shard.to_string(), "shop/orders#5/32");
+    }
+
+    #[test]
+    fn position_is_named_after_its_subscription() {
+        let name = |shard: Shard| position_name("shop/billing", "shop/orders", shard.to_field());
+        assert_eq!(name(Shard::WHOLE), "shop/billing:shop/orders");
+        assert_eq!(
+            name(Shard::new(5, 32).unwrap()),
+            "shop/billing:shop/orders#5/32"
+        );
+    }
+
+    #[test]
+    fn longest_position_name_fits_the_cursor_of_a_relay() {
+        let name = position_name(
+            &"s".repeat(NAME_BYTES_MAX),
+            &"a".repeat(STREAM_NAME_BYTES_MAX),
+            Shard::new(SHARDS_MAX - 1, SHARDS_MAX).unwrap().to_field(),
+        );
+        // Applications size their columns by this documented number.
+        assert_eq!(name.len(), 775);
+        assert_eq!(crate::cursor::validate_name(&name), Ok(()));
+    }
+
+    #[test]
+    fn subscription_name_cannot_contain_the_separator() {
+        let longest = "s".repeat(NAME_BYTES_MAX);
+        for name in ["s", "shop/billing.v2", &longest] {
+            assert!(is_subscription_name(name), "{name:?}");
+        }
+        for name in ["", "a:b", "a\0b", &format!("{longest}s")] {
+            assert!(!is_subscription_name(name), "{name:?}");
+        }
     }
 
     proptest! {

@@ -5,8 +5,8 @@
 //! deterministic.
 //!
 //! [`open_files`] and [`fair_limit`] protect servers from their clients, and [`Backoff`] paces
-//! retries. [`duration`] and [`size`] parse the values of flags. [`cgroup`] reads the memory limit,
-//! and a [`Budget`] enforces a part of it.
+//! retries. [`duration`] and [`size`] parse the values of flags, and [`past_time`] checks times.
+//! [`cgroup`] reads the memory limit, and a [`Budget`] enforces a part of it.
 
 #![warn(missing_docs)]
 
@@ -19,6 +19,7 @@ mod environment;
 pub mod fair_limit;
 pub mod net;
 pub mod open_files;
+pub mod past_time;
 pub mod size;
 pub mod text;
 pub mod threads;

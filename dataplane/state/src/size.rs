@@ -1,6 +1,7 @@
 //! Estimates the memory of the parts of State. The estimates depend only on the contents, so they
 //! are equal on all replicas.
 
+use pyramid_protocol::limits::CURSOR_VALUE_BYTES_MAX;
 use pyramid_protocol::pb::stored::v1::{StreamPermissions, Subscription};
 
 /// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
@@ -17,7 +18,7 @@ pub(super) const TOMBSTONE_BYTES: usize = 16;
 
 /// The memory of a cursor without its name. It has room for the longest value and a usual owner, so
 /// that moves never add to it.
-pub(super) const CURSOR_BYTES: usize = 512;
+pub(super) const CURSOR_BYTES: usize = 384 + CURSOR_VALUE_BYTES_MAX;
 
 /// The memory of a range of lost offsets, with the spare capacity of its list.
 pub(super) const LOSS_BYTES: usize = 48;

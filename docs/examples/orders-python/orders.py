@@ -1,93 +1,59 @@
-"""Copies a stream into a SQLite table, each record exactly once and in order."""
+"""Copies a stream into a PostgreSQL table, each record exactly once and in order."""
 
-import argparse
+import asyncio
+import logging
+import os
 import signal
-import sqlite3
-import threading
-from concurrent import futures
 
 import grpc
+from psycopg_pool import AsyncConnectionPool
 
-from pyramid.v1 import push_pb2, push_pb2_grpc, types_pb2
+from handler import Handler
+from pyramid.v1.push_pb2_grpc import add_ConsumerServicer_to_server
 
-TABLES = """
-    CREATE TABLE IF NOT EXISTS orders (
-        stream TEXT NOT NULL,
-        offset INTEGER NOT NULL,
-        body BLOB NOT NULL,
-        PRIMARY KEY (stream, offset)
-    ) STRICT;
-    CREATE TABLE IF NOT EXISTS positions (
-        cursor TEXT PRIMARY KEY,
-        stream_id INTEGER NOT NULL,
-        epoch INTEGER NOT NULL,
-        offset INTEGER NOT NULL
-    ) STRICT;
-"""
+# Further shards wait for a connection. PostgreSQL allows 100 by default, for all Pods together.
+CONNECTIONS_MAX = 16
+CONNECT_TIMEOUT_SECONDS = 5
+POOL_WAIT_SECONDS = 10
+SHUTDOWN_GRACE_SECONDS = 30
 
 
-class Consumer(push_pb2_grpc.ConsumerServicer):
-    """Handles pushes by storing the records and the new positions in one transaction."""
-
-    def __init__(self, database):
-        self.database = database
-
-    def Push(self, push, context):
-        # The block commits even if the pusher has timed out, and the next push detects that. After
-        # an exception it rolls back, and the pusher retries with fewer records.
-        with self.database as database:
-            database.execute("BEGIN IMMEDIATE")  # This takes the write lock before the comparison.
-            query = "SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?"
-            row = database.execute(query, [push.cursor]).fetchone()
-            stored = row and types_pb2.Position(stream_id=row[0], epoch=row[1], offset=row[2])
-            if stored != (push.base if push.HasField("base") else None):
-                return push_pb2.PushResponse(wrong_offset=push_pb2.WrongOffset(stored=stored))
-            rows = (
-                (push.stream, offset, record.value)
-                for batch in push.batches
-                for offset, record in enumerate(batch.records, batch.base_offset)
-            )
-            database.executemany("INSERT INTO orders VALUES (?, ?, ?)", rows)
-            rows = ((name, at.stream_id, at.epoch, at.offset) for name, at in push.positions.items())
-            database.executemany("REPLACE INTO positions VALUES (?, ?, ?, ?)", rows)
-        return push_pb2.PushResponse(accepted=push_pb2.Accepted(next=push.next))
+def create_pool(url):
+    return AsyncConnectionPool(
+        url,
+        open=False,
+        min_size=1,
+        max_size=CONNECTIONS_MAX,
+        timeout=POOL_WAIT_SECONDS,
+        # Leave further attempts to the next push, because the pool's backoff grows to minutes.
+        reconnect_timeout=POOL_WAIT_SECONDS,
+        kwargs={
+            "connect_timeout": CONNECT_TIMEOUT_SECONDS,
+            "prepare_threshold": None,  # Not every PgBouncer supports named prepared statements.
+        },
+    )
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--listen", default="127.0.0.1:50051", help="address to accept pushes on")
-    parser.add_argument("--database", default="orders.db", help="SQLite file or postgresql:// URL")
-    args = parser.parse_args()
+async def main():
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
 
-    if args.database.startswith("postgresql://"):
-        import postgresql
+    async with create_pool(os.environ["DATABASE_URL"]) as pool:
+        # Disable SO_REUSEPORT, so that a port conflict is an error.
+        server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+        add_ConsumerServicer_to_server(Handler(pool), server)
+        # Only the pusher in the same Pod may reach this port.
+        address = "127.0.0.1:" + os.environ.get("PORT", "50051")
+        server.add_insecure_port(address)
+        await server.start()
+        print("listening on", address, flush=True)
 
-        consumer = postgresql.Consumer(args.database)
-        threads = postgresql.CONNECTIONS
-    else:
-        # Disable implicit transactions, so that `Push` controls them.
-        database = sqlite3.connect(args.database, isolation_level=None, check_same_thread=False)
-        database.execute("PRAGMA journal_mode = WAL")
-        database.execute("PRAGMA synchronous = FULL")
-        database.executescript(TABLES)
-        # Use one thread, because the connection does not support concurrent use.
-        consumer = Consumer(database)
-        threads = 1
-
-    # Disable SO_REUSEPORT, so that a port conflict is an error.
-    server = grpc.server(futures.ThreadPoolExecutor(threads), options=[("grpc.so_reuseport", 0)])
-    push_pb2_grpc.add_ConsumerServicer_to_server(consumer, server)
-    server.add_insecure_port(args.listen)
-
-    stop = threading.Event()
-    signal.signal(signal.SIGINT, lambda *_: stop.set())
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    server.start()
-    print("listening on", args.listen, flush=True)
-    stop.wait()
-    # Let in-flight pushes finish before exiting.
-    server.stop(grace=10).wait()
+        await stop.wait()
+        # Let open pushes finish before exiting.
+        await server.stop(SHUTDOWN_GRACE_SECONDS)
 
 
 if __name__ == "__main__":
-    main()
+    logging.basicConfig()
+    asyncio.run(main())

@@ -1,94 +1,51 @@
-// Copies a stream into a SQLite table, each record exactly once and in order.
+// Copies a stream into a PostgreSQL table, each record exactly once and in order.
 
-import { DatabaseSync } from "node:sqlite";
-import { parseArgs } from "node:util";
+import { Server, ServerCredentials, status } from "@grpc/grpc-js";
+import { Pool } from "pg";
 
-import { Server, ServerCredentials } from "@grpc/grpc-js";
-
+import { handlePush } from "./handler.ts";
 import { ConsumerService } from "./pyramid/v1/push.ts";
-import type { ConsumerServer, PushRequest, PushResponse } from "./pyramid/v1/push.ts";
-import type { Position } from "./pyramid/v1/types.ts";
+import type { ConsumerServer } from "./pyramid/v1/push.ts";
 
-const TABLES = `
-  CREATE TABLE IF NOT EXISTS orders (
-    stream TEXT NOT NULL,
-    offset INTEGER NOT NULL,
-    body BLOB NOT NULL,
-    PRIMARY KEY (stream, offset)
-  ) STRICT;
-  CREATE TABLE IF NOT EXISTS positions (
-    cursor TEXT PRIMARY KEY,
-    stream_id INTEGER NOT NULL,
-    epoch INTEGER NOT NULL,
-    offset INTEGER NOT NULL
-  ) STRICT;`;
+// Further shards wait for a connection. PostgreSQL allows 100 by default, for all Pods together.
+const CONNECTIONS_MAX = 16;
+const POOL_WAIT_MS = 10_000;
 
-const { values: args } = parseArgs({
-  options: {
-    listen: { type: "string", default: "127.0.0.1:50051" },
-    database: { type: "string", default: "orders.db" },
-  },
+if (!process.env.DATABASE_URL) {
+  throw new Error("DATABASE_URL is not set");
+}
+const pool = new Pool({
+  connectionString: process.env.DATABASE_URL,
+  max: CONNECTIONS_MAX,
+  connectionTimeoutMillis: POOL_WAIT_MS,
+  allowExitOnIdle: true, // A connection to a lost database must not delay the exit.
 });
-
-const database = new DatabaseSync(args.database, { timeout: 5_000 });
-database.exec("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL");
-database.exec(TABLES);
-const position = database.prepare(
-  "SELECT stream_id AS streamId, epoch, offset FROM positions WHERE cursor = ?",
-);
-const store = database.prepare("REPLACE INTO positions VALUES (?, ?, ?, ?)");
-const insert = database.prepare("INSERT INTO orders VALUES (?, ?, ?)");
-
-/** Handles a push. The caller wraps it in a transaction. */
-function push({ stream, cursor, base, batches, next, positions }: PushRequest): PushResponse {
-  const stored = position.get(cursor) as Position | undefined;
-  if (
-    stored?.streamId !== base?.streamId ||
-    stored?.epoch !== base?.epoch ||
-    stored?.offset !== base?.offset
-  ) {
-    return { wrongOffset: { stored } };
-  }
-  for (const { baseOffset, records } of batches) {
-    records.forEach(({ value }, i) => insert.run(stream, baseOffset + i, value));
-  }
-  for (const [name, { streamId, epoch, offset }] of Object.entries(positions)) {
-    store.run(name, streamId, epoch, offset);
-  }
-  return { accepted: { next } };
-}
-
-/** Runs `work` in a transaction, which is rolled back if it throws. */
-function transaction<T>(work: () => T): T {
-  database.exec("BEGIN IMMEDIATE");
-  try {
-    const result = work();
-    database.exec("COMMIT");
-    return result;
-  } catch (error) {
-    if (database.isTransaction) database.exec("ROLLBACK");
-    throw error;
-  }
-}
+// An error event without a listener ends the process. The pool repeats those of idle connections.
+pool.on("connect", (client) => {
+  client.on("error", (error) => console.error("database connection lost:", error.message));
+});
+pool.on("error", () => {});
 
 const consumer: ConsumerServer = {
-  push(call, callback) {
-    // The pusher retries after an error.
+  async push(call, respond) {
     try {
-      callback(null, transaction(() => push(call.request)));
+      respond(null, await handlePush(pool, call.request));
     } catch (error) {
-      callback(error as Error);
+      console.error("push failed:", error);
+      respond({ code: status.UNKNOWN, details: String(error) });
     }
   },
 };
 
 const server = new Server();
 server.addService(ConsumerService, consumer);
-server.bindAsync(args.listen, ServerCredentials.createInsecure(), (error) => {
+// Only the pusher in the same Pod may reach this port.
+const address = `127.0.0.1:${process.env.PORT ?? 50051}`;
+server.bindAsync(address, ServerCredentials.createInsecure(), (error) => {
   if (error) throw error;
-  console.log("listening on", args.listen);
+  console.log("listening on", address);
 });
 
-// Let in-flight pushes finish before exiting.
-const stop = () => server.tryShutdown(() => database.close());
+// Let open pushes finish before exiting.
+const stop = () => server.tryShutdown(() => pool.end());
 process.once("SIGINT", stop).once("SIGTERM", stop);

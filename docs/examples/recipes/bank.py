@@ -1,8 +1,12 @@
-"""A bank whose source of truth is a stream. Run it for the projection, and import it for the commands."""
+"""A bank whose source of truth is a stream. Run it for the projection, and import it for the commands.
+
+First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
+"""
 
 import json
 import os
 import time
+from base64 import b64decode
 from contextlib import suppress
 from urllib.parse import quote
 
@@ -10,40 +14,53 @@ import httpx
 import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
+from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
-STREAM = os.environ.get("STREAM", "accounts")  # On Kubernetes, this includes the namespace.
+PUSHER = os.environ.get("PYRAMID_PUSHER", "http://127.0.0.1:7410")
+# On Kubernetes, both names include the namespace.
+STREAM = os.environ.get("STREAM", "accounts")
+SUBSCRIPTION = os.environ.get("SUBSCRIPTION", "dev-accounts")
+CURSOR = f"{SUBSCRIPTION}:{STREAM}"
 PATH = f"/streams/{quote(STREAM, safe='')}"
-TABLES = """CREATE TABLE IF NOT EXISTS positions (cursor text PRIMARY KEY, position text NOT NULL);
-            CREATE TABLE IF NOT EXISTS balances (account text PRIMARY KEY, cents numeric NOT NULL);
+ID_BYTES_MAX = 255
+TABLES = """CREATE TABLE IF NOT EXISTS balances (account text PRIMARY KEY, cents numeric NOT NULL);
             CREATE TABLE IF NOT EXISTS commands (id text PRIMARY KEY)"""
-START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
-ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
-STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
+ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 ADD = """INSERT INTO balances VALUES (%(account)s, %(cents)s)
          ON CONFLICT (account) DO UPDATE SET cents = balances.cents + excluded.cents"""
 # This is one statement, so that the state is exactly that at the position.
 LOAD = """SELECT position, EXISTS (SELECT FROM commands WHERE id = %s),
                  (SELECT coalesce(json_object_agg(account, cents), '{}') FROM balances WHERE account = ANY(%s))
-          FROM positions WHERE cursor = %s"""
+          FROM pyramid_positions WHERE name = %s"""
+# These options notice a database that has gone silent, and work with every version of PgBouncer.
+CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
+              "prepare_threshold": None}
 
 pushes = FastAPI()
-pool = ConnectionPool(os.environ["DATABASE_URL"], max_size=16, open=True)
-pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=16, open=True)
+pyramid = httpx.Client(base_url=f"{PUSHER}/v1", headers={"Pyramid-Version": "1"}, timeout=60, trust_env=False)
+
+
+def parse_event(record):
+    event = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
+    return event | {"account": record["key"]}
 
 
 @pushes.post("/")
 def project(push: dict, request: Request):
     if "Origin" in request.headers:
         return JSONResponse({}, 403)  # Only a web page sends this header.
-    with pool.connection() as db:
-        if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
-            row = db.execute("SELECT position FROM positions WHERE cursor = %(cursor)s", push).fetchone()
-            return JSONResponse({"position": row and row[0]}, 409)
-        events = [json.loads(record["value"]) | {"account": record["key"]} for record in push["records"]]
+    # The block is one transaction. It commits at its end, and rolls back after an exception.
+    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
+        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
+        if not matched:
+            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
+        events = [parse_event(record) for record in push["records"]]
+        # psycopg sends each of these as one batch.
         db.cursor().executemany(ADD, events)
         db.cursor().executemany("INSERT INTO commands VALUES (%(command)s) ON CONFLICT DO NOTHING", events)
-        db.cursor().executemany(STORE, push["positions"].items())
     return {"position": push["next"]}
 
 
@@ -59,15 +76,23 @@ def transfer(command, source, target, cents):
     return execute(command, {source: -cents, target: cents})
 
 
+def check_id(text):
+    """An event that the database refuses would stop the projection, so it must not be appended."""
+    if "\0" in text or not 0 < len(text.encode()) <= ID_BYTES_MAX:
+        raise ValueError(f"the id of a command or an account needs 1 to {ID_BYTES_MAX} bytes, and no NUL")
+
+
 def execute(command, changes):
     """Changes the balances once per command id. Returns False if one would become negative."""
+    for text in [command, *changes]:
+        check_id(text)
     events = [{"key": account, "value": json.dumps({"command": command, "cents": cents})} for account, cents in changes.items()]
     has_caught_up = False
     while True:
         with pool.connection() as db:
-            row = db.execute(LOAD, [command, list(changes), STREAM]).fetchone()
+            row = db.execute(LOAD, [command, list(changes), CURSOR]).fetchone()
         if not row:
-            raise RuntimeError(f"the projection has no position for {STREAM}; check STREAM and the subscription")
+            raise RuntimeError(f"the projection has no position for {CURSOR}; check SUBSCRIPTION and STREAM")
         position, is_done, balances = row
         if is_done:
             return True  # An earlier attempt was written, and its response was lost.
@@ -101,5 +126,6 @@ def send(method, path, **options):
 
 if __name__ == "__main__":
     with pool.connection() as db:
+        db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
         db.execute(TABLES)
-    uvicorn.run(pushes, host="127.0.0.1", port=8081, access_log=False)
+    uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -1,3 +1,4 @@
+import os
 import sqlite3
 from base64 import b64decode
 from flask import Flask, request
@@ -5,7 +6,7 @@ from flask import Flask, request
 app = Flask(__name__)
 db = sqlite3.connect("consumer.db", check_same_thread=False)
 db.execute("CREATE TABLE IF NOT EXISTS orders (body TEXT)")
-db.execute("CREATE TABLE IF NOT EXISTS positions (cursor TEXT PRIMARY KEY, position TEXT)")
+db.execute("CREATE TABLE IF NOT EXISTS pyramid_positions (name TEXT PRIMARY KEY, position TEXT NOT NULL)")
 
 @app.post("/")
 def handle():
@@ -13,14 +14,15 @@ def handle():
         return {}, 403  # Only a web page sends this header.
     push = request.json
     with db:  # The records and the positions are stored in one transaction.
-        db.execute("BEGIN IMMEDIATE")
-        (stored,) = db.execute("SELECT max(position) FROM positions WHERE cursor = :cursor", push).fetchone()
+        db.execute("BEGIN IMMEDIATE")  # Only SQLite locks here. For other databases, see `pyramid sql`.
+        row = db.execute("SELECT position FROM pyramid_positions WHERE name = :cursor", push).fetchone()
+        stored = row[0] if row else None
         if stored != push["base"]:
             return {"position": stored}, 409  # The pusher continues from there.
         for record in push["records"]:
             body = record["value"] if "value" in record else b64decode(record["value_base64"])
             db.execute("INSERT INTO orders VALUES (?)", [body])
-        db.executemany("REPLACE INTO positions VALUES (?, ?)", push["positions"].items())
+        db.executemany("REPLACE INTO pyramid_positions VALUES (?, ?)", push["positions"].items())
     return {"position": push["next"]}
 
-app.run("127.0.0.1", 8081, threaded=False)
+app.run("127.0.0.1", int(os.environ.get("PORT", 8081)), threaded=False)

@@ -1,25 +1,46 @@
-"""Prices each order with a slow call. The customers of a push are handled in parallel, each in order."""
+"""Prices each order with a slow call. The customers of a push are handled in parallel, each in order.
+
+First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
+"""
 
 import json
 import os
 import time
+from base64 import b64decode
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
+from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
-pushes = FastAPI()
-pool = ConnectionPool(os.environ["DATABASE_URL"], max_size=32, open=True)  # One connection per shard.
-with pool.connection() as db:
-    db.execute("""CREATE TABLE IF NOT EXISTS positions (cursor text PRIMARY KEY, position text NOT NULL);
-                  CREATE TABLE IF NOT EXISTS invoices (id bigserial PRIMARY KEY, invoice json NOT NULL)""")
+CUSTOMER_BYTES_MAX = 255
+CENTS_MAX = 10**15
+TABLES = "CREATE TABLE IF NOT EXISTS invoices (id bigserial PRIMARY KEY, invoice json NOT NULL)"
+ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
+# These options notice a database that has gone silent, and work with every version of PgBouncer.
+CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
+              "prepare_threshold": None}
 
-START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
-ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
-STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
+# This application serves only the pusher. Your public API is another one, on another port.
+pushes = FastAPI()
+# The pool has a connection for each of 32 shards, and some for probes.
+pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36, open=True)
+with pool.connection() as db:
+    db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
+    db.execute(TABLES)
+
+
+def parse_order(record):
+    """Returns the customer and the amount. It refuses all that the database would, so no batch fails."""
+    order = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
+    customer = str(order["customer"])
+    cents = int(order["cents"])
+    if "\0" in customer or len(customer.encode()) > CUSTOMER_BYTES_MAX or abs(cents) > CENTS_MAX:
+        raise ValueError("invalid customer or amount")
+    return customer, cents
 
 
 def price(customer, cents):
@@ -27,28 +48,35 @@ def price(customer, cents):
     return json.dumps({"customer": customer, "cents": cents, "tax": cents // 5})
 
 
+def price_in_order(customer, amounts):
+    return [price(customer, cents) for cents in amounts]
+
+
 @pushes.post("/")
 def handle(push: dict, request: Request):
     if "Origin" in request.headers:
         return JSONResponse({}, 403)  # Only a web page sends this header.
-    with pool.connection() as db:
-        if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
-            row = db.execute("SELECT position FROM positions WHERE cursor = %(cursor)s", push).fetchone()
-            return JSONResponse({"position": row and row[0]}, 409)
+    # The block is one transaction. It commits at its end, and rolls back after an exception.
+    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
+        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
+        if not matched:
+            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
         orders = defaultdict(list)
         for record in push["records"]:
             try:
-                order = json.loads(record["value"])
-                orders[str(order["customer"])].append(int(order["cents"]))
-            except (KeyError, TypeError, ValueError, OverflowError) as error:
+                customer, cents = parse_order(record)
+            except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
                 db.rollback()
-                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r}"}, 422)
-        # The block waits for all threads, also after an error, so a retry never overlaps with them.
+                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
+            orders[customer].append(cents)
+        # The block waits for all threads, also after an error, so none outlives the response.
         with ThreadPoolExecutor(64) as threads:
-            groups = threads.map(lambda key: [price(key, cents) for cents in orders[key]], orders)
-        db.cursor().executemany("INSERT INTO invoices (invoice) VALUES (%s)", [[it] for group in groups for it in group])
-        db.cursor().executemany(STORE, push["positions"].items())
+            groups = threads.map(price_in_order, orders.keys(), orders.values())
+        invoices = [invoice for group in groups for invoice in group]
+        if invoices:
+            db.execute("INSERT INTO invoices (invoice) SELECT unnest(%s::json[])", [invoices])
     return {"position": push["next"]}
 
 
-uvicorn.run(pushes, host="127.0.0.1", port=8081, access_log=False)
+uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -1,4 +1,7 @@
-"""Stores each order in PostgreSQL exactly once, also if it was parked first."""
+"""Stores each order in PostgreSQL exactly once, also if it was parked first.
+
+First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
+"""
 
 import json
 import os
@@ -8,74 +11,91 @@ from hashlib import sha256
 import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
-from psycopg import DataError
+from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
-pushes = FastAPI()
-pool = ConnectionPool(os.environ["DATABASE_URL"], max_size=32, open=True)  # One connection per shard.
-with pool.connection() as db:
-    db.execute("""CREATE TABLE IF NOT EXISTS positions (cursor text PRIMARY KEY, position text NOT NULL);
-                  CREATE TABLE IF NOT EXISTS missed (position text PRIMARY KEY);
-                  CREATE TABLE IF NOT EXISTS orders (customer text NOT NULL, cents bigint NOT NULL)""")
-
 PARKING_STREAM = os.environ.get("PARKING_STREAM", "orders-parked")
-START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
-ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
-STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
 SPLIT_MARKER = 9007199254740000  # The offset of a marker is this plus the number of shards.
+CUSTOMER_BYTES_MAX = 255
+CENTS_MAX = 10**15
+TABLES = """CREATE TABLE IF NOT EXISTS missed (subscription text, position text, PRIMARY KEY (subscription, position));
+            CREATE TABLE IF NOT EXISTS orders (customer text NOT NULL, cents bigint NOT NULL)"""
+ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
+ADD_MISSED = "INSERT INTO missed VALUES (%s, %s) ON CONFLICT DO NOTHING"
+REMOVE_MISSED = "DELETE FROM missed WHERE subscription = %s AND position = %s"
+# These options notice a database that has gone silent, and work with every version of PgBouncer.
+CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
+              "prepare_threshold": None}
+
+# This application serves only the pusher. Your public API is another one, on another port.
+pushes = FastAPI()
+# The pool has a connection for each of 32 shards, and some for probes.
+pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36, open=True)
+with pool.connection() as db:
+    db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
+    db.execute(TABLES)
 
 
-def stored(db, cursor):
-    row = db.execute("SELECT position FROM positions WHERE cursor = %s", [cursor]).fetchone()
-    return row and row[0]
+def parse_order(record):
+    """Returns the customer and the amount. It refuses all that the database would, so no batch fails."""
+    order = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
+    customer = str(order["customer"])
+    cents = int(order["cents"])
+    if "\0" in customer or len(customer.encode()) > CUSTOMER_BYTES_MAX or abs(cents) > CENTS_MAX:
+        raise ValueError("invalid customer or amount")
+    return customer, cents
 
 
-def position_of_shard(db, stream, record):
-    """Returns the position of the shard of `stream` that has the record's key."""
-    key = record["key"].encode() if "key" in record else b64decode(record.get("key_base64", ""))
-    position = stored(db, stream)
-    while position and (shards := int(position.split(":")[2]) - SPLIT_MARKER) > 0:
-        position = stored(db, f"{stream}#{sha256(key).digest()[0] % shards}/{shards}")
-    return position
-
-
-def may_reach(position, original):
-    """Returns whether a later push can still deliver or omit the record at `original`."""
-    if position is None:
-        return True
-    (stream, epoch, offset), wanted = [[int(n) for n in it.split(":")] for it in (position, original)]
-    return stream == wanted[0] and epoch <= wanted[1] and offset <= wanted[2]
+def is_original_pending(db, copy, headers):
+    """Returns whether the subscription that parked a record can still deliver or omit the original."""
+    key = copy["key"].encode() if "key" in copy else b64decode(copy.get("key_base64", ""))
+    parked_stream_id, parked_epoch, parked_offset = map(int, headers["parked-position"].split(":"))
+    unsplit = f"{headers['parked-subscription']}:{headers['parked-stream']}"
+    cursor = unsplit
+    # Follow the split markers to the shard of the key.
+    while row := db.execute("SELECT position FROM pyramid_positions WHERE name = %s", [cursor]).fetchone():
+        if row[0] == "renamed":
+            return False  # No push under the old name is accepted any more.
+        stream_id, epoch, offset = map(int, row[0].split(":"))
+        if offset <= SPLIT_MARKER:
+            return stream_id == parked_stream_id and epoch <= parked_epoch and offset <= parked_offset
+        shards = offset - SPLIT_MARKER
+        cursor = f"{unsplit}#{sha256(key).digest()[0] % shards}/{shards}"
+    return True
 
 
 @pushes.post("/")
 def handle(push: dict, request: Request):
     if "Origin" in request.headers:
         return JSONResponse({}, 403)  # Only a web page sends this header.
-    with pool.connection() as db:
-        if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
-            return JSONResponse({"position": stored(db, push["cursor"])}, 409)
+    # The block is one transaction. It commits at its end, and rolls back after an exception.
+    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
+        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
+        if not matched:
+            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
         if push.get("omitted", {}).get("cause") == "parked":
-            db.execute("INSERT INTO missed VALUES (%(position)s) ON CONFLICT DO NOTHING", push["omitted"])
+            db.execute(ADD_MISSED, [push["subscription"], push["omitted"]["position"]])
+        orders = []
         for record in push["records"]:
             headers = {header["name"]: header.get("value") for header in record["headers"]}
-            if ("parked-position" in headers) != (push["stream"] == PARKING_STREAM):
+            is_copy = "parked-position" in headers
+            if is_copy != (push["stream"] == PARKING_STREAM):
                 db.rollback()
                 return JSONResponse({"error": f"parked copies, and only they, must come from PARKING_STREAM ({PARKING_STREAM})"}, 500)
-            if push["stream"] == PARKING_STREAM:
-                original = headers["parked-position"]
-                if may_reach(position_of_shard(db, headers["parked-stream"], record), original):
+            if is_copy:
+                if is_original_pending(db, record, headers):
                     db.rollback()
                     return JSONResponse({}, 503)
-                if db.execute("DELETE FROM missed WHERE position = %s", [original]).rowcount == 0:
+                if db.execute(REMOVE_MISSED, [headers["parked-subscription"], headers["parked-position"]]).rowcount == 0:
                     continue  # The original or an earlier copy was applied.
             try:
-                order = json.loads(record["value"])
-                db.execute("INSERT INTO orders VALUES (%s, %s)", [str(order["customer"]), int(order["cents"])])
-            except (KeyError, TypeError, ValueError, OverflowError, DataError) as error:
+                orders.append(parse_order(record))
+            except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
                 db.rollback()
-                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r}"}, 422)
-        db.cursor().executemany(STORE, push["positions"].items())
+                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
+        db.cursor().executemany("INSERT INTO orders VALUES (%s, %s)", orders)  # psycopg sends this as one batch.
     return {"position": push["next"]}
 
 
-uvicorn.run(pushes, host="127.0.0.1", port=8081, access_log=False)
+uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -9,6 +9,7 @@ from urllib.parse import quote
 import duckdb
 import httpx
 
+PUSHER = os.environ.get("PYRAMID_PUSHER", "http://127.0.0.1:7410")
 FILE_BYTES_MAX = 100_000_000  # The size of one file's records, before compression.
 CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, key, key_base64, value, value_base64, headers
                    FROM read_ndjson('.new.jsonl', columns = {
@@ -28,7 +29,7 @@ def exit_on_error(response):
         sys.exit(f"{directory} holds another stream, or an earlier one of this name" if "STREAM_RECREATED" in error else error)
 
 
-pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60,
+pyramid = httpx.Client(base_url=f"{PUSHER}/v1", headers={"Pyramid-Version": "1"}, timeout=60, trust_env=False,
                        event_hooks={"response": [exit_on_error]})
 end = pyramid.get(stream).json()["next_offset"]
 os.makedirs(directory, exist_ok=True)

@@ -1,49 +1,71 @@
-"""Adds up the orders of each customer in PostgreSQL."""
+"""Adds up the orders of each customer in PostgreSQL.
+
+First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
+"""
 
 import json
 import os
+from base64 import b64decode
+from collections import Counter
 
 import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
-from psycopg import DataError
+from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
+
+CUSTOMER_BYTES_MAX = 255
+CENTS_MAX = 10**15
+TABLES = "CREATE TABLE IF NOT EXISTS totals (customer text PRIMARY KEY, cents numeric NOT NULL)"
+ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
+# One statement writes a whole push. The database adds, so shards that share a row lose no update.
+# They lock their rows in the same order, so they cannot deadlock.
+ADD = """INSERT INTO totals SELECT * FROM unnest(%s::text[], %s::numeric[]) ORDER BY 1
+         ON CONFLICT (customer) DO UPDATE SET cents = totals.cents + excluded.cents"""
+# These options notice a database that has gone silent, and work with every version of PgBouncer.
+CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
+              "prepare_threshold": None}
 
 # This application serves only the pusher. Your public API is another one, on another port.
 pushes = FastAPI()
-pool = ConnectionPool(os.environ["DATABASE_URL"], max_size=32, open=True)  # One connection per shard.
+# The pool has a connection for each of 32 shards, and some for probes.
+pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36, open=True)
 with pool.connection() as db:
-    db.execute("""CREATE TABLE IF NOT EXISTS positions (cursor text PRIMARY KEY, position text NOT NULL);
-                  CREATE TABLE IF NOT EXISTS totals (customer text PRIMARY KEY, cents bigint NOT NULL)""")
+    db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
+    db.execute(TABLES)
 
-START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
-ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
-STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
-ADD = "INSERT INTO totals VALUES (%s, %s) ON CONFLICT (customer) DO UPDATE SET cents = totals.cents + excluded.cents"
+
+def parse_order(record):
+    """Returns the customer and the amount. It refuses all that the database would, so no batch fails."""
+    order = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
+    customer = str(order["customer"])
+    cents = int(order["cents"])
+    if "\0" in customer or len(customer.encode()) > CUSTOMER_BYTES_MAX or abs(cents) > CENTS_MAX:
+        raise ValueError("invalid customer or amount")
+    return customer, cents
 
 
 @pushes.post("/")
 def handle(push: dict, request: Request):
     if "Origin" in request.headers:
         return JSONResponse({}, 403)  # Only a web page sends this header.
-    with pool.connection() as db:
-        # This compares the position, and locks it until the commit at the end of the block.
-        if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
-            row = db.execute("SELECT position FROM positions WHERE cursor = %(cursor)s", push).fetchone()
-            return JSONResponse({"position": row and row[0]}, 409)
-        try:
-            orders = []
-            for record in push["records"]:
-                order = json.loads(record["value"])
-                orders.append((str(order["customer"]), int(order["cents"]), record))
-            # All pushes lock their rows in the same order, so parallel ones cannot deadlock.
-            for customer, cents, record in sorted(orders, key=lambda it: it[0]):
-                db.execute(ADD, [customer, cents])
-        except (KeyError, TypeError, ValueError, OverflowError, DataError) as error:
-            db.rollback()
-            return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r}"}, 422)
-        db.cursor().executemany(STORE, push["positions"].items())
+    # The block is one transaction. It commits at its end, and rolls back after an exception.
+    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
+        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
+        if not matched:
+            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
+        totals = Counter()
+        for record in push["records"]:
+            try:
+                customer, cents = parse_order(record)
+            except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
+                db.rollback()
+                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
+            totals[customer] += cents
+        if totals:
+            db.execute(ADD, [list(totals.keys()), list(totals.values())])
     return {"position": push["next"]}
 
 
-uvicorn.run(pushes, host="127.0.0.1", port=8081, access_log=False)
+uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -1,9 +1,12 @@
 """Continues an OpenTelemetry trace from the producer of a record to its consumer."""
 
+import os
+
 import httpx
 from opentelemetry import propagate, trace
 
-pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+PUSHER = os.environ.get("PYRAMID_PUSHER", "http://127.0.0.1:7410")
+pyramid = httpx.Client(base_url=f"{PUSHER}/v1", headers={"Pyramid-Version": "1"}, timeout=60, trust_env=False)
 tracer = trace.get_tracer("orders")
 
 

@@ -21,6 +21,8 @@ DEADLINE_SECONDS = 120
 
 class TestCase(unittest.TestCase):
     maxDiff = 2000
+    deadline_seconds = DEADLINE_SECONDS
+    poll_seconds = 0.02
 
     def setUp(self):
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -50,6 +52,11 @@ class TestCase(unittest.TestCase):
         self.assertEqual(result.returncode, 0, result)
         return result.stdout
 
+    def reset_database(self, db):
+        """Leaves only Pyramid's migration in a PostgreSQL database."""
+        db.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        db.execute(self.pyramid("sql", "postgresql"))
+
     def records(self, stream):
         return [json.loads(line) for line in self.pyramid("stream", "read", stream, "--output=json").splitlines()]
 
@@ -65,8 +72,8 @@ class TestCase(unittest.TestCase):
         return (self.directory / "log").read_text()
 
     def until(self, what, condition):
-        deadline = time.monotonic() + DEADLINE_SECONDS
+        deadline = time.monotonic() + self.deadline_seconds
         while not (value := condition()):
             self.assertLess(time.monotonic(), deadline, f"timed out waiting until {what}\n{self.logged()[-3000:]}")
-            time.sleep(0.02)
+            time.sleep(self.poll_seconds)
         return value

@@ -156,6 +156,11 @@ class Api(TestCase):
         self.assert_problem(self.api.get(RECORDS, params={"offset": 9}), 416, "AHEAD_OF_STREAM", next_offset=4)
         for query in [{"offset": 1, "last": 1}, {"from": "1"}, {"form": "1:0:0"}]:
             self.assert_problem(self.api.get(RECORDS, params=query), 400, "INVALID")
+        now_ms = everything[3]["time_ms"]
+        for time_ms, cause in [(now_ms + 86_400_000, "in the future"), (now_ms // 1000, "like seconds"), (now_ms * 1000, "microseconds")]:
+            response = self.api.get(RECORDS, params={"time_ms": time_ms})
+            self.assert_problem(response, 400, "INVALID")
+            self.assertIn(cause, response.json()["detail"])
 
     def check_events(self):
         accept = {"Accept": "text/event-stream"}
@@ -172,14 +177,18 @@ class Api(TestCase):
         wait = {"position": self.api.get("/streams/orders").json()["next"], "timeout_ms": 1}
         self.assert_problem(self.api.get("/streams/orders/applied", params=wait), 504, "UNAVAILABLE", retry=True)
         pushes = queue.Queue()
+        positions = {}
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self):
                 push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 pushes.put((self.path, self.headers["Pyramid-Version"], push))
-                self.send_response_only(200)
+                is_next = positions.get(push["cursor"]) == push["base"]
+                if is_next:
+                    positions.update(push["positions"])
+                self.send_response_only(200 if is_next else 409)
                 self.end_headers()
-                self.wfile.write(json.dumps({"position": push["next"]}).encode())
+                self.wfile.write(json.dumps({"position": positions.get(push["cursor"])}).encode())
 
         server = self.enterContext(HTTPServer(("127.0.0.1", 8081), Handler))
         threading.Thread(target=server.serve_forever).start()
@@ -188,6 +197,8 @@ class Api(TestCase):
         self.assertEqual(applied.json(), {"position": wait["position"]})
         self.assertEqual(self.api.get("/streams/orders/applied", params=wait | {"key": "ann"}).json(), applied.json())
         self.assertEqual({(path, version) for path, version, _ in list(pushes.queue)}, {("/push", "1")})
+        self.assertEqual(positions, {"dev-orders:orders": wait["position"]})
+        self.assertEqual({push["timeout_ms"] for _, _, push in list(pushes.queue)}, {30000, 5000}, "of pushes and queries")
         pushed = [record for _, _, push in list(pushes.queue) for record in validate_as("Push", push)["records"]]
         self.assertEqual(pushed, self.records("orders"))
 
@@ -209,8 +220,8 @@ class Api(TestCase):
 
     def check_relay(self):
         def post(base, to, records, stream="orders", **options):
-            push = {"subscription": "s", "stream": "a", "cursor": "a", "base": base, "next": to,
-                    "positions": {"a": to}, "stream_next_offset": 9, "records": records}
+            push = {"subscription": "s", "stream": "a", "cursor": "s:a", "base": base, "next": to,
+                    "positions": {"s:a": to}, "stream_next_offset": 9, "timeout_ms": 30000, "records": records}
             return self.api.post(f"/streams/{stream}/push", json=validate_as("Push", push), **options)
 
         output = [{"key": "k", "value": "relayed"}]
@@ -249,6 +260,21 @@ class Api(TestCase):
         received = [content(to_event(record)) for record in lines(self.api.get(RECORDS))]
         self.assertEqual(received, [content(event) for event in sent] * 3)
         self.assertEqual([record["key"] for record in lines(self.api.get(RECORDS))], ["é 5%"] * 9)
+
+    def test_longest_key_and_cursor_fit_a_request_when_fully_encoded(self):
+        key = "%FF" * 2048
+        for sent, status in [(key, 200), (key + "k", 400)]:
+            self.assertEqual(self.api.post(RECORDS, content="tea", headers={"Pyramid-Key": sent}).status_code, status)
+        [record] = lines(self.api.get(f"{RECORDS}?key={key}"))
+        self.assertEqual(base64.b64decode(record["key_base64"]), b"\xff" * 2048)
+
+        cursor = {"Pyramid-Cursor": "%2F" * 1024}
+        first = "%2C" * 2048
+        second = "%3A" * 2048
+        for base, next_value, status in [("", first, 200), (first, second + "v", 400), (first, second, 200)]:
+            move = cursor | {"Pyramid-Cursor-Base": base, "Pyramid-Cursor-Next": next_value}
+            self.assertEqual(self.api.post(RECORDS, headers=move).status_code, status)
+        self.assertEqual(self.api.post(RECORDS, headers=cursor).json()["cursor_value"], ":" * 2048)
 
     def test_forged_and_oversized_requests_are_refused(self):
         for method in ["GET", "POST", "OPTIONS"]:

@@ -26,7 +26,7 @@ class Bank(TestCase):
     def setUp(self):
         super().setUp()
         self.db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        self.db.execute("DROP TABLE IF EXISTS positions, balances, commands")
+        self.reset_database(self.db)
         self.random = random.Random(72)
         # These map a command id to its events, and to the outcome that a client has reported.
         self.events, self.outcomes = {}, {}
@@ -99,6 +99,10 @@ class Bank(TestCase):
         self.outcomes["overdraw"] = bank["transfer"]("overdraw", "new", ACCOUNTS[0], 1)
         self.assertEqual([self.outcomes[it] for it in ["deposit", "spend", "overdraw"]], [True, True, False])
         self.assertRaises(ValueError, bank["transfer"], "mint", "new", "new", 1)
+        self.assertFalse(bank["transfer"]("a" * 255, "a" * 255, "new", 1))
+        for invalid in ["", "é" * 128, "\0", "\ud83d"]:
+            self.assertRaises(ValueError, bank["deposit"], invalid, "new", 1)
+            self.assertRaises(ValueError, bank["deposit"], "invalid", invalid, 1)
 
     def check_log(self):
         """The log has each successful command once and no other, and no balance is ever negative."""

@@ -87,7 +87,7 @@ class Pages(ConsoleTestCase):
     def test_poison_is_found_and_records_are_followed_through_a_failover(self):
         self.start("orders", "--database=billing.db", f"--reject={POISON}")
         self.start("orders", "--database=search.db", "--listen=127.0.0.1:50052")
-        self.start_dev("--replicas=3", "--subscribe=orders=50051", "--subscribe=orders=50052")
+        self.start_dev("--replicas=3", "--subscribe=orders=50051", "--subscribe=dev-orders-2:orders=50052")
         self.open(self.dev["console"])
         self.shows("Everything is well")
         self.pyramid("stream", "append", "orders", "--header=source=shop", input=ORDERS)
@@ -309,18 +309,22 @@ class Pages(ConsoleTestCase):
     def test_keys_are_shown_searched_and_copied(self):
         self.start_dev()
         self.pyramid("stream", "create", "orders")
-        keys = [{"key": HOSTILE}, {"key_base64": "/wA="}, {}, {"key": HOSTILE + "2"}, {"key": HOSTILE}]
-        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps(it | {"value": "tea"}) for it in keys))
+        spellings = [HOSTILE.replace(" ", "%20"), "%FF%00", "Zü%25%2B%00"]
+        for key in spellings:
+            self.pyramid("stream", "append", "orders", "tea", f"--key={key}")
+        self.pyramid("stream", "append", "orders", "tea")
+        self.pyramid("stream", "append", "orders", "tea", f"--key={HOSTILE}2")
         self.open(self.dev["console"] + "#stream?name=orders")
-        expect(self.main.locator("summary .key")).to_have_text([HOSTILE, "hex ff 00", HOSTILE + "2", HOSTILE])
-        for number, expected in enumerate([HOSTILE, "/wA="]):
+        for number, key in enumerate(spellings):
+            expect(self.main.locator("summary .key")).to_have_text([*spellings, spellings[0] + "2"])
             row = self.main.locator("details").nth(number)
             row.locator("summary").click()
             row.get_by_role("button", name="Copy key").click()
-            self.until("it is copied", lambda: self.page.evaluate("navigator.clipboard.readText()") == expected)
-        self.click("All records with this key")
-        self.shows("2 found in 5 records")
-        expect(self.page.get_by_label("Key", exact=True)).to_have_value(HOSTILE)
+            self.until("it is copied", lambda: self.page.evaluate("navigator.clipboard.readText()") == key)
+            self.click("All records with this key")
+            self.shows("1 found in 5 records")
+            expect(self.page.get_by_label("Key", exact=True)).to_have_value(key)
+            self.page.go_back()
 
     def test_cursors_and_their_loss_are_shown(self):
         self.start_dev()

@@ -1,15 +1,14 @@
 """Runs the recipes that use cursors through kills, a full trim of their output, and a recovery."""
 
 import json
-import os
+import re
 import shutil
 import signal
 from urllib.parse import quote
 
-import psycopg
 from confluent_kafka import Producer
 
-from harness import RECIPES, TestCase
+from harness import RECIPES, ROOT, TestCase
 
 
 class Scenario(TestCase):
@@ -99,10 +98,10 @@ class Scenario(TestCase):
 class Relay(Scenario):
     output, command, dev_flags = "large-orders", [RECIPES / "relay.py"], ["-f", "app.yaml"]
 
-    def write_manifest(self, shards):
+    def write_manifest(self, shards, name="relay"):
         spec = {"streams": [{"name": "orders"}], "target": {"protocol": "HTTP", "port": 8081},
                 "delivery": {"mode": "Exclusive", "shards": shards, "maxPushRecords": 25}}
-        manifest = {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "relay"}, "spec": spec}
+        manifest = {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": name}, "spec": spec}
         (self.directory / "app.yaml").write_text(json.dumps(manifest))
 
     def send(self, orders):
@@ -112,6 +111,40 @@ class Relay(Scenario):
     def cursor(self, name):
         return self.api.post("/streams/large-orders/records", headers={"Pyramid-Cursor": quote(name)}).json()["cursor_value"]
 
+    def check_rename(self):
+        guide = (ROOT / "docs/guides/change-a-database.md").read_text()
+        script = guide.split("## Rename the subscription of a relay")[1].split("```bash")[1].split("```")[0]
+        self.pyramid("sub", "pause", "relay")
+        self.kill()
+        self.feed()
+        renamed = self.run_command("bash", "-e", "-c", script.replace("shop/", ""))
+        self.assertEqual(renamed.returncode, 0, renamed)
+        # The old subscription can no longer append.
+        self.pyramid("sub", "resume", "relay")
+        self.run_until("the old name is refused", lambda: "renamed" in self.pyramid("sub", "status", "relay", "--output=json"))
+        self.dev_process.terminate()
+        self.dev_process.wait()
+        self.write_manifest(shards=4, name="filter")
+        self.start_writer()
+        self.assert_exact()
+
+    def test_advice_replaces_text_and_binary_members(self):
+        advice = {}
+        exec(re.findall("(?s)```python\n(.*?)```", (ROOT / "docs/guides/relay.md").read_text())[-1], advice)
+        replace = advice["replace"]
+        self.start_dev()
+        self.pyramid("stream", "create", "orders", self.output)
+        for key, value in [("ann", b"tea"), ("%00%C8", b"\xff")]:
+            self.api.post("/streams/orders/records", content=value, headers={"Pyramid-Key": key}).raise_for_status()
+        stream = self.api.get("/streams/orders").json()
+        self.pyramid("stream", "cursor", "set", self.output, "relay:orders", stream["first"])
+        outputs = [replace(record, member, b"new") for record in self.records("orders") for member in ["key", "value"]]
+        push = {"subscription": "relay", "stream": "orders", "cursor": "relay:orders", "base": stream["first"], "next": stream["next"],
+                "positions": {"relay:orders": stream["next"]}, "records": outputs}
+        self.api.post(f"/streams/{self.output}/push", json=push).raise_for_status()
+        stored = [(it.get("key") or it["key_base64"], it.get("value") or it["value_base64"]) for it in self.records(self.output)]
+        self.assertEqual(stored, [("new", "tea"), ("ann", "new"), ("new", "/w=="), ("AMg=", "new")])
+
     def test_relay(self):
         self.write_manifest(shards=1)
         self.start_writer()
@@ -119,63 +152,23 @@ class Relay(Scenario):
         self.feed()
         self.run_until("the unsplit relay makes progress", self.end)
         self.assertEqual(self.api.post("http://127.0.0.1:8081/", json={}, headers={"Origin": "null"}).status_code, 403)
-        self.write_manifest(shards=4)
-        self.run_until("the cursor is split", lambda: self.cursor("relay/orders#3/4"))
-        self.assertRegex(self.cursor("relay/orders"), ":9007199254740004$")
+        self.pyramid("sub", "scale", "relay", "--shards=4", "--yes")
+        self.run_until("the cursor is split", lambda: self.cursor("relay:orders#3/4"))
+        self.assertRegex(self.cursor("relay:orders"), ":9007199254740004$")
         self.check_kills()
+        self.check_rename()
         self.check_trim()
         self.check_recovery()
-
-
-class Outbox(Scenario):
-    copies, command = 2, [RECIPES / "outbox.py"]
-
-    def send(self, orders, db=None):
-        rows = [[it["customer"] for it in orders], list(map(json.dumps, orders))]
-        (db or self.db).execute("INSERT INTO outbox (key, value) SELECT * FROM unnest(%s::text[], %s::text[])", rows)
-        with self.db.transaction(force_rollback=True):
-            self.db.execute("INSERT INTO outbox (value) VALUES ('rolled back')")
-        return orders
-
-    def test_outbox(self):
-        self.db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        self.db.execute("DROP TABLE IF EXISTS outbox, backup")
-        self.start_writer()
-        self.pyramid("stream", "create", self.output)
-        self.run_until("the table exists", lambda: self.db.execute("SELECT to_regclass('outbox')").fetchone()[0])
-        # This row has the lowest id, and is committed last.
-        with psycopg.connect(os.environ["DATABASE_URL"]) as slow:
-            late = self.send([{"customer": "slow"}], slow)
-            self.check_kills()
-        self.expected += late
-        self.assert_exact()
-
-        # A day later, only the row that the cursor names is left.
-        self.kill()
-        self.db.execute("UPDATE outbox SET sent = now() - interval '25 hours'")
-        self.run_until("the old rows are deleted", lambda: self.db.execute("SELECT FROM outbox").rowcount == 1)
-        self.check_trim()
-        self.check_recovery()
-
-        # The backup has rows that are sent after it, and that get the same ids and numbers again.
-        self.kill()
-        clients = "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend'"
-        self.until("no statement can number the rows", lambda: self.db.execute(clients).rowcount == 1)
-        self.feed()
-        self.db.execute("CREATE TABLE backup AS TABLE outbox")
-        self.assert_exact()
-        self.kill()
-        self.db.execute("TRUNCATE outbox; INSERT INTO outbox TABLE backup")
-        restored = self.start_python(*self.command)
-        self.until("the program stops", restored.poll)
-        self.assertIn("was the database restored?", self.logged())
-        self.assertEqual(self.end(), len(self.expected))
 
 
 class KafkaImport(Scenario):
+    copies = 2
+
     def start_kafka(self):
-        """Returns a producer, and the settings that the import lacks. Each topic has four partitions."""
-        return Producer({"test.mock.num.brokers": 1}), {}
+        """Returns a producer, and code that adapts the import to its broker. Each topic has four partitions."""
+        # The mock broker cannot describe a topic.
+        patch = "recipe.Importer.describe_topic = lambda _: recipe.Topic('mock', range(4))"
+        return Producer({"test.mock.num.brokers": 1}), patch
 
     def send(self, orders):
         for order in orders:
@@ -184,11 +177,11 @@ class KafkaImport(Scenario):
         return orders
 
     def test_import(self):
-        self.kafka, settings = self.start_kafka()
+        self.kafka, patch = self.start_kafka()
         broker = next(iter(self.kafka.list_topics().brokers.values()))
+        shutil.copy(RECIPES / "kafka_import.py", self.directory)
         # The rounds are shorter, so that the test does not wait for 30 s after the recovery.
-        source = (RECIPES / "kafka_import.py").read_text().replace("range(300)", "range(20)")
-        source = source.replace("Consumer({", f"Consumer({settings!r} | {{")
+        source = f"import kafka_import as recipe\nrecipe.ROUND_SECONDS = 2\n{patch}\nrecipe.main()"
         self.command = ["-c", source, f"{broker.host}:{broker.port}", "orders", self.output]
         self.start_writer()
         self.pyramid("stream", "create", self.output)

@@ -7,13 +7,19 @@ import signal
 import sys
 import threading
 import time
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from subprocess import PIPE
 
 from playwright.sync_api import sync_playwright
 
 from harness import RECIPES, TestCase
 
 TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"order":{i}}', "--output=json"]
+SECOND_TARGET = "http://127.0.0.1:8082/"
+COUNT = "--count-command=curl -s 127.0.0.1:8081"
+RESTART_RULE = "The position survives a restart"
+ROLLBACK_RULE = "A push that fails has no effect"
 
 
 def with_next(push, position):
@@ -141,7 +147,7 @@ class RefusesKeys(Application):
 
 class SavesAllPositionsAtOnce(Application):
     def handle(self, push):
-        if "#" not in push["cursor"] or not push["records"]:
+        if "#" not in push["cursor"] or push["next"] == push["base"]:
             return super().handle(push)
         read = dict(self.positions)
         time.sleep(0.02)
@@ -149,6 +155,50 @@ class SavesAllPositionsAtOnce(Application):
         if response[0] == 200:
             self.positions = read | push["positions"]
         return response
+
+
+class IgnoresTheSubscription(Application):
+    def name(self, cursor):
+        return cursor.split(":", 1)[1]
+
+    def handle(self, push):
+        positions = {self.name(cursor): position for cursor, position in push["positions"].items()}
+        return super().handle(push | {"cursor": self.name(push["cursor"]), "positions": positions})
+
+
+class IgnoresCase(IgnoresTheSubscription):
+    def name(self, cursor):
+        return cursor.lower()
+
+
+class TruncatesCursors(IgnoresTheSubscription):
+    def name(self, cursor):
+        return cursor[:773]
+
+
+class AppliesWithTheNextPush(Application):
+    """Its position is ahead of its records until it accepts another push."""
+
+    queued = 0
+
+    def apply(self, push):
+        self.applied += self.queued
+        self.queued = len(push["records"]) if len(push["records"]) >= 256 else 0
+        return super().apply(push | {"records": []} if self.queued else push)
+
+
+class DropsBadRecords(Application):
+    """This one is correct, but cannot show a rollback."""
+
+    def apply(self, push):
+        return super().apply(push | {"records": [record for record in push["records"] if record["value"] != "bad"]})
+
+
+class LimitsTheRequestSize(Application):
+    """This one is correct too."""
+
+    def handle(self, push):
+        return (413, None) if len(json.dumps(push)) > 100_000 else super().handle(push)
 
 
 class AcceptsOneRecord(Application):
@@ -161,7 +211,7 @@ class AcceptsOneRecord(Application):
 
 class ChecksOnlyTheHost(Application):
     def allows(self, headers):
-        return headers["Host"] == "127.0.0.1:8081"
+        return headers["Host"].startswith("127.0.0.1:")
 
 
 class ChecksOnlyTheContentType(Application):
@@ -179,41 +229,95 @@ class ChecksAllButTheOrigin(ChecksOnlyTheHost):
         return super().allows(headers) and headers["Content-Type"] == "application/json"
 
 
+@contextmanager
+def serving(application, port):
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            status, position = application.handle(push) if application.allows(self.headers) else (403, None)
+            self.respond(status, {"position": position})
+
+        def do_GET(self):
+            self.respond(200, application.applied)
+
+        def respond(self, status, body):
+            self.send_response_only(status)
+            self.end_headers()
+            self.wfile.write(json.dumps(body).encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", port), Handler) as server:
+        server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
+        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02}).start()
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
 class Handlers(TestCase):
     def results(self, *flags):
+        """Returns the state of each rule that did not pass, and checks that the summary and the exit code agree."""
         result = self.run_command(*TEST_APP, *flags)
         rules = [json.loads(line) for line in result.stdout.splitlines()]
-        self.assertEqual((len(rules), result.returncode), (19, 3 if any(rule["fix"] for rule in rules) else 0), result)
+        states = {rule["check"]: rule["state"] for rule in rules if rule["state"] != "ok"}
+        code = 3 if "failed" in states.values() else 4 if states else 0
+        self.assertEqual((len(rules), result.returncode), (25 if "--never-rejects" in flags else 26, code), result)
         self.assertIn("warning: this writes", result.stderr)
-        return {rule["check"]: rule["state"] for rule in rules}
+        self.assertIn({0: "\nPASSED: ", 3: "\nFAILED: ", 4: "\nINCOMPLETE: "}[code], result.stderr)
+        ending = "".join(f"Not checked: {rule['check']}: {rule['message']}\n" for rule in rules if rule["state"] == "not_checked")
+        self.assertTrue(result.stderr.endswith(ending), result.stderr)
+        return states
 
-    def failed_rules(self, application):
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self):
-                push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                status, position = application.handle(push) if application.allows(self.headers) else (403, None)
-                self.respond(status, {"position": position})
+    def results_of(self, application):
+        with serving(application, 8081), serving(application, 8082):
+            return self.results(SECOND_TARGET, COUNT, "--bad-record=bad")
 
-            def do_GET(self):
-                self.respond(200, application.applied)
+    def state_of(self, check, application):
+        """Runs the test only as far as one rule."""
+        with serving(application, 8081), serving(application, 8082):
+            test_app = self.start(*TEST_APP, SECOND_TARGET, COUNT, "--bad-record=bad", stdout=PIPE)
+            state = next((rule["state"] for rule in map(json.loads, test_app.stdout) if rule["check"] == check), None)
+            test_app.kill()
+            test_app.wait()
+        return state
 
-            def respond(self, status, body):
-                self.send_response_only(status)
-                self.end_headers()
-                self.wfile.write(json.dumps(body).encode())
+    def test_correct_handlers_fail_no_rule(self):
+        for application in [Application, AcceptsOneRecord, LimitsTheRequestSize]:
+            self.assertEqual(self.results_of(application()), {RESTART_RULE: "not_checked"}, application)
+        self.assertEqual(self.results_of(DropsBadRecords()), dict.fromkeys([ROLLBACK_RULE, RESTART_RULE], "not_checked"))
 
-        with ThreadingHTTPServer(("127.0.0.1", 8081), Handler) as server:
-            server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
-            threading.Thread(target=server.serve_forever).start()
-            try:
-                results = self.results("--bad-record=bad", "--count-command", "curl -s 127.0.0.1:8081")
-            finally:
-                server.shutdown()
-        return [rule for rule, result in results.items() if result == "failed"]
+    def test_rule_does_not_pass_without_its_arguments(self):
+        application = Application()
+        common = [ROLLBACK_RULE, "Parallel shards lose no update", RESTART_RULE]
+        need_a_count = ["Records and positions are committed together", "A cancelled push takes effect once or not at all"]
+        need_two_instances = ["Two instances share their positions", "Of concurrent pushes, only one takes effect",
+                              "A first position is never replaced", "Parallel shards keep their positions"]
+        with serving(application, 8081), serving(application, 8082):
+            self.assertEqual(self.results(SECOND_TARGET), dict.fromkeys(common + need_a_count, "not_checked"))
+            self.assertEqual(self.results(COUNT), dict.fromkeys(common + need_two_instances, "not_checked"))
+
+    def test_targets_are_two_processes_on_one_database(self):
+        result = self.run_command(*TEST_APP, "http://localhost:8081/other")
+        self.assertEqual(result.returncode, 2, result)
+        self.assertIn("both targets have the same address", result.stderr)
+        with serving(Application(), 8081), serving(Application(), 8082):
+            self.assertEqual(self.results(SECOND_TARGET)["Two instances share their positions"], "failed")
+
+    def test_slow_handler_gets_no_verdict(self):
+        has_ended = threading.Event()
+
+        class Slow(Application):
+            def apply(self, push):
+                has_ended.wait()
+                return super().apply(push)
+
+        with serving(Slow(), 8081):
+            result = self.run_command(*TEST_APP, "--timeout=1s")
+            has_ended.set()
+        self.assertEqual((result.returncode, result.stdout), (1, ""))
+        self.assertIn("raise --timeout", result.stderr)
 
     def test_each_wrong_handler_fails_its_rule(self):
-        self.assertEqual(self.failed_rules(Application()), [])
-        self.assertEqual(self.failed_rules(AcceptsOneRecord()), [])
         for application, rule in [
             (ChecksOutsideTheTransaction, "Of concurrent pushes, only one takes effect"),
             (AcceptsEverything, "A repeated push has no effect"),
@@ -227,6 +331,10 @@ class Handlers(TestCase):
             (AppliesTenRecords, "Records are accepted"),
             (AppliesBeforeTheCheck, "An overlapping push has no effect"),
             (IgnoresTheCursor, "Each shard has its own position"),
+            (IgnoresTheSubscription, "Each subscription has its own position"),
+            (IgnoresCase, "Cursors are case-sensitive"),
+            (TruncatesCursors, "The longest cursor fits"),
+            (AppliesWithTheNextPush, "Records and positions are committed together"),
             (StoresOnlyNext, "A split stores a position for each shard"),
             (KeepsOldShards, "A split stores a position for each shard"),
             (OverwritesTheSplitMarker, "A split marker accepts nothing"),
@@ -238,8 +346,8 @@ class Handlers(TestCase):
             (AssumesJsonWithoutAType, "A request from a web page has no effect"),
             (ChecksAllButTheOrigin, "A request from a web page has no effect"),
         ]:
-            self.assertIn(rule, self.failed_rules(application()), application)
-        self.assertNotIn("A shard's records can have keys and gaps", self.failed_rules(IgnoresTheCursor()))
+            self.assertEqual(self.state_of(rule, application()), "failed", application)
+        self.assertEqual(self.state_of("A shard's records can have keys and gaps", IgnoresTheCursor()), "not_checked")
 
     def test_restart_shows_whether_the_position_is_durable(self):
         pid_file = self.directory / "pid"
@@ -247,18 +355,20 @@ class Handlers(TestCase):
         stop = "kill -9 $(cat pid); while curl -s 127.0.0.1:8081; do sleep 0.1; done"
         self.run_command("sh", "-c", start)
         self.addCleanup(lambda: os.kill(int(pid_file.read_text()), signal.SIGKILL))
-        results = self.results("--restart", f"{stop}; {start}")
-        self.assertEqual(list(results.values()), ["ok"] * 14 + ["not_seen"] * 4 + ["ok"])
-        self.assertEqual(self.results("--restart", "true")["The position survives a restart"], "not_seen")
+        self.start(sys.executable, RECIPES / "consumer.py", env=os.environ | {"PORT": "8082"})
+        script = 'import sqlite3; print(*sqlite3.connect("consumer.db").execute("SELECT count(*) FROM orders").fetchone())'
+        count = f"--count-command={sys.executable} -Sc '{script}'"
+        self.assertEqual(self.results(SECOND_TARGET, count, "--never-rejects", "--restart", f"{stop}; {start}"), {})
+        self.assertEqual(self.results("--restart", "true")[RESTART_RULE], "not_checked")
         results = self.results("--restart", f"{stop}; rm consumer.db*; {start}")
-        self.assertEqual(results["The position survives a restart"], "failed")
+        self.assertEqual(results[RESTART_RULE], "failed")
 
     def test_browser_cannot_push_to_the_samples(self):
         flags = ["--no-sandbox", "--host-resolver-rules=MAP attacker.test 127.0.0.1"]
         chromium = self.enterContext(sync_playwright()).chromium
         page = self.enterContext(chromium.launch(executable_path=shutil.which("chromium"), args=flags)).new_page()
         push = {"subscription": "s", "stream": "forged", "cursor": "forged", "base": None, "next": "1:0:0",
-                "positions": {"forged": "1:0:0"}, "stream_next_offset": 0, "records": []}
+                "positions": {"forged": "1:0:0"}, "stream_next_offset": 0, "timeout_ms": 30000, "records": []}
         request = {"method": "POST", "headers": {"Content-Type": "application/json"}, "body": json.dumps(push)}
         for command in [[sys.executable, RECIPES / "consumer.py"], ["orders", "--http", "--listen=127.0.0.1:8081", "--database=db"]]:
             sample = self.start(*command)

@@ -1,4 +1,4 @@
-"""Checks what `pyramid dev -f` reads, and that a reload deletes no records."""
+"""Checks what `pyramid dev -f` reads, and that a reload does nothing that cannot be undone."""
 
 import json
 import os
@@ -11,12 +11,20 @@ def stream(name, **retention):
     return {"apiVersion": "pyramid.dev/v1", "kind": "Stream", "metadata": {"name": name}, "spec": {"retention": retention}}
 
 
+def subscription(name, shards=1, port=50051):
+    spec = {"streams": [{"name": "orders"}], "target": {"port": port}, "delivery": {"shards": shards}}
+    return {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": name}, "spec": spec}
+
+
 class Manifests(TestCase):
     def streams(self):
         return [json.loads(line)["name"] for line in self.pyramid("stream", "ls", "--output=json").splitlines()]
 
     def retention_ms(self):
         return json.loads(self.pyramid("stream", "info", "orders", "--output=json"))["settings"]["retention_ms"]
+
+    def shards(self):
+        return {it["name"]: it["shard_count"] for it in map(json.loads, self.pyramid("sub", "ls", "--output=json").splitlines())}
 
     def save(self, name, document):
         count = self.logged().count("reloaded the manifests")
@@ -51,14 +59,24 @@ class Manifests(TestCase):
         self.start_dev("-f", "orders.yaml")
         self.assertEqual(self.retention_ms(), 60_000)
 
-    def test_reload_raises_the_shards_but_never_lowers_them(self):
-        def subscription(shards):
-            spec = {"streams": [{"name": "orders"}], "delivery": {"shards": shards}}
-            return {"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "billing"}, "spec": spec}
+    def test_only_a_restart_raises_the_shards(self):
+        (self.directory / "app.yaml").write_text(json.dumps(subscription("billing", 2)))
+        dev = self.start_dev("-f", "app.yaml")
+        self.save("app.yaml", subscription("search", 64, port=50052))
+        self.assertEqual(self.shards(), {"search": 1})
+        for shards in [64, 1, 4]:
+            self.save("app.yaml", subscription("billing", shards))
+            self.assertEqual(self.shards(), {"billing": 2})
+        self.assertIn("restart, or run `pyramid sub scale billing --shards 64`", self.logged())
+        self.assertIn("warning: subscription billing keeps its 2 shards", self.logged())
+        dev.kill()
+        dev.wait()
+        self.start_dev("-f", "app.yaml")
+        self.assertEqual(self.shards(), {"billing": 4})
 
-        (self.directory / "billing.yaml").write_text(json.dumps(subscription(2)))
-        self.start_dev("-f", "billing.yaml")
-        for shards, expected in [(4, 4), (1, 4), (16, 16)]:
-            self.save("billing.yaml", subscription(shards))
-            self.assertEqual(json.loads(self.pyramid("sub", "ls", "--output=json"))["shard_count"], expected)
-        self.assertIn("warning: subscription billing keeps its 4 shards", self.logged())
+    def test_reload_does_not_rename_a_subscription(self):
+        (self.directory / "app.yaml").write_text(json.dumps(subscription("billing")))
+        self.start_dev("-f", "app.yaml")
+        (self.directory / "app.yaml").write_text(json.dumps(subscription("bill")))
+        self.until("the reload fails", lambda: "does not rename subscription billing to bill," in self.logged())
+        self.assertEqual(self.shards(), {"billing": 1})

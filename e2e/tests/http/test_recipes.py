@@ -20,13 +20,14 @@ from opentelemetry.sdk.trace import TracerProvider
 from harness import DEADLINE_SECONDS, RECIPES, ROOT, TestCase
 
 ORDERS = [json.dumps({"customer": f"c{n % 7}", "cents": n * 37 % 10_000, "n": n}) for n in range(2000)]
+PARKING_CURSORS = {"orders": "billing:orders", "orders-parked": "repair:orders-parked"}
 PUSH_OVER_HTTP = "--subscribe=orders=http://127.0.0.1:8081/"
 
 
 class Recipes(TestCase):
     def database(self):
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        db.execute("DROP TABLE IF EXISTS positions, totals, invoices, missed, orders")
+        self.reset_database(db)
         return db
 
     def append_orders(self, orders):
@@ -49,6 +50,17 @@ class Recipes(TestCase):
                 program.kill()
                 program.wait()
         return program
+
+    def check_conformance(self, command, count_query, bad_record):
+        """Runs `pyramid test-app` on the running handler and a second one. The callers cover restarts."""
+        self.start(sys.executable, *command, env=os.environ | {"PORT": "8082"})
+        self.until("the second handler listens", lambda: self.run_command("curl", "127.0.0.1:8082").returncode == 0)
+        result = self.run_command(
+            "pyramid", "test-app", "http://127.0.0.1:8081/", "http://127.0.0.1:8082/", "--output=json",
+            "--record", '{"customer":"a","cents":1}', "--bad-record", bad_record,
+            "--count-command", f'psql -XAtc "{count_query}" "$DATABASE_URL"')
+        others = {it["check"]: it["state"] for it in map(json.loads, result.stdout.splitlines()) if it["state"] != "ok"}
+        self.assertEqual(others, {"The position survives a restart": "not_checked"}, result)
 
     def test_readme(self):
         readme = (ROOT / "README.md").read_text()
@@ -81,10 +93,7 @@ class Recipes(TestCase):
         names = {order["customer"] for order in orders}
         self.assertEqual(totals(), {name: sum(it["cents"] for it in orders if it["customer"] == name) for name in names})
         self.assertEqual(set(self.values("parked")), {"bad"})
-        count = f"""{sys.executable} -c 'import os, psycopg; db = psycopg.connect(os.environ["DATABASE_URL"])
-print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
-        self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count-command", count,
-                     "--bad-record", '{"customer":"a","cents":1e30}')
+        self.check_conformance([RECIPES / "projection.py"], "SELECT sum(cents) FROM totals", '{"customer":"a","cents":1e30}')
 
     def test_parked_records(self):
         db = self.database()
@@ -119,12 +128,12 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         for name in ["billing", "repair"]:
             self.pyramid("sub", "pause", name)
         self.until("both are paused", lambda: self.pyramid("sub", "status", "--output=json").count('"state":"PAUSED"') == 4)
-        db.execute("TRUNCATE positions, missed, orders")
+        db.execute("TRUNCATE pyramid_positions, missed, orders")
         self.pyramid("sub", "resume", "repair")
         self.until("the copies wait", lambda: "not ready" in self.pyramid("sub", "status", "repair"))
         self.pyramid("sub", "resume", "billing")
-        ends = {stream: self.api.get(f"/streams/{stream}").json()["next"] for stream in ["orders", "orders-parked"]}
-        self.until("the database is rebuilt", lambda: dict(rows("positions")) == ends)
+        ends = {cursor: self.api.get(f"/streams/{stream}").json()["next"] for stream, cursor in PARKING_CURSORS.items()}
+        self.until("the database is rebuilt", lambda: dict(rows("pyramid_positions")) == ends)
         self.assertEqual(rows(), expected)
 
     def test_parked_copy_from_another_stream_is_not_applied(self):
@@ -145,17 +154,17 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
 
         def start_pod(number):
             # Pod 1 rejects each 100th original, and Pod 2 each 200th. Record 99 is parked, but cannot be omitted.
-            source = (RECIPES / "parked.py").read_text().replace("port=8081", f"port=808{number}").replace(
-                'int(order["cents"])', f'int("" if push["stream"] == "orders" and (order["n"] + 1) % {100 * number} == 0 else order["cents"])'
-            ).replace('db.execute("INSERT INTO missed', 'assert not push["omitted"]["position"].endswith(":99"); db.execute("INSERT INTO missed')
+            source = (RECIPES / "parked.py").read_text().replace("8081", f"808{number}").replace(
+                'int(order["cents"])', f'int("" if not record["headers"] and (order["n"] + 1) % {100 * number} == 0 else order["cents"])'
+            ).replace('db.execute(ADD_MISSED', 'assert not push["omitted"]["position"].endswith(":99"); db.execute(ADD_MISSED')
             return [self.start_python("-c", source), self.start(
                 "pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=.pyramid/tls/pusher", f"--pod-name=pod-{number}",
                 f"--subscriptions=billing=http://127.0.0.1:808{number}/,repair=http://localhost:808{number}/",
                 "--local-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0", "--store-dir=.pyramid/objects")]
 
         def is_applied(*streams):
-            positions = dict(db.execute("SELECT * FROM positions").fetchall())
-            return all(positions.get(it) == self.api.get(f"/streams/{it}").json()["next"] for it in streams)
+            positions = dict(db.execute("SELECT * FROM pyramid_positions").fetchall())
+            return all(positions.get(PARKING_CURSORS[it]) == self.api.get(f"/streams/{it}").json()["next"] for it in streams)
 
         pods = {1: start_pod(1)}
         self.append_orders(ORDERS[:500])
@@ -199,17 +208,14 @@ print(db.execute("SELECT sum(cents) FROM totals").fetchone()[0])'"""
         self.wait_applied("orders")
         self.assertEqual(by_customer(invoices()), by_customer(map(json.loads, ORDERS)))
         self.assertEqual(self.values("parked"), ["bad"])
-        count = f"""{sys.executable} -c 'import os, psycopg; db = psycopg.connect(os.environ["DATABASE_URL"])
-print(db.execute("SELECT FROM invoices").rowcount)'"""
-        self.pyramid("test-app", "http://127.0.0.1:8081/", "--record", '{"customer":"a","cents":1}', "--count-command", count,
-                     "--bad-record", "bad")
+        self.check_conformance(["-c", source], "SELECT count(*) FROM invoices", "bad")
 
     def test_parallel_handler_overlaps_customers_and_commits_once(self):
         db = self.database()
         with mock.patch("uvicorn.run"):
             recipe = runpy.run_path(RECIPES / "parallel.py")
         self.addCleanup(recipe["pool"].close)
-        push = {"cursor": "orders", "base": None, "next": "end", "positions": {"orders": "end"},
+        push = {"cursor": "orders", "base": None, "next": "end", "positions": {"orders": "end"}, "timeout_ms": DEADLINE_SECONDS * 1000,
                 "records": [{"value": it} for it in ORDERS[:21]]}
         all_customers = threading.Barrier(7, timeout=DEADLINE_SECONDS)
 
@@ -224,7 +230,7 @@ print(db.execute("SELECT FROM invoices").rowcount)'"""
                 recipe["handle"](push, mock.Mock(headers={}))
 
         def row_counts():
-            return [db.execute(f"SELECT FROM {table}").rowcount for table in ["positions", "invoices"]]
+            return [db.execute(f"SELECT FROM {table}").rowcount for table in ["pyramid_positions", "invoices"]]
 
         self.assertRaises(ConnectionError, handle, failing=json.loads(ORDERS[20])["cents"])
         self.assertEqual(row_counts(), [0, 0])

@@ -3,26 +3,33 @@
 import json
 import os
 import runpy
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
 import psycopg
 
-from harness import RECIPES, ROOT, TestCase
+from harness import DEADLINE_SECONDS, RECIPES, ROOT, TestCase
 
 SPLIT_MARKER = 9007199254740000
 # The waits only make the tests slow.
 HANDLER = (RECIPES / "parallel.py").read_text().replace("sleep(0.02)", "sleep(0.0002)")
-WITHOUT_POSITIONS = HANDLER.replace('db.cursor().executemany(STORE, push["positions"].items())', "")
-WITHOUT_CURSOR = WITHOUT_POSITIONS.replace("%(cursor)s", "%(stream)s")
+WITHOUT_POSITIONS = HANDLER.replace('push["positions"]', '{push["cursor"]: push["next"]}')
+WITHOUT_CURSOR = WITHOUT_POSITIONS.replace('push["cursor"]', '"billing:orders"')
+
+
+def parked_copy(offset):
+    headers = {"parked-subscription": "billing", "parked-stream": "orders", "parked-position": f"7:0:{offset}"}
+    return {"offset": offset, "value": '{"customer":"a","cents":1}',
+            "headers": [{"name": name, "value": value} for name, value in headers.items()]}
 
 
 class Database(TestCase):
     def setUp(self):
         super().setUp()
         self.db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        self.db.execute("DROP TABLE IF EXISTS positions, totals, invoices, missed, orders")
+        self.reset_database(self.db)
 
     @contextmanager
     def transaction(self, statement):
@@ -48,9 +55,7 @@ class Splits(Database):
         (self.directory / "app.yaml").write_text(json.dumps(manifest))
 
     def raise_shards(self, shards):
-        count = self.logged().count("reloaded the manifests")
-        self.write_manifest(shards)
-        self.until("the manifest is reloaded", lambda: self.logged().count("reloaded the manifests") > count)
+        self.pyramid("sub", "scale", "billing", f"--shards={shards}", "--yes")
 
     def append_orders(self):
         """Appends orders of 250 customers, who cover all of 32 shards. `cents` counts the orders."""
@@ -59,7 +64,8 @@ class Splits(Database):
         self.orders += orders
 
     def offsets(self):
-        return {cursor: int(position.split(":")[2]) for cursor, position in self.db.execute("SELECT * FROM positions")}
+        rows = self.db.execute("SELECT * FROM pyramid_positions")
+        return {cursor.removeprefix("billing:"): int(position.split(":")[2]) for cursor, position in rows}
 
     def assert_exact_and_in_order(self):
         def by_customer(rows):
@@ -98,7 +104,7 @@ class Splits(Database):
         self.assert_exact_and_in_order()
 
     def test_replay_of_the_guide_is_exact_despite_an_open_push(self):
-        replay = (ROOT / "docs/guides/replay-a-stream.md").read_text().split("```sql")[1].split("```")[0].replace("shop/", "")
+        replay = (ROOT / "docs/guides/change-a-database.md").read_text().split("```sql")[1].split("```")[0].replace("shop/", "")
         self.start_python("-c", HANDLER)
         self.until("the stream has a position", lambda: self.db.execute("SELECT to_regclass('invoices')").fetchone()[0] and self.offsets())
         with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as db, ThreadPoolExecutor() as pool:
@@ -139,9 +145,10 @@ class Recipes(Database):
             recipe = runpy.run_path(RECIPES / name)
         self.addCleanup(recipe["pool"].close)
 
-        def push(cursor, base, end, records=(), **fields):
-            body = {"stream": cursor.split("#")[0], "cursor": cursor, "base": base, "next": end,
-                    "positions": {cursor: end}, "records": records}
+        def push(shard, base, end, records=(), **fields):
+            cursor = f"billing:{shard}"
+            body = {"subscription": "billing", "stream": shard.split("#")[0], "cursor": cursor, "base": base, "next": end,
+                    "positions": {cursor: end}, "records": records, "timeout_ms": DEADLINE_SECONDS * 1000}
             return getattr(recipe["handle"](body | fields, mock.Mock(headers={})), "status_code", 200)
 
         return push
@@ -151,18 +158,37 @@ class Recipes(Database):
         push("orders", None, "7:0:0")
         push("orders-parked", None, "8:0:0")
         for parent, count, indexes in [("orders", 2, [0, 1]), ("orders#1/2", 32, range(1, 32, 2))]:
-            shards = {f"orders#{index}/{count}": "7:0:0" for index in indexes}
-            push(parent, "7:0:0", "7:0:0", positions={parent: f"7:0:{SPLIT_MARKER + count}"} | shards)
+            shards = {f"billing:orders#{index}/{count}": "7:0:0" for index in indexes}
+            push(parent, "7:0:0", "7:0:0", positions={f"billing:{parent}": f"7:0:{SPLIT_MARKER + count}"} | shards)
 
         # These are the shards of a key as text, a binary key and no key.
         keys = [({"key": "customer-17"}, "orders#27/32"), ({"key_base64": "AA=="}, "orders#0/2"), ({}, "orders#3/32")]
         for n, (key, shard) in enumerate(keys):
-            headers = [{"name": "parked-stream", "value": "orders"}, {"name": "parked-position", "value": f"7:0:{n}"}]
-            copy = key | {"offset": n, "value": '{"customer":"a","cents":1}', "headers": headers}
+            copy = key | parked_copy(n)
             self.assertEqual(push("orders-parked", f"8:0:{n}", f"8:0:{n + 1}", [copy]), 503)
             push(shard, "7:0:0", "7:0:9", omitted={"cause": "parked", "position": f"7:0:{n}"})
             self.assertEqual(push("orders-parked", f"8:0:{n}", f"8:0:{n + 1}", [copy, copy]), 200)
             self.assertEqual(self.db.execute("SELECT FROM orders").rowcount, n + 1)
+
+    def test_parked_copy_is_applied_after_a_rename(self):
+        push = self.load("parked.py")
+        push("orders", None, "7:0:1", omitted={"cause": "parked", "position": "7:0:0"})
+        self.db.execute("UPDATE pyramid_positions SET position = 'renamed'")
+        self.assertEqual(push("orders-parked", None, "8:0:2", [parked_copy(0), parked_copy(1)]), 200)
+        self.assertEqual(self.db.execute("SELECT * FROM orders").fetchall(), [("a", 1)])
+
+    def test_orders_are_stored_or_rejected_as_text_and_as_bytes(self):
+        cases = [("a" * 255, 10**15, 200), ("a" * 256, 1, 422), ("a", 10**15 + 1, 422), ("\0", 1, 422), ("\ud83d", 1, 422)]
+        for recipe in ["projection.py", "parallel.py", "parked.py"]:
+            push = self.load(recipe)
+            too_deep = {"offset": 0, "headers": [], "value": "[" * 20_000}
+            self.assertEqual(push("orders", None, "7:0:1", [too_deep]), 422, recipe)
+            for customer, cents, status in cases:
+                text = json.dumps({"customer": customer, "cents": cents})
+                for value in [{"value": text}, {"value_base64": b64encode(text.encode("utf-16")).decode()}]:
+                    with self.subTest(recipe, value=value):
+                        self.assertEqual(push("orders", None, "7:0:1", [{"offset": 0, "headers": []} | value]), status)
+                        self.assertEqual(self.db.execute("DELETE FROM pyramid_positions").rowcount, int(status == 200))
 
     def test_projection_locks_its_rows_in_one_order(self):
         push = self.load("projection.py")

@@ -8,7 +8,7 @@ use crate::run::{SuiteConfig, TestRun, count_from_env, min_activity};
 
 /// The default number of rounds. Each round kills every program once.
 const ROUNDS: u32 = 8;
-pub(crate) const ROUNDS_VARIABLE: &str = "PYRAMID_KILL_ROUNDS";
+const ROUNDS_VARIABLE: &str = "PYRAMID_KILL_ROUNDS";
 
 /// The rounds in which the application restarts without its database.
 const DATABASE_LOSS_ROUNDS: [u32; 2] = [2, 5];
@@ -57,11 +57,7 @@ async fn kill_all(run: &mut TestRun, rounds: u32) -> anyhow::Result<()> {
 
 /// Kills a program and restarts it. Both pushers are killed together, and the application can lose
 /// its database while it is down.
-pub(crate) async fn kill(
-    run: &mut TestRun,
-    fault: Fault,
-    loses_database: bool,
-) -> anyhow::Result<()> {
+async fn kill(run: &mut TestRun, fault: Fault, loses_database: bool) -> anyhow::Result<()> {
     if fault == Fault::KillWriter {
         return run.kill_writer(fault).await;
     }

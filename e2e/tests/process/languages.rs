@@ -1,5 +1,5 @@
-//! Tests the sample application and the producer in Python and Go: their responses, and what they
-//! store when they are killed under load.
+//! Runs `pyramid test-app` against the samples in Rust, Python and Go, and kills the producers in
+//! Python and Go. `make databases-test` injects faults into the consumers.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -8,12 +8,10 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::network;
 use pyramid_e2e::process::{
-    DEADLINE, Process, ProcessSpec, TestDir, capture_output, capture_stdout, free_port, program,
-    wait_until,
+    DEADLINE, Process, ProcessSpec, TestDir, capture_stdout, free_port, program, wait_until,
 };
 use pyramid_e2e::writer::CLUSTER_ID;
 use pyramid_protocol::pb::v1::TransferLeadershipRequest;
@@ -22,31 +20,23 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::kill::{ROUNDS_VARIABLE, kill};
 use crate::replicas::cluster::{WRITER_PORT, addresses};
-use crate::run::{ORDERS, SuiteConfig, TestRun, count_from_env, min_activity};
+use crate::run::ORDERS;
 use crate::test_env::{TestEnv, TestEnvOptions, application_spec};
 
-/// The default number of kills per application.
-const DEFAULT_KILLS: u32 = 3;
+/// The migration of the samples that use PostgreSQL.
+const ORDERS_TABLE: &str = include_str!("../../../docs/examples/orders.sql");
 
-/// The kill at which the application also loses its database.
-const DATABASE_LOSS_KILL: u32 = 1;
+/// Runs a command, writes its process id to the file `$0`, and starts it again after a SIGKILL.
+const SUPERVISOR: &str = r#"while :; do
+    setpriv --pdeathsig KILL "$@" &
+    echo $! >"$0"
+    wait $!
+    [ $? = 137 ] || exit
+done"#;
 
 /// The number of lines that a producer appends, 100 at a time. Half of them fit into a pipe.
 const LINES: usize = 2_000;
-
-fn python_command() -> anyhow::Result<Vec<String>> {
-    let program = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../docs/examples/orders-python/orders.py"
-    );
-    Ok(vec![example("python/bin/python")?, program.to_owned()])
-}
-
-fn go_command() -> anyhow::Result<Vec<String>> {
-    Ok(vec![example("orders-go")?])
-}
 
 /// Returns the path of a program that `make examples` builds.
 pub(crate) fn example(name: &str) -> anyhow::Result<String> {
@@ -58,40 +48,9 @@ pub(crate) fn example(name: &str) -> anyhow::Result<String> {
     Ok(path)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn python_consumer_is_exactly_once_across_kills() {
-    run_and_check("orders in Python", python_command().unwrap()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn go_consumer_is_exactly_once_across_kills() {
-    run_and_check("orders in Go", go_command().unwrap()).await;
-}
-
-async fn run_and_check(name: &'static str, command: Vec<String>) {
-    let kills = count_from_env(ROUNDS_VARIABLE, DEFAULT_KILLS);
-    let mut suite = SuiteConfig::new(name, min_activity(kills, [Fault::KillApplication]));
-    suite.options.application = Some(command);
-    let kill_all = async |run: &mut TestRun| {
-        for number in 0..kills {
-            run.wait_for_load().await?;
-            kill(run, Fault::KillApplication, number == DATABASE_LOSS_KILL).await?;
-        }
-        Ok(())
-    };
-    suite.run_and_check(kill_all).await;
-}
-
 #[tokio::test]
-async fn sample_consumers_pass_the_conformance_test() {
-    let rust = program("orders").unwrap().display().to_string();
-    let over_http = vec![rust.clone(), "--http".to_owned()];
-    for command in [
-        vec![rust],
-        over_http,
-        python_command().unwrap(),
-        go_command().unwrap(),
-    ] {
+async fn rust_consumer_passes_the_conformance_test() {
+    for is_http in [false, true] {
         let dir = TestDir::new().unwrap();
         let database = dir.join("orders.db");
         let count = format!(
@@ -99,7 +58,12 @@ async fn sample_consumers_pass_the_conformance_test() {
             program("orders").unwrap().display(),
             database.display()
         );
-        run_test_app(&command, &database, &count, &dir)
+        let instance = |port| {
+            let (spec, target) = application_spec(port, is_http, &database, &dir)?;
+            Ok((spec.args(["--reject", "junk"]), target))
+        };
+        let records = ["--record=tea", "--record=", "--bad-record=junk"];
+        run_test_app(instance, &records, &count, &dir)
             .await
             .unwrap();
     }
@@ -109,51 +73,65 @@ async fn sample_consumers_pass_the_conformance_test() {
 async fn postgresql_consumers_pass_the_conformance_test() {
     let dir = TestDir::new().unwrap();
     let server = Postgresql::start(&dir).await.unwrap();
-    let psql = server.programs.join("psql");
+    let mut pyramid = Command::new(program("pyramid").unwrap());
+    pyramid.args(["sql", "postgresql"]);
+    let functions = capture_stdout(&mut pyramid, None).await.unwrap();
+    server.query(&functions).await.unwrap();
+    server.query(ORDERS_TABLE).await.unwrap();
     let count = format!(
         "{} -XAtc 'SELECT count(*) FROM orders' {}",
-        psql.display(),
+        server.programs.join("psql").display(),
         server.url
     );
-    for command in [python_command().unwrap(), go_command().unwrap()] {
-        run_test_app(&command, Path::new(&server.url), &count, &dir)
+
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/examples/orders-python/orders.py"
+    );
+    let python = vec![example("python/bin/python").unwrap(), script.to_owned()];
+    let go = vec![example("orders-go").unwrap()];
+    for command in [python, go] {
+        let instance = |port: u16| {
+            let spec = ProcessSpec::new("application", "env", "listening on ", &dir)
+                .args([
+                    format!("DATABASE_URL={}", server.url),
+                    format!("PORT={port}"),
+                ])
+                .args(&command);
+            Ok((spec, format!("127.0.0.1:{port}")))
+        };
+        run_test_app(instance, &["--record=tea", "--bad-record="], &count, &dir)
             .await
+            .with_context(|| command.join(" "))
             .unwrap();
     }
-    let bodies = "SELECT DISTINCT encode(body, 'escape') FROM orders ORDER BY 1";
-    assert_eq!(server.query(bodies).await.unwrap(), "\ntea\n");
+    let bodies = "SELECT DISTINCT encode(body, 'escape') FROM orders";
+    assert_eq!(server.query(bodies).await.unwrap(), "tea\n");
 }
 
-/// Runs `pyramid test-app` against an application. `count` prints the number of its rows.
+/// Runs `pyramid test-app` against two instances of an application, and fails unless it has checked
+/// and passed every rule. `instance` returns the process for a port, and its target. `count` prints
+/// the number of applied records.
 async fn run_test_app(
-    command: &[String],
-    database: &Path,
+    instance: impl Fn(u16) -> anyhow::Result<(ProcessSpec, String)>,
+    record_flags: &[&str],
     count: &str,
     dir: &TestDir,
 ) -> anyhow::Result<()> {
-    let port = free_port()?;
-    let _application = application_spec(command, port, database, dir)?
-        .start()
-        .await?;
-    let scheme = if command.iter().any(|word| word == "--http") {
-        "http://"
-    } else {
-        ""
-    };
+    let pid_file = dir.join("application.pid").display().to_string();
+    let (first, first_target) = instance(free_port()?)?;
+    let supervised = first.through("sh", ["-c", SUPERVISOR, pid_file.as_str()]);
+    let _first = supervised.start().await?;
+    let (second, second_target) = instance(free_port()?)?;
+    let _second = second.start().await?;
+
     let mut test = Command::new(program("pyramid")?);
-    test.args([
-        "test-app",
-        &format!("{scheme}127.0.0.1:{port}"),
-        "--count-command",
-        count,
-    ]);
-    let report = capture_output(test.args(["--record", "tea", "--record", ""]), None).await?;
-    // The rule about web pages applies only to HTTP.
-    let passes = if scheme.is_empty() { 13 } else { 14 };
-    ensure!(
-        report.success && report.stdout.matches("PASS").count() == passes,
-        "{command:?}: {report:?}"
-    );
+    test.arg("test-app")
+        .args([first_target, second_target])
+        .args(record_flags)
+        .args(["--count-command", count])
+        .arg(format!("--restart=kill -KILL $(cat {pid_file})"));
+    capture_stdout(&mut test, None).await?;
     Ok(())
 }
 

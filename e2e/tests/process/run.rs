@@ -21,6 +21,7 @@ use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{
     Accepted, NotReady, Position, PushRequest, PushResponse, WrongOffset,
 };
+use pyramid_protocol::shard::position_name;
 use pyramid_runtime::net::{TcpAccept, incoming, server};
 use pyramid_runtime::{Entropy, SystemEntropy};
 use rand::rngs::StdRng;
@@ -29,7 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use crate::test_env::{TestEnv, TestEnvOptions};
+use crate::test_env::{AUDIT_NAME, TestEnv, TestEnvOptions};
 
 /// The stream that is pushed to the application.
 pub(crate) const ORDERS: &str = "orders";
@@ -474,7 +475,8 @@ impl AuditConsumer {
             "the audit received an invalid push: {:?}",
             inner.error
         );
-        Ok(inner.positions.get(stream).map(|position| position.offset))
+        let name = position_name(AUDIT_NAME, stream, None);
+        Ok(inner.positions.get(&name).map(|position| position.offset))
     }
 
     fn handle_push(&self, inner: &mut AuditState, push: PushRequest) -> anyhow::Result<PushResult> {

@@ -15,6 +15,8 @@ use pyramid_e2e::readers::ReaderConfig;
 use pyramid_e2e::seaweed::Seaweed;
 use pyramid_e2e::volume::Volume;
 use pyramid_e2e::writer::{self, CLUSTER_ID, SMALL_SEGMENTS, WriterApi};
+use pyramid_protocol::PositionToken;
+use pyramid_protocol::shard::position_name;
 use pyramid_runtime::net::TcpConnect;
 use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -31,7 +33,7 @@ const DATABASE_FILE: &str = "orders.db";
 
 /// The subscriptions of the application and of the in-process audit.
 const SUBSCRIPTION: &str = "till";
-const AUDIT_NAME: &str = "audit";
+pub(crate) const AUDIT_NAME: &str = "audit";
 
 /// The options of a [`TestEnv`].
 #[derive(Clone, Debug, Default)]
@@ -47,8 +49,6 @@ pub(crate) struct TestEnvOptions {
     pub(crate) has_many_cores: bool,
     /// Additional flags for the Writer.
     pub(crate) flags: Vec<(&'static str, String)>,
-    /// The command that starts the application, or `None` for the sample application.
-    pub(crate) application: Option<Vec<String>>,
     /// Whether the sample application receives its pushes over HTTP.
     pub(crate) pushes_over_http: bool,
 }
@@ -115,7 +115,6 @@ impl TestEnv {
             has_bucket,
             is_replicated,
             flags,
-            application,
             pushes_over_http,
             ..
         } = options;
@@ -169,8 +168,9 @@ impl TestEnv {
                 .args(["--store-http"]);
             anyhow::Ok(spec.through("env", ALLOCATOR_ENV))
         };
-        let (application, target) = application_command(application, pushes_over_http, ports)?;
         let database = dir.join(DATABASE_FILE);
+        let (application, target) =
+            application_spec(ports.application, pushes_over_http, &database, &dir)?;
         Ok(Self {
             running: RunningProcesses::default(),
             disk,
@@ -186,7 +186,7 @@ impl TestEnv {
                 loopback(ports.audit),
                 ports.audit_local,
             )?,
-            application: application_spec(&application, ports.application, &database, &dir)?,
+            application,
             api: WriterApi::new(writers, &admins, Some(identities.clone()))?,
             identities,
             dir,
@@ -296,10 +296,7 @@ impl TestEnv {
     pub(crate) fn position(&self, stream: &str) -> anyhow::Result<Option<u64>> {
         let database =
             Connection::open_with_flags(self.database(), OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-        let query = "SELECT offset FROM positions WHERE cursor = ?1";
-        Ok(database
-            .query_row(query, [stream], |row| row.get(0))
-            .optional()?)
+        stored_offset(&database, stream)
     }
 
     /// Returns the application's rows and position from one transaction.
@@ -313,12 +310,18 @@ impl TestEnv {
             let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
             rows.collect::<Result<_, _>>()?
         };
-        let query = "SELECT offset FROM positions WHERE cursor = ?1";
-        let position = transaction
-            .query_row(query, [stream], |row| row.get(0))
-            .optional()?;
-        Ok((rows, position))
+        Ok((rows, stored_offset(&transaction, stream)?))
     }
+}
+
+fn stored_offset(database: &Connection, stream: &str) -> anyhow::Result<Option<u64>> {
+    let query = "SELECT position FROM pyramid_positions WHERE name = ?1";
+    let name = position_name(SUBSCRIPTION, stream, None);
+    let text: Option<String> = database
+        .query_row(query, [name], |row| row.get(0))
+        .optional()?;
+    let token: Option<PositionToken> = text.map(|text| text.parse()).transpose()?;
+    Ok(token.map(|token| token.0.offset.get()))
 }
 
 /// Writes a key file with a random key and returns that key.
@@ -375,32 +378,21 @@ fn writer_spec(dir: &TestDir, ports: Ports, tls: &Identities) -> anyhow::Result<
         .through("env", ALLOCATOR_ENV))
 }
 
-/// Describes an application that accepts the flags of the sample application. `command` is the
-/// program and its leading arguments.
+/// Returns the process of the sample application, and the target at which it receives pushes.
 pub(crate) fn application_spec(
-    command: &[String],
     port: u16,
+    is_http: bool,
     database: &Path,
     dir: &TestDir,
-) -> anyhow::Result<ProcessSpec> {
-    let (program, first) = command.split_first().context("the command is empty")?;
-    let spec = ProcessSpec::new("application", program, "listening on ", dir).args(first);
-    Ok(spec.flags([
-        ("--listen", loopback(port)),
-        ("--database", database.display().to_string()),
-    ]))
-}
-
-/// Returns the command that starts the application, and the target at which it receives pushes.
-fn application_command(
-    command: Option<Vec<String>>,
-    is_http: bool,
-    ports: Ports,
-) -> anyhow::Result<(Vec<String>, String)> {
-    let mut command = command.unwrap_or(vec![program("orders")?.display().to_string()]);
-    command.extend(is_http.then(|| "--http".to_owned()));
+) -> anyhow::Result<(ProcessSpec, String)> {
+    let spec = ProcessSpec::new("application", program("orders")?, "listening on ", dir)
+        .args(is_http.then_some("--http"))
+        .flags([
+            ("--listen", loopback(port)),
+            ("--database", database.display().to_string()),
+        ]);
     let scheme = if is_http { "http://" } else { "" };
-    Ok((command, format!("{scheme}{}", loopback(ports.application))))
+    Ok((spec, format!("{scheme}{}", loopback(port))))
 }
 
 fn loopback(port: u16) -> String {

@@ -203,7 +203,7 @@ spec:
                 description: >-
                   Up to 100 records, or ranges of them, that are never delivered. The command
                   pyramid sub skip adds an entry, and pyramid sub unskip removes one. An entry for a
-                  Stream that is not selected has no effect.
+                  Stream that is not selected has no effect. All keys together have at most 32 KiB.
                 items:
                   description: >-
                     A record, or a range of records, that is never delivered. After a recovery, the
@@ -218,14 +218,13 @@ spec:
                       type: integer
                     key:
                       default: ""
-                      description: >-
-                        If not empty, only the records with this key are skipped. It has at most 256
-                        bytes.
-                      maxLength: 256
+                      description: "If not empty, only the records with this key are skipped. It is percent-encoded: write % as %25, and any byte as in %00%C8. It has at most 2048 bytes after decoding."
+                      maxLength: 6144
+                      pattern: ^([^%]|%[0-9A-Fa-f]{2})*$
                       type: string
                       x-kubernetes-validations:
-                      - message: the key of a skip must have at most 256 bytes
-                        rule: size(bytes(self)) <= 256
+                      - message: the key of a skip must have at most 2048 bytes
+                        rule: size(bytes(self)) - 2 * (size(self.split('%')) - 1) <= 2048
                     namespace:
                       description: The namespace of the Stream. Defaults to the Subscription's namespace.
                       maxLength: 63
@@ -319,6 +318,10 @@ spec:
                     a Subscription has at most 100 skips; remove one that is no longer needed with
                     pyramid sub unskip
                   rule: self.size() <= 100
+                - message: >-
+                    the keys of all skips must have at most 32 KiB together; remove a skip that is
+                    no longer needed with pyramid sub unskip
+                  rule: self.map(skip, size(bytes(skip.key))).sum() <= 32768
               startFrom:
                 default:
                   position: Earliest

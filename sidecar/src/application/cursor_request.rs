@@ -44,8 +44,10 @@ pub(crate) fn empty(
         next: Some(next.into()),
         stream_next_offset: next.offset.get(),
         omitted: None,
-        cursor: key.cursor.to_string(),
-        positions: [(key.cursor.to_string(), pb::Position::from(next))].into(),
+        cursor: key.position_name(),
+        positions: [(key.position_name(), pb::Position::from(next))].into(),
+        // The client sets it when it sends the push.
+        timeout_ms: 0,
     }
 }
 

@@ -242,6 +242,10 @@ pub(crate) fn interpret(
         }
         (300..400, _) => Err("the pusher follows no redirect; configure the handler's exact path"),
         (409, Some(stored)) => Ok(PushResult::WrongOffset(pb::WrongOffset { stored })),
+        (409, None) if is_renamed(body) => Err(
+            "this subscription's positions were renamed, so use its new name; see \
+             docs/guides/change-a-database.md#rename-a-subscription",
+        ),
         (409, None) => Err("return 409 with {\"position\": the unchanged stored string, or null}"),
         (404 | 405, _) => Err("configure the path of the handler, which must accept POST"),
         (413, _) => Err(TOO_LARGE),
@@ -260,6 +264,12 @@ pub(crate) fn interpret(
         }
         _ => Err(SEE_LOG),
     }
+}
+
+/// Returns whether a response has the position that a rename leaves under the old name.
+fn is_renamed(body: &[u8]) -> bool {
+    serde_json::from_slice::<serde_json::Value>(body)
+        .is_ok_and(|body| body.get("position").is_some_and(|it| it == "renamed"))
 }
 
 /// Connects to one address, whatever the URI says.
@@ -344,6 +354,14 @@ mod tests {
         ] {
             assert_eq!(result(status, body), Some(expected));
         }
+    }
+
+    #[test]
+    fn rename_is_not_blamed_on_the_handler() {
+        let advice =
+            |body: &str| interpret(StatusCode::CONFLICT, None, body.as_bytes()).unwrap_err();
+        assert!(advice(r#"{"position": "renamed"}"#).ends_with("#rename-a-subscription"));
+        assert!(advice(r#"{"position": "other"}"#).starts_with("return 409"));
     }
 
     #[test]

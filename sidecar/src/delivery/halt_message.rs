@@ -3,10 +3,11 @@
 
 use pyramid_protocol::{Offset, Position, PositionToken};
 use pyramid_runtime::text::truncate;
-use pyramid_telemetry::terminal::{escape, shell_quote};
+use pyramid_telemetry::terminal::shell_quote;
 
 use crate::application::negotiation::StreamView;
 use crate::delivery::halt::{HaltContext, HaltReason};
+use crate::delivery::resolver::ShardFault;
 use crate::subscribed_stream::SubscribedStream;
 
 /// The part of a report's message that the Writer keeps. The cause is shortened so that the
@@ -15,8 +16,10 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 1000;
 /// The room that the commands leave for the cause. Names that are too long for that are replaced
 /// by placeholders, because a truncated name could be that of another stream.
 const CAUSE_BYTES_MIN: usize = 200;
-/// The longest key that a message shows.
+/// The longest spelling of a key that a message shows.
 const SHOWN_KEY_BYTES_MAX: usize = 64;
+/// The procedure for every change of an application's database by hand.
+const DATABASE_GUIDE: &str = "docs/guides/change-a-database.md";
 
 /// Returns the message for a halt, of at most [`MESSAGE_BYTES_MAX`] bytes.
 pub(crate) fn halt_message(
@@ -136,13 +139,13 @@ fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
     )
 }
 
-/// Names the flag that limits a skip to `key`. A key that is long or not plain text is left out.
+/// Names the flag that limits a skip to `key`. A long key is left out.
 fn key_advice(key: &[u8]) -> String {
-    let is_shown = |text: &&str| text.len() <= SHOWN_KEY_BYTES_MAX && escape(key) == *text;
-    let text = match str::from_utf8(key).ok().filter(is_shown) {
-        Some("") => return String::new(),
-        Some(text) => text,
-        None => "KEY",
+    let spelling = pyramid_protocol::key::format(key);
+    let text = match spelling.len() {
+        0 => return String::new(),
+        1..=SHOWN_KEY_BYTES_MAX => spelling.as_str(),
+        _ => "KEY",
     };
     let separator = if text.starts_with('-') { '=' } else { ' ' };
     format!(
@@ -152,6 +155,7 @@ fn key_advice(key: &[u8]) -> String {
 }
 
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
+    let by_hand = |change: &str| format!("{change} (follow {DATABASE_GUIDE}), then");
     let (stored, lead_in, offset) = match *halt {
         HaltReason::Rejected {
             offset, ref key, ..
@@ -162,26 +166,44 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         }
         HaltReason::StreamRecreated { stored, .. } => (
             stored,
-            "decide what to do with the old records, then",
+            by_hand("decide what to do with the old records"),
             Some(Offset::START),
         ),
-        HaltReason::EpochChanged { stored, safe } => (stored, "undo their effects, then", safe),
+        HaltReason::EpochChanged { stored, safe } => (stored, by_hand("undo their effects"), safe),
         HaltReason::SiblingPastLoss { past, safe } => {
-            (past, "undo their effects, then", Some(safe))
+            (past, by_hand("undo their effects"), Some(safe))
         }
-        // No command ends it, and its cause names the fix.
+        HaltReason::Shards(ShardFault::TooFew(count)) => {
+            let scale = command("scale", subscription, &format!(" --shards {count}"));
+            return format!("; run {scale}, or raise spec.delivery.shards to at least {count}");
+        }
+        // No command ends these, and their causes name the fix.
+        HaltReason::Shards(
+            ShardFault::Missing(_) | ShardFault::MissingRoot | ShardFault::PartialSplit { .. },
+        ) => return format!("; follow {DATABASE_GUIDE}"),
         HaltReason::Shards(_) => return String::new(),
         HaltReason::Trimmed { stored } => (
             stored,
-            "restore the missing data, then",
+            by_hand("restore the missing data"),
             Some(stored.offset),
         ),
         HaltReason::RecordsLost { stored, end } => (
             stored,
-            "restore their objects, which ends the halt; or, to do without them,",
+            "restore their objects, which ends the halt; or, to do without them,".to_owned(),
             Some(end),
         ),
-        HaltReason::AheadOfStream { stored, next } => (stored, "find the cause, then", Some(next)),
+        HaltReason::AheadOfStream { stored, next } => {
+            (stored, by_hand("find the cause"), Some(next))
+        }
+    };
+    // A trim can overtake any halt, and the move then passes a second gap.
+    let is_trim = matches!(halt, HaltReason::Trimmed { .. });
+    let second_gap = match offset.zip(context.stream.map(|view| view.first_offset)) {
+        Some((offset, first)) if offset < first && !is_trim => format!(
+            "; the move also leaves out the trimmed records at offsets {offset} to {first} \
+             (exclusive), so restore their data first"
+        ),
+        Some(_) | None => String::new(),
     };
     let to = match (context.stream, offset) {
         (
@@ -215,7 +237,8 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         None => PositionToken(stored).to_string(),
     };
     let flags = format!("{stream} --from {from} --to {to} --reason TEXT");
-    format!("; {lead_in} run {}", command("move", subscription, &flags))
+    let command = command("move", subscription, &flags);
+    format!("; {lead_in} run {command}{second_gap}")
 }
 
 #[cfg(test)]
@@ -266,12 +289,12 @@ mod tests {
         let too_long = format!("{longest}k");
         let shown = format!(" {longest}");
         let cases: [(&[u8], &str); 6] = [
-            (b"a b", " 'a b'"),
+            (b"a b", " a%20b"),
             (b"-a", "=-a"),
             (longest.as_bytes(), &shown),
             (too_long.as_bytes(), " KEY"),
-            (b"\x1b[2J", " KEY"),
-            (b"\xff", " KEY"),
+            (b"\x1b[2J", " '%1B[2J'"),
+            (b"\xff", " %FF"),
         ];
         for (key, value) in cases {
             let expected = format!("; add --key{value} to limit the range to this record's key");
@@ -342,8 +365,42 @@ mod tests {
         ] {
             let command = format!("move s --stream a --from 8:1:3 --to {to} --reason TEXT`");
             let message = message("s", "a", &halt);
-            assert!(message.ends_with(&command), "{message}");
+            assert!(message.contains(&command), "{message}");
         }
+    }
+
+    #[test]
+    fn trim_during_another_halt_is_a_second_gap() {
+        let stored = "8:1:9".parse::<PositionToken>().unwrap().0;
+        let lost_from = |safe| {
+            let safe = Some(Offset::new(safe));
+            message("s", "a", &HaltReason::EpochChanged { stored, safe })
+        };
+        assert_eq!(
+            lost_from(4),
+            "the application is at 9 (stream 8, epoch 1), but the Writer has lost records from \
+             offset 4 on; undo their effects (follow docs/guides/change-a-database.md), then run \
+             `pyramid sub move s --stream a --from 8:1:9 --to 8:2:5 --reason TEXT`; the move also \
+             leaves out the trimmed records at offsets 4 to 5 (exclusive), so restore their data first"
+        );
+        assert!(lost_from(5).ends_with("--to 8:2:5 --reason TEXT`"));
+    }
+
+    #[test]
+    fn position_ahead_of_the_stream_points_to_the_procedure() {
+        let stored = "8:2:30".parse::<PositionToken>().unwrap().0;
+        let next = Offset::new(20);
+        let message = message("s", "a", &HaltReason::AheadOfStream { stored, next });
+        assert!(message.contains(DATABASE_GUIDE), "{message}");
+    }
+
+    #[test]
+    fn missing_position_points_to_the_procedure() {
+        assert_eq!(
+            message("s", "a", &HaltReason::Shards(ShardFault::MissingRoot)),
+            "the application has positions of shards, but none of the whole stream; restore its \
+             database or replay the stream; follow docs/guides/change-a-database.md"
+        );
     }
 
     #[test]

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::Position;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The reason why a position must be checked.
@@ -45,18 +44,13 @@ pub(crate) fn must_check_all(
 pub(crate) struct CheckSchedule {
     gap: Duration,
     next_turn: Arc<Mutex<Instant>>,
-    mismatches: watch::Sender<u64>,
 }
 
 impl CheckSchedule {
     /// Creates a schedule with at least `gap` between two turns.
     pub(crate) fn new(gap: Duration) -> Self {
         let next_turn = Arc::new(Mutex::new(Instant::now()));
-        Self {
-            gap,
-            next_turn,
-            mismatches: watch::Sender::new(0),
-        }
+        Self { gap, next_turn }
     }
 
     /// Returns when a stream that is due at `due` should check its position or ask again.
@@ -79,16 +73,6 @@ impl CheckSchedule {
             *next_turn = turn + self.gap;
             turn
         })
-    }
-
-    /// Makes all streams check their positions now.
-    pub(crate) fn check_all(&self) {
-        self.mismatches.send_modify(|count| *count += 1);
-    }
-
-    /// Subscribes to [`CheckSchedule::check_all`].
-    pub(crate) fn mismatches(&self) -> watch::Receiver<u64> {
-        self.mismatches.subscribe()
     }
 }
 

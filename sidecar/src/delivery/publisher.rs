@@ -56,7 +56,7 @@ impl Publisher {
         let stream = &self.key.cursor;
         let subscription = &*self.key.subscription;
         match effect {
-            Effect::CheckAll => self.shared.checks.check_all(),
+            Effect::CheckAll => board.check_all(subscription),
             Effect::ForgetSiblings => self.group.forget(),
             Effect::ReportNow => board.request_report(subscription),
             Effect::CaughtUp => board.mark_caught_up(&self.key),

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use pyramid_protocol::{Position, Shard, ShardCount};
+use pyramid_protocol::{Position, PositionToken, Shard, ShardCount};
 
 use crate::application::cursor_request::Reply;
 
@@ -31,28 +31,25 @@ pub(crate) enum ShardFault {
     )]
     IgnoresPositions,
     /// The database has more shards than the subscription.
-    #[error(
-        "the application's positions are split into more shards than the subscription has; raise \
-         spec.delivery.shards or --shards to at least {0}"
-    )]
+    #[error("the application's positions are split into more shards than the subscription has")]
     TooFew(ShardCount),
     /// A position was deleted, or a split was stored in part.
     #[error(
-        "the application has split a position, but has none for shard {0}; restore its database, or \
-         delete all positions of the stream to start again; for a relay, use `pyramid stream \
-         cursor set`"
+        "the application has split a position, but has none for shard {0}; restore its database or \
+         replay the stream; for a relay, use `pyramid stream cursor set`"
     )]
     Missing(Shard),
     /// A split has stored its marker, but not its children.
     #[error(
         "the handler stored only part of a split; make it insert each entry of the push's \
-         `positions`, and insert the position {at} for each shard with this message"
+         `positions`, and insert the position {} for each shard with this message",
+        PositionToken(*at)
     )]
     PartialSplit { parent: Shard, at: Position },
     /// The position of the whole stream was deleted. Starting again would apply records twice.
     #[error(
-        "the application has positions of shards, but none of the whole stream; restore it, or \
-         delete all positions of the stream to start again"
+        "the application has positions of shards, but none of the whole stream; restore its \
+         database or replay the stream"
     )]
     MissingRoot,
 }

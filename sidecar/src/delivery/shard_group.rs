@@ -14,7 +14,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Offset, Position, Shard, ShardCount, StreamId};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
@@ -348,7 +348,7 @@ impl GroupClient {
 
     fn impossible_probe(&self, stream_id: StreamId) -> pb::PushRequest {
         let probe = cursor_request::probe(&self.key, stream_id);
-        let cursor = cursor_name(&probe.stream, Some(IMPOSSIBLE_SHARD));
+        let cursor = position_name(&probe.subscription, &probe.stream, Some(IMPOSSIBLE_SHARD));
         let positions = probe
             .next
             .map(|next| (cursor.clone(), next))
@@ -377,10 +377,9 @@ impl GroupClient {
         let count = self.key.cursor.shard.count();
         let mut request = cursor_request::empty(&key, Some(at), at);
         for (shard, position) in split_positions(parent, at, count) {
-            request.positions.insert(
-                self.key.with_shard(shard).cursor.to_string(),
-                position.into(),
-            );
+            request
+                .positions
+                .insert(self.key.with_shard(shard).position_name(), position.into());
         }
         let reply = self.send(request).await?;
         let event = format!("{} is split at {at}", key.cursor);

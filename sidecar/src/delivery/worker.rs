@@ -66,7 +66,7 @@ impl StreamWorker {
             publisher: Publisher::new(Arc::clone(&shared), key.clone(), Arc::clone(&group)),
             signals: SignalReceivers {
                 disconnects: shared.application.disconnects(),
-                mismatches: shared.checks.mismatches(),
+                mismatches: shared.board.mismatches(&key.subscription).subscribe(),
                 group_progress: group.progress(),
             },
             reader: None,

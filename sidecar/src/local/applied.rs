@@ -1,14 +1,20 @@
 //! `WaitApplied`: waits until the application has applied a position.
 //!
-//! The status board has the position of each cursor that this pod pushes. Any other cursor is
-//! queried from the application, which shares its database with the pod that pushes it.
+//! Only the application can confirm that, because its database may have lost commits since the last
+//! push. Each call therefore ends with queries that were sent after it started, and concurrent calls
+//! share them. For a cursor that this pod pushes, the status board shows when a query is worthwhile.
+//! Any other cursor is polled, because the application shares its database with the pod that pushes
+//! it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use parking_lot::Mutex;
+use pyramid_client::Reader;
+use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal};
 use pyramid_protocol::{Cursor, KeyHash, Position, Shard, ShardCount, StreamId};
@@ -19,6 +25,7 @@ use tonic::Status;
 use super::{LocalService, invalid_argument};
 use crate::application::cursor_request;
 use crate::application::{ApplicationClient, Target};
+use crate::routes::DeliveryRoute;
 use crate::status::PushStatus;
 use crate::subscribed_stream::SubscribedStream;
 
@@ -28,9 +35,12 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The time that a call gets for its queries if its own timeout is shorter, such as 0.
 const QUERY_TIME_MIN: Duration = Duration::from_secs(1);
-/// The timeout of one query, which delays the other queries of its subscription.
+/// The same for each cursor, if that is more in total. They are queried one at a time.
+const QUERY_TIME_PER_CURSOR: Duration = Duration::from_millis(100);
+/// The timeout of one query, which delays the other queries of its subscription. A failed query
+/// does not count against the health of the application.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum time between two queries of one cursor, however many calls wait for it.
+/// The interval at which a cursor is polled, however many calls wait for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The minimum time between any two queries of a subscription.
 const QUERY_GAP: Duration = Duration::from_millis(5);
@@ -66,6 +76,9 @@ pub(super) async fn wait(
         position,
         hash,
         reached: BTreeMap::new(),
+        reported: BTreeSet::new(),
+        fresh_since: Instant::now(),
+        valid_in_epoch: position.epoch,
     }
     .run(&stream, timeout)
     .await
@@ -79,14 +92,22 @@ struct Waiter<'a> {
     hash: Option<KeyHash>,
     /// The cursors that have reached the position, and are not looked at again.
     reached: BTreeMap<SubscribedStream, Position>,
+    /// The subscriptions that the call has made check their positions.
+    reported: BTreeSet<Arc<str>>,
+    /// The responses to queries that were sent before this time are of no use.
+    fresh_since: Instant,
+    /// The latest epoch in which the position is known to exist.
+    valid_in_epoch: u32,
 }
 
-/// The reason why a call still waits.
+/// The reason why a call has not succeeded.
 enum Obstacle {
     /// The status board will show when it ends.
     OnBoard(String),
     /// Only another query will show when it ends.
-    InApplication(String),
+    Polled(String),
+    /// The Writer has refused the position, so waiting is useless.
+    Refused(Box<Refusal>),
 }
 
 impl Waiter<'_> {
@@ -94,9 +115,8 @@ impl Waiter<'_> {
         let board = &self.service.board;
         let started = Instant::now();
         let deadline = started + timeout;
-        let query_deadline = started + timeout.max(QUERY_TIME_MIN);
         let mut changes = board.changes();
-        let mut cause = "the application did not respond".to_owned();
+        let mut cause = "the application or the Writer did not respond".to_owned();
         loop {
             changes.mark_unchanged();
             let statuses: BTreeMap<_, _> = board.statuses_of(stream).into_iter().collect();
@@ -104,6 +124,7 @@ impl Waiter<'_> {
                 let message = format!("this pusher has no subscription to {stream}");
                 return Err(Refusal::new(Reason::NotFound, message).into());
             }
+            let query_deadline = deadline.max(started + self.query_time(&statuses));
             let Ok(checked) = timeout_at(query_deadline, self.check(&statuses)).await else {
                 break;
             };
@@ -114,11 +135,14 @@ impl Waiter<'_> {
                     if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
                         break;
                     }
+                    self.fresh_since = Instant::now();
                 }
-                Err(Obstacle::InApplication(text)) => {
+                Err(Obstacle::Polled(text)) => {
                     cause = text;
+                    self.fresh_since = Instant::now();
                     sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
                 }
+                Err(Obstacle::Refused(refusal)) => return Err((*refusal).into()),
             }
             if Instant::now() >= deadline {
                 break;
@@ -129,24 +153,38 @@ impl Waiter<'_> {
         Err(Refusal::new(Reason::Unavailable, message).into_timeout_status())
     }
 
-    /// Checks the cursors in turn, up to the first one that has not reached the position.
+    /// Returns the time for one round of queries.
+    fn query_time(&self, statuses: &BTreeMap<SubscribedStream, PushStatus>) -> Duration {
+        let cursors = u32::try_from(self.cursors(statuses).len()).unwrap_or(u32::MAX);
+        (QUERY_TIME_PER_CURSOR * cursors).clamp(QUERY_TIME_MIN, TIMEOUT_MAX)
+    }
+
+    /// Checks the cursors on the board and then in the application, up to the first one that has not
+    /// reached the position.
     async fn check(
         &mut self,
         statuses: &BTreeMap<SubscribedStream, PushStatus>,
     ) -> Result<Position, Obstacle> {
         let unassigned = || Obstacle::OnBoard("the pusher is waiting for the Writer".to_owned());
+        let mut unconfirmed = Vec::new();
         for key in self.cursors(statuses) {
+            let epoch = self.service.board.epoch(&key.subscription);
+            self.check_survival(&key, epoch).await?;
             if self.reached.contains_key(&key) {
                 continue;
             }
             let status = statuses.get(&key).ok_or_else(unassigned)?;
-            let reached = match status.accepted {
-                Some(accepted) if self.is_reached_by(accepted) => accepted,
-                None if matches!(status.state, PushState::Standby | PushState::Paused) => {
-                    self.query(&key).await.map_err(Obstacle::InApplication)?
-                }
-                Some(_) | None => return Err(Obstacle::OnBoard(describe(&key.cursor, status))),
+            let may_have_reached = match status.accepted {
+                Some(accepted) => self.is_reached_by(accepted),
+                None => matches!(status.state, PushState::Standby | PushState::Paused),
             };
+            if !may_have_reached {
+                return Err(Obstacle::OnBoard(describe(&key.cursor, status)));
+            }
+            unconfirmed.push((key, status));
+        }
+        for (key, status) in unconfirmed {
+            let reached = self.query(&key, status).await?;
             self.reached.insert(key, reached);
         }
         self.reached
@@ -154,6 +192,34 @@ impl Waiter<'_> {
             .copied()
             .min_by_key(|reached| reached.offset)
             .ok_or_else(unassigned)
+    }
+
+    /// Fails unless the position has survived all recoveries up to `epoch`. The offset of a lost
+    /// position is reached too, but with other records.
+    async fn check_survival(&mut self, key: &SubscribedStream, epoch: u32) -> Result<(), Obstacle> {
+        if epoch <= self.valid_in_epoch {
+            return Ok(());
+        }
+        let route = self.service.delivery(&key.subscription);
+        let client = route.map_err(Obstacle::OnBoard)?.upstream.client.clone();
+        let options = read::Options {
+            max_records: 1,
+            budget: self.service.limits.records.clone(),
+            ..read::Options::from_position(key.cursor.stream.clone(), self.position)
+        };
+        match Reader::new(client, options).next().await {
+            Some(Ok(ReadEvent::Started { position, .. })) if position.epoch >= epoch => {}
+            // The Writer checks the epoch before it looks for the next record.
+            Some(Err(read::Error::Refused(refusal)))
+                if matches!(refusal.reason(), Reason::Trimmed | Reason::Damaged) => {}
+            Some(Err(read::Error::Refused(refusal))) => return Err(Obstacle::Refused(refusal)),
+            Some(_) | None => {
+                let cause = format!("the Writer has not confirmed it for epoch {epoch}");
+                return Err(Obstacle::Polled(cause));
+            }
+        }
+        self.valid_in_epoch = epoch;
+        Ok(())
     }
 
     /// Returns the cursors that the call waits for. While the number of shards is being raised, the
@@ -187,18 +253,34 @@ impl Waiter<'_> {
             && applied.offset >= self.position.offset
     }
 
-    /// Returns the stored position of a cursor's records if it has reached that of the call. The
+    /// Returns the applied position of a cursor's records if it has reached that of the call. The
     /// database may be split less or more than the subscription, so this follows its markers.
-    async fn query(&self, key: &SubscribedStream) -> Result<Position, String> {
-        let querier = self.service.querier(&key.subscription)?;
+    async fn query(
+        &mut self,
+        key: &SubscribedStream,
+        status: &PushStatus,
+    ) -> Result<Position, Obstacle> {
+        let querier = self
+            .service
+            .querier(&key.subscription)
+            .map_err(Obstacle::Polled)?;
+        let missing = |cursor: &Cursor| Obstacle::Polled(format!("{cursor} has no position"));
         let wanted = key.cursor.shard;
         let mut shards = vec![Shard::WHOLE];
         let mut reached = Vec::new();
         while let Some(shard) = shards.pop() {
             let row = key.with_shard(shard);
-            let stored = querier.query(&row, self.position.stream_id).await;
-            let stored = stored.map_err(|error| error.to_string())?;
-            let stored = stored.ok_or_else(|| format!("{} has no position", row.cursor))?;
+            let stored = querier
+                .query(&row, self.position.stream_id, self.fresh_since)
+                .await;
+            let stored = stored.map_err(|error| Obstacle::Polled(error.to_string()))?;
+            let Some(stored) = stored else {
+                self.report_mismatch(key, status);
+                return Err(missing(&row.cursor));
+            };
+            let applied = passed(status, stored)
+                .filter(|_| shard == wanted)
+                .unwrap_or(stored);
             match ShardCount::of_split_marker(stored) {
                 Some(count) if count > shard.count() => {
                     shards.extend(shard.split(count).filter(|child| {
@@ -206,13 +288,37 @@ impl Waiter<'_> {
                             && self.has_key(*child)
                     }));
                 }
-                None if self.is_reached_by(stored) => reached.push(stored),
-                Some(_) | None => return Err(format!("{} is at {stored}", row.cursor)),
+                None if self.is_reached_by(applied) => {
+                    self.check_survival(key, applied.epoch).await?;
+                    reached.push(applied);
+                }
+                Some(_) | None => {
+                    self.report_mismatch(key, status);
+                    return Err(Obstacle::Polled(format!("{} is at {stored}", row.cursor)));
+                }
             }
         }
         let lowest = reached.into_iter().min_by_key(|reached| reached.offset);
-        lowest.ok_or_else(|| format!("{} has no position", key.cursor))
+        lowest.ok_or_else(|| missing(&key.cursor))
     }
+
+    /// Tells an idle delivery, once per call, that the database has less than its status shows. A
+    /// busy one finds that out with its next push.
+    fn report_mismatch(&mut self, key: &SubscribedStream, status: &PushStatus) {
+        if status.state == PushState::Waiting && self.reported.insert(Arc::clone(&key.subscription))
+        {
+            self.service.board.check_all(&key.subscription);
+        }
+    }
+}
+
+/// Returns the position after `stored` up to which the pusher has found no record for a shard. An
+/// idle shard stores it only every few seconds.
+fn passed(status: &PushStatus, stored: Position) -> Option<Position> {
+    let from = status.stored?;
+    let to = status.accepted?;
+    let is_same_history = stored.stream_id == from.stream_id && stored.epoch == from.epoch;
+    (is_same_history && (from.offset..=to.offset).contains(&stored.offset)).then_some(to)
 }
 
 fn describe(cursor: &Cursor, status: &PushStatus) -> String {
@@ -250,14 +356,14 @@ impl fmt::Debug for PositionQueries {
 }
 
 impl LocalService {
+    fn delivery(&self, subscription: &str) -> Result<DeliveryRoute, String> {
+        let route = self.routes.borrow().delivery(subscription).cloned();
+        route.ok_or_else(|| format!("{subscription} has no application"))
+    }
+
     /// Returns the querier for the current route of a subscription.
     fn querier(&self, subscription: &Arc<str>) -> Result<Arc<Querier>, String> {
-        let target = self
-            .routes
-            .borrow()
-            .delivery(subscription)
-            .map(|it| it.application.clone());
-        let target = target.ok_or_else(|| format!("{subscription} has no application"))?;
+        let target = self.delivery(subscription)?.application;
         let mut queriers = self.queries.by_subscription.lock();
         if let Some(querier) = queriers.get(subscription).filter(|it| it.target == target) {
             return Ok(Arc::clone(querier));
@@ -290,30 +396,34 @@ struct Querier {
 struct QueryState {
     /// The earliest time of the next query.
     next_at: Instant,
-    /// The last response for each cursor, and its time.
+    /// The last response for each cursor, and the time at which its query was sent.
     responses: BTreeMap<Cursor, (Instant, QueryResult)>,
 }
 
 impl Querier {
-    /// Returns a response that is at most [`POLL_INTERVAL`] older than this call, which is cancel
-    /// safe.
-    async fn query(&self, key: &SubscribedStream, stream_id: StreamId) -> QueryResult {
-        let called_at = Instant::now();
+    /// Returns the response to a query that was sent at or after `since`. This method is cancel safe.
+    async fn query(
+        &self,
+        key: &SubscribedStream,
+        stream_id: StreamId,
+        since: Instant,
+    ) -> QueryResult {
         let mut state = self.state.lock().await;
-        if let Some((at, result)) = state.responses.get(&key.cursor)
-            && *at + POLL_INTERVAL > called_at
+        if let Some((sent_at, result)) = state.responses.get(&key.cursor)
+            && *sent_at >= since
         {
             return result.clone();
         }
         sleep_until(state.next_at).await;
-        state.next_at = Instant::now() + QUERY_GAP;
+        let sent_at = Instant::now();
+        state.next_at = sent_at + QUERY_GAP;
         let result = cursor_request::query(&self.application, key, stream_id, QUERY_TIMEOUT).await;
         state
             .responses
             .retain(|_, (at, _)| at.elapsed() < TIMEOUT_MAX);
         state
             .responses
-            .insert(key.cursor.clone(), (Instant::now(), result.clone()));
+            .insert(key.cursor.clone(), (sent_at, result.clone()));
         result
     }
 }

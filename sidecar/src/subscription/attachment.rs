@@ -199,6 +199,7 @@ impl AttachmentTask {
         // Record the number first, so that an older applied assignment is not mistaken for this
         // one.
         self.board.assignment_received(&self.subscription, number);
+        self.board.set_epoch(&self.subscription, assignment.epoch);
         let received_at = Instant::now();
         self.assignment.send_replace(Some(ReceivedAssignment {
             number,

@@ -1,4 +1,4 @@
-//! Tests `WaitApplied` with shards, and for cursors that another pod pushes.
+//! Tests `WaitApplied` with shards, for cursors that another pod pushes, and after a loss.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use futures::future::join_all;
 use pyramid_client::fake_writer::FakeWriter;
 use pyramid_protocol::ShardCount;
 use pyramid_protocol::limits::KEY_BYTES_MAX;
-use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::local::local_client;
 use crate::local_limits::{HEADERS, response, send};
-use crate::{TestPusher, wait_for_state, writer_with_stream};
+use crate::{LONG_TIMEOUT, TestPusher, config, start_all, wait_for_state, writer_with_stream};
 
 /// The end of the stream `a`. Its records have no key, and so belong to shard 3 of 4.
 const END: u64 = 40;
@@ -77,7 +77,11 @@ async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, St
 }
 
 async fn assert_times_out(pusher: &TestPusher, key: &str, cause: &str) {
-    let status = wait(pusher, key, 1_000).await.unwrap_err();
+    assert_not_applied(pusher, key, 1_000, cause).await;
+}
+
+async fn assert_not_applied(pusher: &TestPusher, key: &str, timeout_ms: u32, cause: &str) {
+    let status = wait(pusher, key, timeout_ms).await.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains(cause), "{}", status.message());
 }
@@ -124,6 +128,89 @@ async fn standby_pod_queries_the_application() {
     sleep(delay).await;
     assert_eq!(wait(&pusher, "", 0).await.unwrap(), END + 1);
     application.check();
+}
+
+/// Starts a pusher that pushes all shards, and never checks their positions by itself.
+async fn start_without_checks(shards: u32) -> (FakeWriter, FakeApplication, TestPusher) {
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
+    writer.assign_shards("s", &["a"], shards);
+    let mut config = config(&writer, &[("s", &application)]);
+    config.timing.idle_check = LONG_TIMEOUT;
+    let pusher = TestPusher::start_with(&writer, config).await;
+    assert_eq!(wait(&pusher, "", 1_000).await.unwrap(), END);
+    (writer, application, pusher)
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_that_the_database_has_lost_is_not_applied() {
+    for (shards, cursor) in [(1, "a"), (4, "a#3/4")] {
+        let (_writer, application, pusher) = start_without_checks(shards).await;
+        store(&application, &[(cursor, at(END - 1))]);
+        assert_not_applied(&pusher, ODD_KEY, 0, &format!("{cursor} is at 39")).await;
+        // The call has told the delivery, which pushes the record again.
+        assert_eq!(wait(&pusher, ODD_KEY, 1_000).await.unwrap(), END);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_shard_counts_while_its_stored_position_stands() {
+    let (_writer, application, pusher) = start_without_checks(4).await;
+    assert_eq!(application.inspect(|state| state.offset("a#2/4")), Some(0));
+    assert_eq!(wait(&pusher, EVEN_KEY, 0).await.unwrap(), END);
+    store(
+        &application,
+        &[("a#2/4", pb::Position { epoch: 0, ..at(0) })],
+    );
+    assert_not_applied(&pusher, EVEN_KEY, 0, "a#2/4 is at 0").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_calls_share_their_confirmation() {
+    let (_writer, application, pusher) = start_without_checks(1).await;
+    let before = application.inspect(|state| state.probes);
+    for applied in join_all((0..30).map(|_| wait(&pusher, "", 1_000))).await {
+        assert_eq!(applied.unwrap(), END);
+    }
+    assert_eq!(application.inspect(|state| state.probes), before + 1);
+}
+
+fn assert_lost(result: Result<u64, Status>) {
+    let refusal = Refusal::from_trailer(&result.unwrap_err()).unwrap();
+    assert_eq!(refusal.reason(), Reason::EpochChanged);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_position_is_refused_wherever_the_application_is() {
+    let (writer, application, pusher) = start(1, &[]).await;
+    let (waited, ()) = tokio::join!(wait(&pusher, "", 60_000), async {
+        sleep(Duration::from_secs(1)).await;
+        writer.simulate_data_loss("a", END - 2);
+    });
+    assert_lost(waited);
+    writer.append("a", &["other", "records"]);
+    for epoch in [1, 2] {
+        store(&application, &[("a", pb::Position { epoch, ..at(END) })]);
+        assert_lost(wait(&pusher, "", 60_000).await);
+    }
+    // The application can know of the recovery before this pusher does.
+    writer.change_assignment("s", |assignment| {
+        assignment.set_mode(pb::DeliveryMode::Exclusive);
+        assignment.epoch = 1;
+    });
+    sleep(Duration::from_secs(1)).await;
+    assert_lost(wait(&pusher, "", 60_000).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn position_that_has_survived_a_recovery_is_applied() {
+    let (writer, application, pusher) = start_all().await;
+    writer.simulate_data_loss("a", END);
+    writer.append("a", &["new"]);
+    application.wait_for_values("a", &writer.values("a")).await;
+    assert_eq!(wait(&pusher, "", 60_000).await.unwrap(), END + 1);
+    writer.trim("a", END + 1);
+    assert_eq!(wait(&pusher, "", 60_000).await.unwrap(), END + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,5 +333,18 @@ async fn http_query_selects_the_shard_of_a_key() {
             format!("GET /v1/streams/a/applied?position=1:1:{END}&timeout_ms=0{key} {HEADERS}\r\n");
         let (status, body) = response(&mut send(&pusher, &request).await).await;
         assert_eq!(status, expected, "{key}: {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queries_get_100_ms_per_shard() {
+    for (query_ms, expected) in [(20, Some(END)), (80, Some(END)), (101, None)] {
+        let (_writer, application, pusher) = start(64, &[]).await;
+        store(&application, &[("a", marker(64))]);
+        for index in 0..64 {
+            store(&application, &[(format!("a#{index}/64").as_str(), at(END))]);
+        }
+        application.change(|state| state.extra_latency = Duration::from_millis(query_ms));
+        assert_eq!(wait(&pusher, "", 0).await.ok(), expected, "{query_ms} ms");
     }
 }

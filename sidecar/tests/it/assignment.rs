@@ -450,6 +450,41 @@ async fn only_a_fault_that_also_fails_probes_is_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lock_of_a_lost_node_delays_only_until_it_expires() {
+    // The new holder's first push either outlasts the lock, or times out just before it expires.
+    for locked_for in [27_000, 30_010].map(Duration::from_millis) {
+        let writer = writer_with_stream().await;
+        let application = FakeApplication::start().await;
+        let expired = CancellationToken::new();
+        application.set_fault("a", Some(ApplicationFault::Locked(expired.clone())));
+        set_leased(&writer, Some(LONG_LEASE_MS));
+        change_exclusive(&writer, |assignment| assignment.push_timeout_ms = 30_000);
+        let _pusher = TestPusher::start(&writer, &application).await;
+        sleep(locked_for).await;
+        let health = writer.inspect(|state| state.application_health);
+        assert_eq!(health, ApplicationHealth::Healthy);
+        expired.cancel();
+        sleep(Duration::from_millis(500)).await;
+        assert_eq!(application.values("a"), writer.values("a"));
+        // No push waits beside another, so a shard occupies one connection.
+        application.check();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pushes_splits_and_probes_carry_the_timeout() {
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
+    writer.assign_shards("s", &["a"], 2);
+    writer.lease("s", &["a#0/2", "a#1/2"], LONG_LEASE_MS);
+    change_exclusive(&writer, |assignment| assignment.push_timeout_ms = 7_000);
+    let _pusher = TestPusher::start(&writer, &application).await;
+    application.wait_for_values("a", &writer.values("a")).await;
+    let timeouts_ms = application.inspect(|state| state.timeouts_ms.clone());
+    assert_eq!(timeouts_ms, [7_000].into());
+}
+
+#[tokio::test(start_paused = true)]
 async fn broadcast_and_paused_subscriptions_are_not_probed() {
     let (writer, application, pusher) = start_all().await;
     sleep(Duration::from_secs(10)).await;

@@ -3,7 +3,7 @@
 //! It follows `docs/reference/push-protocol.md` unless a test injects an [`ApplicationFault`]. It
 //! also validates the pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +42,8 @@ pub(crate) struct ApplicationState {
     pub(crate) faults: BTreeMap<String, ApplicationFault>,
     /// The time that the handler needs for each record.
     pub(crate) time_per_record: Duration,
+    /// The delay of every push, also of one without records.
+    pub(crate) extra_latency: Duration,
     /// The number of records in all pushes, including repeated ones.
     pub(crate) pushed_records: u32,
     /// The number of empty pushes per cursor.
@@ -56,6 +58,8 @@ pub(crate) struct ApplicationState {
     pub(crate) omitted: Vec<pb::Omitted>,
     /// The number of splits that were accepted.
     pub(crate) splits: usize,
+    /// The timeouts that the pushes have carried.
+    pub(crate) timeouts_ms: BTreeSet<u32>,
     in_flight: BTreeMap<String, usize>,
     violations: Vec<String>,
 }
@@ -219,6 +223,18 @@ impl ApplicationState {
             .positions
             .get(stream)
             .map(|position| position.offset)
+    }
+
+    /// Checks that each cursor starts with the subscription, and returns the push without that prefix.
+    /// The application has one subscription, so tests name a cursor `a#1/2`, as reports do.
+    fn receive(&mut self, mut request: pb::PushRequest) -> pb::PushRequest {
+        let prefix = format!("{}:", request.subscription);
+        let shorten = |cursor: &str| cursor.strip_prefix(&prefix).unwrap().to_owned();
+        let positions = request.positions.iter();
+        request.positions = positions.map(|(name, at)| (shorten(name), *at)).collect();
+        request.cursor = shorten(&request.cursor);
+        self.timeouts_ms.insert(request.timeout_ms);
+        request
     }
 
     fn fault_for(&self, request: &pb::PushRequest) -> Option<ApplicationFault> {
@@ -390,8 +406,9 @@ impl Consumer for FakeConsumerService {
         &self,
         request: Request<pb::PushRequest>,
     ) -> Result<Response<pb::PushResponse>, Status> {
-        sleep(LATENCY).await;
-        let request = request.into_inner();
+        let latency = LATENCY + self.0.lock().extra_latency;
+        sleep(latency).await;
+        let request = self.0.change(|state| state.receive(request.into_inner()));
         let batches: Vec<_> = request
             .batches
             .iter()

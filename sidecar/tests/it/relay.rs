@@ -103,7 +103,7 @@ async fn relay_with_64_shards_is_exact_beyond_the_memory_for_appends() {
     assert_eq!(outputs, writer.values("a"));
     let cursors = writer.inspect(|state| state.streams["out"].cursors.clone());
     assert!(
-        cursors.len() == 65 && cursors.contains_key("s/a#63/64"),
+        cursors.len() == 65 && cursors.contains_key("s:a#63/64"),
         "{cursors:?}"
     );
 }

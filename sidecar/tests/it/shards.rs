@@ -264,7 +264,7 @@ async fn too_few_shards_halt_and_name_the_number() {
             &writer,
             cursor,
             PushState::HaltedShardMismatch,
-            "to at least 4",
+            "run `pyramid sub scale s --shards 4`",
         )
         .await;
         writer.assign_shards("s", &["a"], 4);
@@ -449,7 +449,8 @@ async fn no_shard_enters_the_new_epoch_until_all_are_moved() {
     append(&writer, 2);
     let before = database(&application);
     let _pusher = TestPusher::start(&writer, &application).await;
-    let advice = "affected shards: 1, 2, 3; undo their effects, then run `pyramid sub move s \
+    let advice = "affected shards: 1, 2, 3; undo their effects (follow \
+                  docs/guides/change-a-database.md), then run `pyramid sub move s \
                   --stream a --from 1:1:24 --through 24 --to 1:2:16 --reason TEXT`";
     for cursor in SHARDS {
         wait_for_halt(&writer, cursor, PushState::HaltedEpochChanged, advice).await;
@@ -654,7 +655,7 @@ async fn partial_split_names_the_position_to_insert() {
             &writer,
             cursor,
             PushState::HaltedShardMismatch,
-            "insert the position 3 (",
+            "insert the position 1:1:3 ",
         )
         .await;
     }

@@ -4,7 +4,7 @@
 
 import { consumersOf, streamPage } from "./stream.js";
 import {
-  address, ago, api, badge, bytes, command, count, duration, h, isMissingRole, link, live, number, rate,
+  address, ago, api, badge, bytes, command, count, duration, h, isMissingRole, keyText, link, live, number, rate,
   rateMeter, ratio, recordBody, rememberFocus, restoreFocus, status, table, tile, time, tone, unavailable,
 } from "./view.js";
 
@@ -64,8 +64,7 @@ function failure(subscription, row, record) {
   if (!hasBadRecord(row)) return h("p", h("strong", row.cursor, row.retrying_seconds != null && `, for ${duration(row.retrying_seconds)}`, ": "), row.message);
   const reason = row.message.replace(/^[a-z ]*record at offset \d+: /, "").replace(/; [^;]*`pyramid sub [^]*$/, "");
   const isRejected = row.state === "HALTED_REJECTED";
-  // A control character could end the paste in a terminal.
-  const key = /\p{Cc}/u.test(record?.key) ? null : record?.key;
+  const key = record && keyText(record);
   return [
     h("p", isRejected ? "The application rejected " : "The application fails on ", link(`record ${offset} of ${row.cursor}`, "stream", { name: row.stream, record: offset }), ": ", h("strong", reason)),
     isRejected

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message as _;
 use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
 use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Batch, Offset, Position, PositionToken};
+use pyramid_protocol::{Batch, Offset, Position, PositionToken, key};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -82,7 +81,7 @@ pub(super) struct RecordsQuery {
     time_ms: Option<u64>,
     last: Option<u64>,
     limit: Option<u64>,
-    /// The whole key.
+    /// The whole key, percent-encoded once more than the query.
     key: Option<String>,
     /// `NAME` or `NAME=VALUE`.
     header: Option<String>,
@@ -155,8 +154,9 @@ async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Va
         .map(str::parse::<HeaderFilter>)
         .transpose();
     let headers = Vec::from_iter(header.map_err(|error| PermanentError(error.to_owned()))?);
+    let key = query.key.as_deref().map(key::parse).transpose();
     let filter = RecordFilter {
-        key: query.key.clone().map(Bytes::from),
+        key: key.map_err(|error| PermanentError(error.to_string()))?,
         headers,
     };
     let stream = monitor.open(&query.stream.parse()?).await?;

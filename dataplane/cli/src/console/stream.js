@@ -81,7 +81,7 @@ function recordRow(name, record, open) {
   const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)),
     key && h("span.key", key), h("span", preview(record, 200))));
   const body = () => h("div", recordBody(record), h("p.row", link("Link to this record", "stream", { name, record: record.offset }),
-    record.key && link("All records with this key", "stream", { name, key: record.key })));
+    key && link("All records with this key", "stream", { name, key })));
   element.ontoggle = () => element.childElementCount === 1 && element.append(body());
   element.open = open;
   return element;
@@ -202,7 +202,7 @@ function filters(query) {
     location.hash = target;
   };
   return h("form.row", { onsubmit },
-    field("Start at", "start", "offset, position, 15m or UTC time"), field("Key", "key", "whole key"), field("Header", "header", "name=value"),
+    field("Start at", "start", "offset, position, 15m or UTC time"), field("Key", "key", "whole key, % as %25"), field("Header", "header", "name=value"),
     field("Value contains", "text", "text", "search"),
     h("button", "Show"), h("button", { name: "follow", value: "1" }, "Follow live"));
 }

@@ -188,10 +188,18 @@ function protobuf(record, length) {
 
 /** Returns the start of a value or a header. */
 const start = (it, length) => it.value?.slice(0, length) ?? `hex ${hex(bytesOf(it).subarray(0, length / 3))}`;
-/** Returns the key in the form of a value, or nothing if the record has none. */
-const keyOf = ({ key, key_base64 }) => (key ?? key_base64) && { value: key, value_base64: key_base64 };
-export const keyText = (record) => keyOf(record) && start(keyOf(record), VALUE_LEN_MAX);
 export const preview = (record, length) => protobuf(record, length) ?? start(record, length);
+
+/** Spells a record's key as `key::format` does, for flags and the search. Returns nothing if it has none. */
+export function keyText({ key, key_base64 }) {
+  if (!key && !key_base64) return undefined;
+  try {
+    const text = key ?? new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf({ value_base64: key_base64 }));
+    return text.replace(/[%+&#]|[^!-~\p{Alphabetic}\p{N}]/gu, (it) => encodeURIComponent(it));
+  } catch {
+    return atob(key_base64).replace(/[%+&#]|[^!-~]/g, (it) => `%${it.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0")}`);
+  }
+}
 
 function hexDump(data) {
   const line = (_, index) => {
@@ -232,6 +240,7 @@ function download(record) {
 
 /** Shows the key, the headers and the value of a record, and buttons that copy or save all of it. */
 export function recordBody(record) {
+  const key = keyText(record);
   const whole = record.value ?? bytesOf(record);
   const shown = whole.slice(0, VALUE_LEN_MAX);
   const fields = protobuf(record, VALUE_LEN_MAX);
@@ -240,14 +249,14 @@ export function recordBody(record) {
     ? link(it.value, "stream", { name: source, record: it.value })
     : start(it, 3 * VALUE_LEN_MAX)));
   return [
-    keyOf(record) && h("p", h("span.muted", "Key "), h("code", keyText(record))),
+    key && h("p", h("span.muted", "Key "), h("code", key)),
     record.headers.map(header),
     fields && [h("p.muted", "As Protobuf, by field number. Without the schema, the types are guesses."), h("pre", { tabIndex: 0 }, fields)],
     whole.length ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : indent(shown)) : h("p.muted", "The value is empty."),
     shown.length < whole.length && h("p.muted", "Only the first 64 KiB are shown. A copy or a download has the whole value."),
     h("div.row",
       copyButton(record.value == null ? "Copy value as Base64" : "Copy value", () => record.value ?? record.value_base64),
-      keyOf(record) && copyButton(record.key ? "Copy key" : "Copy key as Base64", () => record.key ?? record.key_base64),
+      key && copyButton("Copy key", () => key),
       copyButton("Copy record as JSON", () => JSON.stringify(record)),
       h("button", { onclick: () => download(record) }, "Download value")),
   ];

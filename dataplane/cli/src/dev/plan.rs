@@ -22,17 +22,18 @@ pub(super) struct PlanArgs {
     /// Push the records of STREAM to an application. TARGET is PORT or HOST:PORT for gRPC, or
     /// `http://HOST:PORT/PATH`. Can be repeated, also for one stream. The stream is created if it
     /// does not exist, and so is that of --park-to, which applies to all other streams. The
-    /// subscription is named dev-STREAM, and further ones dev-STREAM-2 and so on. A start without
-    /// it deletes it, unless it has skips or is paused.
-    #[arg(long, value_name = "STREAM=TARGET", value_parser = parse_subscribe)]
-    subscribe: Vec<(StreamName, Target)>,
+    /// subscription is named NAME, by default dev-STREAM, so a second one of a stream needs a NAME.
+    /// The application stores its position under that name, and starts again if it changes. A start
+    /// without the flag deletes the subscription, unless it has skips or is paused.
+    #[arg(long, value_name = "[NAME:]STREAM=TARGET", value_parser = parse_subscribe)]
+    subscribe: Vec<SubscribeFlag>,
 
     #[command(flatten)]
     parking: ParkingArgs,
 
     /// Run the Streams and Subscriptions in this YAML or JSON file or directory, and reload them
-    /// when they change. A reload never shortens a retention. `-` is standard input. Other kinds
-    /// are listed and ignored. Can be repeated.
+    /// when they change. A reload never shortens a retention, raises shards or renames a
+    /// subscription. `-` is standard input. Other kinds are listed and ignored. Can be repeated.
     #[arg(short, long = "filename", value_name = "PATH", value_delimiter = ',')]
     pub(super) files: Vec<PathBuf>,
 
@@ -57,6 +58,15 @@ pub(super) struct PlanArgs {
     #[arg(long = "allow-host", value_name = "HOST", requires = "expose",
         help_heading = NETWORK_HEADING, display_order = AFTER_ADDRESSES)]
     pub(super) allowed_hosts: Vec<String>,
+}
+
+/// The value of one `--subscribe`.
+#[derive(Clone, Debug)]
+struct SubscribeFlag {
+    /// The full name of the subscription.
+    name: String,
+    stream: StreamName,
+    target: Target,
 }
 
 /// What `pyramid dev` declares and pushes.
@@ -87,31 +97,39 @@ fn parse_target(text: &str) -> Result<(String, Target), String> {
     ))
 }
 
-fn parse_subscribe(text: &str) -> Result<(StreamName, Target), String> {
-    let (stream, target) = parse_target(text)?;
+/// A stream may have a colon in its name, and then needs a NAME before it.
+fn parse_subscribe(text: &str) -> Result<SubscribeFlag, String> {
+    let (names, target) = parse_target(text)?;
+    let (name, stream) = match names.split_once(':') {
+        Some(("", _)) => return Err("expected a name before the colon".into()),
+        Some((name, stream)) => (Some(name), stream),
+        None => (None, names.as_str()),
+    };
     if stream.contains('*') {
         return Err(
             "there are no wildcards; use -f with a Subscription that has a streamSelector".into(),
         );
     }
-    Ok((stream.parse().map_err(|error| format!("{error}"))?, target))
+    Ok(SubscribeFlag {
+        name: subscription_name(name, stream),
+        stream: stream.parse().map_err(|error| format!("{error}"))?,
+        target,
+    })
 }
 
 fn namespace(stream: &str) -> Option<&str> {
     stream.split_once('/').map(|(namespace, _)| namespace)
 }
 
-/// Returns the name of a stream's subscription with this number, counted from 1. It is in the
-/// stream's namespace, because a subscription grants no access to streams in other namespaces.
-fn subscription_name(stream: &str, number: usize) -> String {
-    let suffix = if number > 1 {
-        format!("-{number}")
-    } else {
-        String::new()
-    };
-    match stream.rsplit_once('/') {
-        Some((namespace, name)) => format!("{namespace}/dev-{name}{suffix}"),
-        None => format!("dev-{stream}{suffix}"),
+/// Returns the name of a flag's subscription. Positions are stored under it, so it depends on no
+/// other flag and on no port. It is in the stream's namespace by default, because a subscription
+/// grants no access to streams in other namespaces.
+fn subscription_name(name: Option<&str>, stream: &str) -> String {
+    match (name, stream.rsplit_once('/')) {
+        (Some(name), Some((namespace, _))) if !name.contains('/') => format!("{namespace}/{name}"),
+        (Some(name), _) => name.to_owned(),
+        (None, Some((namespace, stream))) => format!("{namespace}/dev-{stream}"),
+        (None, None) => format!("dev-{stream}"),
     }
 }
 
@@ -126,18 +144,18 @@ impl Plan {
                 || args
                     .subscribe
                     .iter()
-                    .any(|(stream, _)| parking_of(stream).is_some()),
+                    .any(|it| parking_of(&it.stream).is_some()),
             "--park-to requires --subscribe for another stream"
         );
         let mut plan = from_manifests;
-        let mut counts = BTreeMap::new();
-        for (stream, target) in &args.subscribe {
-            let number = *counts
-                .entry(stream)
-                .and_modify(|count| *count += 1)
-                .or_insert(1);
+        for SubscribeFlag {
+            name,
+            stream,
+            target,
+        } in &args.subscribe
+        {
             let subscription = pb::PutSubscription {
-                name: subscription_name(stream.as_str(), number),
+                name: name.clone(),
                 streams: vec![stream.to_string()],
                 start_from: pb::StartFrom::Earliest.into(),
                 mode: pb::DeliveryMode::Broadcast.into(),
@@ -184,13 +202,35 @@ impl Plan {
     /// Fails if a `--target` has no subscription. After a reload, that is only worth a warning.
     pub(super) fn check_targets(&self, args: &PlanArgs) -> anyhow::Result<()> {
         for (name, _) in &args.targets {
-            let is_used = self
-                .deliveries
-                .iter()
-                .any(|it| it.subscription.name == *name);
+            let is_used = self.delivery(name).is_some();
             ensure!(is_used, "--target: no subscription is named {name}");
         }
         Ok(())
+    }
+
+    /// Fails if a subscription of an `earlier` plan has another name now, which may be half typed.
+    pub(super) fn check_no_rename(&self, earlier: &Self) -> anyhow::Result<()> {
+        for new in &self.deliveries {
+            let name = &new.subscription.name;
+            let mut others = earlier
+                .deliveries
+                .iter()
+                .filter(|it| it.subscription.name != *name);
+            if let Some(old) = others.find(|it| it.common_stream(new).is_some()) {
+                bail!(
+                    "a reload does not rename subscription {} to {name}, because its application \
+                     would get all records again; restart if you want that",
+                    old.subscription.name
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn delivery(&self, name: &str) -> Option<&Delivery> {
+        self.deliveries
+            .iter()
+            .find(|it| it.subscription.name == name)
     }
 
     /// Returns the subscriptions as the pusher needs them.
@@ -235,14 +275,22 @@ impl Delivery {
         Ok(())
     }
 
+    /// Returns a stream that both push to the same application.
+    fn common_stream(&self, other: &Self) -> Option<&String> {
+        let mut streams = self.subscription.streams.iter();
+        let common = streams.find(|it| other.subscription.streams.contains(it));
+        common.filter(|_| self.target.to_string() == other.target.to_string())
+    }
+
     fn check_beside(&self, other: &Self) -> anyhow::Result<()> {
         let name = &self.subscription.name;
         let other_name = &other.subscription.name;
-        ensure!(name != other_name, "two subscriptions are named {name}");
-        let mut streams = self.subscription.streams.iter();
-        if self.target.to_string() == other.target.to_string()
-            && let Some(stream) = streams.find(|it| other.subscription.streams.contains(it))
-        {
+        ensure!(
+            name != other_name,
+            "two subscriptions are named {name}; give each its own name, as in --subscribe \
+             NAME:STREAM=TARGET"
+        );
+        if let Some(stream) = self.common_stream(other) {
             bail!(
                 "subscriptions {other_name} and {name} both push stream {stream} to {}; give one \
                  of them another port with --target {name}=PORT",
@@ -287,9 +335,15 @@ mod tests {
                 "shop/dev-a=127.0.0.1:1",
             ),
             (
-                "--subscribe a=1 --subscribe a=http://localhost:2 --target dev-a-2=3",
-                "dev-a=127.0.0.1:1 dev-a-2=http://127.0.0.1:3/",
+                "--subscribe a=1 --subscribe b:a=http://localhost:2 --target b=3",
+                "dev-a=127.0.0.1:1 b=http://127.0.0.1:3/",
             ),
+            (
+                "--subscribe b:a=2 --subscribe a=1",
+                "b=127.0.0.1:2 dev-a=127.0.0.1:1",
+            ),
+            ("--subscribe b:shop/a:1=1", "shop/b=127.0.0.1:1"),
+            ("--subscribe shop/b:shop/a=1", "shop/b=127.0.0.1:1"),
             ("--subscribe a=billing:1 --expose", "dev-a=billing:1"),
         ] {
             assert_eq!(routes(flags).as_deref(), Some(expected));
@@ -316,8 +370,11 @@ mod tests {
             "--subscribe =1",
             "--subscribe a-*=1",
             "--subscribe a=billing:1",
-            "--subscribe a=1 --subscribe a=1",
-            "--subscribe a=1 --subscribe a=2 --subscribe a-2=3",
+            "--subscribe a=1 --subscribe b:a=1",
+            "--subscribe a=1 --subscribe a=2",
+            "--subscribe b:a=1 --subscribe b:c=2",
+            "--subscribe :a=1",
+            "--subscribe b:=1",
             "--subscribe a=1 --target b=2",
             "--subscribe a=1 --park-to a",
             "--subscribe shop/a=1 --park-to p",

@@ -53,6 +53,8 @@ impl SharedListener {
 pub(super) struct Reloader {
     pub(super) args: PlanArgs,
     pub(super) manifests: Manifests,
+    /// The plan of the start.
+    pub(super) initial_plan: Plan,
     /// The plan that was last applied.
     pub(super) plan: Plan,
     pub(super) admin: AdminConnection,
@@ -82,12 +84,15 @@ impl Reloader {
 
     async fn reload(&mut self) -> anyhow::Result<()> {
         let plan = Plan::new(&self.args, self.manifests.plan()?)?;
+        plan.check_no_rename(&self.initial_plan)?;
+        plan.check_no_rename(&self.plan)?;
         if let Err(error) = plan.check_targets(&self.args) {
             print_notice(&format!("warning: {error}"));
         }
         let applied = subscriptions::apply(
             &mut self.admin,
             &plan,
+            &self.initial_plan,
             Some(&self.plan),
             &self.pusher_identity,
         );

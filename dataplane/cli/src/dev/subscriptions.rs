@@ -3,8 +3,8 @@
 //! No stream is ever deleted. A subscription of an earlier plan is, unless it has skips or is paused.
 //! Those are decisions of the user, which one start with other flags must not discard.
 //!
-//! Only a start shortens a retention. A reload may see an unfinished edit, such as 6 on the way to
-//! 604800.
+//! Only a start shortens a retention or raises a number of shards, because neither can be undone. A
+//! reload may see an unfinished edit, such as 6 on the way to 604800.
 //!
 //! A number of shards is never lowered. That is only a warning, because the subscription can be
 //! removed only while `pyramid dev` runs.
@@ -21,11 +21,12 @@ use crate::sub::writer;
 /// The start of the uid that distinguishes these subscriptions from those of `pyramid sub apply`.
 const UID_PREFIX: &str = "dev:";
 
-/// Applies `plan` for the identity `pusher`, and returns the streams that it created. A reload
-/// has a `previous` plan.
+/// Applies `plan` for the identity `pusher`, and returns the streams that it created. `initial` is the
+/// plan of the start, and a reload also has a `previous` one.
 pub(super) async fn apply(
     admin: &mut AdminConnection,
     plan: &Plan,
+    initial: &Plan,
     previous: Option<&Plan>,
     pusher: &str,
 ) -> anyhow::Result<Vec<StreamName>> {
@@ -50,7 +51,7 @@ pub(super) async fn apply(
                 ..pb::ObjectRef::default()
             }),
             service_accounts: vec![pusher.to_owned()],
-            shards: shards_to_declare(admin, subscription).await?,
+            shards: shards_to_declare(admin, subscription, initial).await?,
             ..subscription.clone()
         };
         writer::declare(admin, &wanted).await?;
@@ -79,10 +80,12 @@ pub(super) async fn apply(
     Ok(created)
 }
 
-/// Returns the number of shards in `wanted`, or the current one if that is higher.
+/// Returns the number of shards in `wanted`, but at most that of the `initial` plan, and never fewer
+/// than the current one.
 async fn shards_to_declare(
     admin: &mut AdminConnection,
     wanted: &pb::PutSubscription,
+    initial: &Plan,
 ) -> anyhow::Result<u32> {
     let name = &wanted.name;
     let current = admin.subscription(name).await?.map_or(0, |it| it.shards);
@@ -91,11 +94,23 @@ async fn shards_to_declare(
         let quoted = shell_quote(name);
         print_notice(&format!(
             "warning: subscription {name} keeps its {current} shards, because the number is never \
-             lowered; to start over, empty the application's database, run `pyramid sub rm \
-             {quoted}` and restart"
+             lowered; to start over, empty the application's database (follow \
+             docs/guides/change-a-database.md), run `pyramid sub rm {quoted}` and restart"
         ));
     }
-    Ok(wanted.shards.max(current))
+    let at_start = initial
+        .delivery(name)
+        .map_or(1, |it| it.subscription.shards);
+    let shards = wanted.shards.min(at_start).max(current);
+    if shards < wanted.shards {
+        print_notice(&format!(
+            "warning: a reload does not raise the shards of subscription {name}, because that cannot \
+             be undone; restart, or run `pyramid sub scale {} --shards {}`",
+            shell_quote(name),
+            wanted.shards
+        ));
+    }
+    Ok(shards)
 }
 
 /// Returns whether the stream was created. An existing stream keeps its permissions, and without
@@ -188,10 +203,7 @@ async fn remove_earlier(
         ..Default::default()
     };
     for pb::SubscriptionStats { name, object, .. } in admin.subscription_stats(request).await? {
-        let is_planned = plan
-            .deliveries
-            .iter()
-            .any(|it| it.subscription.name == name);
+        let is_planned = plan.delivery(&name).is_some();
         if is_planned || !object.is_some_and(|it| it.uid.starts_with(UID_PREFIX)) {
             continue;
         }

@@ -5,9 +5,9 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
-use clap::builder::{NonEmptyStringValueParser, TypedValueParser as _};
+use clap::builder::NonEmptyStringValueParser;
 use pyramid_client::append::{self, PendingAppend};
 use pyramid_client::connection::Error as ClientError;
 use pyramid_client::producer::ResumeState;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::batch::{AppendTotals, InputBatch, LineBatcher, PriorProgress, RecordTemplate};
 use super::conditional::{self, ConditionArgs};
 use super::input::{InputSource, LineFormat, LineRules, LineStream};
-use super::key;
+use super::{cursor, key};
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, explain, explain_refusal, get_stream};
 use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice};
@@ -46,7 +46,7 @@ Examples:
   pyramid stream append orders --key ann tea
   pyramid stream append orders --file orders.jsonl --key-field item
   pyramid stream append orders --file day-7.jsonl --producer day-7
-  pyramid stream read kept --output json | pyramid stream append orders --import --producer copy
+  pyramid stream export kept | pyramid stream append orders --import --producer copy
   pyramid stream append orders --key ann tea --unchanged-since 4711:0:900
   pyramid stream append orders tea --cursor import --next 1  # Create a cursor
   pyramid stream append orders milk --cursor import --base 1 --next 2
@@ -55,6 +55,9 @@ With --producer, each line is written exactly once, even if the command is repea
 has grown: lines that the producer already wrote are skipped. A last line without a newline is
 left for the next run. Each input needs its own producer name. The Writer may evict a producer
 that has been idle for a day. A repeated run then fails, and appends nothing.
+
+With --import, an export needs --producer. A truncated one fails, and sets no cursors. Setting them
+needs the same permission as `pyramid stream cursor set`. After any failure, repeat the command.
 
 With --unchanged-since or --cursor, the whole input is one append of at most 4,096 records and
 2 MiB, which is written completely or not at all. A cursor also moves if the input is empty, so do
@@ -83,18 +86,22 @@ pub(super) struct Args {
     #[arg(long)]
     jsonl: bool,
 
-    /// Read whole records, as `pyramid stream read --output json` prints them. They keep their
-    /// keys, values and headers, and get new offsets and times.
+    /// Read an export with its cursors, or whole records as `pyramid stream read --output json`
+    /// prints them. They keep their keys, values and headers, and get new offsets and times.
     #[arg(long, conflicts_with_all = ["jsonl", "binary", "headers"])]
     import: bool,
+
+    /// Let the cursors of an export replace other values, as when it continues an earlier export.
+    #[arg(long, requires = "import")]
+    replace_cursors: bool,
 
     /// Accept lines that are not UTF-8 text. The input is still cut at each newline byte.
     #[arg(long, conflicts_with = "jsonl")]
     binary: bool,
 
-    /// Key of every record. Records with equal keys are delivered in order.
-    #[arg(long, value_name = "KEY", value_parser = key::flag_parser().try_map(require_key),
-        conflicts_with = "import")]
+    /// Key of every record. Records with equal keys are delivered in order. It is percent-encoded:
+    /// write % as %25, and any byte as in %00%C8.
+    #[arg(long, value_name = "KEY", value_parser = key::parse_flag, conflicts_with = "import")]
     key: Option<Bytes>,
 
     /// Take each record's key from this field of its JSON line, such as customer.id. Every line
@@ -130,6 +137,7 @@ pub(super) async fn run(
         file,
         jsonl,
         import,
+        replace_cursors,
         binary,
         key,
         key_field,
@@ -166,11 +174,15 @@ pub(super) async fn run(
         .find_map(|(is_set, format)| is_set.then_some(format));
     let rules = LineRules::new(format.unwrap_or(LineFormat::Text), template.value_len_max());
     let rules = LineRules {
-        needs_newline: producer.is_some(),
+        needs_newline: producer.is_some() && !import,
+        refuses_export: producer.is_none(),
         key_field,
         ..rules
     };
     let input = LineStream::open(source, rules).await?;
+    let cursors = &input.export().cursors;
+    let check = cursor::check_import(&target, name.clone(), cursors, replace_cursors);
+    Box::pin(check).await.context("no records were appended")?;
     if condition.is_set() {
         drop(progress);
         let mut batches = LineBatcher::new(input, template, PriorProgress::default());
@@ -207,6 +219,15 @@ pub(super) async fn run(
         )),
         (AppendError::Refused(error), None) => error.context(format!("append to {name}")),
     })?;
+    let cursors = &batches.input.export().cursors;
+    Box::pin(cursor::import(
+        &target,
+        name.clone(),
+        cursors,
+        replace_cursors,
+    ))
+    .await
+    .context("all records are imported, but not the cursors; fix this, and repeat the command")?;
     report(&name, &totals, &batches, start.elapsed(), output)
 }
 
@@ -260,6 +281,14 @@ fn report(
             "; skipped {skipped} that this producer had already written"
         ));
     }
+    let export = batches.input.export();
+    let cursor_count = export.cursors.len() as u64;
+    if cursor_count > 0 {
+        text.push_str(&format!("; set {}", pluralize(cursor_count, "cursor")));
+    }
+    for notice in &export.notices {
+        print_notice(notice);
+    }
     if let Some(line) = unfinished {
         text.push_str(&format!(
             "; line {line} has no trailing newline and is left for the next run"
@@ -276,6 +305,7 @@ fn report(
         "record_count": records,
         "bytes": len,
         "duplicate_count": skipped,
+        "cursor_count": cursor_count,
         "unfinished_line": unfinished,
         "first_offset": first_offset,
         "next_offset": next_offset,
@@ -489,15 +519,6 @@ fn progress(file: Option<&PathBuf>, is_standard_input: bool) -> ProgressIndicato
     }
 }
 
-/// An empty key is probably an unset shell variable.
-fn require_key(key: Bytes) -> Result<Bytes, &'static str> {
-    if key.is_empty() {
-        Err("the key is empty; leave out --key for no key")
-    } else {
-        Ok(key)
-    }
-}
-
 /// Parses `NAME=VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
@@ -579,7 +600,7 @@ mod tests {
                 .contains("\"pyramid.x\" is reserved")
         );
         assert!(
-            parse_header(&format!("a={}", "x".repeat(40_000)))
+            parse_header(&format!("a={}", "x".repeat(1 << 20)))
                 .unwrap_err()
                 .contains("\"a\"")
         );

@@ -151,9 +151,9 @@ impl LineBatcher {
         let written = self.prior_progress.records;
         ensure!(
             skipped == written,
-            "this producer has already written {}, but the input has only {skipped}; use a new \
-             producer name for a different input",
-            pluralize(written, "record")
+            "this producer has already written {}, but the input has only {skipped}; {}",
+            pluralize(written, "record"),
+            self.advice_for_other_input()
         );
         Ok(())
     }
@@ -167,11 +167,20 @@ impl LineBatcher {
         let PriorProgress { records, crc32c } = self.prior_progress;
         ensure!(
             self.skipped < records || crc32c == self.skipped_crc32c,
-            "this producer has already written {}, but the input starts with different records; \
-             use a new producer name for a different input, or for other keys or headers",
-            pluralize(records, "record")
+            "this producer has already written {}, but the input starts with different records; {}",
+            pluralize(records, "record"),
+            self.advice_for_other_input()
         );
         Ok(())
+    }
+
+    /// Two exports of a stream may overlap, and a new producer would append those records again.
+    fn advice_for_other_input(&self) -> &'static str {
+        if self.input.is_import() {
+            "repeat the import with the same export, or import this one into a new stream"
+        } else {
+            "use a new producer name for a different input, or for other keys or headers"
+        }
     }
 
     fn finish_batch(&mut self) -> anyhow::Result<InputBatch> {
@@ -315,7 +324,7 @@ mod tests {
 
     #[test]
     fn value_len_max_is_exact() {
-        let long = || ("long".to_owned(), "x".repeat(32_000));
+        let long = || ("long".to_owned(), "x".repeat(RECORD_BYTES_MAX / 2));
         let short = ("a".to_owned(), "b".to_owned());
         for (key, headers) in [("", vec![]), ("key", vec![short]), ("", vec![long()])] {
             let template = RecordTemplate::new(key.into(), headers).unwrap();

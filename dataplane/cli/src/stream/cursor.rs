@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use pyramid_client::Client;
@@ -63,7 +63,7 @@ Examples:
   pyramid stream cursor set orders import 900 --yes  # Have its producer append again from 900
   pyramid stream cursor set orders import --owner spiffe://example.org/ns/shop/sa/import
   pyramid stream cursor list orders --output json > cursors.jsonl
-  pyramid stream cursor set copy --file cursors.jsonl  # Copy all cursors to another stream
+  pyramid stream cursor set orders --file cursors.jsonl  # Set many, after editing the file
 
 The producer continues from the new value, so it repeats or leaves out the input in between. Stop it
 first. Replacing a value needs a confirmation. A cursor without an owner belongs to the next
@@ -243,6 +243,67 @@ async fn set(args: SetArgs, backend: Backend, output: &mut Output) -> anyhow::Re
     )
 }
 
+/// Sets the cursors of an export. A cursor with another value may have been moved by its producer
+/// since an earlier import, so it is replaced only on request.
+pub(super) async fn import(
+    target: &WriterTarget,
+    name: StreamName,
+    cursors: &[pb::SetCursor],
+    may_replace: bool,
+) -> anyhow::Result<()> {
+    if cursors.is_empty() {
+        return Ok(());
+    }
+    let (mut stream, stored) = open_for_import(target, name, cursors, may_replace).await?;
+    // Setting an equal value could undo a move that its producer makes at the same time.
+    let is_stored = |new: &pb::SetCursor| {
+        stored
+            .iter()
+            .any(|it| it.name == new.name && Some(&it.value) == new.value.as_ref())
+    };
+    for cursor in cursors.iter().filter(|it| !is_stored(it)) {
+        stream.change(Change::Set(cursor.clone())).await?;
+    }
+    Ok(())
+}
+
+/// Fails if [`import`] would have no access to the cursors, or would refuse to replace one.
+pub(super) async fn check_import(
+    target: &WriterTarget,
+    name: StreamName,
+    cursors: &[pb::SetCursor],
+    may_replace: bool,
+) -> anyhow::Result<()> {
+    if !cursors.is_empty() {
+        open_for_import(target, name, cursors, may_replace).await?;
+    }
+    Ok(())
+}
+
+/// Returns a client and the cursors that it has listed, unless they conflict with `cursors`.
+async fn open_for_import(
+    target: &WriterTarget,
+    name: StreamName,
+    cursors: &[pb::SetCursor],
+    may_replace: bool,
+) -> anyhow::Result<(CursorClient, Vec<pb::Cursor>)> {
+    let mut stream = match target.access() {
+        AccessMethod::Direct => CursorClient::admin(target, name).await?,
+        AccessMethod::Pusher => bail!(
+            "a pusher cannot set cursors; run the command outside the Pod, with its --service-account"
+        ),
+        AccessMethod::ServiceAccount => CursorClient::writer(target, name).await?,
+    };
+    let stored = stream.list().await?;
+    if let Some(first) = check_changes(&stored, cursors)?.first() {
+        ensure!(
+            may_replace,
+            "the export would change {first}; if the export is newer, pass --replace-cursors"
+        );
+    }
+    Ok((stream, stored))
+}
+
 /// Checks the changes before any is made, and describes those that replace a value.
 fn check_changes(stored: &[pb::Cursor], changes: &[pb::SetCursor]) -> anyhow::Result<Vec<String>> {
     let stored: HashMap<_, _> = stored.iter().map(|it| (&it.name, &it.value)).collect();
@@ -283,10 +344,7 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<pb::SetCursor>> {
         });
     }
     // A filter that matched nothing would let the producers start again.
-    ensure!(
-        !changes.is_empty(),
-        "it has no cursors; if the old stream had none, skip this step"
-    );
+    ensure!(!changes.is_empty(), "it has no cursors");
     Ok(changes)
 }
 

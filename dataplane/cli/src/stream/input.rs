@@ -22,6 +22,7 @@ use pyramid_protocol::pb::v1 as pb;
 use tokio::sync::mpsc;
 
 use super::key;
+use crate::export_file::{ExportChecker, ExportMetadata, Marker};
 
 /// The size of the read buffer in bytes.
 const BLOCK_LEN: usize = 256 << 10;
@@ -51,7 +52,7 @@ pub(crate) enum LineFormat {
     Text,
     /// A value that is JSON.
     Json,
-    /// A whole record in its JSON form.
+    /// A whole record in its JSON form, or a marker of an [export](crate::export_file).
     Records,
 }
 
@@ -71,6 +72,8 @@ pub(crate) struct LineRules {
     pub(crate) len_max: usize,
     /// Whether to leave out a last line without a newline, which may still be being written.
     pub(crate) needs_newline: bool,
+    /// Whether to refuse an export, because a repeated import would append its records twice.
+    pub(crate) refuses_export: bool,
     /// The field of each JSON value that is the key of its record.
     pub(crate) key_field: Option<String>,
 }
@@ -108,20 +111,30 @@ impl InputLine {
 /// A stream of lines, delivered in blocks. It ends after the first error.
 pub(crate) struct LineStream {
     messages: mpsc::Receiver<anyhow::Result<InputEvent>>,
-    unfinished: Option<u64>,
+    format: LineFormat,
+    end: InputEnd,
 }
 
 /// A message from the reader thread.
 enum InputEvent {
     Lines(Vec<InputLine>),
-    /// The last line, which has this number, lacks a newline and was left out.
-    Unfinished(u64),
+    End(InputEnd),
+}
+
+/// What is known once the whole input was valid.
+#[derive(Default)]
+struct InputEnd {
+    /// The number of the last line, if it lacks a newline and was left out.
+    unfinished: Option<u64>,
+    export: ExportMetadata,
 }
 
 impl LineStream {
     /// Starts reading. Fails if a file is unreadable, or if a file or argument has an invalid line.
     pub(crate) async fn open(source: InputSource, rules: LineRules) -> anyhow::Result<Self> {
         let (sender, messages) = mpsc::channel(QUEUE_LEN_MAX);
+        let format = rules.format;
+        let mut end = InputEnd::default();
         let read: Box<dyn FnOnce() + Send> = match source {
             InputSource::Lines(lines) => {
                 // Arguments are few and already in memory, so they are validated here.
@@ -140,7 +153,7 @@ impl LineStream {
                     let first = File::open(&path).with_context(|| format!("open {name}"))?;
                     let rules = rules.clone();
                     let validated = tokio::task::spawn_blocking(move || validate_all(first, rules));
-                    validated
+                    end.export = validated
                         .await?
                         .with_context(|| format!("no records were appended from {name}"))?;
                 }
@@ -155,7 +168,8 @@ impl LineStream {
         drop(tokio::task::spawn_blocking(read));
         Ok(Self {
             messages,
-            unfinished: None,
+            format,
+            end,
         })
     }
 
@@ -163,8 +177,8 @@ impl LineStream {
     pub(crate) async fn next(&mut self) -> Option<anyhow::Result<Vec<InputLine>>> {
         match self.messages.recv().await? {
             Ok(InputEvent::Lines(lines)) => Some(Ok(lines)),
-            Ok(InputEvent::Unfinished(number)) => {
-                self.unfinished = Some(number);
+            Ok(InputEvent::End(end)) => {
+                self.end = end;
                 None
             }
             Err(error) => Some(Err(error)),
@@ -174,7 +188,17 @@ impl LineStream {
     /// Returns the number of the last line if it was left out for lacking a newline. This is only
     /// known once [`Self::next`] has returned `None`.
     pub(crate) fn unterminated_line(&self) -> Option<u64> {
-        self.unfinished
+        self.end.unfinished
+    }
+
+    pub(crate) fn is_import(&self) -> bool {
+        self.format == LineFormat::Records
+    }
+
+    /// Returns the cursors and gaps of an export. Unless it is a regular file, they are empty until
+    /// all of it has been read.
+    pub(crate) fn export(&self) -> &ExportMetadata {
+        &self.end.export
     }
 }
 
@@ -190,30 +214,21 @@ fn send(
         if !block.is_empty() && to.blocking_send(Ok(InputEvent::Lines(block))).is_err() {
             return;
         }
-        match end {
-            None => {}
-            Some(Ok(())) => {
-                if let Some(number) = lines.unfinished {
-                    // The receiver is gone if the command was interrupted.
-                    drop(to.blocking_send(Ok(InputEvent::Unfinished(number))));
-                }
-                return;
-            }
-            Some(Err(error)) => {
-                // If the receiver is gone, the error is irrelevant.
-                drop(to.blocking_send(Err(error.context(name.to_owned()))));
-                return;
-            }
+        if let Some(end) = end {
+            let end = end.and_then(|()| lines.finish()).context(name.to_owned());
+            // The receiver is gone if the command was interrupted.
+            drop(to.blocking_send(end.map(InputEvent::End)));
+            return;
         }
     }
 }
 
-/// Validates the whole input without keeping it.
-fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
+/// Validates the whole input without keeping its records.
+fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<ExportMetadata> {
     let mut lines = LineSplitter::new(input, rules);
     loop {
         if let (_, Some(end)) = lines.read_block() {
-            return end;
+            return end.and_then(|()| lines.finish()).map(|end| end.export);
         }
     }
 }
@@ -230,6 +245,7 @@ impl LineRules {
             format,
             len_max,
             needs_newline: false,
+            refuses_export: false,
             key_field: None,
         }
     }
@@ -315,6 +331,15 @@ impl LineRules {
     }
 }
 
+fn starts_export(line: &[u8]) -> bool {
+    // Serde would also accept an array of the fields.
+    line.starts_with(b"{")
+        && matches!(
+            serde_json::from_slice::<Marker>(line),
+            Ok(Marker::Start { .. })
+        )
+}
+
 fn parse_record(line: &[u8]) -> anyhow::Result<pb::Record> {
     let record = JsonRecord::parse(line)?;
     Records::encode(std::slice::from_ref(&record))?;
@@ -336,6 +361,7 @@ struct LineSplitter<R> {
     number: u64,
     /// The number of the last line, if it was left out.
     unfinished: Option<u64>,
+    export: ExportChecker,
 }
 
 impl<R: Read> LineSplitter<R> {
@@ -345,6 +371,7 @@ impl<R: Read> LineSplitter<R> {
             input,
             rules,
             number: 0,
+            export: ExportChecker::default(),
             unfinished: None,
         }
     }
@@ -357,8 +384,8 @@ impl<R: Read> LineSplitter<R> {
         while lines.is_empty() || self.input.buffer().contains(&b'\n') {
             match self.read_line() {
                 Ok(Some(line)) if self.rules.skips(&line) => {}
-                Ok(Some(line)) => match self.rules.parse_line(self.number, line.into()) {
-                    Ok(line) => lines.push(line),
+                Ok(Some(line)) => match self.parse(line.into()) {
+                    Ok(line) => lines.extend(line),
                     // Binary formats may start with a few lines of text.
                     Err(error) if is_first_block && error.is::<NotText>() => {
                         return (Vec::new(), Some(Err(error)));
@@ -370,6 +397,44 @@ impl<R: Read> LineSplitter<R> {
             }
         }
         (lines, None)
+    }
+
+    /// Returns the record of a line, or `None` for a marker of an export.
+    fn parse(&mut self, line: Bytes) -> anyhow::Result<Option<InputLine>> {
+        if self.rules.format != LineFormat::Records {
+            ensure!(
+                self.number > 1 || !starts_export(&line),
+                "the input is an export; append it with --import and --producer NAME"
+            );
+            return self.rules.parse_line(self.number, line).map(Some);
+        }
+        let error = match self.rules.parse_line(self.number, line.clone()) {
+            Ok(record) => return self.export.record().map(|()| Some(record)),
+            Err(error) => error,
+        };
+        match serde_json::from_slice::<Marker>(&line) {
+            Ok(_) if self.rules.refuses_export => Err(anyhow!(
+                "an export needs --producer NAME, so that you can repeat its import after a failure"
+            )),
+            Ok(marker) => self.export.marker(marker).map(|()| None),
+            Err(_) if self.export.is_open() => {
+                Err(error.context("the export is truncated or damaged"))
+            }
+            Err(_) => Err(error),
+        }
+    }
+
+    /// Checks that the input was complete.
+    fn finish(self) -> anyhow::Result<InputEnd> {
+        let export = if self.rules.format == LineFormat::Records {
+            self.export.finish()?
+        } else {
+            ExportMetadata::default()
+        };
+        Ok(InputEnd {
+            unfinished: self.unfinished,
+            export,
+        })
     }
 
     fn read_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
@@ -603,6 +668,45 @@ mod tests {
         file.as_file().write_all(b"2}\n").unwrap();
         let both = vec![first, line(2, b"{\"n\":2}")];
         assert_eq!(take_all(true).await.unwrap(), (both, None));
+    }
+
+    const EXPORT: [&str; 5] = [
+        r#"{"export":"start","stream":"a"}"#,
+        r#"{"export":"gap","from_offset":0,"to_offset":7}"#,
+        r#"{"offset":7,"value":"thé"}"#,
+        r#"{"export":"cursor","name":"c","value":"1"}"#,
+        r#"{"export":"end","first_offset":0,"next_offset":8,"line_count":5}"#,
+    ];
+
+    fn validate_import(input: &[u8]) -> anyhow::Result<()> {
+        validate_all(input, LineRules::new(LineFormat::Records, LEN_MAX)).map(drop)
+    }
+
+    #[test]
+    fn export_that_is_cut_at_any_byte_is_refused() {
+        let export = EXPORT.join("\n").into_bytes();
+        validate_import(&export).unwrap();
+        for len in 0..export.len() {
+            assert!(validate_import(&export[..len]).is_err(), "first {len}");
+            assert!(validate_import(&export[len + 1..]).is_err(), "after {len}");
+        }
+    }
+
+    #[test]
+    fn export_with_other_lines_is_refused() {
+        let cases: [(&[usize], &str); 6] = [
+            (&[0, 1, 3, 4], "has 4 lines instead of 5"),
+            (&[0, 1, 2, 2, 3, 4], "has 6 lines instead of 5"),
+            (&[2, 3, 4], "lacks its first line"),
+            (&[0, 1, 0, 3, 4], "starts within the input"),
+            (&[2, 0, 1, 3, 4], "starts within the input"),
+            (&[0, 1, 2, 3, 4, 2], "continues after the end"),
+        ];
+        for (indices, expected) in cases {
+            let lines: Vec<_> = indices.iter().map(|index| EXPORT[*index]).collect();
+            let error = validate_import(lines.join("\n").as_bytes()).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 
     #[tokio::test]

@@ -1,23 +1,22 @@
 //! Takes the key of a record from a flag or from a field of a JSON value.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use clap::builder::{OsStringValueParser, TypedValueParser};
-use pyramid_protocol::limits::KEY_BYTES_MAX;
+use pyramid_protocol::key;
+use serde::de::{Deserialize, Deserializer, Visitor};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
-/// Returns the parser of a `--key` flag. A key need not be UTF-8.
-pub(super) fn flag_parser() -> impl TypedValueParser<Value = Bytes> {
-    OsStringValueParser::new().try_map(|key| check_len(key.into_encoded_bytes()))
-}
-
-fn check_len(key: Vec<u8>) -> anyhow::Result<Bytes> {
-    let len = key.len();
+/// Parses a `--key` that must not be empty, because that is probably an unset shell variable.
+pub(crate) fn parse_flag(text: &str) -> anyhow::Result<Bytes> {
     ensure!(
-        len <= KEY_BYTES_MAX,
-        "the key has {len} bytes, but the limit is {KEY_BYTES_MAX}"
+        !text.is_empty(),
+        "the key is empty; name one, or leave out --key"
     );
-    Ok(key.into())
+    Ok(key::parse(text)?)
 }
 
 /// Returns the text or the digits of a field. Dots select a nested field, unless a field has the
@@ -26,16 +25,12 @@ fn check_len(key: Vec<u8>) -> anyhow::Result<Bytes> {
 /// A value without the field is an error, because its record would silently lose its order. So is a
 /// fraction, which has many spellings.
 pub(super) fn from_field(json: &[u8], field: &str) -> anyhow::Result<Bytes> {
-    let json: Value = serde_json::from_slice(json)?;
-    let nested = || {
-        field
-            .split('.')
-            .try_fold(&json, |parent, name| parent.get(name))
-    };
-    let value = json
-        .get(field)
+    let json: &RawValue = serde_json::from_slice(json)?;
+    let nested = || field.split('.').try_fold(json, member);
+    let value = member(json, field)
         .or_else(nested)
         .context("the field is missing")?;
+    let value: Value = serde_json::from_str(value.get())?;
     let digits = (value.is_i64() || value.is_u64()).then(|| value.to_string());
     let key = digits
         .or_else(|| value.as_str().map(str::to_owned))
@@ -44,12 +39,60 @@ pub(super) fn from_field(json: &[u8], field: &str) -> anyhow::Result<Bytes> {
         !key.is_empty(),
         "expected a string that is not empty, or a 64-bit integer"
     );
-    check_len(key.into_bytes())
+    Ok(key::check_len(key.into_bytes())?)
+}
+
+/// Returns a member of an object without decoding the others. Valid JSON can hold what a [`Value`]
+/// cannot: half of a surrogate pair, a huge number, or deep nesting.
+fn member<'a>(object: &'a RawValue, name: &str) -> Option<&'a RawValue> {
+    let members: BTreeMap<MemberName, &RawValue> = serde_json::from_str(object.get()).ok()?;
+    members.get(&MemberName(name.into())).copied()
+}
+
+/// The name of a member, which need not be valid Unicode.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MemberName(Vec<u8>);
+
+impl<'de> Deserialize<'de> for MemberName {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_bytes(MemberNameVisitor)
+    }
+}
+
+struct MemberNameVisitor;
+
+impl Visitor<'_> for MemberNameVisitor {
+    type Value = MemberName;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a name")
+    }
+
+    fn visit_bytes<E>(self, name: &[u8]) -> Result<MemberName, E> {
+        Ok(MemberName(name.to_vec()))
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::limits::KEY_BYTES_MAX;
+
     use super::*;
+
+    #[test]
+    fn only_the_key_is_decoded() {
+        let deep = format!("\"x\":{}{}", "[".repeat(200), "]".repeat(200));
+        for other in [
+            r#""x":"cut \ud83d""#,
+            r#""\ud83d":1"#,
+            r#""x":1e999"#,
+            &deep,
+        ] {
+            let json = format!(r#"{{{other},"a":{{"\u0062":"50%",{other}}}}}"#);
+            assert_eq!(from_field(json.as_bytes(), "a.b").unwrap(), "50%");
+        }
+        from_field(br#"{"a":"\ud83d"}"#, "a").unwrap_err();
+    }
 
     #[test]
     fn field_is_a_string_or_an_integer() {
@@ -87,8 +130,8 @@ mod tests {
         assert_eq!(key(KEY_BYTES_MAX).unwrap().len(), KEY_BYTES_MAX);
         let error = key(KEY_BYTES_MAX + 1).unwrap_err();
         assert_eq!(
-            error.to_string(),
-            "the key has 257 bytes, but the limit is 256"
+            error.downcast_ref(),
+            Some(&key::Error::TooLong(KEY_BYTES_MAX + 1))
         );
     }
 }

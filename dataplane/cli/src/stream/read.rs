@@ -5,11 +5,10 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytes::Bytes;
 use pyramid_client::read::{Options, Start};
-use pyramid_protocol::{Offset, StreamName};
-use pyramid_runtime::{Clock, SystemClock};
+use pyramid_protocol::{Offset, StreamName, key};
+use pyramid_runtime::{Clock, SystemClock, past_time};
 use tokio::time::timeout;
 
-use super::key;
 use super::offset::OffsetArg;
 use super::scan::Scanner;
 use super::selection::{HeaderFilter, RecordFilter, Selection};
@@ -34,7 +33,7 @@ Examples:
   pyramid stream read orders --key ann --last 5
 
 On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.
-Keys and headers are printed with --output json, which `pyramid stream append --import` reads.")]
+Keys and headers are printed with --output json. To copy a stream, use `pyramid stream export`.")]
 pub(super) struct ReadArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -93,13 +92,14 @@ struct CommonArgs {
     to_offset: Option<OffsetArg>,
 
     /// Stop before the first record appended at or after this time (exclusive). Accepts an age such
-    /// as 5m, a future time such as +5m, an RFC 3339 timestamp, or milliseconds since the Unix
-    /// epoch.
+    /// as 5m, an RFC 3339 timestamp, or milliseconds since the Unix epoch. With --follow, it may be
+    /// in the future, such as +5m.
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     to_time: Option<u64>,
 
-    /// Print only records that have exactly this key. An empty one selects records without a key.
-    #[arg(long, value_name = "KEY", value_parser = key::flag_parser())]
+    /// Print only records that have exactly this key, which is percent-encoded. An empty one selects
+    /// records without a key.
+    #[arg(long, value_name = "KEY", value_parser = key::parse)]
     key: Option<Bytes>,
 
     /// Print only records that have this header, with exactly this value if one is given. If the
@@ -163,12 +163,28 @@ pub(super) async fn read(
             .await
             .resolve(info.stream_id, info.epoch)?;
     }
+    let wall_ms = SystemClock.wall_ms();
+    let log_ms = if from_time.max(to_time) > Some(wall_ms) {
+        get_stream(&client, &name, target.access())
+            .await?
+            .last_time_ms
+    } else {
+        0
+    };
+    for (flag, time) in [("--from-time", from_time), ("--to-time", to_time)] {
+        if let Some(time_ms) = time.filter(|_| !follow) {
+            past_time::check(time_ms, wall_ms, log_ms)
+                .map_err(|error| UsageError(format!("{flag}: {error}")))?;
+        }
+    }
+    // The Writer refuses a future time, so the read starts now, and the selection waits for it.
+    let start_at = |time_ms: u64| Start::TimeMs(time_ms.min(wall_ms.max(log_ms).saturating_add(1)));
     let options = match (from_offset, from_time) {
         (Some(OffsetArg::Position(position)), _) => Options::from_position(name, position),
         (Some(OffsetArg::Offset(offset)), _) => {
             Options::new(name, Start::Offset(Offset::new(offset)))
         }
-        (None, Some(time_ms)) => Options::new(name, Start::TimeMs(time_ms)),
+        (None, Some(time_ms)) => Options::new(name, start_at(time_ms)),
         // A count beyond the stream's length reads all records.
         (None, None) => Options::new(name, Start::LastRecords(last.unwrap_or(u64::MAX))),
     };
@@ -191,10 +207,11 @@ pub(super) async fn read(
     let interrupt = ShutdownSignal::listen()?;
     let closed = output.wait_until_closed();
     if let Some(count) = last.filter(|_| selection.has_filter_or_end()) {
+        let end = to_time.map_or(Start::LastRecords(0), start_at);
         tokio::select! {
             biased;
             () = interrupt.wait() => return Err(InterruptedError.into()),
-            found = scanner.seek_last(count, &mut selection) => found?,
+            found = scanner.seek_last(count, end, &mut selection) => found?,
         }
     }
     tokio::select! {

@@ -14,7 +14,7 @@ use crate::connection::{AccessMethod, explain_refusal};
 use crate::output::{Output, ProgressIndicator, print_notice, print_record};
 
 /// Without `--follow`, a read fails after being disconnected for this long.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress bar appears after this many records in a row were read without printing one.
 const SILENT_RECORDS_MAX: u64 = 10_000;
@@ -88,16 +88,16 @@ impl Scanner {
     }
 
     /// Moves the position and adjusts `selection`, so that the next scan starts with the last
-    /// `count` matching records. It only counts matches, because they may not fit into memory.
+    /// `count` matching records before `end`. It only counts them, because they may not fit into
+    /// memory.
     pub(super) async fn seek_last(
         &mut self,
         count: u64,
+        end: Start,
         selection: &mut Selection,
     ) -> anyhow::Result<()> {
         // An empty scan makes the Writer resolve the end to an offset.
-        self.options.start = selection
-            .end_time_ms
-            .map_or(Start::LastRecords(0), Start::TimeMs);
+        self.options.start = end;
         self.scan(
             &mut Selection {
                 records_max: Some(0),
@@ -242,7 +242,7 @@ impl Scanner {
                     self.has_split_record = true;
                     print_notice(&format!(
                         "the record at offset {offset} contains a newline, so it looks like several; \
-                         use --output json, which `pyramid stream append --import` reads"
+                         use --output json, or `pyramid stream export` to copy the stream"
                     ));
                 }
             }
@@ -301,7 +301,7 @@ impl ConnectionReporter {
     }
 }
 
-fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::Error {
+pub(super) fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::Error {
     let Error::Refused(refusal) = error else {
         return error.into();
     };

@@ -66,7 +66,7 @@ impl RecordFilter {
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) filter: RecordFilter,
-    /// The inclusive start. The Writer starts a read at its end if this time is in the future.
+    /// The inclusive start. If it is in the future, the read starts before it.
     pub(crate) start_time_ms: Option<u64>,
     /// The exclusive end.
     pub(crate) end_time_ms: Option<u64>,

@@ -154,7 +154,9 @@ Examples:
   pyramid sub pause dev-orders
 
 Pushers stay attached, and a push that is under way may still complete. Producers and retention
-continue, so watch the lag with `pyramid sub ls`. On a cluster, this sets spec.state.")]
+continue, so watch the lag with `pyramid sub ls`. On a cluster, this sets spec.state.
+
+A pause is not enough to change the application's database; follow docs/guides/change-a-database.md.")]
 pub(super) struct PauseArgs {
     /// Name of the subscription.
     pub(super) name: String,

@@ -2,6 +2,7 @@
 
 use anyhow::{anyhow, bail, ensure};
 use bytes::Bytes;
+use pyramid_protocol::key;
 use pyramid_protocol::limits::SKIPS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use serde::Serialize;
@@ -303,12 +304,13 @@ impl Skip {
     pub(super) fn unskip_command(&self, name: &SubscriptionName) -> String {
         let stream = argument(&self.stream);
         let at = token(self.at);
-        let key = self.key_argument(" --key ");
+        // A key that starts with a dash must not be taken for a flag.
+        let key = self.key_argument(" --key=");
         format!("`pyramid sub unskip {name} --stream {stream} --offset {at}{key}`")
     }
 
     pub(super) fn key_text(&self) -> Option<String> {
-        (!self.key.is_empty()).then(|| String::from_utf8_lossy(&self.key).into_owned())
+        (!self.key.is_empty()).then(|| key::format(&self.key))
     }
 
     /// Returns `from 7:1:5`, or `from 7:1:5 through 9` for a range.

@@ -10,6 +10,7 @@ use kube::{Api, ResourceExt};
 use pyramid_crds::condition::{find, types};
 use pyramid_crds::subscription::{self as crd, State, StreamLag, SubscriptionStatus};
 use pyramid_crds::{Stream, Subscription as Object, annotation};
+use pyramid_protocol::key;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use serde_json::{Map, Value, json};
 
@@ -269,7 +270,7 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
             stream: format!("{}/{}", skip.namespace_or(&own), skip.stream),
             at: position(skip.stream_id, skip.epoch, skip.offset)?,
             to_offset: to_count(skip.to_offset),
-            key: skip.key.clone().into(),
+            key: key::parse(&skip.key).ok()?,
             resume_at: match &skip.resume_at {
                 Some(to) => Some(position(to.stream_id, to.epoch, to.offset)?),
                 None => None,
@@ -280,7 +281,7 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
     let skips = object.spec.skips.iter().map(to_skip).collect::<Option<_>>();
     let invalid = || {
         anyhow!(
-            "spec.skips of {own}/{} has an invalid position",
+            "spec.skips of {own}/{} has an invalid position or key",
             object.name_any()
         )
     };
@@ -517,7 +518,7 @@ mod tests {
         let range = Skip {
             stream: "shop/orders".to_owned(),
             to_offset: Some(9),
-            key: "k".into(),
+            key: b"k%\0\xc8".as_slice().into(),
             ..skip(3)
         };
         let object = object(&json!({"skips": [new_entry(&range, "shop")]}), &Value::Null);

@@ -7,10 +7,9 @@ use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
-use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use pyramid_protocol::{Offset, StreamName};
+use pyramid_protocol::{Offset, StreamName, key};
 use tokio::time::{Instant, timeout_at};
 
 use super::model::token;
@@ -209,7 +208,7 @@ pub(super) fn describe(at: pb::Position, time_ms: u64, record: &pb::Record) -> V
         format!("size      {}", format_bytes(record.value.len() as u64)),
     ];
     if !record.key.is_empty() {
-        lines.push(format!("key       {}", text(&record.key, KEY_BYTES_MAX)));
+        lines.push(format!("key       {}", key::format(&record.key)));
     }
     for pb::Header { name, value } in record.headers.iter().take(HEADERS_MAX) {
         let [name, value] = [name.as_bytes(), value].map(|bytes| text(bytes, HEADER_CHARS_MAX));
@@ -261,7 +260,7 @@ mod tests {
             key: "a\nb".into(),
             ..pb::Record::default()
         };
-        assert_eq!(describe(at(3), 0, &record)[3], r"  key       a\nb");
+        assert_eq!(describe(at(3), 0, &record)[3], "  key       a%0Ab");
     }
 
     #[test]

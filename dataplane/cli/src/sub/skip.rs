@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use bytes::Bytes;
-use pyramid_protocol::limits::{KEY_BYTES_MAX, SKIP_REASON_BYTES_MAX};
+use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{KeyHash, PositionToken, ShardCount, StreamName};
@@ -22,6 +22,7 @@ use super::record::{self, RecordLookup, StreamRange};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
 use crate::output::{Output, confirm, escape_for_terminal, pluralize, print_notice};
+use crate::stream::key;
 use crate::stream::offset::OffsetArg;
 
 /// How long `pyramid sub move` waits for delivery to continue before it leaves the move in place.
@@ -81,8 +82,8 @@ pub(super) struct SkipArgs {
     #[arg(long, value_name = "OFFSET")]
     to_offset: Option<OffsetArg>,
 
-    /// Skip only the records with this key. Default: all records.
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    /// Skip only the records with this key, which is percent-encoded. Default: all records.
+    #[arg(long, value_name = "KEY", value_parser = key::parse_flag)]
     key: Option<Bytes>,
 
     #[command(flatten)]
@@ -142,16 +143,9 @@ pub(super) struct UnskipArgs {
     #[arg(long, value_name = "OFFSET")]
     offset: OffsetArg,
 
-    /// Key of the skip, if it has one.
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    /// Percent-encoded key of the skip, if it has one.
+    #[arg(long, value_name = "KEY", value_parser = key::parse_flag)]
     key: Option<Bytes>,
-}
-
-fn parse_key(text: &str) -> Result<Bytes, String> {
-    if text.is_empty() || text.len() > KEY_BYTES_MAX {
-        return Err(format!("expected a key of 1 to {KEY_BYTES_MAX} bytes"));
-    }
-    Ok(text.to_owned().into())
 }
 
 fn parse_reason(text: &str) -> Result<String, String> {
@@ -712,7 +706,7 @@ pub(super) async fn unskip(
 }
 
 fn key_argument(key: &[u8]) -> String {
-    argument(&String::from_utf8_lossy(key))
+    argument(&pyramid_protocol::key::format(key))
 }
 
 /// Describes how the key of a record differs from the wanted one, if both are known.
@@ -966,16 +960,16 @@ fn move_consequence(from: pb::Position, to: pb::Position) -> String {
              Offsets are used again, so first remove or change rows that are keyed by offset."
         );
     }
-    let gap = |count| {
-        format!(
-            "never receives the {} before that",
-            pluralize(count, "record")
-        )
-    };
     let lost = "keeps what it stored from records that the stream has lost";
     let effect = match (start.checked_sub(from.offset), from.epoch == to.epoch) {
-        (Some(count), true) => gap(count),
-        (Some(count @ 1..), false) => format!("{}, and {lost}", gap(count)),
+        (Some(count), true) => format!(
+            "never receives the {} before that",
+            pluralize(count, "record")
+        ),
+        // The gap starts at the first lost record, which only the halt knows.
+        (Some(1..), false) => {
+            format!("never receives the records between the loss and that offset, and {lost}")
+        }
         (Some(0), false) | (None, _) => lost.to_owned(),
     };
     format!("The application continues at offset {start}. It {effect}.")
@@ -1054,13 +1048,6 @@ mod tests {
             divergence_warning(&[progress(PushState::Retrying, 5)], &skip(5)),
             None
         );
-    }
-
-    #[test]
-    fn key_has_a_length_limit() {
-        let is_valid = |len| parse_key(&"x".repeat(len)).is_ok();
-        let lens = [0, 1, KEY_BYTES_MAX, KEY_BYTES_MAX + 1];
-        assert_eq!(lens.map(is_valid), [false, true, true, false]);
     }
 
     #[test]
@@ -1260,7 +1247,7 @@ mod tests {
             ),
             (
                 pb::Position { epoch: 2, ..at(6) },
-                "the 1 record before that, and keeps what",
+                "between the loss and that offset, and keeps what",
             ),
             (
                 pb::Position {

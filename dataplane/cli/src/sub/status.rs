@@ -517,7 +517,7 @@ mod tests {
         );
         assert!(lines[3].starts_with("  orders#5/32  text  "), "{lines:?}");
         let skips = [
-            "    orders offset 2 (7:1:2), key 'a b': text",
+            "    orders offset 2 (7:1:2), key a%20b: text",
             "    orders from 7:1:4 through 5 to 7:1:6: bad",
             LEFT_OVER,
         ];

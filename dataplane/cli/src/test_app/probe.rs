@@ -4,23 +4,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use futures::future::join_all;
 use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Batch, KeyHash, Offset, Records, Shard};
-use pyramid_pusher::application::{ApplicationClient, Error, Target};
+use pyramid_pusher::application::{ApplicationClient, Error};
 use pyramid_runtime::net::TcpConnect;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use tokio::time::{Instant, sleep};
+
+use super::setup::Setup;
 
 /// The largest stream id, which a 32-bit column or a float of low precision does not hold.
 const STREAM_ID: u64 = (1 << 53) - 1;
 
 /// The number of pushes that race each other, each over a connection of its own.
-const RIVALS: usize = 4;
+pub(super) const RIVALS: u32 = 4;
+
+/// How often a push may fail before that counts as a violation. A single error can come from a stale
+/// connection in the application's pool.
+const ERRORS_MAX: usize = 2;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The result of a rule that was not violated.
+pub(super) enum Verdict {
+    Pass,
+    /// The rule may still be violated. The text says how to check it.
+    NotChecked(String),
+    /// The rule does not apply to this application, and is not reported.
+    NotApplicable,
+}
+
+pub(super) type CheckResult = Result<Verdict, Failure>;
 
 /// Why a rule did not hold.
 pub(super) enum Failure {
@@ -57,30 +75,34 @@ pub(super) enum Reply {
 
 /// A stream that only this run uses, or one of its shards, and the position that the application
 /// should have in it.
+#[derive(Clone)]
 pub(super) struct TestStream {
-    name: String,
+    pub(super) subscription: String,
+    pub(super) name: String,
     pub(super) shard: Shard,
     pub(super) at: pb::Position,
 }
 
 impl TestStream {
     pub(super) fn cursor(&self) -> String {
-        cursor_name(&self.name, self.shard.to_field())
+        position_name(&self.subscription, &self.name, self.shard.to_field())
     }
 
     /// Returns a shard of the same stream, at the same position.
     pub(super) fn with_shard(&self, shard: Shard) -> Self {
         Self {
-            name: self.name.clone(),
             shard,
-            at: self.at,
+            ..self.clone()
         }
     }
 }
 
 pub(super) struct Probe {
-    client: ApplicationClient,
-    pub(super) rivals: Vec<ApplicationClient>,
+    pub(super) client: ApplicationClient,
+    /// A client of the second instance or, without one, another client of the first.
+    pub(super) second_client: ApplicationClient,
+    /// Clients of both instances in turn.
+    rivals: Vec<ApplicationClient>,
     is_http: bool,
     samples: Vec<pb::Record>,
     stream_prefix: String,
@@ -102,26 +124,28 @@ pub(super) fn position(offset: u64) -> pb::Position {
 }
 
 impl Probe {
-    pub(super) fn new(
-        target: &Target,
-        samples: Vec<pb::Record>,
-        stream_prefix: &str,
-        timeout: Duration,
-    ) -> anyhow::Result<Self> {
-        let client = || ApplicationClient::new(Arc::new(TcpConnect), target);
+    pub(super) fn new(setup: &Setup, samples: Vec<pb::Record>) -> anyhow::Result<Self> {
+        let client = |target| ApplicationClient::new(Arc::new(TcpConnect), target);
+        let target = &setup.target;
+        let second_target = setup.second_target.as_ref().unwrap_or(target);
+        let rivals = [target, second_target]
+            .into_iter()
+            .cycle()
+            .take(RIVALS as usize);
         let mut random = [0; 4];
         SystemEntropy.fill(&mut random);
         let random = u32::from_le_bytes(random);
         Ok(Self {
-            client: client()?,
-            rivals: (0..RIVALS).map(|_| client()).collect::<Result<_, _>>()?,
+            client: client(target)?,
+            second_client: client(second_target)?,
+            rivals: rivals.map(client).collect::<Result<_, _>>()?,
             is_http: target.http_path.is_some(),
             samples,
-            stream_prefix: format!("{stream_prefix}-{random:08x}"),
+            stream_prefix: format!("{}-{random:08x}", setup.stream_prefix),
             stream_count: 0,
             first_number: (random >> 2) as usize + (1 << 29),
             record_count: 0,
-            timeout,
+            timeout: setup.timeout,
             accepted_records: 0,
         })
     }
@@ -130,6 +154,7 @@ impl Probe {
     pub(super) fn new_stream(&mut self) -> TestStream {
         self.stream_count += 1;
         TestStream {
+            subscription: "test-app".to_owned(),
             name: format!("{}-{}", self.stream_prefix, self.stream_count),
             shard: Shard::WHOLE,
             at: position(0),
@@ -139,14 +164,18 @@ impl Probe {
     /// Returns a stream in which the application has accepted `records` records.
     pub(super) async fn started_stream(&mut self, records: u64) -> Result<TestStream, Failure> {
         let mut stream = self.new_stream();
-        let first = self.empty(&stream, None, stream.at);
         let prepared = async {
-            self.expect("the first push", &first, Reply::Accepted(first.next))
-                .await?;
+            self.start("the first push", &stream).await?;
             self.advance(&mut stream, records).await
         };
         prepared.await.map_err(Failure::unprepared)?;
         Ok(stream)
+    }
+
+    /// Stores the first position of a cursor.
+    pub(super) async fn start(&self, what: &str, stream: &TestStream) -> Result<(), Failure> {
+        let first = self.empty(stream, None, stream.at);
+        self.expect(what, &first, Reply::Accepted(first.next)).await
     }
 
     /// Returns a push without records.
@@ -157,7 +186,7 @@ impl Probe {
         next: pb::Position,
     ) -> pb::PushRequest {
         pb::PushRequest {
-            subscription: "test-app".to_owned(),
+            subscription: stream.subscription.clone(),
             stream: stream.name.clone(),
             base,
             batches: Vec::new(),
@@ -167,7 +196,14 @@ impl Probe {
             omitted: None,
             cursor: stream.cursor(),
             positions: [(stream.cursor(), next)].into(),
+            // The client sets it.
+            timeout_ms: 0,
         }
+    }
+
+    /// Returns a push that can never be accepted, so that the response names the stored position.
+    pub(super) fn query(&self, stream: &TestStream) -> pb::PushRequest {
+        self.empty(stream, Some(position(PROBE_OFFSET)), position(PROBE_OFFSET))
     }
 
     /// Returns a push of the next samples.
@@ -183,7 +219,7 @@ impl Probe {
     }
 
     /// Returns a push up to `end` that has the next samples at `offsets`, at most two to a batch.
-    fn records_at(
+    pub(super) fn records_at(
         &mut self,
         stream: &TestStream,
         base: pb::Position,
@@ -213,48 +249,26 @@ impl Probe {
         Ok(push)
     }
 
-    /// Pushes a sample and then `bad`. Returns whether the application rejected `bad`.
-    pub(super) async fn push_bad(
-        &mut self,
-        stream: &mut TestStream,
-        bad: &str,
-    ) -> Result<bool, Failure> {
-        let bad_offset = stream.at.offset + 1;
-        let mut push = self.records_at(stream, stream.at, &[stream.at.offset], bad_offset + 1)?;
-        let bad = Records::from_values([bad]).map_err(anyhow::Error::from)?;
-        push.batches
-            .push(Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), &bad).encode());
-        match self
-            .client
-            .push(push, self.timeout)
-            .await
-            .map(|it| it.result)
-        {
-            Ok(Some(PushResult::Rejected(it))) if it.offset == bad_offset => Ok(true),
-            Ok(Some(PushResult::Rejected(pb::Rejected { offset, .. }))) => Err(Failure::Broken(
-                format!("offset {offset} was rejected instead of {bad_offset}"),
-            )),
-            Ok(Some(PushResult::Accepted(pb::Accepted { next: Some(at) }))) => {
-                self.accepted_records += at.offset.saturating_sub(stream.at.offset);
-                stream.at = at;
-                Ok(false)
-            }
-            // An error is allowed too, but must have no effect either.
-            Ok(_) | Err(_) => Ok(true),
-        }
-    }
-
-    /// Returns the next sample. In a shard, one without a key gets a key of that shard.
+    /// Returns the next sample. In a shard, it has a key of that shard: its own if possible.
     fn sample(&mut self, shard: Shard) -> pb::Record {
+        let is_in_shard = |key: &[u8]| shard.contains(KeyHash::of(key));
+        let (used, unused) = self
+            .samples
+            .split_at(self.record_count % self.samples.len());
+        let skipped = unused
+            .iter()
+            .chain(used)
+            .position(|it| it.key.is_empty() || is_in_shard(&it.key));
+        self.record_count += skipped.unwrap_or(0);
         let sample = self.samples.get(self.record_count % self.samples.len());
         let mut record = sample.cloned().unwrap_or_default();
         let number = (self.first_number + self.record_count).to_string();
         if let Ok(text) = str::from_utf8(&record.value) {
             record.value = text.replace("{i}", &number).into();
         }
-        if record.key.is_empty() && shard != Shard::WHOLE {
+        if shard != Shard::WHOLE && (record.key.is_empty() || !is_in_shard(&record.key)) {
             let mut keys = (0..u32::MAX).map(|number| format!("key-{number}"));
-            let key = keys.find(|key| shard.contains(KeyHash::of(key.as_bytes())));
+            let key = keys.find(|key| is_in_shard(key.as_bytes()));
             record.key = key.unwrap_or_default().into();
         }
         self.record_count += 1;
@@ -308,13 +322,13 @@ impl Probe {
         Ok(())
     }
 
-    /// Queries the position of a cursor, with a push that can never be accepted.
+    /// Checks the position of a cursor without storing it.
     pub(super) async fn expect_stored(
         &self,
         stream: &TestStream,
         stored: Option<pb::Position>,
     ) -> Result<(), Failure> {
-        let query = self.empty(stream, Some(position(PROBE_OFFSET)), position(PROBE_OFFSET));
+        let query = self.query(stream);
         let what = format!("a query of the cursor {}", query.cursor);
         self.expect(&what, &query, Reply::WrongOffset(stored)).await
     }
@@ -366,68 +380,135 @@ impl Probe {
         ))
     }
 
-    /// Sends a push, again and again while the application is not ready.
-    pub(super) async fn send(&self, what: &str, push: &pb::PushRequest) -> Result<Reply, Failure> {
-        self.send_until(what, push, |_| false).await
+    /// Sends up to [`RIVALS`] pushes at once, and returns the position that each was accepted with.
+    /// Errors are allowed, because a database may abort the losers.
+    pub(super) async fn send_concurrently(
+        &self,
+        pushes: &[pb::PushRequest],
+    ) -> Vec<Option<pb::Position>> {
+        let calls = self
+            .rivals
+            .iter()
+            .zip(pushes)
+            .map(|(rival, push)| async move {
+                match rival
+                    .push(push.clone(), self.timeout)
+                    .await
+                    .map(|it| it.result)
+                {
+                    Ok(Some(PushResult::Accepted(it))) => it.next,
+                    Ok(_) | Err(_) => None,
+                }
+            });
+        join_all(calls).await
     }
 
-    /// Sends a push, and retries after errors that `is_transient` accepts.
-    pub(super) async fn send_until(
+    /// Repeats a push whose outcome is unknown, as the pusher would. Afterwards, no other copy of it
+    /// can take effect. The push has a record at each of its offsets, or none at all.
+    pub(super) async fn settle(
+        &mut self,
+        stream: &mut TestStream,
+        push: &pb::PushRequest,
+    ) -> Result<(), Failure> {
+        let what = "the retry of an interrupted push";
+        let ends = stream.at.offset + 1..=push.next.unwrap_or_default().offset;
+        match self.send_to(&self.client, what, push, |_| true).await? {
+            Reply::Accepted(Some(at)) | Reply::WrongOffset(Some(at))
+                if ends.contains(&at.offset) && at == position(at.offset) =>
+            {
+                if push.batches.is_empty() {
+                    stream.at = at;
+                } else {
+                    self.record_accepted(stream, at);
+                }
+                Ok(())
+            }
+            reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
+                Err(self.mismatch(what, Reply::Accepted(push.next), reply))
+            }
+        }
+    }
+
+    /// Notes that the application has accepted a record at each offset before `next`.
+    pub(super) fn record_accepted(&mut self, stream: &mut TestStream, next: pb::Position) {
+        self.accepted_records += next.offset.saturating_sub(stream.at.offset);
+        stream.at = next;
+    }
+
+    /// Sends a push to the first instance.
+    pub(super) async fn send(&self, what: &str, push: &pb::PushRequest) -> Result<Reply, Failure> {
+        self.send_to(&self.client, what, push, |_| false).await
+    }
+
+    /// Sends a push. It is retried until the timeout while the application is not ready, or fails
+    /// with an error that `is_transient` accepts.
+    pub(super) async fn send_to(
         &self,
+        client: &ApplicationClient,
         what: &str,
         push: &pb::PushRequest,
         is_transient: fn(&Error) -> bool,
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + self.timeout;
+        let mut errors = 0;
         loop {
-            let may_retry = Instant::now() < deadline;
-            match self
-                .client
-                .push(push.clone(), self.timeout)
-                .await
-                .map(|it| it.result)
-            {
+            let result = client.push(push.clone(), self.timeout).await;
+            match result.map(|it| it.result) {
                 Ok(Some(PushResult::Accepted(it))) => return Ok(Reply::Accepted(it.next)),
                 Ok(Some(PushResult::WrongOffset(it))) => return Ok(Reply::WrongOffset(it.stored)),
-                Ok(Some(PushResult::NotReady(_))) if may_retry => {}
-                Err(error) if may_retry && is_transient(&error) => {}
-                Ok(Some(PushResult::NotReady(_))) => {
-                    return Err(anyhow!("the application is not ready").into());
-                }
                 Ok(Some(PushResult::Rejected(pb::Rejected { reason, .. }))) => {
+                    if push.batches.is_empty() {
+                        return Err(Failure::Broken(format!("{what} was rejected: {reason}")));
+                    }
                     let advice = "pass samples that it accepts, with {i} in unique ids";
                     return Err(
                         anyhow!("the application rejected a sample: {reason}; {advice}").into(),
                     );
                 }
                 Ok(None) => return Err(Failure::Broken(format!("{what}: the response is empty"))),
-                Err(
-                    error @ (Error::Unreachable { .. }
-                    | Error::Disconnected { .. }
-                    | Error::OtherProtocol { .. }),
-                ) => {
-                    return Err(anyhow!(error).into());
+                Ok(Some(PushResult::NotReady(_))) if Instant::now() < deadline => {}
+                Ok(Some(PushResult::NotReady(_))) => {
+                    return Err(anyhow!("the application is not ready; see its log").into());
                 }
-                Err(error) => return Err(Failure::Broken(format!("{what}: {error}"))),
+                Err(Error::Timeout { .. }) => return Err(self.timed_out()),
+                // The application enforces the timeout too, so a late error proves nothing.
+                Err(error) if Instant::now() >= deadline => return Err(anyhow!(error).into()),
+                Err(error) if is_transient(&error) => {}
+                Err(Error::Failed { .. }) if errors < ERRORS_MAX => errors += 1,
+                Err(error @ Error::Failed { .. }) => {
+                    return Err(Failure::Broken(format!("{what}: {error}")));
+                }
+                Err(error) => return Err(anyhow!(error).into()),
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Ends the test without a verdict, because a slow handler is not a wrong one.
+    pub(super) fn timed_out(&self) -> Failure {
+        Failure::Fatal(anyhow!(
+            "the application did not respond within {:?}; raise --timeout, or look for a \
+             transaction that it has left open",
+            self.timeout
+        ))
+    }
+
     pub(super) async fn wait_until_reachable(&mut self) -> anyhow::Result<()> {
         let stream = self.new_stream();
         let push = self.empty(&stream, Some(stream.at), stream.at);
-        match self
-            .send_until("a position check in an unknown stream", &push, |error| {
-                matches!(error, Error::Unreachable { .. })
-            })
-            .await
-        {
-            Ok(_) => Ok(()),
-            // Every rule would fail for the same reason, such as a wrong path.
-            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => Err(anyhow!(detail)),
-            Err(Failure::Fatal(error)) => Err(error),
+        let what = "a position check in an unknown stream";
+        let is_starting = |error: &Error| matches!(error, Error::Unreachable { .. });
+        for client in [&self.client, &self.second_client] {
+            match self.send_to(client, what, &push, is_starting).await {
+                Ok(_) => {}
+                // Every rule would fail for the same reason, such as a wrong path.
+                Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => {
+                    return Err(anyhow!(detail));
+                }
+                Err(Failure::Fatal(error)) => return Err(error),
+            }
         }
+        Ok(())
     }
 }
 

@@ -284,13 +284,15 @@ fn invalid_flags_are_rejected() {
     ] {
         run(dev.dev().args(flags)).expect_failure(2);
     }
-    let twice = ["--subscribe", "orders=1", "--subscribe", "orders=1"];
-    let error = run(dev.dev().args(twice)).expect_failure(1);
-    assert!(
-        error.contains("both push stream orders to 127.0.0.1:1"),
-        "{error}"
-    );
     for (flags, expected) in [
+        (
+            ["--subscribe=orders=1", "--subscribe=orders=2"],
+            "two subscriptions are named",
+        ),
+        (
+            ["--subscribe=a:orders=1", "--subscribe=b:orders=1"],
+            "both push stream orders to 127.0.0.1:1",
+        ),
         (["--local-listen", "0.0.0.0:0"], "pass --expose"),
         (
             ["--expose", "--admin-listen=0.0.0.0:0"],
@@ -338,7 +340,7 @@ async fn grpc_handler_without_a_position_fails_test_app() {
     assert!(
         report
             .stdout
-            .contains("FAIL      A repeated push has no effect\n"),
+            .contains("FAIL         A repeated push has no effect\n"),
         "{report:?}"
     );
     assert!(!report.stdout.contains("web page"), "{report:?}");

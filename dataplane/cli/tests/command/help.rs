@@ -164,9 +164,6 @@ impl ExampleSandbox {
             "stream cursor list" | "stream cursor remove" => {
                 self.shell("pyramid stream cursor set orders import 1").ok();
             }
-            "stream cursor set" => {
-                self.shell("pyramid stream create copy").ok();
-            }
             "sub remove" => {
                 self.shell("pyramid sub apply billing --stream orders --attach billing")
                     .ok();

@@ -10,6 +10,7 @@ mod bench;
 mod cursors;
 mod dev;
 mod errors;
+mod export;
 mod harness;
 mod help;
 mod permissions;

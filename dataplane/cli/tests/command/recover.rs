@@ -265,15 +265,34 @@ fn documented_commands_undo_a_removal_and_a_trim() {
             "tea\ncoffee\n"
         );
         assert_eq!(cursors(&dev, "orders-restored"), ["outbox=7"]);
-        let outcome = dev.run(["export", "orders", "--until", &time]);
-        assert!(
-            outcome
-                .stderr
-                .contains("orders has 1 cursor, without which"),
-            "{outcome:?}"
-        );
         assert_eq!(owner(), before);
     }
+}
+
+#[test]
+fn future_time_restores_nothing() {
+    let dev = stopped_dev();
+    delete_log(&dev.data_dir());
+    let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
+    let before = owner();
+    for (until, expected) in [
+        (
+            "--until=2100-01-01T00:00:00Z",
+            "in the future; check its time zone",
+        ),
+        ("--until=+5s", "an age without a sign"),
+    ] {
+        for [command, argument] in [
+            ["export", "orders"],
+            ["recover", "--dry-run"],
+            ["recover", "--allow-loss"],
+        ] {
+            let error = dev.run([command, argument, until]).expect_failure(2);
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+    assert_eq!(owner(), before);
+    dev.run(["recover", "--until=0s"]).ok();
 }
 
 #[test]

@@ -89,8 +89,10 @@ fn export_is_imported_faithfully_and_only_once() {
     let import = ["stream", "append", "copy", "--import", "--producer", "copy"];
     // The first run is interrupted within the second line.
     let cut = exported.find('\n').unwrap() + 9;
-    for input in [&exported[..cut], &exported, &exported] {
-        dev.run_with_input(import, input.as_bytes()).ok();
+    dev.run_with_input(import, &exported.as_bytes()[..cut])
+        .expect_failure(1);
+    for _ in 0..2 {
+        dev.run_with_input(import, exported.as_bytes()).ok();
     }
     assert_eq!(
         strip_timestamps(export("copy").json()),
@@ -102,6 +104,7 @@ fn export_is_imported_faithfully_and_only_once() {
         .unwrap()
         .stderr;
     assert!(as_text.starts_with(b"the record at offset 0 contains a newline"));
+    assert!(String::from_utf8_lossy(&as_text).contains("`pyramid stream export`"));
     let error = dev
         .run_with_input(import, b"{\"item\":\"tea\"}\n")
         .expect_failure(1);
@@ -193,7 +196,7 @@ fn read_flags_select_the_range() {
     for [one, other] in [["a", "b"], ["c", "d"]] {
         dev.run(["stream", "append", "pairs", one, other]).ok();
     }
-    let cases: [(&[&str], &str); 21] = [
+    let cases: [(&[&str], &str); 20] = [
         (&["read", "pairs", "--max-records", "3"], "a b c"),
         (&["read", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--from-offset", "3"], "3 4"),
@@ -204,17 +207,19 @@ fn read_flags_select_the_range() {
         ),
         (&["read", "orders", "--last", "2"], "3 4"),
         (&["read", "orders", "--from-time", &time_ms], "0 1 2 3 4"),
-        (
-            &["read", "orders", "--from-time", "2100-01-01T00:00:00Z"],
-            "",
-        ),
         (&["tail", "orders", "--last", "1"], "4"),
         (&["tail", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--from-time", "1d"], "0 1 2 3 4"),
-        (&["read", "orders", "--from-time", "+1d"], ""),
+        (
+            &["read", "orders", "--from-time=+1d", "-f", "--to-offset=5"],
+            "",
+        ),
         (&["read", "orders", "--to-time", "1d"], ""),
         (&["read", "orders", "--to-time", &time_ms], ""),
-        (&["read", "orders", "--to-time", "+1d"], "0 1 2 3 4"),
+        (
+            &["tail", "orders", "--to-time=+1d", "-f", "--to-offset=5"],
+            "0 1 2 3 4",
+        ),
         (
             &["read", "orders", "--from-offset", "1", "--to-offset", "3"],
             "1 2",
@@ -241,6 +246,20 @@ fn read_flags_select_the_range() {
             read.lines().collect::<Vec<_>>().join(" "),
             expected,
             "{arguments:?}"
+        );
+    }
+}
+
+#[test]
+fn future_time_needs_follow() {
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    for flag in ["--from-time", "--to-time"] {
+        let error = dev
+            .run(["stream", "read", "orders", flag, "+1d"])
+            .expect_failure(2);
+        assert!(
+            error.contains("in the future; check its time zone"),
+            "{error}"
         );
     }
 }

@@ -19,6 +19,9 @@ use tonic::{Request, Response, Status};
 
 use crate::harness::{CommandOutput, DevProcess, command, run, wait_until};
 
+/// The cursor of `--subscribe orders=PORT`.
+const CURSOR: &str = "dev-orders:orders";
+
 /// The contents of an application's database, and the prefix of the values that it rejects.
 struct Database {
     positions: BTreeMap<String, pb::Position>,
@@ -103,7 +106,7 @@ impl Application {
     fn values_at(&self, offset: u64) -> Vec<String> {
         wait_until("the application reaches the offset", || {
             let database = self.database.lock().unwrap();
-            (database.positions.get("orders")?.offset == offset).then(|| database.values.clone())
+            (database.positions.get(CURSOR)?.offset == offset).then(|| database.values.clone())
         })
     }
 }
@@ -257,7 +260,7 @@ fn skip_is_confirmed_and_survives_restarts() {
     assert_eq!(application.values_at(3), ["tea", "milk"]);
     let again: Value =
         serde_json::from_str(&sub(&dev, &format!("{skip} --output json")).stdout).unwrap();
-    let position = application.database.lock().unwrap().positions["orders"];
+    let position = application.database.lock().unwrap().positions[CURSOR];
     let entry = json!({
         "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
         "to_offset": null, "key": null, "resume_at": null, "reason": "test",
@@ -548,6 +551,13 @@ fn concurrent_changes_and_apply_keep_every_skip() {
 }
 
 #[test]
+fn name_with_the_separator_of_cursors_is_refused() {
+    let dev = DevProcess::start().with_orders(&["a"]);
+    let error = sub(&dev, "apply a:b --stream orders --attach billing").expect_failure(1);
+    assert!(error.contains("without colons"), "{error}");
+}
+
+#[test]
 fn shards_are_raised_kept_and_never_lowered() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
     let apply = "apply billing --stream orders --attach billing";
@@ -582,18 +592,18 @@ fn shards_are_raised_kept_and_never_lowered() {
         (&json!(4), &json!(3))
     );
 
-    let record = "billing --stream orders --offset 0 --key k";
+    let record = "billing --stream orders --offset 0 --key %00%c8";
     let error = sub(&dev, &format!("skip {record} --reason x --yes")).expect_failure(1);
     assert!(
         error.contains("the record at offset 0 has no key, so nothing would"),
         "{error}"
     );
-    dev.run(["stream", "append", "orders", "--key=k", "d", "e", "f"])
+    dev.run(["stream", "append", "orders", "--key=%00%C8", "d", "e", "f"])
         .ok();
     let typo = "skip billing --stream orders --offset 3 --to-offset 6 --key kk --reason x --yes";
     let error = sub(&dev, typo).expect_failure(1);
     assert!(
-        error.contains("the record at offset 3 has the key k, not kk"),
+        error.contains("the record at offset 3 has the key %00%C8, not kk"),
         "{error}"
     );
     assert!(
@@ -607,7 +617,7 @@ fn shards_are_raised_kept_and_never_lowered() {
     assert!(
         skipped
             .stderr
-            .contains("The range has 2 records with key k."),
+            .contains("The range has 2 records with key %00%C8."),
         "{skipped:?}"
     );
     assert!(!skipped.stderr.contains("not halted"), "{skipped:?}");
@@ -617,7 +627,7 @@ fn shards_are_raised_kept_and_never_lowered() {
             .contains("may have applied part of the range"),
         "{skipped:?}"
     );
-    assert_eq!(status()["skips"][0]["key"], "k");
+    assert_eq!(status()["skips"][0]["key"], "%00%C8");
     sub(&dev, &format!("unskip {record}")).ok();
     assert_eq!(status()["skips"], json!([]));
 }

@@ -12,6 +12,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::admin_server::Admin;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::shard::is_subscription_name;
 use pyramid_protocol::{Grantee, StreamId, StreamName};
 use pyramid_runtime::text::truncate;
 use pyramid_state::live_index::LiveIndex;
@@ -838,9 +839,10 @@ async fn create_stream(
 }
 
 async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(), Refusal> {
-    if put.name.is_empty() || put.name.len() > NAME_BYTES_MAX {
+    if !is_subscription_name(&put.name) {
         return Err(bad_request(format!(
-            "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
+            "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long, without colons and \
+             control characters"
         )));
     }
     check_whitespace(&put.name)?;

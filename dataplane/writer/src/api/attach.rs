@@ -347,6 +347,7 @@ fn assignment(
         push_timeout_ms: found.push_timeout_ms,
         retry_token: found.retry_token.clone(),
         parking: found.parking.clone().map(Into::into),
+        epoch: member.view.read(|state, _| state.epoch()),
     };
     Ok((assignment, recheck_at))
 }

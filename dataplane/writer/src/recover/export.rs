@@ -7,7 +7,7 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, Offset};
 use pyramid_state::Stream;
 use pyramid_state::live_index::LiveBatch;
-use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition};
+use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition, is_placeholder};
 
 use super::report::Loss;
 use super::scan::ArchiveReader;
@@ -103,9 +103,10 @@ impl Recovery {
             .stream_key(stream)
             .map_err(|error| Error::Changed(error.to_string()))?;
         let mut readers = chunks.into_iter().map(|chunk| {
-            let is_stored = !replay
-                .absent
-                .contains(&store.names.chunk_of(stream.id, &chunk));
+            let is_stored = !is_placeholder(&chunk)
+                && !replay
+                    .absent
+                    .contains(&store.names.chunk_of(stream.id, &chunk));
             let id = (stream.id, chunk.base_offset);
             let start = StartPosition::Offset(Offset::START);
             let objects = Arc::clone(&store.store);

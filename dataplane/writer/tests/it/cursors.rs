@@ -367,8 +367,8 @@ async fn cursor_survives_trim_restart_and_closing() {
 async fn only_new_cursors_need_the_metadata_share() {
     let machine = Machine::new(&[]);
     let mut config = machine.dir.config(&[]);
-    // A stream and 11 cursors fit into the 9,000 bytes for commands.
-    config.memory.state = 10_000;
+    // A stream and 11 cursors fit into the 30,600 bytes for commands.
+    config.memory.state = 34_000;
     let (mut writer, _tenants) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
     send(&writer, update("c", "", "1")).await.unwrap();

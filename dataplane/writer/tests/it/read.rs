@@ -43,7 +43,7 @@ fn expected_values_from(from: u64) -> Vec<(u64, String)> {
         .collect()
 }
 
-fn batches(items: &[Item]) -> Vec<Batch> {
+pub(crate) fn batches(items: &[Item]) -> Vec<Batch> {
     let mut found = Vec::new();
     for item in items {
         if let Item::Batches(batches) = item {

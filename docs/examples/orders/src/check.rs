@@ -6,13 +6,18 @@ use serde_json::{Value, json};
 /// Selects the position and the row statistics of each known stream. With shards, the position is
 /// that of the slowest one; a split marker has a higher offset than any of them.
 const STREAMS_QUERY: &str = "
+    WITH parsed AS (
+        SELECT substr(name, instr(name, ':') + 1) AS shard,
+            '[' || replace(position, ':', ',') || ']' AS numbers
+        FROM pyramid_positions
+    ), positions AS (
+        SELECT substr(shard, 1, instr(shard || '#', '#') - 1) AS stream,
+            numbers ->> 0 AS stream_id, numbers ->> 1 AS epoch, MIN(numbers ->> 2) AS offset
+        FROM parsed GROUP BY 1
+    )
     SELECT stream, stream_id, epoch, positions.offset, COUNT(orders.offset), MIN(orders.offset),
         MAX(orders.offset), COUNT(DISTINCT body)
-    FROM (
-        SELECT substr(cursor, 1, instr(cursor || '#', '#') - 1) AS stream, stream_id, epoch,
-            MIN(offset) AS offset
-        FROM positions GROUP BY 1
-    ) AS positions LEFT JOIN orders USING (stream)
+    FROM positions LEFT JOIN orders USING (stream)
     GROUP BY stream ORDER BY stream";
 
 /// Counts the numbered orders, and those whose number differs from their index among the orders of
@@ -94,7 +99,7 @@ mod tests {
             database
                 .execute("INSERT INTO orders VALUES (?1, ?2, ?3)", order)
                 .unwrap();
-            let position = "INSERT INTO positions VALUES (?1, 1, 2, 9) ON CONFLICT DO NOTHING";
+            let position = "REPLACE INTO pyramid_positions VALUES ('s:' || ?1, '1:2:9')";
             database.execute(position, [stream]).unwrap();
         }
         database
@@ -119,8 +124,8 @@ mod tests {
     #[test]
     fn split_stream_shows_its_slowest_shard() {
         let mut database = database_with_orders(&[("a", 0, "x"), ("a", 1, "y")]);
-        let split = "REPLACE INTO positions
-            VALUES ('a', 1, 1, 9007199254740002), ('a#0/2', 1, 2, 12), ('a#1/2', 1, 2, 9)";
+        let split = "REPLACE INTO pyramid_positions
+            VALUES ('s:a', '1:1:9007199254740002'), ('s:a#0/2', '1:2:12'), ('s:a#1/2', '1:2:9')";
         database.execute(split, []).unwrap();
         assert_eq!(
             check(&mut database).unwrap()["streams"],
@@ -132,7 +137,7 @@ mod tests {
     fn stream_without_orders_shows_its_position() {
         let mut database = database_with_orders(&[]);
         database
-            .execute("INSERT INTO positions VALUES ('a', 1, 2, 9)", [])
+            .execute("INSERT INTO pyramid_positions VALUES ('s:a', '1:2:9')", [])
             .unwrap();
         let summary = check(&mut database).unwrap();
         assert_eq!(summary["gapless"], true);

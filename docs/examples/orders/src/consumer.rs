@@ -1,4 +1,8 @@
 //! The push handler, which stores the records and the new positions in one transaction.
+//!
+//! This form is only for `SQLite`, which locks the whole database. `pyramid sql` has the others.
+
+use std::time::Duration;
 
 use pyramid_protocol::Batch;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
@@ -11,11 +15,15 @@ use crate::database;
 ///
 /// Nothing is stored if the push cannot be decoded or the database fails.
 pub(crate) fn push(database: &mut Connection, push: PushRequest) -> anyhow::Result<PushResult> {
+    database.busy_timeout(Duration::from_millis(push.timeout_ms.into()))?;
     // The transaction takes the write lock first, so the position cannot change after it is read.
     let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let stored = database::position(&transaction, &push.cursor)?;
     if stored != push.base {
         return Ok(PushResult::WrongOffset(WrongOffset { stored }));
+    }
+    for (cursor, position) in push.positions {
+        database::store_position(&transaction, &cursor, position)?;
     }
     for batch in push.batches {
         for record in Batch::decode(batch)?.iter() {
@@ -24,11 +32,6 @@ pub(crate) fn push(database: &mut Connection, push: PushRequest) -> anyhow::Resu
                 transaction.prepare_cached("INSERT INTO orders VALUES (?1, ?2, ?3)")?;
             insert.execute((&push.stream, offset.get(), &record.value[..]))?;
         }
-    }
-    for (cursor, at) in push.positions {
-        let mut store =
-            transaction.prepare_cached("REPLACE INTO positions VALUES (?1, ?2, ?3, ?4)")?;
-        store.execute((cursor, at.stream_id, at.epoch, at.offset))?;
     }
     transaction.commit()?;
     Ok(PushResult::Accepted(Accepted { next: push.next }))

@@ -4,9 +4,11 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::Context;
+use pyramid_protocol::PositionToken;
 use pyramid_protocol::pb::v1::Position;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
+/// The second table is that of `pyramid sql sqlite`.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS orders (
         stream TEXT NOT NULL,
@@ -14,12 +16,7 @@ const SCHEMA: &str = "
         body BLOB NOT NULL,
         PRIMARY KEY (stream, offset)
     ) STRICT;
-    CREATE TABLE IF NOT EXISTS positions (
-        cursor TEXT PRIMARY KEY,
-        stream_id INTEGER NOT NULL,
-        epoch INTEGER NOT NULL,
-        offset INTEGER NOT NULL
-    ) STRICT;
+    CREATE TABLE IF NOT EXISTS pyramid_positions (name TEXT PRIMARY KEY, position TEXT NOT NULL);
 ";
 
 /// Opens or creates the database and its tables. Committed transactions survive a power loss.
@@ -47,16 +44,25 @@ pub(crate) fn open_existing(path: &Path) -> anyhow::Result<Connection> {
 }
 
 /// Returns the stored position of the cursor, if there is one.
-pub(crate) fn position(database: &Connection, cursor: &str) -> rusqlite::Result<Option<Position>> {
-    let query = "SELECT stream_id, epoch, offset FROM positions WHERE cursor = ?1";
-    let position = |row: &rusqlite::Row<'_>| {
-        Ok(Position {
-            stream_id: row.get(0)?,
-            epoch: row.get(1)?,
-            offset: row.get(2)?,
-        })
-    };
-    database.query_row(query, [cursor], position).optional()
+pub(crate) fn position(database: &Connection, cursor: &str) -> anyhow::Result<Option<Position>> {
+    let query = "SELECT position FROM pyramid_positions WHERE name = ?1";
+    let text: Option<String> = database
+        .query_row(query, [cursor], |row| row.get(0))
+        .optional()?;
+    let token: Option<PositionToken> = text.map(|text| text.parse()).transpose()?;
+    Ok(token.map(|token| token.0.into()))
+}
+
+/// Inserts or replaces the position of the cursor.
+pub(crate) fn store_position(
+    database: &Connection,
+    cursor: &str,
+    position: Position,
+) -> anyhow::Result<()> {
+    let text = PositionToken(position.try_into()?).to_string();
+    let mut store = database.prepare_cached("REPLACE INTO pyramid_positions VALUES (?1, ?2)")?;
+    store.execute((cursor, text))?;
+    Ok(())
 }
 
 /// Writes the body of each order on its own line, sorted by stream and offset.

@@ -90,6 +90,7 @@ mod tests {
     use crate::database;
 
     const STREAM: &str = "orders";
+    const CURSOR: &str = "till:orders";
 
     /// A running application. Dropping it stops it abruptly, as if it had been killed.
     struct TestApplication {
@@ -150,8 +151,9 @@ mod tests {
                 next: Some(next),
                 stream_next_offset: next.offset,
                 omitted: None,
-                cursor: STREAM.into(),
-                positions: [(STREAM.into(), next)].into(),
+                cursor: CURSOR.into(),
+                positions: [(CURSOR.into(), next)].into(),
+                timeout_ms: 30_000,
             };
             Ok(self.client.push(push).await?.into_inner().result.unwrap())
         }
@@ -166,7 +168,7 @@ mod tests {
                 .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
                 .unwrap();
             let rows = rows.collect::<Result<_, _>>().unwrap();
-            (rows, database::position(&database, STREAM).unwrap())
+            (rows, database::position(&database, CURSOR).unwrap())
         }
     }
 

@@ -17,21 +17,19 @@ RECORD_SECONDS = 0.02
 KEYS = 4096
 APPEND_RECORDS = 2000
 
-START = "INSERT INTO positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
-ADVANCE = "UPDATE positions SET position = %(next)s WHERE cursor = %(cursor)s AND position = %(base)s"
-STORE = "INSERT INTO positions VALUES (%s, %s) ON CONFLICT (cursor) DO UPDATE SET position = excluded.position"
+ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 
 
 def apply(db, push):
     """Follows the handler's rule, and returns the status and the position of the response."""
-    if db.execute(ADVANCE if push["base"] else START, push).rowcount == 0:
-        row = db.execute("SELECT position FROM positions WHERE cursor = %(cursor)s", push).fetchone()
-        return 409, row and row[0]
+    db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+    matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], json.dumps(push["positions"])]).fetchone()
+    if not matched:
+        return 409, stored
     time.sleep(RECORD_SECONDS * len(push["records"]))
     with db.cursor().copy("COPY orders (key, number) FROM STDIN") as copy:
         for record in push["records"]:
             copy.write_row([record["key"], record["value"]])
-    db.cursor().executemany(STORE, push["positions"].items())
     return 200, push["next"]
 
 

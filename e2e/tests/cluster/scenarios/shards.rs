@@ -17,6 +17,7 @@ use super::shop::{Shop, TIMEOUT_FLAG, example};
 
 /// The handler, which takes 20 ms per record, and the clients of its pusher.
 const SCRIPT: &str = include_str!("shards.py");
+const MIGRATION: &str = include_str!("../../../../dataplane/cli/src/sql/postgresql.sql");
 /// The records per second of one shard, at most.
 const SHARD_RATE: u64 = 50;
 /// The number of keys in the script. Record `n` has the key `customer-{n % KEYS}`.
@@ -35,7 +36,6 @@ PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
 initdb --auth=trust --username=orders --no-locale --encoding=UTF8 --no-sync --pgdata /data/db
 echo 'host all all all trust' >>/data/db/pg_hba.conf
 postgres --single -D /data/db postgres <<SQL
-CREATE TABLE positions (cursor text PRIMARY KEY, position text NOT NULL)
 CREATE TABLE orders (id bigserial, key text NOT NULL, number bigint NOT NULL)
 SQL
 exec postgres -D /data/db -F -h '*' -c max_connections=200 -c unix_socket_directories=";
@@ -154,11 +154,13 @@ impl<'a> ShardedShop<'a> {
         let annotations = json!({"pyramid.dev/subscriptions": "orders-projector"});
         shop.apply(&deployment("consumer", &annotations, consumer, &paths))
             .await?;
-        Ok(Self {
+        let run = Self {
             shop,
             python,
             appended: 0,
-        })
+        };
+        run.query(MIGRATION).await?;
+        Ok(run)
     }
 
     /// Waits until all Pods of the consumer are ready, and returns their names.
@@ -247,7 +249,8 @@ impl<'a> ShardedShop<'a> {
         } else {
             format!("/{shards}")
         };
-        let sql = format!("SELECT cursor, position FROM positions WHERE cursor LIKE '%{suffix}'");
+        let sql =
+            format!("SELECT name, position FROM pyramid_positions WHERE name LIKE '%{suffix}'");
         let before = self.query(&sql).await?;
         // More records also move a shard that has caught up.
         self.appended += shards * SHARD_RATE;

@@ -341,7 +341,7 @@ impl SimConsumerService {
 #[tonic::async_trait]
 impl Consumer for SimConsumerService {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
-        let push = request.into_inner();
+        let push = without_subscription(request.into_inner());
         if self.defect.borrow().fails_at(&push) {
             return Err(Status::unknown("a record cannot be processed"));
         }
@@ -363,6 +363,20 @@ impl Consumer for SimConsumerService {
             result: Some(result),
         }))
     }
+}
+
+/// Checks that each cursor starts with the subscription, and returns the push without that prefix. A
+/// simulation has one subscription, so it names a cursor `orders#1/2`, as reports do.
+fn without_subscription(mut push: PushRequest) -> PushRequest {
+    let prefix = format!("{}:", push.subscription);
+    let shorten = |cursor: &str| {
+        let rest = cursor.strip_prefix(&prefix);
+        rest.expect("a cursor names its subscription").to_owned()
+    };
+    let positions = push.positions.iter();
+    push.positions = positions.map(|(name, at)| (shorten(name), *at)).collect();
+    push.cursor = shorten(&push.cursor);
+    push
 }
 
 fn is_query(push: &PushRequest) -> bool {

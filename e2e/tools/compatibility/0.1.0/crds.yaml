@@ -824,10 +824,11 @@ pyramid.dev/v1 Subscription:
                 epoch: {format: int64, maximum: 4294967295, minimum: 0, type: integer}
                 key:
                   default: ''
-                  maxLength: 256
+                  maxLength: 6144
+                  pattern: ^([^%]|%[0-9A-Fa-f]{2})*$
                   type: string
                   x-kubernetes-validations:
-                  - {rule: size(bytes(self)) <= 256}
+                  - {rule: size(bytes(self)) - 2 * (size(self.split('%')) - 1) <= 2048}
                 namespace: {maxLength: 63, pattern: '^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$', type: string}
                 offset: {format: int64, minimum: 0, type: integer}
                 reason:
@@ -857,6 +858,7 @@ pyramid.dev/v1 Subscription:
             x-kubernetes-list-type: map
             x-kubernetes-validations:
             - {rule: self.size() <= 100}
+            - {rule: 'self.map(skip, size(bytes(skip.key))).sum() <= 32768'}
           startFrom:
             default: {position: Earliest}
             properties:

@@ -254,7 +254,7 @@ components:
         value_base64: {type: string, contentEncoding: base64}
         headers:
           type: array
-          maxItems: 64
+          maxItems: 256
           items: {$ref: '#/components/schemas/Header'}
     Header:
       type: object
@@ -313,7 +313,7 @@ components:
         existed: {type: boolean}
     Push:
       type: object
-      required: [subscription, stream, cursor, base, next, positions, stream_next_offset, records]
+      required: [subscription, stream, cursor, base, next, positions, stream_next_offset, timeout_ms, records]
       properties:
         subscription: {type: string}
         stream: {type: string}
@@ -324,6 +324,7 @@ components:
           type: object
           additionalProperties: {$ref: '#/components/schemas/Position'}
         stream_next_offset: {type: integer, format: int64}
+        timeout_ms: {type: integer, minimum: 1}
         records:
           type: array
           items: {$ref: '#/components/schemas/Record'}

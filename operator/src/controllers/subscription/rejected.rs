@@ -7,8 +7,8 @@ use kube::ResourceExt;
 use pyramid_crds::condition::ConditionStatus::{False, True};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::{Subscription, annotation};
-use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{StreamName, key};
 
 use crate::controllers::resolve::{StreamResolution, parking_target};
 use crate::controllers::status::DesiredCondition;
@@ -34,7 +34,7 @@ pub(super) fn skips(
                 to_offset: skip
                     .to_offset
                     .map_or(0, |offset| offset.try_into().unwrap_or(0)),
-                key: skip.key.clone().into(),
+                key: key::parse(&skip.key).map_err(|error| format!("spec.skips: {error}"))?,
             });
         }
     }
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn only_skips_of_declared_streams_are_passed() {
         let subscription = subscription(
-            "{skips: [{stream: a, streamID: 7, epoch: 0, offset: 3, toOffset: 6, key: k, reason: bad},
+            "{skips: [{stream: a, streamID: 7, epoch: 0, offset: 3, toOffset: 6, key: k%00, reason: bad},
               {stream: gone, streamID: 8, epoch: 0, offset: 3, reason: bad},
               {stream: a, namespace: web, streamID: 9, epoch: 1, offset: 4, toOffset: 8, reason: lost,
                resumeAt: {streamID: 9, epoch: 2, offset: 1}}]}",
@@ -184,7 +184,7 @@ mod tests {
         let expected = vec![
             pb::Skip {
                 to_offset: 6,
-                key: "k".into(),
+                key: "k\0".into(),
                 ..skip("shop/a", at(7, 0, 3), None, "bad")
             },
             pb::Skip {

@@ -57,6 +57,7 @@ impl Delivery {
             message,
             failed_push: self.failures.push.clone(),
             accepted: progress.accepted,
+            stored: self.stored(),
             stream_next: progress.stream_next,
             unaccepted_time_ms: progress.unaccepted_time_ms,
             push_records: progress.push_records,

@@ -16,17 +16,18 @@ use bytes::Bytes;
 use iri_string::types::{UriReferenceStr, UriStr};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use pyramid_protocol::json;
-use pyramid_protocol::limits::{HEADER_BYTES_MAX, KEY_BYTES_MAX};
+use pyramid_protocol::key::percent_decode;
+use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::value::RawValue;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::key::percent_decode;
-
 /// The start of the media types of structured and batch mode.
 pub(super) const EVENT_TYPE_PREFIX: &str = "application/cloudevents";
 
+/// The maximum size of the attributes of an event, as encoded headers.
+const ATTRIBUTES_BYTES_MAX: usize = 32 << 10;
 const ATTRIBUTE_PREFIX: &str = "ce-";
 const REQUIRED_ATTRIBUTES: [&str; 4] = ["specversion", "id", "source", "type"];
 const OPTIONAL_ATTRIBUTES: [&str; 3] = ["subject", "time", "dataschema"];
@@ -113,9 +114,9 @@ pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
         let text = attribute_text(&name, value)?;
         let encode = || utf8_percent_encode(&text, ENCODED_CHARACTERS);
         header_bytes += ATTRIBUTE_PREFIX.len() + name.len() + encode().map(str::len).sum::<usize>();
-        if header_bytes > HEADER_BYTES_MAX {
+        if header_bytes > ATTRIBUTES_BYTES_MAX {
             return Err(format!(
-                "its attributes exceed {HEADER_BYTES_MAX} bytes as encoded headers"
+                "its attributes exceed {ATTRIBUTES_BYTES_MAX} bytes as encoded headers"
             ));
         }
         attributes.insert(name, encode().to_string());
@@ -387,7 +388,7 @@ mod tests {
         let event = |len: usize| binary("ce-partitionkey", "%41".repeat(len).as_bytes());
         assert_eq!(event(KEY_BYTES_MAX).unwrap().key.len(), KEY_BYTES_MAX);
         let error = event(KEY_BYTES_MAX + 1).unwrap_err();
-        assert_eq!(error, "the attribute `partitionkey` exceeds 256 bytes");
+        assert_eq!(error, "the attribute `partitionkey` exceeds 2048 bytes");
     }
 
     #[test]
@@ -397,13 +398,13 @@ mod tests {
             let subject = " ".repeat(10_000) + &"x".repeat(len - 30_067);
             structured(&format!(r#""datacontenttype":"a/b","subject":"{subject}""#))
         };
-        let headers = event(HEADER_BYTES_MAX).unwrap().headers;
+        let headers = event(ATTRIBUTES_BYTES_MAX).unwrap().headers;
         let bytes: usize = headers
             .iter()
             .map(|it| it.name.len() + it.value.len())
             .sum();
-        assert_eq!(bytes, HEADER_BYTES_MAX);
-        let error = event(HEADER_BYTES_MAX + 1).unwrap_err();
+        assert_eq!(bytes, ATTRIBUTES_BYTES_MAX);
+        let error = event(ATTRIBUTES_BYTES_MAX + 1).unwrap_err();
         assert_eq!(
             error,
             "its attributes exceed 32768 bytes as encoded headers"

@@ -1,9 +1,9 @@
 //! The cursor of an append, in its headers. This module performs no I/O.
 
 use axum::http::HeaderMap;
+use pyramid_protocol::key::percent_decode;
 use pyramid_protocol::pb::v1 as pb;
 
-use super::key::percent_decode;
 use super::problem::Problem;
 
 /// The header with the name of the cursor.

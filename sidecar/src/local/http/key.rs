@@ -5,21 +5,11 @@
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
-use pyramid_protocol::limits::KEY_BYTES_MAX;
+use pyramid_protocol::key;
 
 use super::problem::Problem;
 
 pub(super) const KEY_HEADER: &str = "pyramid-key";
-
-/// Decodes `text`, unless it has a `%` without two hexadecimal digits.
-pub(super) fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let starts_with_hex =
-        |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    text.split('%')
-        .skip(1)
-        .all(starts_with_hex)
-        .then(|| percent_decode_str(text).collect())
-}
 
 /// Returns the key in `Pyramid-Key`, which is empty without that header.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Bytes, Problem> {
@@ -47,14 +37,14 @@ fn parse<'a>(
     let Some(value) = values.next() else {
         return Ok(None);
     };
+    if values.next().is_some() {
+        return Err(Problem::invalid(format!("{name} occurs twice")));
+    }
     // Some clients send other characters than ASCII as Latin-1, which would be another key.
-    let problem = match str::from_utf8(value).ok().and_then(percent_decode) {
-        _ if values.next().is_some() => format!("{name} occurs twice"),
-        Some(key) if key.len() <= KEY_BYTES_MAX => return Ok(Some(key.into())),
-        Some(_) => format!("{name} exceeds {KEY_BYTES_MAX} bytes; use a hash of the key"),
-        None => format!("{name} is not percent-encoded; write % as %25, and é as %C3%A9"),
-    };
-    Err(Problem::invalid(problem))
+    let text = str::from_utf8(value).map_err(|_| key::Error::Encoding);
+    text.and_then(key::parse)
+        .map(Some)
+        .map_err(|error| Problem::invalid(format!("{name} is invalid: {error}")))
 }
 
 #[cfg(test)]
@@ -84,15 +74,6 @@ mod tests {
         assert_eq!(header(&[b"Z\xfcrich"]), None);
         assert_eq!(header(&[b"50%"]), None);
         assert_eq!(header(&[b"a", b"a"]), None);
-    }
-
-    #[test]
-    fn limit_applies_to_the_decoded_key() {
-        let len = |len: usize| header(&["%41".repeat(len).as_bytes()]).map(|key| key.len());
-        assert_eq!(
-            [len(KEY_BYTES_MAX), len(KEY_BYTES_MAX + 1)],
-            [Some(KEY_BYTES_MAX), None]
-        );
     }
 
     #[test]

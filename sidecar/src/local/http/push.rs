@@ -14,9 +14,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use pyramid_protocol::json::{JsonRecord, VERSION_HEADER};
-use pyramid_protocol::limits::{
-    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, CURSOR_OTHERS_MAX, NAME_BYTES_MAX,
-};
+use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Position, PositionToken, Records};
@@ -35,7 +33,6 @@ use crate::local::upload::Upload;
 /// The members of a push that matter here. The large ones are parsed later, within limits.
 #[derive(Deserialize)]
 struct RelayedPush<'a> {
-    subscription: String,
     cursor: String,
     base: Option<PositionToken>,
     next: PositionToken,
@@ -190,18 +187,13 @@ fn cursor_update(push: &RelayedPush<'_>) -> Result<pb::CursorUpdate, Problem> {
             "`positions` does not match `cursor` and `next`",
         ));
     };
-    // Each name repeats the subscription, so this is checked before they are built.
-    if push.subscription.len() > NAME_BYTES_MAX || positions.len() > CURSOR_OTHERS_MAX {
-        return Err(invalid_push("`subscription` or `positions` is too long"));
-    }
-    let name = |cursor: &str| format!("{}/{cursor}", push.subscription);
     Ok(pb::CursorUpdate {
-        name: name(&push.cursor),
+        name: push.cursor.clone(),
         base: push.base.map(|base| base.to_string()).unwrap_or_default(),
         next: own.to_string(),
         others: positions
-            .iter()
-            .map(|(cursor, at)| (name(cursor), at.to_string()))
+            .into_iter()
+            .map(|(cursor, at)| (cursor, at.to_string()))
             .collect(),
     })
 }
@@ -303,7 +295,7 @@ impl<'de> Visitor<'de> for &mut Outputs {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::limits::RECORD_BYTES_MAX;
+    use pyramid_protocol::limits::{CURSOR_NAME_BYTES_MAX, CURSOR_OTHERS_MAX, RECORD_BYTES_MAX};
     use pyramid_protocol::pb::v1::Reason;
     use pyramid_protocol::records;
     use serde_json::Value;
@@ -313,8 +305,9 @@ mod tests {
     /// Returns a push from offset 10 to 20 with these outputs, in which `changes` replace members.
     fn push(outputs: &[Value], changes: &Value) -> Result<RelayedAppend, u16> {
         let mut push = json!({
-            "subscription": "s", "stream": "a", "cursor": "a", "base": "7:0:10", "next": "7:1:20",
-            "positions": {"a": "7:1:20"}, "stream_next_offset": 30, "records": outputs,
+            "subscription": "s", "stream": "a", "cursor": "s:a", "base": "7:0:10", "next": "7:1:20",
+            "positions": {"s:a": "7:1:20"}, "stream_next_offset": 30, "records": outputs,
+            "timeout_ms": 30_000,
         });
         push.as_object_mut()
             .unwrap()
@@ -349,16 +342,16 @@ mod tests {
         let update = request.cursor.unwrap();
         assert_eq!(
             [update.name, update.base, update.next],
-            ["s/a", "7:0:10", "7:1:20"]
+            ["s:a", "7:0:10", "7:1:20"]
         );
     }
 
     #[test]
     fn split_stores_the_marker_and_accepts_next() {
         let split = |children: usize| {
-            let mut positions = json!({"a": "7:1:999"});
+            let mut positions = json!({"s:a": "7:1:999"});
             for index in 0..children {
-                positions[format!("a#{index}/64")] = json!("7:1:20");
+                positions[format!("s:a#{index}/64")] = json!("7:1:20");
             }
             push(&[], &json!({"base": "7:1:20", "positions": positions}))
         };
@@ -366,7 +359,7 @@ mod tests {
         let update = request.cursor.unwrap();
         assert_eq!([accepted.to_string(), update.next], ["7:1:20", "7:1:999"]);
         assert_eq!(
-            (update.others.len(), update.others["s/a#63/64"].as_str()),
+            (update.others.len(), update.others["s:a#63/64"].as_str()),
             (64, "7:1:20")
         );
         assert_eq!(split(CURSOR_OTHERS_MAX + 1).err(), Some(400));
@@ -415,13 +408,16 @@ mod tests {
 
     #[test]
     fn changed_push_is_refused() {
-        let subscription = |len: usize| json!({ "subscription": "s".repeat(len) });
-        assert!(push(&[], &subscription(NAME_BYTES_MAX)).is_ok());
+        let cursor = |len: usize| {
+            let name = "s".repeat(len);
+            json!({ "cursor": name, "positions": {&name: "7:1:20"} })
+        };
+        assert!(push(&[], &cursor(CURSOR_NAME_BYTES_MAX)).is_ok());
         for changes in [
-            subscription(NAME_BYTES_MAX + 1),
+            cursor(CURSOR_NAME_BYTES_MAX + 1),
             json!({"next": "7:1:15"}),
             json!({"cursor": "b"}),
-            json!({"positions": {"a": "7:1:20", "b": "7:1:20"}}),
+            json!({"positions": {"s:a": "7:1:20", "b": "7:1:20"}}),
             json!({"records": null}),
             json!({"records": [{"value": {}}]}),
             json!({"records": [{"value": ""}], "base": null}),

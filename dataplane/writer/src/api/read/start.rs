@@ -7,6 +7,7 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_runtime::past_time;
 use pyramid_state::Stream as StreamState;
 use pyramid_storage::chunk::StartPosition as ChunkStart;
 
@@ -41,6 +42,8 @@ pub(super) async fn start_offset(
             Ok(Offset::new(from))
         }
         Some(Start::TimeMs(time_ms)) => {
+            past_time::check(time_ms, member.consensus.wall_ms(), stream.last_time_ms)
+                .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
             offset_at_time(member, caller, account, stream, time_ms).await
         }
         None => Ok(stream.first),

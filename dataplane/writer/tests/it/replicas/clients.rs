@@ -33,6 +33,7 @@ use crate::harness::{
     CLUSTER, DEADLINE, Writer, append, kind_of, offsets, read, records, refusal, subscription,
     values,
 };
+use crate::read::batches;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -424,6 +425,8 @@ async fn history_is_readable_without_a_majority() {
 #[tokio::test(start_paused = true)]
 async fn replica_without_a_leader_never_claims_an_end() {
     let (mut cluster, survivor) = cluster_without_majority().await;
+    let history = cluster[survivor].read(read("a", 0)).await;
+    let last_time_ms = batches(&history).last().unwrap().append_time_ms;
     for request in [
         read("a", 2),
         read("a", 3),
@@ -437,7 +440,7 @@ async fn replica_without_a_leader_never_claims_an_end() {
             ..read("a", 0)
         },
         pb::ReadRequest {
-            start: Some(Start::TimeMs(u64::MAX)),
+            start: Some(Start::TimeMs(last_time_ms + 1)),
             ..read("a", 0)
         },
         pb::ReadRequest {

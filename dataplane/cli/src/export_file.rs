@@ -1,0 +1,252 @@
+//! Writes and checks an export: the records of a stream as JSON lines, between markers.
+//!
+//! ```json
+//! {"export":"start","stream":"orders"}
+//! {"export":"gap","from_offset":0,"to_offset":7}
+//! {"offset":7,"time_ms":1790000000000,"value":"tea","headers":[]}
+//! {"export":"cursor","name":"outbox","value":"12"}
+//! {"export":"end","first_offset":0,"next_offset":8,"line_count":5}
+//! ```
+//!
+//! The first line tells an import to expect the last one, so a cut between two lines is noticed too.
+
+use std::ops::Range;
+
+use anyhow::{bail, ensure};
+use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::{Batch, Offset};
+use serde::{Deserialize, Serialize};
+
+use crate::output::{Output, print_notice};
+
+/// The warning for a stream that was rebuilt from its chunks.
+pub(crate) const LOST_CURSORS: &str =
+    "the stream had lost cursors, which you must set in a copy by hand";
+
+/// A line that is not a record. Each list has a line per item, because lines have a maximum length.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "export", rename_all = "snake_case")]
+pub(crate) enum Marker {
+    Start {
+        stream: String,
+    },
+    /// These records are lost. The end is exclusive.
+    Gap {
+        from_offset: u64,
+        to_offset: u64,
+    },
+    /// Something may be missing that has no known offsets.
+    Warning {
+        message: String,
+    },
+    /// It has no owner, because the producers of a copy may have other identities.
+    Cursor {
+        name: String,
+        value: String,
+    },
+    /// The count includes the first line and this one.
+    End {
+        first_offset: u64,
+        next_offset: u64,
+        line_count: u64,
+    },
+}
+
+impl Marker {
+    /// Returns what both the export and the import report to the user.
+    fn notice(&self) -> Option<String> {
+        match self {
+            Self::Gap {
+                from_offset,
+                to_offset,
+            } => Some(format!(
+                "warning: the export lacks offsets {from_offset} to {to_offset} (exclusive)"
+            )),
+            Self::Warning { message } => Some(format!("warning: {message}")),
+            Self::Start { .. } | Self::Cursor { .. } | Self::End { .. } => None,
+        }
+    }
+}
+
+/// Prints an export. An import refuses it unless [`Self::finish`] has succeeded.
+pub(crate) struct ExportPrinter<'a> {
+    output: &'a mut Output,
+    offsets: Range<Offset>,
+    /// The offset after the last record or gap.
+    next: Offset,
+    line_count: u64,
+}
+
+impl<'a> ExportPrinter<'a> {
+    /// Starts an export in which each of the `offsets` is either a record or part of a gap.
+    pub(crate) fn start(
+        stream: &str,
+        offsets: Range<Offset>,
+        output: &'a mut Output,
+    ) -> anyhow::Result<Self> {
+        let mut printer = Self {
+            output,
+            next: offsets.start,
+            offsets,
+            line_count: 0,
+        };
+        printer.marker(&Marker::Start {
+            stream: stream.to_owned(),
+        })?;
+        Ok(printer)
+    }
+
+    pub(crate) fn has_all_records(&self) -> bool {
+        self.next >= self.offsets.end
+    }
+
+    /// Prints the records of the next batch that belong to the export.
+    pub(crate) fn batch(&mut self, batch: &Batch) -> anyhow::Result<()> {
+        for record in batch.iter() {
+            let (offset, record) = record?;
+            if self.offsets.contains(&offset) {
+                self.gap_before(offset)?;
+                self.line(&JsonRecord::new(
+                    None,
+                    offset,
+                    batch.append_time_ms,
+                    &record,
+                ))?;
+                self.next = Offset::new(offset.get() + 1);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn warning(&mut self, message: String) -> anyhow::Result<()> {
+        self.marker(&Marker::Warning { message })
+    }
+
+    /// Prints a cursor, with the value that it had after the last record.
+    pub(crate) fn cursor(&mut self, name: String, value: String) -> anyhow::Result<()> {
+        self.marker(&Marker::Cursor { name, value })
+    }
+
+    pub(crate) fn finish(mut self) -> anyhow::Result<()> {
+        self.gap_before(self.offsets.end)?;
+        self.marker(&Marker::End {
+            first_offset: self.offsets.start.get(),
+            next_offset: self.offsets.end.get(),
+            line_count: self.line_count + 1,
+        })?;
+        self.output.flush()
+    }
+
+    fn gap_before(&mut self, offset: Offset) -> anyhow::Result<()> {
+        if self.next < offset {
+            self.marker(&Marker::Gap {
+                from_offset: self.next.get(),
+                to_offset: offset.get(),
+            })?;
+        }
+        Ok(())
+    }
+
+    fn marker(&mut self, marker: &Marker) -> anyhow::Result<()> {
+        if let Some(notice) = marker.notice() {
+            print_notice(&notice);
+        }
+        self.line(marker)
+    }
+
+    fn line(&mut self, line: &impl Serialize) -> anyhow::Result<()> {
+        self.line_count += 1;
+        self.output.json(line)
+    }
+}
+
+/// What a complete export has besides its records. Both lists are empty for other input.
+#[derive(Debug, Default)]
+pub(crate) struct ExportMetadata {
+    pub(crate) cursors: Vec<pb::SetCursor>,
+    pub(crate) notices: Vec<String>,
+}
+
+/// Checks that the lines of an import are one whole export, or records without any marker.
+#[derive(Debug, Default)]
+pub(crate) struct ExportChecker {
+    phase: Phase,
+    line_count: u64,
+    metadata: ExportMetadata,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Empty,
+    PlainRecords,
+    Started,
+    Ended,
+}
+
+impl ExportChecker {
+    /// Returns whether an export has started, but not ended.
+    pub(crate) fn is_open(&self) -> bool {
+        self.phase == Phase::Started
+    }
+
+    pub(crate) fn record(&mut self) -> anyhow::Result<()> {
+        self.count_line()?;
+        if self.phase == Phase::Empty {
+            self.phase = Phase::PlainRecords;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn marker(&mut self, marker: Marker) -> anyhow::Result<()> {
+        self.count_line()?;
+        self.metadata.notices.extend(marker.notice());
+        match marker {
+            Marker::Start { .. } if self.phase == Phase::Empty => self.phase = Phase::Started,
+            Marker::Start { .. } => {
+                bail!("an export starts within the input; import it separately")
+            }
+            _ if !self.is_open() => {
+                bail!("the export lacks its first line; copy or export it again")
+            }
+            Marker::Gap { .. } | Marker::Warning { .. } => {}
+            Marker::Cursor { name, value } => self.metadata.cursors.push(pb::SetCursor {
+                name,
+                value: Some(value),
+                owner: None,
+            }),
+            Marker::End { line_count, .. } => {
+                ensure!(
+                    line_count == self.line_count,
+                    "the export has {} lines instead of {line_count}; copy or export it again",
+                    self.line_count
+                );
+                self.phase = Phase::Ended;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the input may end here.
+    pub(crate) fn finish(self) -> anyhow::Result<ExportMetadata> {
+        match self.phase {
+            Phase::Empty => bail!("the input is empty, so its export or its copy may have failed"),
+            Phase::Started => bail!(
+                "the export is truncated after line {}; copy or export it again, and repeat this \
+                 command",
+                self.line_count
+            ),
+            Phase::PlainRecords | Phase::Ended => Ok(self.metadata),
+        }
+    }
+
+    fn count_line(&mut self) -> anyhow::Result<()> {
+        ensure!(
+            self.phase != Phase::Ended,
+            "the input continues after the end of the export; import the rest separately"
+        );
+        self.line_count += 1;
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! The checks that send pushes to both instances at the same time.
+
+use pyramid_protocol::pb::v1 as pb;
+
+use super::probe::{CheckResult, Failure, Probe, RIVALS, TestStream, Verdict, position};
+use super::sequences::{move_apart, split};
+
+/// The number of times that each race is run.
+const ROUNDS: usize = 40;
+
+/// The size of a racing push. More records keep a transaction open for longer.
+const RACE_RECORDS: u64 = 8;
+
+/// Sends pushes with the same base, and returns the position of the one that was accepted.
+async fn race(
+    probe: &Probe,
+    what: &str,
+    pushes: &[pb::PushRequest],
+) -> Result<Option<pb::Position>, Failure> {
+    let accepted: Vec<_> = probe
+        .send_concurrently(pushes)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    if accepted.len() > 1 {
+        return Err(Failure::Broken(format!(
+            "{} {what} were accepted",
+            accepted.len()
+        )));
+    }
+    Ok(accepted.first().copied())
+}
+
+pub(super) async fn same_base(probe: &mut Probe) -> CheckResult {
+    let mut stream = probe.started_stream(0).await?;
+    for _ in 0..ROUNDS {
+        let records = probe.records(&stream, stream.at, RACE_RECORDS)?;
+        race_copies(probe, &mut stream, &records).await?;
+        // A unique key on the records hides a missing lock, but not in a push without records.
+        let empty = step(probe, &stream);
+        race_copies(probe, &mut stream, &empty).await?;
+    }
+    Ok(Verdict::Pass)
+}
+
+async fn race_copies(
+    probe: &mut Probe,
+    stream: &mut TestStream,
+    push: &pb::PushRequest,
+) -> Result<(), Failure> {
+    let copies = vec![push.clone(); RIVALS as usize];
+    race(probe, "copies of one push", &copies).await?;
+    probe.settle(stream, push).await
+}
+
+/// Returns a push without records that advances the position by one.
+fn step(probe: &Probe, stream: &TestStream) -> pb::PushRequest {
+    probe.empty(stream, Some(stream.at), position(stream.at.offset + 1))
+}
+
+/// Races first pushes to different offsets, as from Pods that start at the end of a growing stream.
+pub(super) async fn first_pushes(probe: &mut Probe) -> CheckResult {
+    // These transactions are the shortest, so they overlap least often.
+    for _ in 0..2 * ROUNDS {
+        let stream = probe.new_stream();
+        let pushes: Vec<_> = (0..RIVALS)
+            .map(|offset| probe.empty(&stream, None, position(offset.into())))
+            .collect();
+        if let Some(winner) = race(probe, "first pushes of one cursor", &pushes).await? {
+            probe.expect_stored(&stream, Some(winner)).await?;
+        }
+    }
+    Ok(Verdict::Pass)
+}
+
+/// Pushes no records, so that a lost update of the application's data does not fail this rule.
+pub(super) async fn shard_positions(probe: &mut Probe) -> CheckResult {
+    parallel_shards(probe, |probe, shard| Ok(step(probe, shard))).await
+}
+
+/// Pushes single records, so that the transactions do not deadlock. The count shows a lost update.
+pub(super) async fn shard_updates(probe: &mut Probe) -> CheckResult {
+    parallel_shards(probe, |probe, shard| probe.records(shard, shard.at, 1)).await
+}
+
+async fn parallel_shards(
+    probe: &mut Probe,
+    next_push: fn(&mut Probe, &TestStream) -> anyhow::Result<pb::PushRequest>,
+) -> CheckResult {
+    let stream = probe.started_stream(0).await?;
+    let mut shards = split(probe, &stream, RIVALS)
+        .await
+        .map_err(Failure::unprepared)?
+        .shards;
+    move_apart(probe, &mut shards).await?;
+    for shard in &mut shards {
+        probe.advance(shard, 1).await.map_err(Failure::unprepared)?;
+    }
+    for _ in 0..ROUNDS {
+        let mut pushes = Vec::new();
+        for shard in &shards {
+            pushes.push(next_push(probe, shard)?);
+        }
+        let results = probe.send_concurrently(&pushes).await;
+        for ((shard, push), accepted) in shards.iter_mut().zip(&pushes).zip(results) {
+            if accepted.is_some() {
+                probe.expect_stored(shard, push.next).await?;
+            }
+            probe.settle(shard, push).await?;
+        }
+    }
+    Ok(Verdict::Pass)
+}

@@ -1,0 +1,73 @@
+package com.example.orders;
+
+import dev.pyramid.v1.Accepted;
+import dev.pyramid.v1.PushRequest;
+import dev.pyramid.v1.PushResponse;
+import java.util.ArrayList;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.stereotype.Service;
+import org.springframework.transaction.annotation.Transactional;
+
+/** Stores the orders of a push and the new positions in one transaction. */
+@Service
+class PushHandler {
+  private static final String INSERT_ORDERS =
+      """
+      INSERT INTO orders (stream, stream_offset, customer, body)
+      SELECT ?, * FROM unnest(?::bigint[], ?::bytea[], ?::bytea[])""";
+
+  private final JdbcTemplate jdbc;
+  private final Positions positions;
+
+  PushHandler(JdbcTemplate jdbc, Positions positions) {
+    this.jdbc = jdbc;
+    this.positions = positions;
+  }
+
+  // Without rollbackFor, a checked exception would commit the positions, and lose the records.
+  @Transactional(rollbackFor = Exception.class)
+  public PushResponse handle(PushRequest push) {
+    var mismatch = positions.advance(push);
+    if (mismatch.isPresent()) {
+      return PushResponse.newBuilder().setWrongOffset(mismatch.get()).build();
+    }
+    insertOrders(push);
+    var accepted = Accepted.newBuilder().setNext(push.getNext());
+    return PushResponse.newBuilder().setAccepted(accepted).build();
+  }
+
+  /** Writes all records with one statement. */
+  private void insertOrders(PushRequest push) {
+    var offsets = new ArrayList<Long>();
+    var customers = new ArrayList<byte[]>();
+    var bodies = new ArrayList<byte[]>();
+    for (var batch : push.getBatchesList()) {
+      long offset = batch.getBaseOffset();
+      for (var record : batch.getRecordsList()) {
+        if (record.getValue().isEmpty()) {
+          throw new InvalidOrderException(offset, "the order is empty");
+        }
+        offsets.add(offset);
+        customers.add(record.getKey().toByteArray());
+        bodies.add(record.getValue().toByteArray());
+        offset++;
+      }
+    }
+    jdbc.update(
+        INSERT_ORDERS,
+        push.getStream(),
+        offsets.toArray(Long[]::new),
+        customers.toArray(byte[][]::new),
+        bodies.toArray(byte[][]::new));
+  }
+
+  /** A record that can never be processed. */
+  static class InvalidOrderException extends RuntimeException {
+    final long offset;
+
+    InvalidOrderException(long offset, String reason) {
+      super(reason);
+      this.offset = offset;
+    }
+  }
+}

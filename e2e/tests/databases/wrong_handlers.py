@@ -1,0 +1,147 @@
+"""Handlers for PostgreSQL that add up `cents`. The argument names a class. Do not copy them."""
+
+import json
+import os
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from psycopg.types.json import Jsonb
+from psycopg_pool import ConnectionPool
+
+SELECT = "SELECT position FROM pyramid_positions WHERE name = %(cursor)s"
+START = "INSERT INTO pyramid_positions VALUES (%(cursor)s, %(next)s) ON CONFLICT DO NOTHING"
+ADVANCE = "UPDATE pyramid_positions SET position = %(next)s WHERE name = %(cursor)s AND position = %(base)s"
+STORE = "INSERT INTO pyramid_positions VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET position = excluded.position"
+ADD = "INSERT INTO totals VALUES (%s, %s) ON CONFLICT (customer) DO UPDATE SET cents = totals.cents + excluded.cents"
+
+
+class Correct:
+    """Compares in the UPDATE. It parses all records before it writes any, in one batch."""
+
+    options = {}
+    select = SELECT
+
+    def __init__(self):
+        self.pool = ConnectionPool(os.environ["DATABASE_URL"], min_size=2, max_size=16, kwargs=self.options, open=True)
+
+    def stored(self, db, push):
+        row = db.execute(self.select, push).fetchone()
+        return row and row[0]
+
+    def matches(self, db, push):
+        return db.execute(ADVANCE if push["base"] else START, push).rowcount == 1
+
+    def apply(self, db, orders):
+        db.cursor().executemany(ADD, [(order["customer"], order["cents"]) for order in orders])
+
+    def store(self, db, push):
+        db.cursor().executemany(STORE, push["positions"].items())
+
+    def roll_back(self, db):
+        db.rollback()
+
+    def handle(self, push):
+        with self.pool.connection() as db:
+            if not self.matches(db, push):
+                return 409, {"position": self.stored(db, push)}
+            orders = []
+            for record in push["records"]:
+                try:
+                    orders.append(json.loads(record["value"]))
+                except ValueError:
+                    self.roll_back(db)
+                    return 422, {"offset": record["offset"], "reason": "not an order"}
+            self.apply(db, orders)
+            self.store(db, push)
+        return 200, {"position": push["next"]}
+
+
+class Autocommit(Correct):
+    options = {"autocommit": True}
+
+
+class SelectsForUpdate(Correct):
+    select = SELECT + " FOR UPDATE"
+
+    def matches(self, db, push):
+        return self.stored(db, push) == push["base"]
+
+
+class AutocommitWithPositionsLast(SelectsForUpdate):
+    options = {"autocommit": True}
+
+
+class LocksInTheProcess(SelectsForUpdate):
+    """The handler for SQLite, ported line by line."""
+
+    select = SELECT
+    lock = threading.Lock()
+
+    def handle(self, push):
+        with self.lock:
+            return super().handle(push)
+
+
+class RewritesASharedRow(Correct):
+    def apply(self, db, orders):
+        for order in orders:
+            (cents,) = db.execute("SELECT cents FROM totals WHERE customer = 'all'").fetchone()
+            db.execute("UPDATE totals SET cents = %s WHERE customer = 'all'", [cents + order["cents"]])
+
+
+class Serializable(RewritesASharedRow):
+    """This one is correct, although the database aborts many of its transactions."""
+
+    options = {"options": "-c default_transaction_isolation=serializable"}
+
+
+class KeysByStream(Correct):
+    def handle(self, push):
+        return super().handle(push | {"cursor": push["stream"], "positions": {push["stream"]: push["next"]}})
+
+
+class DoesNotRollBack(Correct):
+    def roll_back(self, db):
+        pass
+
+
+class WritesOnAnotherConnection(Correct):
+    """Uses Pyramid's functions, but sends its own statements to the pool."""
+
+    def matches(self, db, push):
+        db.execute("SELECT pyramid_begin(%(timeout_ms)s)", push)
+        arguments = [push["cursor"], push["base"], Jsonb(push["positions"])]
+        return db.execute("SELECT matched FROM pyramid_advance(%s, %s, %s)", arguments).fetchone()[0]
+
+    def apply(self, db, orders):
+        with self.pool.connection() as other:
+            super().apply(other, orders)
+
+    def store(self, db, push):
+        pass
+
+
+class Request(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_POST(self):
+        push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        try:
+            response = (403, {}) if "Origin" in self.headers else handler.handle(push)
+        except Exception as error:
+            response = (500, repr(error))
+        self.respond(*response)
+
+    def respond(self, status, body):
+        encoded = json.dumps(body).encode()
+        self.send_response_only(status)
+        self.send_header("Content-Length", len(encoded))
+        self.end_headers()
+        self.wfile.write(encoded)
+
+
+if __name__ == "__main__":
+    handler = globals()[sys.argv[1]]()
+    ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Request).serve_forever()
