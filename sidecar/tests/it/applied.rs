@@ -148,7 +148,7 @@ async fn commit_that_the_database_has_lost_is_not_applied() {
         let (_writer, application, pusher) = start_without_checks(shards).await;
         store(&application, &[(cursor, at(END - 1))]);
         assert_not_applied(&pusher, ODD_KEY, 0, &format!("{cursor} is at 39")).await;
-        // The call has told the delivery, which pushes the record again.
+        // The call has notified the delivery, which pushes the record again.
         assert_eq!(wait(&pusher, ODD_KEY, 1_000).await.unwrap(), END);
     }
 }
