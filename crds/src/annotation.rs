@@ -31,8 +31,8 @@ pub const APPROVED_NAMESPACES: &str = "pyramid.dev/approved-namespaces";
 pub const PURGE_STREAMS: &str = "pyramid.dev/purge-streams";
 /// Writer annotation that approves a recovery from the bucket, which abandons the volumes and what is
 /// not archived. The value is `status.outage.token`, so it works once. [`ALLOW_LOSS`],
-/// [`FROM_CHUNKS`] and [`TAKE_OVER`] may follow it, each after a comma. So may a cluster id, if a
-/// new Writer has found several clusters.
+/// [`FROM_CHUNKS`], [`TAKE_OVER`], [`DRAIN_TOKEN`] and [`EPOCH`] may follow it, each after a comma. So
+/// may a cluster id, if a new Writer has found several clusters.
 pub const RECOVER: &str = "pyramid.dev/recover";
 /// Writer annotation that approves founding a new Writer although its prefix holds other clusters. The
 /// value is the token of [`RECOVER`].
@@ -41,8 +41,12 @@ pub const START_EMPTY: &str = "pyramid.dev/start-empty";
 pub const ALLOW_LOSS: &str = "allow-loss";
 /// The option of [`RECOVER`] that rebuilds the streams from their chunks alone.
 pub const FROM_CHUNKS: &str = "from-chunks";
-/// The option of [`RECOVER`] that fences a running Writer, and accepts a missing `cluster.json`.
+/// The option of [`RECOVER`] that fences a running Writer, and accepts a missing owner file.
 pub const TAKE_OVER: &str = "take-over";
+/// The option of [`RECOVER`] that checks a planned move, as `drain=` and `status.drainToken`.
+pub const DRAIN_TOKEN: &str = "drain";
+/// The option of [`RECOVER`] that chooses one of several histories, as `epoch=N`.
+pub const EPOCH: &str = "epoch";
 /// Writer annotation that lists the fingerprints of the keys that are backed up, separated by commas
 /// or spaces. A fingerprint is the first 32 hexadecimal digits of the key's SHA-256.
 pub const BACKED_UP_KEYS: &str = "pyramid.dev/backed-up-keys";
@@ -51,6 +55,10 @@ pub const DRAIN: &str = "pyramid.dev/drain";
 /// Writer annotation that ends the recovery window. The value is `status.recoveryWindowToken`, so
 /// it works once.
 pub const END_RECOVERY_WINDOW: &str = "pyramid.dev/end-recovery-window";
+/// Writer annotation that discards the abandoned records of an epoch. The value is `EPOCH@CURRENT`,
+/// where `CURRENT` is `status.epoch`, so that it has no effect after another recovery. The operator
+/// removes it.
+pub const DISCARD_EPOCH: &str = "pyramid.dev/discard-epoch";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.
 /// The value is `POD@TOKEN`, with the token of [`RECOVER`]. For a single replica that was refused,
 /// [`ALLOW_LOSS`] may follow it after a comma.

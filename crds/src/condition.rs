@@ -233,7 +233,8 @@ pub mod reasons {
     pub const RETRYING: &str = "Retrying";
     /// `Delivering`: the application's position refers to a Stream that has been recreated.
     pub const STREAM_RECREATED: &str = "StreamRecreated";
-    /// `Delivering`: the application has applied records that were lost in a recovery.
+    /// `Delivering`: the application has applied records that were lost in a recovery, or its
+    /// position is from another history.
     pub const EPOCH_CHANGED: &str = "EpochChanged";
     /// `Delivering`: the next record has been trimmed.
     pub const TRIMMED: &str = "Trimmed";

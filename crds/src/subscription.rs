@@ -37,8 +37,8 @@ pub const STREAMS_MAX: usize = 1024;
 pub const PARKED_IN_A_ROW_MAX: i32 = 1000;
 /// The default value of [`OnReject::max_in_a_row`].
 pub const PARKED_IN_A_ROW_DEFAULT: i32 = 10;
-/// The largest stream id, which has 53 bits.
-pub const STREAM_ID_MAX: i64 = (1 << 53) - 1;
+/// The largest stream id or epoch, which has 53 bits.
+pub const ID_MAX: i64 = (1 << 53) - 1;
 
 /// The desired state of the Subscription.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -232,10 +232,10 @@ pub struct Skip {
     pub namespace: String,
     /// The stream id of the application's position, as in status.streams.
     #[serde(rename = "streamID")]
-    #[schemars(range(min = 1, max = STREAM_ID_MAX))]
+    #[schemars(range(min = 1, max = ID_MAX))]
     pub stream_id: i64,
     /// The epoch of the application's position, as in status.streams.
-    #[schemars(range(min = 0, max = u32::MAX))]
+    #[schemars(range(min = 0, max = ID_MAX))]
     pub epoch: i64,
     /// The offset of the first record.
     #[schemars(range(min = 0))]
@@ -293,10 +293,10 @@ impl Skip {
 pub struct ResumeAt {
     /// The current id of the stream.
     #[serde(rename = "streamID")]
-    #[schemars(range(min = 1, max = STREAM_ID_MAX))]
+    #[schemars(range(min = 1, max = ID_MAX))]
     pub stream_id: i64,
     /// The current epoch of the stream.
-    #[schemars(range(min = 0, max = u32::MAX))]
+    #[schemars(range(min = 0, max = ID_MAX))]
     pub epoch: i64,
     /// The offset of the next record to deliver.
     #[schemars(range(min = 0))]
@@ -357,7 +357,8 @@ impl StreamRef {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StartFrom {
     /// Earliest starts at the oldest retained record. Latest starts at the end of the Stream as of
-    /// the time when a pusher first queries the application.
+    /// the time when a pusher first queries the application. With delivery.archivedOnly, that is the
+    /// end of the archived records.
     #[serde(default)]
     pub position: StartPosition,
 }
@@ -403,6 +404,12 @@ pub struct Delivery {
             .message("delivery.shards cannot be lowered; run fewer Pods")
     )]
     pub shards: i32,
+    /// Delivers a record only once it is archived in the object store, so that a recovery from that
+    /// bucket never halts the Subscription. This adds about one archive interval of latency, and
+    /// delivery waits while the store is down. A recovery still loses acknowledged appends that
+    /// were not archived, unless an outbox, a relay or an import resends them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub archived_only: bool,
     /// How long the application may take to handle one push, in seconds. After a timeout, the next
     /// push has half as many records. For a single record the timeout grows instead, up to 5
     /// minutes.
@@ -425,6 +432,7 @@ impl Default for Delivery {
         Self {
             mode: DeliveryMode::default(),
             shards: default_shards(),
+            archived_only: false,
             push_timeout_seconds: default_push_timeout(),
             max_push_records: None,
             max_push_bytes: None,
@@ -546,6 +554,14 @@ pub struct SubscriptionStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), extend("x-kubernetes-list-type" = "atomic"))]
     pub streams: Vec<StreamLag>,
+    /// Up to 64 Streams in which the application has applied records that a recovery has lost. The
+    /// command pyramid sub halted lists and moves them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), extend("x-kubernetes-list-type" = "atomic"))]
+    pub divergences: Vec<Divergence>,
+    /// The number of entries that did not fit in divergences. Absent if all did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub divergences_omitted: Option<i64>,
     /// The current conditions of the Subscription. Known types are Ready, ResolvedRefs, Programmed,
     /// Delivering, CaughtUp, ParkingReady and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -554,6 +570,31 @@ pub struct SubscriptionStatus {
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"])
     )]
     pub conditions: Vec<Condition>,
+}
+
+/// The positions of one epoch that a Stream does not contain, of all shards and Pods together.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Divergence {
+    /// The name of the Stream.
+    pub name: String,
+    /// The namespace of the Stream.
+    pub namespace: String,
+    /// The stream id of the positions.
+    #[serde(rename = "streamID")]
+    pub stream_id: i64,
+    /// The epoch of the positions.
+    pub epoch: i64,
+    /// The offset of the furthest position.
+    pub accepted_offset: i64,
+    /// The offset of the first record that was applied and then lost. Absent if it is unknown, because
+    /// the Writer does not descend from that epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub safe_offset: Option<i64>,
+    /// The current epoch, in which the application can continue at safeOffset. Absent if that offset
+    /// is unknown or trimmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume_epoch: Option<i64>,
 }
 
 /// The delivery state of one Stream or shard.

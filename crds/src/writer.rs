@@ -599,8 +599,8 @@ pub struct WriterStatus {
     /// has been bootstrapped or recovered.
     #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// The epoch of the log, which increases with each recovery. Unset until the Writer has been
-    /// bootstrapped.
+    /// The epoch of the log, which names its history. Each recovery starts a new one. Unset until
+    /// the Writer has been bootstrapped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<i64>,
     /// The members of the Raft cluster. Empty until the Writer has first reached its number of
@@ -644,6 +644,10 @@ pub struct WriterStatus {
     /// The value for the annotation pyramid.dev/end-recovery-window. It works once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_window_token: Option<String>,
+    /// The token with which a recovery checks a planned move: append ",drain=" and this value to the
+    /// annotation pyramid.dev/recover of the new Writer. Unset until the drain is archived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_token: Option<String>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
     /// StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, Drained, Paused,
     /// Deleting and Stalled.
@@ -691,6 +695,10 @@ pub struct KeyStatus {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct RecoverySummary {
+    /// Whether a recovery from the bucket has ended at a drain. Otherwise, the old Writer may have
+    /// acknowledged later appends, which are lost.
+    #[serde(default)]
+    pub ended_at_drain: bool,
     /// The number of recovered streams.
     pub stream_count: i32,
     /// Up to 100 recovered streams: those with data loss first, then by name. The Writer's log

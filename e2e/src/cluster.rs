@@ -423,6 +423,17 @@ impl Cluster {
         ))
     }
 
+    /// Lets the Pods of both clusters reach each other, and both object stores, by their IP addresses.
+    pub async fn connect(&self, other: &Self) -> anyhow::Result<()> {
+        host::connect(&self.layout, &other.layout).await
+    }
+
+    /// Cuts the Pods of a [connected](Self::connect) cluster off from this one's object store, or ends
+    /// that. The responses are dropped, so a request that is under way can still take effect.
+    pub async fn set_store_reachable(&self, from: &Self, is_reachable: bool) -> anyhow::Result<()> {
+        host::set_route_to_pods(&self.layout, &from.layout, is_reachable).await
+    }
+
     /// Returns the cluster's object store.
     #[must_use]
     pub fn s3(&self) -> S3<'_> {

@@ -18,7 +18,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::process::{ProcessSpec, log_line, run};
+use crate::process::{DEADLINE, ProcessSpec, log_line, run, wait_until};
 
 /// The script that holds the namespace open. At the end of input, it kills all processes in the
 /// namespace and unmounts `$1`, which releases the loop device.
@@ -144,8 +144,15 @@ impl Volume {
 
     /// Remounts the disk and returns whether unsynced data was lost.
     pub async fn restore_power(&self) -> anyhow::Result<bool> {
-        self.run_in_namespace(&["umount", &path_string(&self.mount_point)])
-            .await?;
+        // The disk is busy while any file on it is open. A child that another test is just starting
+        // has a copy of each descriptor of this process.
+        let mount_point = path_string(&self.mount_point);
+        let umount = ["env", "LC_ALL=C", "umount", &mount_point];
+        let is_unmounted = async || match self.run_in_namespace(&umount).await {
+            Err(error) if format!("{error:#}").contains("target is busy") => Ok(false),
+            outcome => outcome.map(|_| true),
+        };
+        wait_until("the disk is no longer busy", DEADLINE, is_unmounted).await?;
         self.mount().await?;
         let unsynced = self.join(UNSYNCED_FILE);
         // An unrelated sync may have persisted the directory entry without the content.

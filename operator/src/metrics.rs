@@ -93,6 +93,7 @@ label_enum! {
         Recover => "Recover",
         SetDrained => "SetDrained",
         EndRecoveryWindow => "EndRecoveryWindow",
+        DiscardEpoch => "DiscardEpoch",
         ConfirmKek => "ConfirmKek",
         PutStreams => "PutStreams",
         DeleteStream => "DeleteStream",

@@ -359,6 +359,22 @@ impl ReplicaClient {
         .map(drop)
     }
 
+    /// Gives up the abandoned records of an epoch. The call is idempotent.
+    pub(crate) async fn discard_epoch(
+        &self,
+        cluster_id: [u8; 16],
+        epoch: u64,
+    ) -> Result<(), AdminError> {
+        let request = pb::DiscardEpochRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            epoch: Some(epoch),
+        };
+        let mut rpc = self.rpc();
+        self.call(AdminCall::DiscardEpoch, rpc.discard_epoch(request))
+            .await
+            .map(drop)
+    }
+
     /// Lets the leader activate the key with this fingerprint. The call is idempotent.
     pub(crate) async fn confirm_kek(
         &self,
@@ -397,7 +413,7 @@ impl ReplicaClient {
     pub(crate) async fn continue_from_survivor(
         &self,
         cluster_id: [u8; 16],
-        epoch: u32,
+        epoch: u64,
         allow_loss: bool,
     ) -> Result<(), AdminError> {
         let request = pb::ContinueFromSurvivorRequest {
@@ -828,7 +844,7 @@ impl AdminError {
             | Reason::TooManyProducers
             | Reason::Trimmed
             | Reason::AheadOfStream
-            | Reason::EpochAhead
+            | Reason::EpochUnknown
             | Reason::EpochChanged => Self::Invalid { message },
             Reason::Unimplemented => Self::Unimplemented { message },
             Reason::Denied => Self::Denied { message },

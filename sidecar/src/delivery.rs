@@ -13,6 +13,7 @@
 
 mod action;
 pub(crate) mod application_health;
+mod archive;
 pub(crate) mod context;
 mod executor;
 pub(crate) mod halt;

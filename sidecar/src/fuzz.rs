@@ -191,7 +191,7 @@ fn take_number(rest: &mut &[u8]) -> u64 {
 
 fn take_position(rest: &mut &[u8]) -> Position {
     let stream_id = take_number(rest);
-    let epoch = u32::from(rest.try_get_u8().unwrap_or(0));
+    let epoch = u64::from(rest.try_get_u8().unwrap_or(0));
     Position {
         stream_id,
         epoch,

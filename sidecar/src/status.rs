@@ -5,7 +5,7 @@ pub(crate) mod fault_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -126,7 +126,7 @@ pub(crate) enum RetryCause {
     NotReady,
     /// The response violates the protocol, or accepts nothing.
     Invalid,
-    /// The copy of a rejected record could not be appended.
+    /// The copy of a rejected record could not be appended, or is not archived in time.
     Parking,
 }
 
@@ -451,7 +451,7 @@ impl StatusBoard {
     }
 
     /// Records the epoch of a subscription's Writer.
-    pub(crate) fn set_epoch(&self, subscription: &str, epoch: u32) {
+    pub(crate) fn set_epoch(&self, subscription: &str, epoch: u64) {
         let link = self.0.links.get(subscription);
         if link.is_some_and(|link| link.epoch.swap(epoch, Ordering::AcqRel) != epoch) {
             self.0.version.send_modify(|version| *version += 1);
@@ -459,7 +459,7 @@ impl StatusBoard {
     }
 
     /// Returns the last known epoch of a subscription's Writer.
-    pub(crate) fn epoch(&self, subscription: &str) -> u32 {
+    pub(crate) fn epoch(&self, subscription: &str) -> u64 {
         let link = self.0.links.get(subscription);
         link.map_or(0, |link| link.epoch.load(Ordering::Acquire))
     }
@@ -556,7 +556,7 @@ struct AttachmentState {
     applied_sequence: AtomicU64,
     was_assigned: AtomicBool,
     /// The epoch in the last assignment.
-    epoch: AtomicU32,
+    epoch: AtomicU64,
     report_requests: Notify,
     mismatches: watch::Sender<u64>,
     /// When the position of one of its streams last changed.

@@ -15,6 +15,7 @@ spec:
     position: Latest
   state: Paused
   delivery:
+    archivedOnly: true
     mode: Exclusive
     pushTimeoutSeconds: 3600
     maxPushRecords: 1000000

@@ -10,7 +10,7 @@ spec:
     - stream: orders
       namespace: branch
       streamID: 9007199254740991
-      epoch: 4294967295
+      epoch: 9007199254740991
       offset: 9007199254740991
       reason: trimmed
       resumeAt: {streamID: 1, epoch: 0, offset: 0}

@@ -175,6 +175,19 @@ impl AdminConnection {
         end.await?.map(drop).map_err(status_error)
     }
 
+    /// Gives up the abandoned records of an epoch.
+    pub(crate) async fn discard_epoch(&mut self, epoch: u64) -> anyhow::Result<()> {
+        let request = pb::DiscardEpochRequest {
+            cluster_id: self.cluster_id.clone(),
+            epoch: Some(epoch),
+        };
+        let discard = self.call(
+            request,
+            |mut rpc, it| async move { rpc.discard_epoch(it).await },
+        );
+        discard.await?.map(drop).map_err(status_error)
+    }
+
     /// Returns all configured objects of a kind, sorted by name.
     pub(crate) async fn list_config(
         &mut self,

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, bail};
 use pyramid_runtime::{Clock, SystemClock, SystemEntropy, Threads, past_time};
 use pyramid_storage::object_store::StoreSettings;
-use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, cluster_file, clusters};
+use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, clusters, owner_file};
 use pyramid_writer::config::ObjectArgs;
-use pyramid_writer::recover::{Error, Options, Recovery, RecoveryProgress, RecoverySource};
+use pyramid_writer::recover::{
+    DrainError, Error, Options, Recovery, RecoveryProgress, RecoverySource,
+};
 use tokio::sync::watch;
 
 use crate::dev_dir::store;
@@ -69,8 +71,10 @@ fn is_damage(error: &Error) -> bool {
     matches!(
         error,
         Error::NoLog { .. }
-            | Error::NoClusterFile { .. }
-            | Error::ClusterFile(cluster_file::Error::InvalidFile { .. })
+            | Error::NoOwnerFile { .. }
+            | Error::OwnerFile(owner_file::Error::InvalidFile { .. })
+            | Error::SeveralHistories { .. }
+            | Error::Drain(DrainError::Pending(_))
             | Error::Damaged(_)
             | Error::IncompleteExport(_)
             | Error::OutcomeMismatch(_)
@@ -211,7 +215,7 @@ async fn find_sole_cluster(
     let found = clusters::find(store, prefix)
         .await
         .context(StoreUnavailableError)?;
-    let with_file = || found.iter().filter(|cluster| cluster.has_cluster_file);
+    let with_file = || found.iter().filter(|cluster| cluster.has_owner_file);
     let location = if prefix.is_empty() {
         settings.to_string()
     } else {
@@ -251,13 +255,19 @@ where
     let interrupt = ShutdownSignal::listen()?;
     let mut work = Box::pin(work(progress));
     let mut step = None;
+    let mut printed_cause = String::new();
     loop {
         tokio::select! {
             biased;
             () = interrupt.wait() => return Err(InterruptedError.into()),
             done = &mut work => return done,
             Ok(()) = changes.changed() => {
-                let RecoveryProgress { phase, done, total } = *changes.borrow_and_update();
+                let RecoveryProgress { phase, done, total, waits_because } =
+                    changes.borrow_and_update().clone();
+                if let Some(cause) = waits_because.filter(|cause| *cause != printed_cause) {
+                    output::print_notice(&format!("waiting (Ctrl-C gives up): {cause}"));
+                    printed_cause = cause;
+                }
                 if step.replace((phase, total)) != Some((phase, total)) {
                     line.step(phase.text(), u64::try_from(total).ok().filter(|total| *total > 0));
                 }

@@ -83,7 +83,7 @@ const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
 /// The flags that come with the Writer's settings, but that few users of `pyramid dev` need.
 const HIDDEN_FLAGS: [&str; 4] = [
-    "restore-cluster-file",
+    "restore-owner-file",
     "read-only",
     "chunk-url-lifetime",
     "orphan-age",
@@ -1023,7 +1023,7 @@ mod tests {
                 only_dev.push(flag);
             }
         }
-        let expected = "allow-host as-replica console-port expose filename namespace \
+        let expected = "allow-host archived-only as-replica console-port expose filename namespace \
                         park-max-in-a-row park-to pusher-ops-listen replicas subscribe target";
         assert_eq!(only_dev.join(" "), expected);
     }

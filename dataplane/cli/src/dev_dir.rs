@@ -222,9 +222,8 @@ fn ensure_log_exists(path: &Path, objects: &Path) -> anyhow::Result<()> {
     let Ok(mut entries) = fs::read_dir(objects) else {
         return Ok(());
     };
-    let holds_cluster = |entry: io::Result<fs::DirEntry>| {
-        entry.is_ok_and(|entry| entry.path().join("cluster.json").exists())
-    };
+    let holds_cluster =
+        |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.path().join("o").exists());
     if has_log(path) || !entries.any(holds_cluster) {
         return Ok(());
     }
@@ -469,7 +468,7 @@ mod tests {
         let objects = DevDir::open(temporary.path()).await.unwrap().objects;
         fs::create_dir(objects.join("a")).unwrap();
         drop(DevDir::open(temporary.path()).await.unwrap());
-        fs::write(objects.join("a/cluster.json"), "").unwrap();
+        fs::create_dir(objects.join("a/o")).unwrap();
         let error = DevDir::open(temporary.path())
             .await
             .unwrap_err()

@@ -16,13 +16,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid drain                                # Then stop the Writer, and recover it elsewhere
+  pyramid drain                                # Then recover the Writer elsewhere with the token
   pyramid drain --undo                         # Accept appends again
 
 Once this command has succeeded, every acknowledged record is in the archive or was shipped. It
 fails while the Writer knows of lost chunks, and `pyramid verify` looks for others. Appends get a
 retryable refusal, and reads continue. The Writer stays drained across restarts, but the Writer
-that is recovered from it is not.")]
+that is recovered from it is not.
+
+Pass the printed token to `pyramid recover --drain-token`, which checks that the bucket holds the
+drain. Stop that recovery before --undo, and never use the token afterwards: a recovery sees only
+an undo that is in its bucket. The Writer archives it at once, and logs a warning after 3 seconds.")]
 pub(crate) struct Args {
     #[command(flatten)]
     backend: BackendArgs,
@@ -40,28 +44,34 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { backend, name, .. } = &args;
     let drained = !args.undo;
-    match (backend.clone().resolve()?, name) {
+    let token = match (backend.clone().resolve()?, name) {
         (Backend::Cluster(cluster), name) => {
             cluster
                 .open()
                 .await?
                 .set_drained(name.as_deref(), drained)
-                .await?;
+                .await?
         }
         (Backend::Writer(_), Some(name)) => bail!(
             "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
         ),
         (Backend::Writer(target), None) => set_drained(&target, drained).await?,
-    }
-    let text = if drained {
-        "drained: appends are refused, and all acknowledged ones are archived"
-    } else {
-        "the Writer accepts appends"
     };
-    output.print(text, &json!({ "drained": drained }))
+    let text = match &token {
+        Some(token) => format!(
+            "drained: appends are refused, and all acknowledged ones are archived\n\
+             drain token: {token}"
+        ),
+        None => "the Writer accepts appends".to_owned(),
+    };
+    output.print_all(
+        text.lines(),
+        [json!({ "drained": drained, "drain_token": token })],
+    )
 }
 
-async fn set_drained(target: &WriterTarget, drained: bool) -> anyhow::Result<()> {
+/// Returns the token of the drain, or `None` after an undo.
+async fn set_drained(target: &WriterTarget, drained: bool) -> anyhow::Result<Option<String>> {
     let mut admin = target.admin().await?;
     admin.set_drained(drained).await?;
     let mut notices = DelayNotices::new();
@@ -71,10 +81,18 @@ async fn set_drained(target: &WriterTarget, drained: bool) -> anyhow::Result<()>
             DrainState::Unspecified if drained => bail!("another command has undone the drain"),
             DrainState::Draining if drained => notices.print(&info.shipping_error),
             DrainState::RecordsLost if drained => return Err(loss_error(&info.drain_error)),
+            DrainState::Unspecified if !info.shipping_error.is_empty() => {
+                print_notice(&format!(
+                    "warning: the undo may not be archived yet, so a recovery with the drain token \
+                     could lose the new appends: {}",
+                    info.shipping_error
+                ));
+                return Ok(None);
+            }
             DrainState::Unspecified
             | DrainState::Draining
             | DrainState::Drained
-            | DrainState::RecordsLost => return Ok(()),
+            | DrainState::RecordsLost => return Ok(drained.then_some(info.drain_token)),
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use pyramid_protocol::Batch;
-use pyramid_writer::recover::{Error, Loss, Options};
+use pyramid_protocol::{Batch, Offset};
+use pyramid_writer::recover::{Error, Loss, Options, Salvage};
 
 use crate::bucket::{Bucket, BucketArgs, explain_error, parse_until, with_progress};
 use crate::dev_dir::DATA_DIR;
@@ -21,6 +21,9 @@ Prints the records and cursors as JSON lines, like `pyramid stream export`, but 
 store, also if they were trimmed or their stream was removed after --until. It only reads, so it is
 safe while the Writer is running. `pyramid stream append --import` restores them in another stream.
 
+To salvage the records that a recovery has left out, run the command with --epoch and --from-offset
+that `pyramid recover` and `pyramid verify` print.
+
 Exit codes:
   0   Success
   1   The export failed
@@ -33,9 +36,18 @@ pub(crate) struct Args {
     stream: String,
 
     /// Print the stream as it was at or before this time within the recovery window: RFC 3339, or an
-    /// age such as 15m. Default: the newest complete point.
+    /// age such as 15m. Default: the newest consistent point.
     #[arg(long, value_name = "TIME", value_parser = parse_until, conflicts_with = "from_chunks")]
     until: Option<u64>,
+
+    /// Read the history that ends in this epoch, which may be an abandoned one.
+    #[arg(long, value_name = "EPOCH")]
+    epoch: Option<u64>,
+
+    /// Print only the records that --epoch wrote from this offset on, and no cursors. This works until
+    /// that epoch is discarded. STREAM may also be # and the id of the stream.
+    #[arg(long, value_name = "OFFSET", requires = "epoch", conflicts_with_all = ["until", "from_chunks"])]
+    from_offset: Option<u64>,
 
     /// Print the records that are there, although objects are missing. The export names the gaps.
     #[arg(long)]
@@ -58,6 +70,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args {
         stream,
         until,
+        epoch,
+        from_offset,
         allow_loss,
         from_chunks,
         data_dir,
@@ -67,15 +81,77 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         .with_recorded_flags(&data_dir)?
         .open(&data_dir)
         .await?;
-    // An export fences nothing, so it needs no `cluster.json`.
+    if let Some((epoch, from)) = epoch.zip(from_offset) {
+        return Box::pin(salvage(
+            &bucket,
+            &stream,
+            epoch,
+            Offset::new(from),
+            allow_loss,
+            output,
+        ))
+        .await;
+    }
+    // An export fences nothing, so it needs no owner file.
     let options = Options {
         allow_loss,
         from_chunks,
         until_ms: until,
+        epoch,
         take_over: true,
         ..Options::default()
     };
-    export(&bucket, options, &stream, output).await
+    let exported = export(&bucket, options, &stream, output).await;
+    if exported.is_err() && epoch.is_some() {
+        print_notice(
+            "an abandoned history is whole only for a while; add the --from-offset that \
+             `pyramid verify` prints to export the records that only it has",
+        );
+    }
+    exported
+}
+
+/// Prints what one epoch wrote. It has no cursors, so that an import leaves the live ones alone.
+async fn salvage(
+    bucket: &Bucket,
+    name: &str,
+    epoch: u64,
+    from: Offset,
+    allow_loss: bool,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let salvage = with_progress(|progress| async move {
+        let opened = Salvage::open(bucket.source(), name, epoch, from, progress).await;
+        opened.map_err(explain_error)
+    })
+    .await?;
+    let mut printer = ExportPrinter::start(name, salvage.offsets(), output)?;
+    until_interrupted(Box::pin(
+        salvage.export(allow_loss, |batch: &Batch| printer.batch(batch)),
+    ))
+    .await?;
+    for loss in salvage.losses().iter().filter(|it| it.stream().is_none()) {
+        printer.warning(loss.to_string())?;
+    }
+    printer.finish()?;
+    let next = salvage.offsets().end;
+    print_notice(&format!(
+        "exported offsets {from} to {next} (exclusive) of {name} in epoch {epoch}"
+    ));
+    Ok(())
+}
+
+async fn until_interrupted(export: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let interrupt = ShutdownSignal::listen()?;
+    let exported = tokio::select! {
+        biased;
+        () = interrupt.wait() => return Err(InterruptedError.into()),
+        exported = export => exported,
+    };
+    exported.map_err(|it| {
+        it.downcast::<Error>()
+            .map_or_else(|other| other, explain_error)
+    })
 }
 
 /// Prints the export on standard output, and where it ends on standard error.
@@ -98,14 +174,10 @@ async fn export(
     let first = found.first_offset;
     let next = found.next_offset;
     let mut printer = ExportPrinter::start(name, first..next, output)?;
-    let interrupt = ShutdownSignal::listen()?;
-    tokio::select! {
-        biased;
-        () = interrupt.wait() => return Err(InterruptedError.into()),
-        exported = Box::pin(recovery.export(name, |batch: &Batch| printer.batch(batch))) => {
-            exported.map_err(|it| it.downcast::<Error>().map_or_else(|other| other, explain_error))?;
-        }
-    }
+    until_interrupted(Box::pin(
+        recovery.export(name, |batch: &Batch| printer.batch(batch)),
+    ))
+    .await?;
     for loss in report.losses.iter().chain(&report.tail) {
         let is_gap = matches!(loss, Loss::MissingRecords { .. });
         if !is_gap && loss.stream().is_none_or(|stream| stream == name) {
@@ -116,7 +188,9 @@ async fn export(
         printer
             .warning("the export is from chunks, so it lacks any unshipped records".to_owned())?;
     }
-    if let Some(stream) = recovery.state().stream(found.stream_id) {
+    // After a gap, the records continue beyond the cursors of State.
+    let stream = recovery.state().stream(found.stream_id);
+    if let Some(stream) = stream.filter(|it| it.next == next) {
         if stream.cursors.has_lost() {
             printer.warning(LOST_CURSORS.to_owned())?;
         }

@@ -297,7 +297,7 @@ async fn end_window(
     let ended = "ended the recovery window";
     let keys = wait(&mut source, ended, |keys| {
         let key = keys.iter().find(|key| key_state(key) == "retiring")?;
-        needed_until(key).or_else(|| Some(format!("key {} is still needed", key.id)))
+        needed_until(key)
     });
     let keys = keys.await?;
     let unused: Vec<_> = keys
@@ -409,8 +409,13 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
 }
 
 fn needed_until(key: &pb::KekInfo) -> Option<String> {
-    let until = format_time(key.needed_until_ms?);
-    Some(format!("key {} is needed until about {until}", key.id))
+    let id = &key.id;
+    match key.needed_until_ms.map(format_time) {
+        Some(until) => Some(format!("key {id} is needed until about {until}")),
+        None => (key_state(key) == "retiring").then(|| {
+            format!("key {id} stays in use while `pyramid verify` reports an abandoned epoch")
+        }),
+    }
 }
 
 async fn fetch_keys(admin: &mut AdminConnection) -> anyhow::Result<Vec<pb::KekInfo>> {

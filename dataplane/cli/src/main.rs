@@ -24,6 +24,7 @@ mod connection;
 mod console;
 mod dev;
 mod dev_dir;
+mod discard;
 mod drain;
 mod exit;
 mod export;
@@ -123,6 +124,8 @@ enum Command {
     Recover(Box<recover::Args>),
     /// Print a stream from the object store as it was at an earlier time, without changing anything.
     Export(Box<export::Args>),
+    /// Give up the records that a recovery has left out, so that the Writer deletes them.
+    Discard(discard::Args),
     /// Show and rotate encryption keys.
     Keys(keys::Args),
     /// Diagnose a Pyramid installation on Kubernetes and suggest fixes.
@@ -149,6 +152,7 @@ fn main() -> ExitCode {
             Command::Dev(args) => Box::pin(dev::run(*args, &mut output)).await,
             Command::Stream(args) => Box::pin(stream::run(*args, &mut output)).await,
             Command::Tail(args) => Box::pin(stream::tail(*args, &mut output)).await,
+            Command::Discard(args) => Box::pin(discard::run(args, &mut output)).await,
             Command::Drain(args) => Box::pin(drain::run(args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,

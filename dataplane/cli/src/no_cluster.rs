@@ -111,11 +111,19 @@ impl Cluster {
         match *self {}
     }
 
-    pub(crate) async fn set_drained(&self, _: Option<&str>, _drained: bool) -> anyhow::Result<()> {
+    pub(crate) async fn set_drained(
+        &self,
+        _: Option<&str>,
+        _drained: bool,
+    ) -> anyhow::Result<Option<String>> {
         match *self {}
     }
 
     pub(crate) async fn keys(&self, _: Option<&str>) -> anyhow::Result<Vec<pb::KekInfo>> {
+        match *self {}
+    }
+
+    pub(crate) async fn discard_epoch(&self, _: Option<&str>, _: u64) -> anyhow::Result<()> {
         match *self {}
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use pyramid_protocol::Offset;
+use pyramid_protocol::{DrainToken, Offset};
 use pyramid_runtime::{Clock, SystemClock, create_directory};
 use pyramid_storage::object_store::Error as StoreError;
 use pyramid_storage::probe::{ProbeError, ProbeTrigger};
@@ -17,8 +17,10 @@ use pyramid_storage::{Keks, ObjectNames};
 use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
-use pyramid_writer::log::data_dir::{self, DataDir, DataDirState};
-use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport, SkippedObject};
+use pyramid_writer::log::data_dir::{DataDir, DataDirState};
+use pyramid_writer::recover::{
+    AbandonedEpoch, Error, Loss, Options, Recovery, RecoveryReport, SkippedObject,
+};
 use serde_json::{Value, json};
 
 use crate::bucket::{
@@ -39,7 +41,7 @@ Examples:
   pyramid recover --object-store s3://records --store-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
-Restores the Writer as it was at its newest complete point, usually seconds before it was lost, with
+Restores the Writer as it was at its last archived point, usually seconds before it was lost, with
 all records, trims, deletions, permissions, subscriptions, producers and cursors. If an application
 has already consumed later records, its stream halts and reports the first lost offset. After the
 recovery, start `pyramid dev` with the same data directory. The recovered Writer has one replica,
@@ -48,6 +50,7 @@ even if the lost Writer had several.
 A recovery writes to the object store and takes it over. To test a backup, use `pyramid verify`.
 If it would leave a hole, or leave out more than about a minute, it changes nothing and fails. It
 waits up to 20 seconds for the old Writer to respond, and is safe to interrupt and rerun at any time.
+If it had already stored its snapshot, the rerun refuses --drain-token and must be run without it.
 
 Exit codes:
   0   Success
@@ -92,6 +95,17 @@ pub(crate) struct Args {
         conflicts_with = "from_chunks")]
     until: Option<u64>,
 
+    /// Check a planned move with the token from `pyramid drain`: wait until the store holds that drain
+    /// and all chunks, and fail if it was undone. The drained Writer may still be running. With
+    /// --dry-run or --allow-loss, fail instead of waiting for the drain.
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["from_chunks", "until", "epoch"])]
+    drain_token: Option<DrainToken>,
+
+    /// Recover the history that ends in this epoch, and abandon all others. Needed only if the store
+    /// holds several.
+    #[arg(long, value_name = "N")]
+    epoch: Option<u64>,
+
     /// Show what would be recovered without making changes. Safe to use while the Writer is
     /// running.
     #[arg(long)]
@@ -111,13 +125,18 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         allow_loss: args.allow_loss,
         from_chunks: args.from_chunks,
         until_ms: args.until,
+        drain: args.drain_token,
+        epoch: args.epoch,
         ..Options::default()
     };
     if args.dry_run {
         let recovery = with_progress(|progress| bucket.plan(options, progress)).await?;
         let report = recovery.report();
         ignore_closed(print_report(report, &bucket.names, None, output))?;
-        recovery.check().map_err(|_| refusal(report))?;
+        match recovery.check() {
+            Err(Error::Loss(_)) => return Err(refusal(report)),
+            checked => checked?,
+        }
         if report.lacks_late_objects() {
             print_remark(&format!("To recover more, {}.", report.advice()), output)?;
         }
@@ -173,10 +192,18 @@ async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result
     let disk = RealDisk::open(path).context("open the data directory")?;
     let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
     if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
-        return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }).into());
+        anyhow::bail!(
+            "the data directory already belongs to node {node_id}; a recovery needs an empty \
+             --data-dir"
+        );
     }
     with_progress(|progress| async move {
-        let recovery = bucket.plan(options, progress).await?;
+        let recovery = if options.drain.is_some() {
+            let waiting = Recovery::open(bucket.source(), options, progress);
+            Box::pin(waiting).await.map_err(explain_error)?
+        } else {
+            bucket.plan(options, progress).await?
+        };
         recovery.check()?;
         // Write these files only after the objects were checked, so that a wrong key or store is
         // not left in the directory.
@@ -367,7 +394,10 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
                 report.epoch
             )
         }
-        None => format!("would recover {streams} of cluster {cluster_id}"),
+        None => format!(
+            "would recover {streams} of cluster {cluster_id}, from epoch {}",
+            report.epoch
+        ),
     });
     lines.push(match report.index {
         Some(_) => end_line(report),
@@ -375,6 +405,7 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
                  limits, and there are no subscriptions."
             .to_owned(),
     });
+    lines.push(drain_line(report).to_owned());
     if report.index.is_none() {
         lines.push(format!("Cursors are lost too, so {}.", cursor::LOST_ADVICE));
     }
@@ -389,7 +420,8 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         lines.extend([
             "Retention and the deletion of old objects stay off for the orphan age, a day by default."
                 .to_owned(),
-            "Start `pyramid-writer` on this data directory, with the same object store and keys."
+            "Start `pyramid-writer` on this data directory, with the same object store, keys \
+             and --segment-bytes."
                 .to_owned(),
             format!("Or start a local Writer: {next}"),
         ]);
@@ -414,6 +446,15 @@ pub(crate) fn end_line(report: &RecoveryReport) -> String {
         "The recovery ends at {time} ({age} ago), with log entry {index}. Later changes are left \
          out.{later}"
     )
+}
+
+/// States whether the Writer can have acknowledged appends after the end of the recovery.
+pub(crate) fn drain_line(report: &RecoveryReport) -> &'static str {
+    if report.ends_at_drain {
+        "It ends at a drain, so no later append was acknowledged, unless that drain was undone."
+    } else {
+        "It does not end at a drain, so the store may lack appends that were acknowledged."
+    }
 }
 
 /// Formats an age in the largest unit of which it has at least two.
@@ -444,24 +485,7 @@ fn note_lines(report: &RecoveryReport) -> Vec<String> {
     for SkippedObject { key, reason } in &report.ignored_objects {
         lines.push(format!("ignored {key}: {reason}"));
     }
-    let unused = [
-        (
-            report.later_chunks,
-            "chunk",
-            "from after the end of the archive",
-        ),
-        (
-            report.late_objects,
-            "object",
-            "from a fenced Writer or an interrupted recovery",
-        ),
-    ];
-    for (count, kind, origin) in unused.into_iter().filter(|(count, ..)| *count > 0) {
-        let count = pluralize(count as u64, kind);
-        lines.push(format!(
-            "not used, and kept for at least the orphan age: {count} {origin}"
-        ));
-    }
+    lines.extend(abandoned_lines(&report.abandoned));
     lines.extend(
         report
             .warnings
@@ -469,6 +493,41 @@ fn note_lines(report: &RecoveryReport) -> Vec<String> {
             .map(|it| format!("warning: {}", it.message)),
     );
     lines
+}
+
+pub(crate) fn abandoned_lines(epochs: &[AbandonedEpoch]) -> Vec<String> {
+    let lines = epochs.iter().flat_map(|epoch| {
+        let streams = epoch.streams.iter();
+        streams
+            .map(|it| format!("{}: {}", it.name, it.note()))
+            .chain([epoch.note()])
+    });
+    let has_commands = epochs.iter().any(|it| !it.streams.is_empty());
+    let advice = "To export them, add the same flags for the object store and the key file.";
+    lines
+        .chain(has_commands.then(|| advice.to_owned()))
+        .collect()
+}
+
+pub(crate) fn abandoned_json(epochs: &[AbandonedEpoch]) -> Vec<Value> {
+    let epochs = epochs.iter().map(|epoch| {
+        let streams = epoch.streams.iter().map(|it| {
+            json!({
+                "name": it.name,
+                "stream_id": it.stream_id.get(),
+                "from_offset": it.offsets.start.get(),
+                "to_offset": it.offsets.end.get(),
+                "command": it.command,
+            })
+        });
+        json!({
+            "epoch": epoch.epoch,
+            "discarded": epoch.is_discarded,
+            "streams": streams.collect::<Vec<_>>(),
+            "error": epoch.error,
+        })
+    });
+    epochs.collect()
 }
 
 pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
@@ -488,7 +547,6 @@ pub(crate) fn streams_json(report: &RecoveryReport) -> Vec<Value> {
             "missing_ranges": missing.collect::<Vec<_>>(),
             "missing_objects": objects.map(ToString::to_string).collect::<Vec<_>>(),
             "accepted_ranges": stream.accepted.iter().map(range_json).collect::<Vec<_>>(),
-            "known_offset": stream.known_offset.get(),
         })
     });
     streams.collect()
@@ -502,7 +560,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, is_recovered: bool) -> 
     let ignored = ignored.map(|it| json!({"object": it.key.to_string(), "message": it.reason}));
     json!({
         "recovered": is_recovered,
-        "complete": report.is_complete(),
+        "ended_at_drain": report.ends_at_drain,
         "cluster_id": names.cluster_id().to_string(),
         "epoch": report.epoch,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),
@@ -511,6 +569,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, is_recovered: bool) -> 
         "losses": report.losses.iter().map(loss_json).collect::<Vec<_>>(),
         "newest_time_ms": known_time(report.newest_ms),
         "left_out": report.tail.iter().map(loss_json).collect::<Vec<_>>(),
+        "abandoned": abandoned_json(&report.abandoned),
         "warnings": warnings.collect::<Vec<_>>(),
         "rebuilt_objects": report.rebuilt_objects.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "unchecked_chunk_count": report.unchecked_chunks,
@@ -523,7 +582,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, is_recovered: bool) -> 
 mod tests {
     use pyramid_protocol::{Offset, StreamId};
     use pyramid_storage::ClusterId;
-    use pyramid_writer::recover::RecoveredStream;
+    use pyramid_writer::recover::{AbandonedRecords, RecoveredStream};
 
     use super::*;
 
@@ -551,8 +610,16 @@ mod tests {
             missing: Vec::new(),
             missing_objects: Vec::new(),
             accepted: Vec::new(),
-            known_offset: Offset::new(85),
         };
+        let abandoned = vec![AbandonedEpoch {
+            streams: vec![AbandonedRecords {
+                stream_id: stream.stream_id,
+                name: "a".to_owned(),
+                offsets: Offset::new(55)..Offset::new(85),
+                command: "export".to_owned(),
+            }],
+            ..AbandonedEpoch::default()
+        }];
         let left_out = |name: &str| Loss::LeftOut {
             stream: name.into(),
             from: Offset::new(55),
@@ -566,6 +633,7 @@ mod tests {
         let report = RecoveryReport {
             streams,
             tail,
+            abandoned,
             ..RecoveryReport::default()
         };
         let names = ObjectNames::new("", ClusterId::new([7; 16])).unwrap();
@@ -574,8 +642,7 @@ mod tests {
             [
                 "the archive lacks the log entries 7 to 9 (exclusive) before next",
                 "b: intact records from offset 55 on are left out",
-                "a: the records from offset 55 on are left out; the stream had reached at least \
-                 offset 85",
+                "a: offsets 55 to 85 (exclusive) are left out: `export`",
             ]
         );
     }

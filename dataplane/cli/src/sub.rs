@@ -1,12 +1,14 @@
 //! `pyramid sub`: shows subscriptions and their lag, and gets an application past a bad record.
 //!
-//! The commands are in [`status`], [`skip`] and [`manage`]. They work on the [`model`] through a
-//! [`client`], which uses either the Admin service of a [`writer`] or the Subscription objects of a
-//! cluster.
+//! The commands are in [`status`], [`halted`], [`skip`] and [`manage`]. They work on the [`model`]
+//! through a [`client`], which uses either the Admin service of a [`writer`] or the Subscription
+//! objects of a cluster.
 
 mod client;
+mod halted;
 mod manage;
 mod model;
+mod moves;
 #[cfg(feature = "kubernetes")]
 mod objects;
 mod record;
@@ -46,6 +48,8 @@ enum Command {
     List(status::ListArgs),
     /// Show the streams, errors and skips of subscriptions.
     Status(status::StatusArgs),
+    /// List halted subscriptions with what they have applied too much, and move them.
+    Halted(halted::HaltedArgs),
     /// Push rejected records again, and end all backoffs.
     Retry(manage::RetryArgs),
     /// Continue without a record, or a range of them.
@@ -72,6 +76,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     match command {
         Command::List(args) => status::list(args, backend, output).await,
         Command::Status(args) => status::status(args, backend, output).await,
+        Command::Halted(args) => Box::pin(halted::run(args, backend, output)).await,
         Command::Retry(args) => manage::retry(args, backend, output).await,
         Command::Skip(args) => Box::pin(skip::skip(args, backend, output)).await,
         Command::Move(args) => Box::pin(skip::move_position(args, backend, output)).await,

@@ -15,7 +15,9 @@ use crate::bucket::{self, BucketArgs};
 use crate::dev_dir::DATA_DIR;
 use crate::exit::EXIT_PROBLEMS;
 use crate::output::{Output, format_bytes, format_time, ignore_closed, known_time, pluralize};
-use crate::recover::{end_line, stream_table, streams_json};
+use crate::recover::{
+    abandoned_json, abandoned_lines, drain_line, end_line, stream_table, streams_json,
+};
 
 /// The maximum number of findings, and of notes, in text output.
 const PRINTED_FINDINGS_MAX: usize = 100;
@@ -32,6 +34,8 @@ Plans a recovery, and then reads and decrypts the objects of the recovery window
 older chunks. It changes nothing, and is safe while the Writer is running. It does not yet see the
 chunks that were shipped within the last archive interval, which is 2 s by default.
 
+It also lists the records that recoveries have left out, until they are discarded and deleted.
+
 Exit codes:
   0   No problems were found
   1   The check could not run, for example with the wrong key file
@@ -45,6 +49,10 @@ pub(crate) struct Args {
 
     #[command(flatten)]
     bucket: BucketArgs,
+
+    /// Check the history that ends in this epoch, if the object store holds several.
+    #[arg(long, value_name = "EPOCH")]
+    epoch: Option<u64>,
 
     /// Read every chunk, and not only a sample of those before the recovery window.
     #[arg(long)]
@@ -74,9 +82,10 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let cluster_id = bucket.names.cluster_id();
     let bucket = &bucket;
     let (report, verified) = bucket::with_progress(|progress| async move {
-        // A missing `cluster.json` is then a finding, and does not end the check.
+        // A missing owner file is then a finding, and does not end the check.
         let planning = Options {
             take_over: true,
+            epoch: args.epoch,
             ..Options::default()
         };
         let recovery = bucket.plan(planning, progress).await?;
@@ -106,7 +115,9 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
             lines.push(format!("{rest} more; --output json lists all"));
         }
     }
+    lines.extend(abandoned_lines(&verified.abandoned));
     lines.push(end_line(report));
+    lines.push(drain_line(report).to_owned());
     let earliest = format_time(verified.earliest_ms);
     lines.push(format!(
         "--until reaches back to {earliest}. Earlier times were not checked."
@@ -148,6 +159,7 @@ fn to_json(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
     };
     json!({
         "clean": verified.findings.is_empty(),
+        "ended_at_drain": report.ends_at_drain,
         "cluster_id": cluster_id.to_string(),
         "log_time_ms": known_time(report.time_ms),
         "earliest_time_ms": known_time(verified.earliest_ms),
@@ -157,6 +169,7 @@ fn to_json(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
         "streams": streams_json(report),
         "findings": list(&verified.findings),
         "notes": list(&verified.notes),
+        "abandoned": abandoned_json(&verified.abandoned),
     })
 }
 

@@ -175,12 +175,14 @@ pub struct FakeWriterState {
 
 pub struct FakeStream {
     pub id: u64,
-    pub epoch: u32,
+    pub epoch: u64,
     pub first: u64,
+    /// The end of the archived records, or `None` while the stream or its epoch is not archived.
+    pub archived: Option<u64>,
     pub batches: Vec<Batch>,
     pub chunks: Vec<pb::ChunkLocation>,
     /// Pairs of epoch and safe offset. Positions of older epochs are valid up to that offset.
-    pub safe_offsets: Vec<(u32, u64)>,
+    pub safe_offsets: Vec<(u64, u64)>,
     /// The offsets that are known to be lost. They must start where a chunk does.
     pub lost: Range<u64>,
     pub producers: HashMap<u64, FakeProducer>,
@@ -331,6 +333,7 @@ impl FakeWriter {
                 id: state.last_id,
                 epoch: 1,
                 first: 0,
+                archived: None,
                 batches: vec![],
                 chunks: vec![],
                 safe_offsets: vec![],
@@ -413,6 +416,14 @@ impl FakeWriter {
         });
     }
 
+    /// Archives the stream with its current records.
+    pub fn archive(&self, name: &str) {
+        self.change(|state| {
+            let stream = state.streams.get_mut(name).unwrap();
+            stream.archived = Some(stream.next());
+        });
+    }
+
     pub fn trim(&self, name: &str, first: u64) {
         self.change(|state| state.streams.get_mut(name).unwrap().first = first);
     }
@@ -427,8 +438,22 @@ impl FakeWriter {
             assert_eq!(stream.next(), safe, "`safe` must be a batch boundary");
             stream.epoch += 1;
             stream.safe_offsets.push((stream.epoch, safe));
+            stream.archived = None;
             for assignment in state.assignments.values_mut() {
                 assignment.epoch = stream.epoch;
+            }
+        });
+        self.network.break_connections();
+    }
+
+    /// Replaces the current epoch with a sibling, which has the same records and safe offset.
+    pub fn switch_history(&self, name: &str, epoch: u64) {
+        self.change(|state| {
+            let stream = state.streams.get_mut(name).unwrap();
+            stream.epoch = epoch;
+            stream.safe_offsets.last_mut().unwrap().0 = epoch;
+            for assignment in state.assignments.values_mut() {
+                assignment.epoch = epoch;
             }
         });
         self.network.break_connections();
@@ -472,6 +497,7 @@ impl FakeWriter {
                 .assignments
                 .entry(subscription.to_owned())
                 .or_default();
+            assignment.epoch = assignment.epoch.max(1);
             assignment.set_start_from(pb::StartFrom::Earliest);
             assignment.set_mode(pb::DeliveryMode::Broadcast);
             change(assignment);

@@ -149,6 +149,9 @@ impl Stream for Reader {
     }
 }
 
+/// How long an interrupted read looks for a Writer that knows its epoch.
+const EPOCH_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The time a replica has to send the start position.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -253,17 +256,21 @@ impl ReadDriver {
                 // Back off if the Writer redirects the reader without progress.
                 ReadCallOutcome::Moved(cause) => Refusal::new(Reason::Unavailable, cause),
                 ReadCallOutcome::ConnectionLost(refusal) => refusal,
-                // A Writer has served this epoch, so this replica belongs to the Writer that a
-                // recovery replaced.
+                // A Writer has served this epoch, so this replica may belong to the Writer that a
+                // recovery replaced. If no other one turns up, that history was abandoned.
                 ReadCallOutcome::Refused(refusal)
-                    if is_epoch_ahead(&refusal) && before.is_some() =>
+                    if is_epoch_unknown(&refusal)
+                        && before.is_some()
+                        && self
+                            .failing_since
+                            .is_none_or(|it| it.elapsed() < EPOCH_SEARCH_TIMEOUT) =>
                 {
                     Refusal::new(Reason::Unavailable, refusal.message)
                 }
                 ReadCallOutcome::Refused(refusal) => {
-                    if is_epoch_ahead(&refusal) {
-                        // The caller's epoch is wrong, or is newer than this replica's because a
-                        // recovery replaced its Writer. Switch replicas for the next read.
+                    if is_epoch_unknown(&refusal) {
+                        // The caller's epoch is from another history, or a recovery has replaced
+                        // this replica's Writer. Switch replicas for the next read.
                         writer.report_failure(&Refusal::new(Reason::Unavailable, ""));
                     }
                     // The reader may have been dropped.
@@ -639,9 +646,9 @@ fn classify_refusal(refusal: Refusal) -> ReadCallOutcome {
     }
 }
 
-/// Returns whether the Writer is in an older epoch than the read.
-fn is_epoch_ahead(refusal: &Refusal) -> bool {
-    refusal.reason() == Reason::EpochAhead
+/// Returns whether the Writer does not descend from the epoch of the read.
+fn is_epoch_unknown(refusal: &Refusal) -> bool {
+    refusal.reason() == Reason::EpochUnknown
 }
 
 fn connection_lost(message: &str) -> ReadCallOutcome {

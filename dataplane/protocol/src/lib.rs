@@ -37,6 +37,8 @@ pub mod bootstrap;
 pub mod checksum;
 pub mod compression;
 pub mod cursor;
+mod drain_token;
+pub mod epoch;
 mod exit_code;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -56,6 +58,7 @@ pub mod stream_name;
 
 pub use batch::{Batch, StoredBatch};
 pub use compression::StoredRecords;
+pub use drain_token::{DrainToken, ParseDrainTokenError};
 pub use exit_code::ExitCode;
 pub use log_id::LogId;
 pub use offset::{Offset, Position, PositionToken, StreamId};

@@ -76,8 +76,8 @@ impl fmt::Display for StreamId {
 pub struct Position {
     /// The id of the stream.
     pub stream_id: StreamId,
-    /// The epoch of the stream's history.
-    pub epoch: u32,
+    /// The [epoch](crate::epoch), which names the history that the offset belongs to.
+    pub epoch: u64,
     /// The offset within that history.
     pub offset: Offset,
 }

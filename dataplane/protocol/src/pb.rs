@@ -64,7 +64,7 @@ impl stored::v1::PageRef {
 impl stored::v1::Skip {
     /// Returns the stream id, epoch and offset of `at`, and the key, which order stored skips.
     #[must_use]
-    pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
+    pub fn sort_key(&self) -> (Option<(u64, u64, u64)>, bytes::Bytes) {
         (
             self.at.map(|at| (at.stream_id, at.epoch, at.offset)),
             self.key.clone(),
@@ -83,7 +83,7 @@ impl v1::PushState {
 impl v1::Skip {
     /// Returns the stream id, epoch and offset of `at`, and the key, which identify the skip.
     #[must_use]
-    pub fn sort_key(&self) -> (Option<(u64, u32, u64)>, bytes::Bytes) {
+    pub fn sort_key(&self) -> (Option<(u64, u64, u64)>, bytes::Bytes) {
         (
             self.at.map(|at| (at.stream_id, at.epoch, at.offset)),
             self.key.clone(),

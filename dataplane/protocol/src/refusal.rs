@@ -166,7 +166,7 @@ pub fn may_succeed_later(reason: Reason) -> bool {
         | Reason::Trimmed
         | Reason::AheadOfStream
         | Reason::AlreadyExists
-        | Reason::EpochAhead
+        | Reason::EpochUnknown
         | Reason::WrongCluster
         | Reason::StaleTerm
         | Reason::Damaged
@@ -184,7 +184,7 @@ fn code(reason: Reason) -> Code {
         Reason::Invalid => Code::InvalidArgument,
         Reason::NotFound | Reason::UnknownProducer => Code::NotFound,
         Reason::Closed
-        | Reason::EpochAhead
+        | Reason::EpochUnknown
         | Reason::WrongCluster
         | Reason::TooManyProducers
         | Reason::TooManyCursors

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use pyramid_protocol::epoch;
 use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, Offset, StreamId, StreamName};
@@ -52,6 +53,7 @@ impl State {
             Command::StreamKeyStored(command) => self.stream_key_stored(at, command, change),
             Command::StreamObjectsDeleted(command) => self.stream_objects_deleted(command, change),
             Command::SnapshotPublished(command) => self.snapshot_published(at, command),
+            Command::DiscardEpoch(command) => self.discard_epoch(command.epoch),
             Command::EndRecoveryWindow(_) => {
                 self.end_window(at.index);
                 Ok(ControlOutcome::WindowEnded)
@@ -77,6 +79,8 @@ impl State {
             Command::StartEpoch(command) => self.start_epoch(at, command, change),
             Command::SetDrained(command) => {
                 self.drained_index = command.drained.then_some(at.index);
+                let since = self.drained_since_index.unwrap_or(at.index);
+                self.drained_since_index = command.drained.then_some(since);
                 Ok(ControlOutcome::DrainedSet)
             }
             Command::ChunksReplaced(command) => self.chunks_replaced(at, command),
@@ -433,6 +437,7 @@ impl State {
         }
         let running_ms = self.running_ms;
         let id = self.existing_stream(command.stream_id)?.id;
+        let lineage: Vec<u64> = self.lineage().collect();
         let request = InitProducerArgs {
             identity: &command.identity,
             name: &command.name,
@@ -440,6 +445,7 @@ impl State {
             allow_restart: command.allow_restart,
             new_id: command.new_id,
             writer_epoch: self.epoch,
+            lineage: &lineage,
         };
         self.resize(id, |stream| {
             Arc::make_mut(&mut stream.producers).init(&request, running_ms)
@@ -528,10 +534,11 @@ impl State {
             epoch,
             incarnation,
             streams: uncertain,
+            fork_index,
         } = command;
         let incarnation = Incarnation::from_bytes(incarnation, &[])
             .ok_or(invalid("the incarnation id is malformed"))?;
-        if *epoch <= self.epoch {
+        if epoch::number(*epoch) <= epoch::number(self.epoch) {
             return Err(invalid("the epoch does not rise"));
         }
         self.epoch = *epoch;
@@ -542,8 +549,7 @@ impl State {
             previous_index: at.index.saturating_sub(1),
             index: at.index,
             running_ms: self.running_ms,
-            history_id: super::history_id(incarnation.current),
-            dropped_streams: false,
+            abandoned_index: fork_index.unwrap_or(at.index),
         });
         let ids: Vec<StreamId> = self.streams.iter().map(|stream| stream.id).collect();
         for id in ids {
@@ -811,7 +817,7 @@ pub(super) fn key_generation(key: &stored::WrappedKey) -> Option<u32> {
     u32::try_from(1 + later / KEY_LEN).ok()
 }
 
-// This section tracks the ownership of `cluster.json`.
+// This section tracks the ownership of the owner file.
 //
 // Every start of a Writer generates a new incarnation. It is committed to the log first and written
 // to the object store afterwards. If the Writer crashes in between, the log accepts both the old
@@ -869,7 +875,7 @@ impl State {
         let snapshot = command.snapshot.as_ref().ok_or(invalid("no snapshot"))?;
         check_snapshot(snapshot).map_err(invalid)?;
         // `complete_at` must refer to a state that was applied before this entry.
-        if snapshot.complete_at >= at.index || snapshot.epoch > self.epoch {
+        if snapshot.complete_at >= at.index || !self.descends_from(snapshot.epoch) {
             return Err(invalid("snapshot is ahead of the applied state"));
         }
         if let Some(newest) = self.snapshot.as_deref()

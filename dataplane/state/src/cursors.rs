@@ -39,11 +39,11 @@ pub struct ProducerCursor {
     /// The log time of the last change, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The Writer's epoch when the owner was last stored.
-    pub epoch: u32,
+    pub epoch: u64,
 }
 
 impl ProducerCursor {
-    fn admits(&self, identity: &str, epoch: u32) -> bool {
+    fn admits(&self, identity: &str, epoch: u64) -> bool {
         // A Writer that is recovered in another Kubernetes cluster has another trust domain.
         self.owner.is_empty()
             || self.owner == identity
@@ -120,7 +120,7 @@ impl Cursors {
     /// # Errors
     ///
     /// Returns the first refusal that applies, which is never [`CursorRefusal::Invalid`].
-    pub fn check(&self, update: &CursorMove, epoch: u32) -> Result<(), CursorRefusal> {
+    pub fn check(&self, update: &CursorMove, epoch: u64) -> Result<(), CursorRefusal> {
         if self.first_foreign(update, epoch).is_some() {
             Err(CursorRefusal::OtherOwner)
         } else if self.value(&update.name) != update.base {
@@ -141,7 +141,7 @@ impl Cursors {
     pub fn first_foreign<'a>(
         &'a self,
         update: &'a CursorMove,
-        epoch: u32,
+        epoch: u64,
     ) -> Option<(&'a str, &'a ProducerCursor)> {
         let mut existing = values(update).filter_map(|(name, _)| Some((name, self.get(name)?)));
         existing.find(|(_, cursor)| !cursor.admits(&update.identity, epoch))

@@ -22,14 +22,21 @@ const STREAMS_PER_ROUND: usize = 1_000;
 /// The feature level of a new cluster.
 const FIRST_FEATURE_LEVEL: u32 = 1;
 
-/// The distance between the first node ids of two epochs.
-pub const NODE_IDS_PER_EPOCH: u64 = 1_000;
+/// The distance between the first node ids of two successive epochs.
+const NODE_IDS_PER_EPOCH: u64 = 1_000;
+
+/// Returns the lowest node id that `epoch` assigns. Epochs with the same number share their node
+/// ids, so only the disk id distinguishes their replicas.
+#[must_use]
+pub fn first_node_id(epoch: u64) -> u64 {
+    pyramid_protocol::epoch::number(epoch) * NODE_IDS_PER_EPOCH + 1
+}
 
 /// The replicated state machine. See the [module documentation](crate).
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     pub(super) cluster_id: Option<[u8; CLUSTER_ID_LEN]>,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
     pub(super) feature_level: u32,
     pub(super) time_ms: u64,
     pub(super) running_ms: u64,
@@ -51,7 +58,9 @@ pub struct State {
     pub(super) keys_changed_index: u64,
     pub(super) epoch_starts: Arc<Vec<stored::EpochStart>>,
     pub(super) drained_index: Option<u64>,
+    pub(super) drained_since_index: Option<u64>,
     pub(super) swept_after: String,
+    pub(super) discarded_epochs: BTreeSet<u64>,
     pub(super) wal_budgets: Vec<stored::VoterBudget>,
 }
 
@@ -80,7 +89,9 @@ impl Default for State {
             keys_changed_index: 0,
             epoch_starts: Arc::default(),
             drained_index: None,
+            drained_since_index: None,
             swept_after: String::new(),
+            discarded_epochs: BTreeSet::new(),
             wal_budgets: Vec::new(),
         }
     }
@@ -93,10 +104,26 @@ impl State {
         self.cluster_id
     }
 
-    /// Returns the epoch, which rises with each recovery that may have lost records.
+    /// Returns the [epoch](pyramid_protocol::epoch), which names this history.
     #[must_use]
-    pub fn epoch(&self) -> u32 {
+    pub fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    /// Returns whether `epoch` is this State's epoch or one of its ancestors. The offsets of any
+    /// other epoch, higher or lower, mean nothing in this history.
+    #[must_use]
+    pub fn descends_from(&self, epoch: u64) -> bool {
+        self.lineage().any(|it| it == epoch)
+    }
+
+    /// Returns the ancestors of this State's epoch, oldest first, and then the epoch itself.
+    pub fn lineage(&self) -> impl Iterator<Item = u64> {
+        let started = self.epoch_starts.iter().map(|start| start.epoch);
+        std::iter::once(0)
+            .chain(started)
+            .filter(|epoch| *epoch != self.epoch)
+            .chain([self.epoch])
     }
 
     /// Returns where each recovery started its epoch, oldest first.
@@ -105,10 +132,16 @@ impl State {
         &self.epoch_starts
     }
 
-    /// Returns the index of the entry that stopped all appends, or `None` if they are accepted.
+    /// Returns the index of the last entry that stopped all appends, or `None` if they are accepted.
     #[must_use]
     pub fn drained_index(&self) -> Option<u64> {
         self.drained_index
+    }
+
+    /// Returns the index since which all appends have been refused. A repeated drain keeps it.
+    #[must_use]
+    pub fn drained_since_index(&self) -> Option<u64> {
+        self.drained_since_index
     }
 
     /// Returns the object key after which the sweep continues, without the prefix of all chunks.
@@ -198,8 +231,8 @@ impl State {
             .flat_map(|(_, it)| &it.nodes)
             .map(|node| node.id);
         let used = members.chain(self.removed_node_ids.last().copied());
-        used.fold(u64::from(self.epoch) * NODE_IDS_PER_EPOCH, u64::max)
-            .saturating_add(1)
+        used.map(|id| id.saturating_add(1))
+            .fold(first_node_id(self.epoch), u64::max)
     }
 
     /// Returns the fingerprint of the active KEK, which is empty if there is none yet.
@@ -317,7 +350,7 @@ impl State {
 /// The length of an incarnation in bytes.
 pub const INCARNATION_LEN: usize = 16;
 
-/// The values that `cluster.json` may hold while this log owns the objects.
+/// The values that the owner file may hold while this log owns the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incarnation {
     /// The value after the change is complete.
@@ -326,16 +359,7 @@ pub struct Incarnation {
     pub before: Option<[u8; INCARNATION_LEN]>,
 }
 
-/// Returns the id of the history that starts with an incarnation.
-#[must_use]
-pub fn history_id(incarnation: [u8; INCARNATION_LEN]) -> u64 {
-    let (halves, _) = incarnation.as_chunks();
-    halves
-        .iter()
-        .fold(0, |id, half| id ^ u64::from_le_bytes(*half))
-}
-
-/// Returns the generation of an incarnation. It rises with every new value of `cluster.json`, so a
+/// Returns the generation of an incarnation. It rises with every new value of the owner file, so a
 /// file with a lower one is an outdated copy.
 #[must_use]
 pub fn generation(incarnation: [u8; INCARNATION_LEN]) -> u64 {
@@ -343,13 +367,13 @@ pub fn generation(incarnation: [u8; INCARNATION_LEN]) -> u64 {
 }
 
 impl Incarnation {
-    /// Returns the generation that `cluster.json` is known to have reached.
+    /// Returns the generation that the owner file is known to have reached.
     #[must_use]
     pub fn confirmed_generation(self) -> u64 {
         generation(self.before.unwrap_or(self.current))
     }
 
-    /// Returns whether `cluster.json` may hold this value.
+    /// Returns whether the owner file may hold this value.
     #[must_use]
     pub fn accepts(self, found: [u8; INCARNATION_LEN]) -> bool {
         found == self.current || self.before == Some(found)

@@ -6,19 +6,19 @@
 //! every payload      0 2 kind    2 2 version (1)    4 4 zero
 //! 1 BATCH            8 8 term   16 8 number   24 8 time_ms   32 8 running_ms
 //!                   40 4 op_count   44 4 data_len
-//!                   48 op_count ops of 72 bytes, then data: the records or the frame of each op in order,
+//!                   48 op_count ops of 76 bytes, then data: the records or the frame of each op in order,
 //!                      then the protobuf stored.v1.CursorMove of each op that has one, in order
 //! 2 CONTROL          8 8 term   16 8 number   24 8 time_ms   32 8 running_ms
 //!                   40 protobuf stored.v1.Command
 //! 3 BLANK            nothing
 //! 4 MEMBERSHIP       8 protobuf stored.v1.Membership
 //!
-//! op   0 8 stream_id        8 4 stream_revision  12 4 expected_epoch
-//!     16 8 expected_offset (all ones: none)
-//!     24 8 producer_id (0: none)  32 4 producer_instance  36 4 cursor_len (0: none)
-//!     40 8 first_sequence
-//!     48 4 record_count    52 4 records_crc32c   56 4 data_pos (from the start of data)  60 4 records_len
-//!     64 4 frame_len (0: not compressed)   68 4 frame_crc32c (of the plain records, then the frame)
+//! op   0 8 stream_id        8 4 stream_revision  12 8 expected_epoch
+//!     20 8 expected_offset (all ones: none)
+//!     28 8 producer_id (0: none)  36 4 producer_instance  40 4 cursor_len (0: none)
+//!     44 8 first_sequence
+//!     52 4 record_count    56 4 records_crc32c   60 4 data_pos (from the start of data)  64 4 records_len
+//!     68 4 frame_len (0: not compressed)   72 4 frame_crc32c (of the plain records, then the frame)
 //! ```
 //!
 //! The records of the ops are contiguous in `data`, unused fields are zero, and a protobuf part has
@@ -75,7 +75,7 @@ const HEADER_LEN: usize = 8;
 pub const BATCH_HEADER_LEN: usize = 48;
 
 /// The number of bytes of one op.
-pub const OP_LEN: usize = 72;
+pub const OP_LEN: usize = 76;
 
 const KIND_BATCH: u16 = 1;
 const KIND_CONTROL: u16 = 2;
@@ -170,7 +170,7 @@ pub struct FrameInfo {
 /// The end of the stream that a conditional append expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expectation {
-    epoch: u32,
+    epoch: u64,
     offset: Offset,
 }
 
@@ -178,13 +178,13 @@ impl Expectation {
     /// Expects the stream to end at `offset`, as read in `epoch`. Returns `None` for `u64::MAX`,
     /// which encodes "no expectation" and is refused on admission.
     #[must_use]
-    pub fn new(epoch: u32, offset: Offset) -> Option<Self> {
+    pub fn new(epoch: u64, offset: Offset) -> Option<Self> {
         (offset.get() != NO_OFFSET).then_some(Self { epoch, offset })
     }
 
     /// Returns the epoch in which the offset was read.
     #[must_use]
-    pub fn epoch(self) -> u32 {
+    pub fn epoch(self) -> u64 {
         self.epoch
     }
 
@@ -355,7 +355,7 @@ impl Op {
         let row = &mut row;
         let stream_id = StreamId::new(u64_le(row)?).ok_or(malformed("stream id out of range"))?;
         let stream_revision = u32_le(row)?;
-        let expected_epoch = u32_le(row)?;
+        let expected_epoch = u64_le(row)?;
         let expected_offset = u64_le(row)?;
         let expectation = match (expected_offset, expected_epoch) {
             (NO_OFFSET, 0) => None,
@@ -418,7 +418,7 @@ impl Op {
             epoch: 0,
             offset: Offset::new(NO_OFFSET),
         });
-        bytes.put_u32_le(epoch);
+        bytes.put_u64_le(epoch);
         bytes.put_u64_le(offset.get());
         let Producer {
             id,

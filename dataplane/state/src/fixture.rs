@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use pyramid_protocol::epoch::EPOCHS_PER_NUMBER;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use stored::command::Command;
@@ -27,6 +28,21 @@ pub const START_MS: u64 = 1_700_000_000_000;
 
 /// The id of the stream that most tests use.
 pub const ORDERS: u64 = 11;
+
+/// Returns an epoch with this number. Its neighbours have the same number, except for epoch 0.
+pub const fn epoch(number: u64) -> u64 {
+    number * (EPOCHS_PER_NUMBER + 4_711)
+}
+
+/// Makes `image` the result of recoveries that have started `epochs`, in ascending order.
+pub fn set_epochs(image: &mut stored::State, epochs: &[u64]) {
+    let start = |epoch: &u64| stored::EpochStart {
+        epoch: *epoch,
+        ..Default::default()
+    };
+    image.epoch = *epochs.last().unwrap();
+    image.epoch_starts = epochs.iter().map(start).collect();
+}
 
 /// A State and a live index, driven by a correctly stamped log.
 #[derive(Clone, Debug, PartialEq)]
@@ -68,6 +84,17 @@ impl TestLog {
             log.appended(op(ORDERS, records));
         }
         log
+    }
+
+    /// Starts an epoch that keeps all records.
+    pub fn start_epoch(&mut self, epoch: u64) {
+        let start = Command::StartEpoch(stored::StartEpoch {
+            epoch,
+            incarnation: vec![1; 16].into(),
+            streams: Vec::new(),
+            fork_index: None,
+        });
+        assert_eq!(self.command(start), ControlOutcome::EpochStarted);
     }
 
     /// Returns the id of the next entry.
@@ -243,7 +270,7 @@ pub fn op(stream: u64, record_count: u32) -> Op {
     }
 }
 
-pub fn with_expectation(op: Op, epoch: u32, offset: u64) -> Op {
+pub fn with_expectation(op: Op, epoch: u64, offset: u64) -> Op {
     Op {
         expectation: Expectation::new(epoch, Offset::new(offset)),
         ..op

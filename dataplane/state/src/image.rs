@@ -234,7 +234,9 @@ impl State {
             keys_changed_index: self.keys_changed_index,
             epoch_starts: self.epoch_starts.to_vec(),
             drained_index: self.drained_index,
+            drained_since_index: self.drained_since_index,
             swept_after: self.swept_after.clone(),
+            discarded_epochs: self.discarded_epochs.iter().copied().collect(),
             wal_budgets: self.wal_budgets.clone(),
             ..stored::State::default()
         }
@@ -322,7 +324,9 @@ impl State {
             keys_changed_index: image.keys_changed_index,
             epoch_starts: Arc::new(image.epoch_starts),
             drained_index: image.drained_index,
+            drained_since_index: image.drained_since_index,
             swept_after: image.swept_after,
+            discarded_epochs: image.discarded_epochs.into_iter().collect(),
             wal_budgets: image.wal_budgets,
         };
         image
@@ -375,7 +379,7 @@ fn decode_stream(bytes: &[u8]) -> Result<stored::Stream> {
 fn streams(
     images: impl Iterator<Item = Result<stored::Stream>>,
     deleted: &[stored::IdRange],
-    epoch: u32,
+    epoch: u64,
 ) -> Result<StreamShards> {
     let deleted = IdRanges::from_image(deleted).ok_or(invalid("invalid deleted stream ids"))?;
     let mut streams = StreamShards::with_deleted(deleted);
@@ -417,7 +421,7 @@ fn restore_deleting_streams(
             deleted_ms,
             object_count,
             had_uploads,
-            had_records,
+            next_offset,
         } = image;
         let id = StreamId::new(stream_id).filter(|id| streams.is_deleted(*id));
         let id = id.ok_or_else(|| {
@@ -432,7 +436,7 @@ fn restore_deleting_streams(
                 deleted_ms,
                 object_count,
                 had_uploads,
-                had_records,
+                next_offset,
             },
         );
     }
@@ -446,7 +450,7 @@ impl DeletingStream {
             deleted_ms,
             object_count,
             had_uploads,
-            had_records,
+            next_offset,
         } = self;
         let stream_id = id.get();
         stored::DeletingStream {
@@ -455,7 +459,7 @@ impl DeletingStream {
             deleted_ms,
             object_count,
             had_uploads,
-            had_records,
+            next_offset,
         }
     }
 }
@@ -522,7 +526,7 @@ impl Stream {
         }
     }
 
-    fn from_image(image: stored::Stream, epoch: u32) -> Result<Self> {
+    fn from_image(image: stored::Stream, epoch: u64) -> Result<Self> {
         let object = object(image.object.as_ref())
             .map_err(|refused| invalid(format!("{refused:?}")))?
             .clone();
@@ -609,7 +613,7 @@ impl Stream {
     }
 }
 
-fn check_safe_offsets(safe: &[stored::SafeOffset], epoch: u32) -> Result<()> {
+fn check_safe_offsets(safe: &[stored::SafeOffset], epoch: u64) -> Result<()> {
     check(safe.is_sorted_by(|a, b| a.epoch < b.epoch), || {
         "safe offsets are not sorted by epoch".into()
     })?;

@@ -16,6 +16,8 @@
 //!
 //! Cloning is cheap: a clone shares all parts with the original until they change.
 
+mod abandoned;
+pub mod bookmark;
 mod control;
 mod cursor_changes;
 mod cursors;
@@ -59,7 +61,7 @@ use pyramid_protocol::{LogId, Offset, StreamId};
 
 pub use self::cursors::{Cursors, ProducerCursor, cursor_move};
 pub use self::data::{
-    CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation, history_id,
+    CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, State, first_node_id, generation,
 };
 use self::entry::{Entry, Op, Stamp};
 pub use self::eviction::IdleProducers;
@@ -222,7 +224,7 @@ impl State {
         if self.drained_index.is_some() {
             return AppendOutcome::Refused(AppendRefusal::Drained);
         }
-        let next = match check_append(stream, op, cursor, epoch) {
+        let next = match check_append(self, stream, op, cursor) {
             Ok(next) => next,
             Err(refused) => return AppendOutcome::Refused(refused),
         };
@@ -260,11 +262,12 @@ impl State {
 /// Checks an append that is not a duplicate, and returns the offset at which the stream would end.
 /// The order of the checks determines which refusal is returned.
 fn check_append(
+    state: &State,
     stream: &Stream,
     op: &Op,
     cursor: Option<&CursorMove>,
-    epoch: u32,
 ) -> Result<Offset, AppendRefusal> {
+    let epoch = state.epoch;
     if op.stream_revision != stream.revision {
         return Err(AppendRefusal::StaleRevision {
             revision: stream.revision,
@@ -284,8 +287,8 @@ fn check_append(
             .ok_or(AppendRefusal::Overflow)?;
     }
     if let Some(expectation) = op.expectation {
-        if expectation.epoch() > epoch {
-            return Err(AppendRefusal::EpochAhead {
+        if !state.descends_from(expectation.epoch()) {
+            return Err(AppendRefusal::EpochUnknown {
                 epoch,
                 expected: expectation.epoch(),
             });

@@ -21,7 +21,7 @@ use crate::{
 #[derive(Clone, Default)]
 pub(super) struct StateModel {
     pub(super) is_bootstrapped: bool,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
     pub(super) level: u32,
     pub(super) is_drained: bool,
     /// The stamps of the accepted entries, each with the resulting log time.
@@ -30,7 +30,7 @@ pub(super) struct StateModel {
     pub(super) streams: Vec<ModelStream>,
     pub(super) subscriptions: Vec<stored::Subscription>,
     /// The epoch and index of the newest snapshot.
-    pub(super) snapshot: Option<(u32, u64)>,
+    pub(super) snapshot: Option<(u64, u64)>,
     /// The accepted `SetIncarnation` commands.
     pub(super) incarnations: Vec<stored::SetIncarnation>,
     pub(super) kek_id: String,
@@ -61,7 +61,7 @@ pub(super) struct ModelStream {
     pub(super) removed: Vec<(String, String)>,
     pub(super) cursors: ModelCursors,
     /// The safe offsets, as (epoch, offset).
-    pub(super) safe: Vec<(u32, u64)>,
+    pub(super) safe: Vec<(u64, u64)>,
     pub(super) last_time_ms: u64,
     /// The retention time and size, where 0 means unlimited.
     pub(super) retention: (u64, u64),
@@ -239,7 +239,7 @@ impl StateModel {
 }
 
 impl ModelBatch {
-    fn append_position(&self, epoch: u32) -> AppendPosition {
+    fn append_position(&self, epoch: u64) -> AppendPosition {
         AppendPosition {
             first: Offset::new(self.base),
             next: Offset::new(self.base + self.count),
@@ -283,7 +283,7 @@ impl ModelStream {
         let has_key = self.keys.iter().any(|(_, r)| r.is_some());
         let object_count = (committed.count() + usize::from(has_key)) as u64;
         let had_uploads = !self.seals.is_empty() || has_key;
-        let had_records = self.next() > 0;
+        let next_offset = self.next();
         Some((
             self.id,
             DeletingStream {
@@ -291,7 +291,7 @@ impl ModelStream {
                 deleted_ms,
                 object_count,
                 had_uploads,
-                had_records,
+                next_offset,
             },
         ))
     }
@@ -372,7 +372,7 @@ impl ModelStream {
             .sum()
     }
 
-    fn duplicate(&self, op: &Op, epoch: u32) -> Option<AppendOutcome> {
+    fn duplicate(&self, op: &Op, epoch: u64) -> Option<AppendOutcome> {
         let by = op.producer?;
         let producer = self.producers.iter().find(|held| held.id == by.id())?;
         let written = self.written_by(producer);
@@ -392,7 +392,7 @@ impl ModelStream {
         long_ago.then_some(AppendOutcome::Duplicate(None))
     }
 
-    fn refusal(&self, op: &Op, epoch: u32) -> Option<AppendRefusal> {
+    fn refusal(&self, op: &Op, epoch: u64) -> Option<AppendRefusal> {
         if op.stream_revision != 1 + self.close_toggles {
             return Some(AppendRefusal::StaleRevision {
                 revision: 1 + self.close_toggles,
@@ -402,7 +402,7 @@ impl ModelStream {
             return Some(AppendRefusal::Closed);
         }
         if let Some(by) = op.producer {
-            if epoch > 0 && by.id() >> 41 != u64::from(epoch) {
+            if epoch > 0 && by.id() / ID_SPAN != epoch / ID_SPAN {
                 return Some(AppendRefusal::Recovered);
             }
             let Some(producer) = self.producers.iter().find(|held| held.id == by.id()) else {
@@ -435,14 +435,14 @@ impl ModelStream {
         }
         let expectation = op.expectation?;
         let offset = expectation.offset().get();
-        if expectation.epoch() > epoch {
-            return Some(AppendRefusal::EpochAhead {
+        if !lineage(epoch).any(|it| it == expectation.epoch()) {
+            return Some(AppendRefusal::EpochUnknown {
                 epoch,
                 expected: expectation.epoch(),
             });
         }
         // The expected offset must have survived every recovery since its epoch.
-        let since = expectation.epoch() + 1..=epoch;
+        let since = lineage(epoch).filter(|it| *it > expectation.epoch());
         let safe = since.filter_map(|epoch| {
             self.safe
                 .iter()
@@ -464,7 +464,15 @@ impl ModelStream {
 const DAY_MS: u64 = 86_400_000;
 
 /// The number of producer ids in each epoch of the Writer.
-const ID_SPAN: u64 = 1 << 41;
+const ID_SPAN: u64 = 1_000_000_000_000;
+
+/// The distance between the epochs of the modelled history. All others are from other histories.
+const EPOCH_STEP: u64 = crate::fixture::epoch(1);
+
+/// Returns the epochs of the modelled history up to `epoch`.
+fn lineage(epoch: u64) -> impl Iterator<Item = u64> {
+    (0..=epoch / EPOCH_STEP).map(|number| number * EPOCH_STEP)
+}
 
 type Result = std::result::Result<ControlOutcome, ControlRefusal>;
 
@@ -651,6 +659,7 @@ impl StateModel {
                 Ok(ControlOutcome::FeatureLevelSet)
             }
             Command::SetIncarnation(set) => self.set_incarnation(set),
+            Command::DiscardEpoch(_) => Ok(ControlOutcome::EpochDiscarded),
             Command::EndRecoveryWindow(_) => Ok(ControlOutcome::WindowEnded),
             Command::SetWindowBase(_) => Ok(ControlOutcome::WindowBaseSet),
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet {
@@ -674,7 +683,7 @@ impl StateModel {
     }
 
     fn start_epoch(&mut self, start: &stored::StartEpoch) -> Result {
-        if start.epoch <= self.epoch {
+        if start.epoch / ID_SPAN <= self.epoch / ID_SPAN {
             return Err(ControlRefusal::Invalid {
                 what: "the epoch does not rise",
             });
@@ -816,19 +825,19 @@ impl StateModel {
 
     fn init(&mut self, init: &stored::InitProducer) -> Result {
         let running_ms = self.running_ms();
-        let writer_epoch = u64::from(self.epoch);
+        let writer_epoch = self.epoch;
         let stream = self.existing_stream(init.stream_id)?;
         let owner = (init.identity.clone(), init.name.clone());
         for place in 0..stream.producers.len() {
             if stream.producers[place].owner == owner {
-                let old_id = stream.producers[place].id;
+                let serial = stream.producers[place].id % EPOCH_STEP;
                 if init
                     .resume_id
-                    .is_some_and(|id| id % ID_SPAN != old_id % ID_SPAN)
+                    .is_some_and(|id| lineage(writer_epoch).all(|it| it + serial != id))
                 {
                     return Err(ControlRefusal::UnknownProducer);
                 }
-                stream.producers[place].id = writer_epoch * ID_SPAN + old_id % ID_SPAN;
+                stream.producers[place].id = writer_epoch + serial;
                 let producer = &mut stream.producers[place];
                 producer.instance += 1;
                 producer.used_ms = running_ms;
@@ -859,7 +868,7 @@ impl StateModel {
         if stream
             .producers
             .iter()
-            .any(|producer| producer.id % ID_SPAN == init.new_id % ID_SPAN)
+            .any(|producer| producer.id % EPOCH_STEP == init.new_id % EPOCH_STEP)
         {
             return Err(ControlRefusal::IdUsed);
         }

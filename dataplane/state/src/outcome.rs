@@ -80,7 +80,7 @@ pub struct AppendPosition {
     /// The offset after the last record.
     pub next: Offset,
     /// The epoch of both offsets, which is the current epoch.
-    pub epoch: u32,
+    pub epoch: u64,
     /// The log time of the append, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
@@ -122,12 +122,12 @@ pub enum AppendRefusal {
         /// The sequence that is expected next.
         expected: u64,
     },
-    /// The expectation is from an epoch that this Writer has not reached. Maps to `EPOCH_AHEAD`.
-    EpochAhead {
+    /// The expectation is from another history. Maps to `EPOCH_UNKNOWN`.
+    EpochUnknown {
         /// The current epoch.
-        epoch: u32,
+        epoch: u64,
         /// The epoch of the expectation.
-        expected: u32,
+        expected: u64,
     },
     /// The expectation is from an older epoch and is above its safe offset. Maps to
     /// `EPOCH_CHANGED`.
@@ -319,6 +319,8 @@ pub enum ControlOutcome {
     DrainedSet,
     /// The recovery window was ended.
     WindowEnded,
+    /// The abandoned records of an epoch were given up.
+    EpochDiscarded,
     /// The base of the recovery window was recorded.
     WindowBaseSet,
     /// The known losses of the stream were updated.

@@ -1,8 +1,9 @@
 //! [`Producers`] tracks the idempotent producers of a stream and their recent appends.
 //!
-//! A producer id contains the Writer's epoch. So a recovery ends all instances, including those
-//! that only the lost part of the log knew. The random bits of the id stay the same for the life of
-//! a producer, so they distinguish it from another one that has had its name.
+//! A producer has a random serial for its whole life, which distinguishes it from another one that
+//! has had its name. Its id combines the serial with the Writer's epoch. So a recovery ends all
+//! instances, including those that only the lost part of the log knew, and two histories that have
+//! inherited a producer give it different ids.
 //!
 //! A removed producer leaves a tombstone, so that a client that has kept only the name does not
 //! start again at sequence 0 and write everything twice.
@@ -11,9 +12,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use pyramid_protocol::checksum;
+use pyramid_protocol::epoch::{EPOCHS_PER_NUMBER, number};
 use pyramid_protocol::limits::{
-    ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX,
-    PRODUCERS_PER_STREAM_MAX,
+    PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
 };
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 use sha2::{Digest, Sha256};
@@ -25,24 +26,29 @@ use crate::entry::{self, Op};
 /// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
 pub const IDENTITY_BYTES_MAX: usize = 2048;
 
-/// The number of random bits in a producer or stream id. The 12 bits above them hold the Writer's epoch.
-const RANDOM_ID_BITS: u32 = 41;
-
-/// Returns a producer or stream id for the Writer's `epoch`, with the low bits of `random`.
+/// Returns the id of a producer in `epoch`: the epoch, with `serial` added to its random digits.
 #[must_use]
-pub fn id_in_epoch(epoch: u32, random: u64) -> u64 {
-    ((u64::from(epoch) << RANDOM_ID_BITS) & ID_MAX) | (random % (1 << RANDOM_ID_BITS)).max(1)
+pub fn id_in_epoch(epoch: u64, serial: u64) -> u64 {
+    let digits = (epoch % EPOCHS_PER_NUMBER + serial % EPOCHS_PER_NUMBER) % EPOCHS_PER_NUMBER;
+    (number(epoch) * EPOCHS_PER_NUMBER + digits).max(1)
 }
 
-/// Returns whether a producer id is from before the Writer's `epoch`.
-#[must_use]
-pub fn is_ended(id: u64, epoch: u32) -> bool {
-    epoch > 0 && id != id_in_epoch(epoch, id)
+/// Reverses [`id_in_epoch`] for the epochs in `lineage`. An id from another history yields `None`
+/// or another serial.
+fn serial(id: u64, lineage: &[u64]) -> Option<u64> {
+    let epoch = lineage.iter().find(|it| number(**it) == number(id))?;
+    Some((id + EPOCHS_PER_NUMBER - epoch) % EPOCHS_PER_NUMBER)
 }
 
-/// Returns whether two ids differ at most in the Writer's epoch.
-fn is_same_producer(id: u64, other_id: u64) -> bool {
-    id_in_epoch(0, id) == id_in_epoch(0, other_id)
+/// Returns whether a recovery lies between a producer id and the Writer's `epoch`.
+#[must_use]
+pub fn is_ended(id: u64, epoch: u64) -> bool {
+    epoch > 0 && number(id) != number(epoch)
+}
+
+/// Returns whether two ids name the same producer in the epochs of `lineage`.
+fn is_same_producer(id: u64, other_id: u64, lineage: &[u64]) -> bool {
+    id == other_id || serial(id, lineage).is_some_and(|it| Some(it) == serial(other_id, lineage))
 }
 
 /// The producers of one stream, by id.
@@ -227,15 +233,13 @@ impl Producers {
         let found = self.iter().find(|(_, producer)| named(producer));
         let found = found.or_else(|| self.iter().find(|(id, producer)| has_moved(*id, producer)));
         if let Some(resume_id) = request.resume_id
-            && !found.is_some_and(|(id, _)| is_same_producer(id, resume_id))
+            && !found.is_some_and(|(id, _)| is_same_producer(id, resume_id, request.lineage))
         {
             return Err(ControlRefusal::UnknownProducer);
         }
         if let Some((old_id, producer)) = found {
-            let id = match is_ended(old_id, request.writer_epoch) {
-                true => id_in_epoch(request.writer_epoch, old_id),
-                false => old_id,
-            };
+            let id = serial(old_id, request.lineage)
+                .map_or(old_id, |serial| id_in_epoch(request.writer_epoch, serial));
             let instance = producer
                 .instance
                 .checked_add(1)
@@ -269,7 +273,7 @@ impl Producers {
         if self
             .by_id
             .keys()
-            .any(|id| is_same_producer(*id, request.new_id))
+            .any(|id| is_same_producer(*id, request.new_id, request.lineage))
         {
             return Err(ControlRefusal::IdUsed);
         }
@@ -366,12 +370,26 @@ pub(super) struct InitProducerArgs<'a> {
     pub(super) allow_restart: bool,
     /// The id to assign if the name is unknown.
     pub(super) new_id: u64,
-    pub(super) writer_epoch: u32,
+    pub(super) writer_epoch: u64,
+    /// The Writer's epoch and its ancestors.
+    pub(super) lineage: &'a [u64],
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixture::epoch;
+
+    #[test]
+    fn serial_wraps_within_the_random_digits() {
+        let epoch = 2_999_999_999_998;
+        for (expected, id) in [(1, 2_999_999_999_999), (2, 2_000_000_000_000)] {
+            assert_eq!(id_in_epoch(epoch, expected), id);
+            assert_eq!(serial(id, &[0, epoch]), Some(expected));
+        }
+        assert_eq!(id_in_epoch(0, EPOCHS_PER_NUMBER), 1);
+        assert_eq!(serial(u64::MAX, &[0, epoch]), None);
+    }
 
     #[test]
     fn only_a_recovery_lets_a_producer_change_its_trust_domain() {
@@ -386,13 +404,14 @@ mod tests {
                 allow_restart: false,
                 new_id,
                 writer_epoch,
+                lineage: &[0, writer_epoch],
             };
             producers.init(&request, 0).is_ok()
         };
         assert!(init("spiffe://old/ns/shop/sa/app", 0, false));
         assert!(!init("spiffe://new/ns/shop/sa/app", 0, true));
-        assert!(!init("spiffe://new/ns/other/sa/app", 1, true));
-        assert!(init("spiffe://new/ns/shop/sa/app", 1, true));
-        assert!(!init("spiffe://old/ns/shop/sa/app", 1, true));
+        assert!(!init("spiffe://new/ns/other/sa/app", epoch(1), true));
+        assert!(init("spiffe://new/ns/shop/sa/app", epoch(1), true));
+        assert!(!init("spiffe://old/ns/shop/sa/app", epoch(1), true));
     }
 }

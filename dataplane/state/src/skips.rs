@@ -6,6 +6,7 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::stored::v1::{self as stored, Skip, Subscription};
 use pyramid_protocol::{Position, PositionToken, StreamName};
 
+use super::data::State;
 use super::stream::Stream;
 
 /// Validates the skips, the retry token and the parking stream of a subscription.
@@ -93,8 +94,9 @@ fn check_skip(skip: &Skip) -> Result<Position, String> {
 }
 
 impl Stream {
-    /// Returns the skips that a pusher applies to this stream, if `epoch` is the current one.
-    pub fn assigned_skips(&self, skips: &[Skip], epoch: u32) -> Vec<Skip> {
+    /// Returns the skips that a pusher applies to this stream of `state`.
+    pub fn assigned_skips(&self, skips: &[Skip], state: &State) -> Vec<Skip> {
+        let epoch = state.epoch();
         let mut assigned = Vec::new();
         for skip in skips
             .iter()
@@ -103,9 +105,9 @@ impl Stream {
             let Some(at) = skip.at else { continue };
             if let Some(resume_at) = skip.resume_at {
                 // A move names a position that this stream does not contain, possibly with another
-                // id.
-                assigned.push(self.assigned_move(at, skip.to_offset, resume_at));
-            } else if self.can_contain_record(at, epoch) {
+                // id or from another history.
+                assigned.push(self.assigned_move(at, skip.to_offset, resume_at, state));
+            } else if self.can_contain_record(at, state) {
                 // The rest of the range may hold new records.
                 let safe = self
                     .safe_since(at.epoch)
@@ -130,9 +132,11 @@ impl Stream {
         mut at: stored::Position,
         mut to_offset: u64,
         to: stored::Position,
+        state: &State,
     ) -> Skip {
         // After a recovery, the shards up to the safe offset only wait for those that are past it.
         if at.stream_id == self.id.get()
+            && state.descends_from(at.epoch)
             && let Some(safe) = self.safe_since(at.epoch)
             && safe.get() < to_offset.saturating_sub(1)
             && (at.stream_id, at.epoch) != (to.stream_id, to.epoch)
@@ -153,9 +157,9 @@ impl Stream {
 
     /// Returns whether the offset of `at` still names the same record. The safe offset is a valid
     /// position, but the record there was lost, and another one may have replaced it.
-    fn can_contain_record(&self, at: stored::Position, epoch: u32) -> bool {
+    fn can_contain_record(&self, at: stored::Position, state: &State) -> bool {
         at.stream_id == self.id.get()
-            && at.epoch <= epoch
+            && state.descends_from(at.epoch)
             && self
                 .safe_since(at.epoch)
                 .is_none_or(|safe| at.offset < safe.get())
@@ -167,9 +171,9 @@ mod tests {
     use pyramid_protocol::pb::stored::v1::SafeOffset;
 
     use super::*;
-    use crate::fixture::{ORDERS, TestLog};
+    use crate::fixture::{ORDERS, TestLog, epoch, set_epochs};
 
-    fn position(stream_id: u64, epoch: u32, offset: u64) -> stored::Position {
+    fn position(stream_id: u64, epoch: u64, offset: u64) -> stored::Position {
         stored::Position {
             stream_id,
             epoch,
@@ -189,7 +193,7 @@ mod tests {
     /// Returns the assigned skips in epoch 2. Recoveries have kept 5 and then 8 records.
     fn assigned(skips: &[Skip]) -> Vec<Skip> {
         let log = TestLog::with_orders(10).recovered(|image| {
-            image.epoch = 2;
+            set_epochs(image, &[1, 2]);
             image.streams[0].safe_offsets = vec![
                 SafeOffset {
                     epoch: 1,
@@ -201,7 +205,7 @@ mod tests {
                 },
             ];
         });
-        log.orders().assigned_skips(skips, log.state.epoch())
+        log.orders().assigned_skips(skips, &log.state)
     }
 
     #[test]
@@ -231,6 +235,29 @@ mod tests {
             }]),
             []
         );
+    }
+
+    #[test]
+    fn another_history_is_only_the_source_of_a_move() {
+        let mut log = TestLog::with_orders(5);
+        log.start_epoch(epoch(2));
+        for sibling in [epoch(1), epoch(2) - 1, epoch(2) + 1, epoch(3)] {
+            let at = position(ORDERS, sibling, 2);
+            let assigned = |skip| log.orders().assigned_skips(&[skip], &log.state);
+            assert_eq!(assigned(skip(at)), [], "{sibling}");
+            // The safe offset 5 does not apply, so no shard is spared.
+            let moved = Skip {
+                at: Some(at),
+                to_offset: 9,
+                resume_at: Some(position(ORDERS, epoch(2), 0)),
+                ..Skip::default()
+            };
+            let declared = Skip {
+                stream: "orders".into(),
+                ..moved.clone()
+            };
+            assert_eq!(assigned(declared), [moved], "{sibling}");
+        }
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub struct Stream {
     /// The Kubernetes object that last declared the stream.
     pub object: ObjectRef,
     /// The epoch in which the stream was created.
-    pub created_epoch: u32,
+    pub created_epoch: u64,
     /// The log index of the entry that created the stream.
     pub created_index: u64,
     /// Whether appends are refused.
@@ -145,8 +145,10 @@ impl Stream {
 
     /// Returns the offset up to which a position from `epoch` is valid: the smallest safe offset
     /// recorded since. `None` means that no record was lost since, so every position is valid.
+    ///
+    /// The caller must have checked that State [descends from](crate::State::descends_from) `epoch`.
     #[must_use]
-    pub fn safe_since(&self, epoch: u32) -> Option<Offset> {
+    pub fn safe_since(&self, epoch: u64) -> Option<Offset> {
         let since = self.safe_offsets.iter().filter(|safe| safe.epoch > epoch);
         since.map(|safe| safe.offset).min().map(Offset::new)
     }
@@ -195,8 +197,16 @@ pub struct DeletingStream {
     pub object_count: u64,
     /// Whether an upload may have started. If not, the stream has no objects and no chunk readers.
     pub had_uploads: bool,
-    /// Whether the stream had records, which the archive may hold.
-    pub had_records: bool,
+    /// The offset at which the stream ended.
+    pub next_offset: u64,
+}
+
+impl DeletingStream {
+    /// Returns whether the stream had records, which the archive may hold.
+    #[must_use]
+    pub fn had_records(&self) -> bool {
+        self.next_offset > 0
+    }
 }
 
 /// All streams by id and by name in copy-on-write shards, and the ids of deleted streams.
@@ -362,7 +372,7 @@ impl StreamShards {
             deleted_ms,
             object_count: objects,
             had_uploads: objects > 0 || !stream.open_seals.is_empty(),
-            had_records: stream.next > Offset::START,
+            next_offset: stream.next.get(),
         };
         self.insert_deleting(id, deleting);
         Some(stream)

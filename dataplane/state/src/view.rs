@@ -14,6 +14,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{LogId, StreamId, StreamName};
 use tokio::sync::{Notify, watch};
 
+use crate::bookmark::Bookmark;
 use crate::entry::Entry;
 use crate::live_index::LiveIndex;
 use crate::outcome_journal::OutcomeJournal;
@@ -79,6 +80,7 @@ struct ViewContents {
     changed_index: Option<u64>,
     /// The chunk commits since the newest snapshot and since this process started, by log index.
     commits: BTreeMap<u64, ChunkCommit>,
+    bookmarks: Vec<Weak<Bookmark>>,
 }
 
 /// The appends that are in committed chunks after one entry.
@@ -107,6 +109,7 @@ impl From<StateImage> for ViewContents {
             installed_snapshot,
             changed_index,
             commits: BTreeMap::new(),
+            bookmarks: Vec::new(),
         }
     }
 }
@@ -157,6 +160,9 @@ impl View {
             let applied = contents.state.apply(at, entry);
             contents.live.apply(&applied);
             contents.outcomes.apply(&applied);
+            for bookmark in contents.bookmarks.iter().filter_map(Weak::upgrade) {
+                bookmark.apply(&applied, &contents.state);
+            }
             if is_change(entry) {
                 contents.changed_index = Some(at.index);
             }
@@ -216,7 +222,13 @@ impl View {
     /// change. Only the state machine calls this.
     pub fn replace(&self, image: StateImage) {
         let applied = image.state.applied();
-        *self.applied.write() = image.into();
+        {
+            let mut contents = self.applied.write();
+            for bookmark in contents.bookmarks.iter().filter_map(Weak::upgrade) {
+                bookmark.invalidate();
+            }
+            *contents = image.into();
+        }
         self.progress.send_replace(applied);
         let count = self.recent_changes.lock().push(ConfigChange::Any);
         self.configuration.send_replace(count);
@@ -230,6 +242,16 @@ impl View {
         let changed = Arc::default();
         *self.changed.lock() = Arc::downgrade(&changed);
         ChangedStreams(changed)
+    }
+
+    /// Remembers where all streams end now. Until it is dropped, a bookmark costs a lookup per append.
+    #[must_use]
+    pub fn bookmark(&self) -> Arc<Bookmark> {
+        let mut contents = self.applied.write();
+        let bookmark = Arc::new(Bookmark::new(&contents.state));
+        contents.bookmarks.retain(|it| it.strong_count() > 0);
+        contents.bookmarks.push(Arc::downgrade(&bookmark));
+        bookmark
     }
 
     /// Takes the State after the latest `SnapshotPublished` entry. All replicas pass that point, so
@@ -539,6 +561,31 @@ mod tests {
         };
         view.apply(log.next_id(), &entry);
         log.apply(&entry);
+    }
+
+    #[test]
+    fn bookmark_keeps_the_ends_until_entries_are_skipped() {
+        let mut log = TestLog::with_orders(3);
+        let view = view_of(&log);
+        let before = view.bookmark();
+        apply(&mut log, &view, create("second", 12));
+        let created = view.bookmark();
+        let entry = Entry::Batch {
+            stamp: log.next_stamp(),
+            ops: vec![op(ORDERS, 1), op(12, 2), op(ORDERS, 1)],
+            cursors: Vec::new(),
+            data: bytes::Bytes::new(),
+        };
+        view.apply(log.next_id(), &entry);
+        log.apply(&entry);
+        let ends = |bookmark: &Bookmark| {
+            [ORDERS, 12].map(|it| Some(bookmark.end_of(log.state.stream(id(it))?)?.get()))
+        };
+        assert_eq!(ends(&before), [Some(3), None]);
+        assert_eq!(ends(&created), [Some(3), Some(0)]);
+        assert_eq!(ends(&view.bookmark()), [Some(5), Some(2)]);
+        view.replace(view.image());
+        assert_eq!(ends(&created), [None, None]);
     }
 
     #[test]

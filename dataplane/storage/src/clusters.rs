@@ -6,6 +6,7 @@ use crate::{
     cluster_id::ClusterId,
     object_names::ObjectNames,
     object_store::{Error, ObjectKey, ObjectStore, RetryingStore},
+    owner_file,
 };
 
 /// The number of attempts per request, which rides out a few seconds of downtime or throttling.
@@ -18,8 +19,8 @@ pub const CLUSTERS_MAX: usize = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// Whether `cluster.json` exists. A cluster without it may be abandoned or damaged.
-    pub has_cluster_file: bool,
+    /// Whether any epoch has an owner file. A cluster without one may be abandoned or damaged.
+    pub has_owner_file: bool,
 }
 
 /// Lists up to [`CLUSTERS_MAX`] clusters that have objects under `prefix`, sorted by id.
@@ -47,11 +48,8 @@ pub async fn find(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Vec<Clust
                 && let Ok(id) = segment.parse::<ClusterId>()
                 && found.last().is_none_or(|previous| previous.id != id)
             {
-                let has_cluster_file = has_cluster_file(&store, prefix, id).await?;
-                found.push(Cluster {
-                    id,
-                    has_cluster_file,
-                });
+                let has_owner_file = has_owner_file(&store, prefix, id).await?;
+                found.push(Cluster { id, has_owner_file });
             }
         }
         // Skip the rest of the last directory: '0' sorts right after '/'.
@@ -74,19 +72,11 @@ fn first_segment<'k>(dir: &str, key: &'k ObjectKey) -> (&'k str, bool) {
         .map_or((rest, false), |(segment, _)| (segment, true))
 }
 
-async fn has_cluster_file(
-    store: &RetryingStore,
-    prefix: &str,
-    id: ClusterId,
-) -> Result<bool, Error> {
+async fn has_owner_file(store: &RetryingStore, prefix: &str, id: ClusterId) -> Result<bool, Error> {
     let Ok(names) = ObjectNames::new(prefix, id) else {
         return Ok(false);
     };
-    match store.get(&names.cluster_file(), 0..1).await {
-        Ok(_) => Ok(true),
-        Err(Error::NotFound { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(!owner_file::list(store, &names).await?.is_empty())
 }
 
 #[cfg(test)]
@@ -104,10 +94,10 @@ mod tests {
         let second = ClusterId::new([0x0a; 16]);
         let lost = ClusterId::new([0xff; 16]);
         let put = |key: String| memory.tamper(&key.parse().unwrap(), Bytes::new());
-        put(format!("dev/a/{CLUSTER}/cluster.json"));
+        put(format!("dev/a/{CLUSTER}/o/0000000000000000.json"));
         put(ObjectNames::new("dev/a", second)
             .unwrap()
-            .cluster_file()
+            .owner_file(7)
             .to_string());
         put(format!("dev/a/{lost}/k/1.pyk"));
         // Add unrelated objects before, between and after the clusters.
@@ -115,7 +105,7 @@ mod tests {
             put(format!("dev/a/{name}"));
         }
         put(format!("dev/a/{}", ClusterId::new([0xdd; 16])));
-        put(format!("dev/ab/{second}/cluster.json"));
+        put(format!("dev/ab/{second}/o/0000000000000000.json"));
         let found = async |prefix| {
             let store = Arc::clone(&memory) as Arc<dyn ObjectStore>;
             find(store, prefix).await.unwrap()
@@ -123,26 +113,26 @@ mod tests {
         let expected = [
             Cluster {
                 id: second,
-                has_cluster_file: true,
+                has_owner_file: true,
             },
             Cluster {
                 id: CLUSTER,
-                has_cluster_file: true,
+                has_owner_file: true,
             },
             Cluster {
                 id: lost,
-                has_cluster_file: false,
+                has_owner_file: false,
             },
         ];
         assert_eq!(found("dev/a").await, expected);
         assert_eq!(found("dev").await, []);
         assert_eq!(found("").await, []);
-        put(format!("{second}/cluster.json"));
+        put(format!("{second}/o/0000000000000000.json"));
         assert_eq!(
             found("").await,
             [Cluster {
                 id: second,
-                has_cluster_file: true
+                has_owner_file: true
             }]
         );
     }

@@ -14,7 +14,6 @@ use pyramid_runtime::SeededEntropy;
 
 use crate::{
     chunk,
-    cluster_file::ClusterFile,
     cluster_id::ClusterId,
     encrypted_object::{self, ObjectIdentity, ObjectKind},
     fetcher::{Fetcher, http},
@@ -23,6 +22,7 @@ use crate::{
     keys::Keks,
     object_names::ObjectNames,
     object_store::{MemoryStore, ObjectKey},
+    owner_file::OwnerFile,
     snapshot_object::{self, SnapshotId},
     transport::ContentRange,
 };
@@ -81,10 +81,10 @@ fn fuzz_encrypted_objects(bytes: &[u8]) {
     }
 }
 
-/// Fuzzes object names and the two plaintext formats: `cluster.json` and the key file.
+/// Fuzzes object names and the two plaintext formats: the owner file and the key file.
 fn fuzz_object_names(bytes: &[u8]) {
-    if let Some(file) = ClusterFile::decode(bytes) {
-        assert_eq!(ClusterFile::decode(&file.encode()), Some(file));
+    if let Some(file) = OwnerFile::decode(bytes) {
+        assert_eq!(OwnerFile::decode(&file.encode()), Some(file));
     }
     let Ok(text) = str::from_utf8(bytes) else {
         return;

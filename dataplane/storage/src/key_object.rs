@@ -40,11 +40,11 @@ pub struct KeyObject {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
     /// The epoch in which the stream was created.
-    pub created_epoch: u32,
+    pub created_epoch: u64,
     /// The log index of the entry that created the stream.
     pub created_index: u64,
     /// The epoch in which the key object was stored.
-    pub stored_epoch: u32,
+    pub stored_epoch: u64,
 }
 
 /// An error from opening an encrypted object.

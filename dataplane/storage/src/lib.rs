@@ -10,16 +10,15 @@
 //!
 //! [`keys`] defines the key hierarchy, [`key_object`] stores stream keys, [`snapshot_object`]
 //! stores images of the Writer's state, [`archive_object`] stores its log, [`index_page`] stores
-//! references to old chunks, and [`cluster_file`] records which history a bucket holds.
+//! references to old chunks, and [`owner_file`] records which history a bucket holds.
 //! [`probe`] tests that a bucket has the properties on which Pyramid relies.
 //!
 //! This crate deliberately contains no policy, such as what to seal or when to delete. Retries are
 //! left to the caller; jobs that scan a whole bucket can use [`object_store::RetryingStore`].
-//! Everything is stored encrypted except `cluster.json`, which holds no secret.
+//! Everything is stored encrypted except the owner files, which hold no secret.
 
 pub mod archive_object;
 pub mod chunk;
-pub mod cluster_file;
 mod cluster_id;
 pub mod clusters;
 mod encrypted_object;
@@ -33,6 +32,7 @@ pub mod key_object;
 pub mod keys;
 pub mod object_names;
 pub mod object_store;
+pub mod owner_file;
 pub mod probe;
 #[cfg(feature = "testing")]
 pub mod reencrypt;

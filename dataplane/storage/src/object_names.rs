@@ -1,17 +1,17 @@
 //! The layout of object keys in the object store.
 //!
 //! ```text
-//! <prefix>/<cluster id>/cluster.json
 //! <prefix>/<cluster id>/a/<epoch>-<first>-<last>-<term>-<r>.pya      archive of the log
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.pyc   chunk
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<last>-<intent>-<r>.pyi   index page
 //! <prefix>/<cluster id>/k/<stream id>-<r>.pyk                        stream key and name
+//! <prefix>/<cluster id>/o/<epoch>.json                               owner file
 //! <prefix>/<cluster id>/s/<epoch>-<index>-<term>-<r>.pys             snapshot
 //! ```
 //!
 //! A cluster id has 32 hexadecimal digits and `r` has 16. Stream ids have 16 decimal digits, and
 //! `base` and `intent` have 20, so a stream's chunks are listed in offset order. A page is named
-//! after its last offset, so it is listed after its chunks. Epochs have 10
+//! after its last offset, so it is listed after its chunks. Epochs have 16
 //! digits, and log indexes and terms have 20, so the newest snapshot is listed last.
 //!
 //! `hh` is the first byte of the SHA-256 of the stream id (8 bytes, little endian). The 256
@@ -63,7 +63,7 @@ pub struct PageName {
 /// The fields of a snapshot's object key. Newer snapshots compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotName {
-    pub epoch: u32,
+    pub epoch: u64,
     /// The last log index that the snapshot includes.
     pub index: u64,
     /// The term of the entry at that index.
@@ -76,7 +76,7 @@ pub struct SnapshotName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ArchiveName {
     /// The epoch in which the object was uploaded.
-    pub epoch: u32,
+    pub epoch: u64,
     /// The log index of the first entry.
     pub first: u64,
     /// The log index of the last entry, which is at least `first`.
@@ -113,10 +113,24 @@ impl ObjectNames {
         self.cluster_id
     }
 
-    /// Returns the key of `cluster.json`.
+    /// Returns the key of the owner file of `epoch`.
     #[must_use]
-    pub fn cluster_file(&self) -> ObjectKey {
-        self.key("cluster.json")
+    pub fn owner_file(&self, epoch: u64) -> ObjectKey {
+        self.key(&format!("o/{epoch:016}.json"))
+    }
+
+    /// Returns the common prefix of all owner files.
+    #[must_use]
+    pub fn owner_files_prefix(&self) -> String {
+        format!("{}/o/", self.root)
+    }
+
+    /// Returns the epoch of an owner file, or `None` for any other key.
+    #[must_use]
+    pub fn parse_owner_file(&self, key: &ObjectKey) -> Option<u64> {
+        let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/o/")?;
+        let epoch = name.strip_suffix(".json")?.parse().ok()?;
+        (self.owner_file(epoch) == *key).then_some(epoch)
     }
 
     /// Returns the key of a chunk.
@@ -270,9 +284,9 @@ impl ObjectNames {
 
     /// Returns the key of a snapshot. The arguments are the fields of [`SnapshotName`].
     #[must_use]
-    pub fn snapshot(&self, epoch: u32, index: u64, term: u64, r: u64) -> ObjectKey {
+    pub fn snapshot(&self, epoch: u64, index: u64, term: u64, r: u64) -> ObjectKey {
         self.key(&format!(
-            "s/{epoch:010}-{index:020}-{term:020}-{r:016x}.pys"
+            "s/{epoch:016}-{index:020}-{term:020}-{r:016x}.pys"
         ))
     }
 
@@ -313,7 +327,7 @@ impl ObjectNames {
             r,
         } = name;
         self.key(&format!(
-            "a/{epoch:010}-{first:020}-{last:020}-{term:020}-{r:016x}.pya"
+            "a/{epoch:016}-{first:020}-{last:020}-{term:020}-{r:016x}.pya"
         ))
     }
 
@@ -378,8 +392,8 @@ mod tests {
     fn names_match_documented_layout() {
         let root = "dev/a/abababababababababababababababab";
         assert_eq!(
-            names().cluster_file().as_str(),
-            format!("{root}/cluster.json")
+            names().owner_file(0).as_str(),
+            format!("{root}/o/0000000000000000.json")
         );
         assert_eq!(
             names().chunk(&name(9)).as_str(),
@@ -396,8 +410,8 @@ mod tests {
         );
         let bare = ObjectNames::new("", ClusterId::new([0xab; 16])).unwrap();
         assert_eq!(
-            bare.cluster_file().as_str(),
-            "abababababababababababababababab/cluster.json"
+            bare.owner_file(0).as_str(),
+            "abababababababababababababababab/o/0000000000000000.json"
         );
     }
 
@@ -435,11 +449,11 @@ mod tests {
             good.replace("00000000000000000009", "+0000000000000000009"),
             good.replace("001f", "001F"),
             good.replace("dev/a", "dev/b"),
-            names().cluster_file().to_string(),
+            names().owner_file(0).to_string(),
         ] {
             assert_ne!(bad, good);
             assert_eq!(
-                names().parse_chunk(&bad.parse().unwrap_or(names().cluster_file())),
+                names().parse_chunk(&bad.parse().unwrap_or(names().owner_file(0))),
                 None
             );
         }
@@ -483,7 +497,7 @@ mod tests {
         assert_eq!(names().parse_snapshot(&key), Some(name));
         assert!(key.as_str().starts_with(&names().snapshots_prefix()));
         let good = key.to_string();
-        let id = "0000000001-00000000000000000500-00000000000000000002";
+        let id = "0000000000000001-00000000000000000500-00000000000000000002";
         assert_eq!(
             good,
             format!("dev/a/abababababababababababababababab/s/{id}-000000000000001f.pys")
@@ -491,8 +505,8 @@ mod tests {
         for bad in [
             good.replace("/s/", "/k/"),
             good.replace(".pys", ".pyk"),
-            good.replace("0000000001-", ""),
-            good.replace("0000000001-", "1-"),
+            good.replace("0000000000000001-", ""),
+            good.replace("0000000000000001-", "1-"),
             good.replace("500", "x00"),
             good.replace("001f", "01f"),
             good.replace("dev/a", "dev/b"),
@@ -510,6 +524,8 @@ mod tests {
             (2, 3, 1),
             (10, 1, 1),
             (10, u64::MAX, 1),
+            (9_999_999_999_999, 1, 1),
+            (1 << 52, 1, 1),
         ];
         let keys = ids.map(|(epoch, index, term)| names().snapshot(epoch, index, term, 5));
         assert!(keys.is_sorted());

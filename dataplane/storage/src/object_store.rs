@@ -1,7 +1,7 @@
 //! The object store interface, with implementations for S3, Google Cloud Storage, Azure Blob
 //! Storage, a local directory and memory.
 //!
-//! Objects are written once and read many times. Only `cluster.json` and damaged key objects are
+//! Objects are written once and read many times. Only the owner file and damaged key objects are
 //! ever replaced, always by a conditional write. This module treats object content as opaque.
 
 mod api;

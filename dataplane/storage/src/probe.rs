@@ -1,7 +1,7 @@
 //! Tests that a bucket has the properties on which Pyramid relies.
 //!
 //! Some servers accept a conditional write and ignore its condition. Everything then seems to work,
-//! until two Writers overwrite each other's claim in `cluster.json`. A probe finds such a server
+//! until two Writers overwrite each other's claim in the owner file. A probe finds such a server
 //! with about twenty small requests, on objects below `PREFIX/probe-RANDOM/` that it deletes again.
 //!
 //! Each probe has its own directory, because the probes of several processes can overlap. Its runs
@@ -665,7 +665,7 @@ mod tests {
                 for_records,
                 "{defect:?}"
             );
-            memory.tamper(&key("dev", "cluster.json").unwrap(), Bytes::from("{}"));
+            memory.tamper(&key("dev", "owner.json").unwrap(), Bytes::from("{}"));
             assert_eq!(
                 missing(&probe.run(ProbeTrigger::FirstStart).await),
                 for_records,
@@ -714,7 +714,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nothing_is_written_until_a_probe_has_passed() {
-        let file = key("dev", "cluster.json").unwrap();
+        let file = key("dev", "owner.json").unwrap();
         let (defective, memory) = probe(Defect::IgnoresVersion);
         let store = ProbedStore::new(defective);
         for _ in 0..2 {

@@ -331,20 +331,16 @@ pub struct DeletionArgs {
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 #[command(next_help_heading = "Recovery options")]
 pub struct ClaimArgs {
-    /// Write cluster.json again if the object store has lost it. The Writer still refuses to start
+    /// Write the owner file again if the object store has lost it. The Writer still refuses to start
     /// if the store has a snapshot or an archive object that this volume lacks, or if a Writer on a
     /// copy of the volume responds within 20 s. Start every replica once with this flag, and then
     /// remove it.
-    #[arg(long, env = "PYRAMID_RESTORE_CLUSTER_FILE")]
-    pub restore_cluster_file: bool,
+    #[arg(long, env = "PYRAMID_RESTORE_OWNER_FILE")]
+    pub restore_owner_file: bool,
     /// Serve the records of this volume and nothing else, even if the replica is fenced or has no
     /// majority. It contacts no other replica and changes no object, unless you run `pyramid replica
     /// continue-from`. The last records may never have been acknowledged.
-    #[arg(
-        long,
-        env = "PYRAMID_READ_ONLY",
-        conflicts_with = "restore_cluster_file"
-    )]
+    #[arg(long, env = "PYRAMID_READ_ONLY", conflicts_with = "restore_owner_file")]
     pub read_only: bool,
 }
 
@@ -357,8 +353,8 @@ pub struct Config {
     pub object_store: StoreSettings,
     /// The prefix of all object keys.
     pub store_prefix: String,
-    /// Whether to write `cluster.json` again if it is missing.
-    pub restore_cluster_file: bool,
+    /// Whether to write the owner file again if it is missing.
+    pub restore_owner_file: bool,
     /// The identifier that `GetInfo` reports, or an empty string.
     pub instance_id: String,
     /// Whether to serve only reads, from this volume alone.
@@ -448,7 +444,7 @@ impl ReplicaArgs {
             data_dir,
             object_store,
             store_prefix,
-            restore_cluster_file: claim.restore_cluster_file,
+            restore_owner_file: claim.restore_owner_file,
             instance_id: instance_id.unwrap_or_default(),
             read_only: claim.read_only,
             feature_level_max: raft.feature_level_max(),

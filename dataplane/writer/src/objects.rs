@@ -1,13 +1,14 @@
 //! Manages everything that is stored outside the log: chunks, index pages, keys, checkpoints,
 //! snapshots and the archive.
 //!
-//! Each module depends only on those above it. The first five are what the tasks work with:
+//! Each module depends only on those above it. The first six are what the tasks work with:
 //!
 //! | module | responsibility |
 //! | --- | --- |
 //! | [`settings`] | sizes, ages and intervals |
 //! | [`store`] | access to the object store: KEKs, index pages, timeouts and retries |
 //! | [`archive`] | the content of the archive, and the recovery window |
+//! | [`owners`] | the histories that the bucket holds |
 //! | [`ownership`] | the proof that this Writer may write and delete objects |
 //! | [`context`] | the state that the tasks share |
 //!
@@ -30,6 +31,7 @@ pub(crate) mod cleanup;
 pub mod context;
 pub(crate) mod keys;
 pub(crate) mod leader;
+pub(crate) mod owners;
 pub mod ownership;
 pub mod settings;
 pub mod store;

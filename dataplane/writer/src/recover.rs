@@ -1,12 +1,12 @@
 //! Recovers a Writer from its bucket.
 //!
 //! From only the objects and the key file, a recovery builds a data directory on which a Writer can
-//! start. It loads the newest usable snapshot and applies the archive (`replay`), which yields the
-//! State that the lost Writer had at one log index. As a last resort, it builds the streams from
-//! their chunks alone (`rebuild`).
+//! start. It loads the newest usable snapshot of one `history` and applies the archive (`replay`),
+//! which yields the State that the lost Writer had at one log index. As a last resort, it builds the
+//! streams from their chunks alone (`rebuild`).
 //!
 //! [`Recovery::open`] does that in memory, compares the result with the chunks (`audit`), and goes
-//! back to the newest complete point or to a requested time (`end`). It changes nothing, and lists only
+//! back to the newest consistent point or to a requested time (`end`). It changes nothing, and lists only
 //! the newest objects (`listing`). [`Recovery::run`] refuses to continue after a
 //! [`Loss`] unless the administrator has accepted it. It fences the previous Writer, and checks
 //! everything again. It then ships the records that only the archive holds (`ship`), starts a new
@@ -16,24 +16,30 @@
 //! [`Error::Superseded`].
 //!
 //! [`Recovery::verify`] checks a backup, and [`Recovery::export`] reads one stream. Both only read.
+//! So does [`Salvage`], which reads the records that a recovery has left out (`abandoned`).
 //!
 //! A replica that has survived the loss of its majority continues with its own log, and so can a
 //! single replica that was refused; see `survivor`.
 
+mod abandoned;
 mod archived;
 mod audit;
 mod chain;
+mod drain;
 mod earlier;
 mod end;
 mod epoch;
 mod export;
 mod fence;
 mod fork;
+mod history;
 mod limit;
 mod listing;
+mod outlines;
 mod rebuild;
 mod replay;
 mod report;
+mod salvage;
 mod scan;
 mod ship;
 pub(crate) mod survivor;
@@ -48,65 +54,76 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
 use pyramid_protocol::{LogId, StreamId};
+use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::State;
 use pyramid_state::view::StateImage;
-use pyramid_storage::cluster_file::ClusterFile;
-use pyramid_storage::object_store::RetryingStore;
 use pyramid_wal::disk::Disk;
 use pyramid_wal::{self as wal, WalIdentity};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::archived::ChunkId;
+pub use self::drain::DrainError;
 use self::epoch::NewEpoch;
 use self::fence::Fencer;
+use self::history::History;
 use self::listing::BucketListing;
-use self::replay::{Repair, Replay};
-pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject, UndoneChange};
+use self::replay::{RecoveredLog, Repair};
+pub use self::report::{
+    AbandonedEpoch, AbandonedRecords, Loss, RecoveredStream, RecoveryReport, SkippedObject,
+    UndoneChange,
+};
+pub use self::salvage::Salvage;
+use self::salvage::SalvagePlan;
 use self::scan::{BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 pub use self::verify::{Finding, Verification, VerifyOptions};
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::objects::checkpoint::snapshot;
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
+use crate::objects::owners::Owners;
 use crate::objects::settings::PAGE_CHUNKS_MAX;
 use crate::objects::store::ChunkStore;
 use crate::objects::store::index::{Section, sections};
-use crate::objects::store::keks::SharedKeks;
-use crate::objects::store::page_cache::PageCache;
-
-/// The number of attempts for each object store request, which spans about a minute.
-const TRIES_MAX: u32 = 12;
 
 /// How often the bucket is read before a loss counts, and the delay in between. A running Writer
 /// replaces objects while they are read, and some stores return stale listings.
 const SURVEYS_MAX: u32 = 3;
 const SURVEY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// A recovery that waits for a drain pauses for a tenth of the time so far, and at most this long.
+const DRAIN_POLL_INTERVAL_MAX: Duration = Duration::from_mins(1);
+
 /// The number of attempts to store an object and read it back.
 const STORE_ATTEMPTS_MAX: u32 = 5;
 
 /// A bucket that has been read, and what it would yield.
 pub struct Recovery {
-    scanner: BucketScanner,
+    scanner: Arc<BucketScanner>,
     fencer: Fencer,
     options: Options,
     buffer_bytes: u64,
-    /// `cluster.json` as it was before the fence.
-    file: Option<ClusterFile>,
+    history: History,
     survey: BucketSurvey,
+    /// The records of the stream to export that follow a gap in the archive.
+    after_gap: Option<SalvagePlan>,
 }
 
 /// The result of reading the bucket once.
 struct BucketSurvey {
     listing: BucketListing,
-    replay: Replay,
+    /// The replay up to the end of the archive, if the next survey can continue it.
+    newest: Option<RecoveredLog>,
+    replay: RecoveredLog,
     report: RecoveryReport,
 }
 
 impl Recovery {
     /// Reads the bucket. Changes nothing and challenges no Writer.
+    ///
+    /// With a drain token, it waits without a time limit for the objects that may still arrive, unless
+    /// a loss is allowed.
     ///
     /// # Errors
     ///
@@ -116,11 +133,27 @@ impl Recovery {
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
     ) -> Result<Self, Error> {
-        Box::pin(Self::open_stream(source, options, None, progress)).await
+        // All attempts share the scanner, so that none repeats a download.
+        let scanner = new_scanner(&source, options, progress.clone());
+        let open = || Box::pin(Self::read(&source, Arc::clone(&scanner), options, None));
+        let mut opened = open().await;
+        let may_wait = options.drain.is_some() && !options.allow_loss;
+        let started = Instant::now();
+        while may_wait && let Some(cause) = cause_to_wait(opened.as_ref()) {
+            progress.send_modify(|progress| progress.waits_because = Some(cause));
+            sleep((started.elapsed() / 10).clamp(SURVEY_RETRY_DELAY, DRAIN_POLL_INTERVAL_MAX))
+                .await;
+            opened = match opened {
+                Ok(mut recovery) => recovery.refresh().await.map(|()| recovery),
+                Err(_) => open().await,
+            };
+        }
+        progress.send_modify(|progress| progress.waits_because = None);
+        opened
     }
 
-    /// Like [`Self::open`], but if `only` names a stream, the chunks of all others are neither
-    /// checked nor reported. The result is then only fit to [`Self::export`] that stream.
+    /// Like [`Self::open`], but it never waits, and if `only` names a stream, the chunks of all others
+    /// are neither checked nor reported. The result is then only fit to [`Self::export`] that stream.
     ///
     /// # Errors
     ///
@@ -131,39 +164,65 @@ impl Recovery {
         only: Option<&str>,
         progress: watch::Sender<RecoveryProgress>,
     ) -> Result<Self, Error> {
-        let RecoverySource {
-            store,
-            names,
-            keks,
+        let scanner = new_scanner(&source, options, progress);
+        Box::pin(Self::read(&source, scanner, options, only)).await
+    }
+
+    async fn read(
+        source: &RecoverySource,
+        scanner: Arc<BucketScanner>,
+        options: Options,
+        only: Option<&str>,
+    ) -> Result<Self, Error> {
+        let entropy = Arc::clone(&source.entropy);
+        let buffer_bytes = source.buffer_bytes;
+        let fencer = Fencer {
+            chunks: scanner.chunks.clone(),
             entropy,
-            threads,
-            buffer_bytes,
-        } = source;
-        let chunks = ChunkStore {
-            store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
-            names,
-            keks: SharedKeks::new(keks),
-            url_lifetime: Duration::ZERO,
-            pages: Arc::new(PageCache::new(0)),
-            threads,
+            epoch_floor: options.declared_epoch.unwrap_or(0),
         };
-        let scanner = BucketScanner::new(chunks.clone(), progress);
-        let fencer = Fencer { chunks, entropy };
-        let file = fencer.read_file().await?.map(|(file, _)| file);
-        let survey = survey(&scanner, &fencer, options, only, file.as_ref(), None).await?;
-        if file.is_none() && !options.take_over {
-            return Err(Error::NoClusterFile {
-                key: scanner.chunks.names.cluster_file(),
+        let history = read_history(&scanner, options).await?;
+        let survey = survey(&scanner, &fencer, options, only, &history, None).await?;
+        if history.owners.is_file_lost(history.epoch) && !options.take_over {
+            return Err(Error::NoOwnerFile {
+                key: scanner.chunks.names.owner_file(history.epoch),
             });
         }
-        Ok(Self {
+        let mut recovery = Self {
             scanner,
             fencer,
             options,
             buffer_bytes,
-            file,
+            history,
             survey,
-        })
+            after_gap: None,
+        };
+        if let Some(name) = only {
+            Box::pin(recovery.continue_after_gap(name)).await?;
+        }
+        Ok(recovery)
+    }
+
+    /// Reads the bucket again, and downloads only the archive objects that have arrived since.
+    async fn refresh(&mut self) -> Result<(), Error> {
+        let history = read_history(&self.scanner, self.options).await?;
+        self.survey_again(history).await
+    }
+
+    async fn survey_again(&mut self, history: History) -> Result<(), Error> {
+        let earlier = self.survey.newest.take();
+        let earlier = earlier.filter(|_| history.epoch == self.history.epoch);
+        let survey = survey(
+            &self.scanner,
+            &self.fencer,
+            self.options,
+            None,
+            &history,
+            earlier,
+        );
+        self.survey = Box::pin(survey).await?;
+        self.history = history;
+        Ok(())
     }
 
     /// Returns what a recovery would restore.
@@ -175,16 +234,37 @@ impl Recovery {
     /// Returns the State of the lost Writer at the end of the recovery.
     #[must_use]
     pub fn state(&self) -> &State {
-        &self.survey.replay.state
+        self.survey.replay.state()
     }
 
     /// Checks that the administrator has asked for what the bucket would yield.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Loss`].
+    /// Returns [`Error::Drain`] or [`Error::Loss`].
     pub fn check(&self) -> Result<(), Error> {
-        if self.report().is_complete() || self.options.allow_loss {
+        if let Some(token) = self.options.drain {
+            drain::check_end(token, self.state(), self.report())?;
+            if !self.options.allow_loss {
+                drain::check_objects(self.report())?;
+            }
+        }
+        self.check_losses()
+    }
+
+    /// Like [`Self::check`], but the fence may have interrupted an upload after the drain.
+    fn check_after_fence(&self) -> Result<(), Error> {
+        if let Some(token) = self.options.drain {
+            match drain::check_end(token, self.state(), self.report()) {
+                Err(DrainError::Undone) => return Err(DrainError::UndoneAtFence.into()),
+                checked => checked?,
+            }
+        }
+        self.check_losses()
+    }
+
+    fn check_losses(&self) -> Result<(), Error> {
+        if self.report().has_no_known_loss() || self.options.allow_loss {
             return Ok(());
         }
         Err(Error::Loss(Box::new(self.report().clone())))
@@ -206,47 +286,50 @@ impl Recovery {
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
         self.check()?;
         self.scanner.start(RecoveryPhase::Claiming, 0);
-        let place = self.fencer.generate();
-        let epoch_max = self.report().epoch - 1;
-        let fence = self
-            .fencer
-            .fence(place, epoch_max, self.options.take_over)
-            .await?;
+        let History { owners, epoch, .. } = &self.history;
+        // A drained Writer loses nothing by the fence. The token says nothing about any other.
+        let is_drained = self
+            .options
+            .drain
+            .is_some_and(|token| owners.is_only_owner(token.epoch));
+        let take_over = self.options.take_over || is_drained;
+        let fence = self.fencer.fence(owners, *epoch, take_over).await?;
+        self.history.is_settled = true;
+        // The old Writer confirms an object only if it finds no fence after storing it, so this
+        // listing has all that it will ever confirm.
+        self.survey_again(self.history.clone()).await?;
+        self.survey.newest = None;
+        self.scanner.outlines.lock().resize(0);
         let scanner = &self.scanner;
         let fencer = &self.fencer;
         let options = self.options;
-        let report = &self.survey.report;
-        let is_newest =
-            report.is_complete() && report.tail.is_empty() && options.until_ms.is_none();
-        let earlier = Some(self.survey.replay).filter(|_| is_newest);
-        self.survey = survey(scanner, fencer, options, None, self.file.as_ref(), earlier).await?;
         // The objects of a later recovery would contradict this epoch, so report the takeover first.
         fencer.check(&fence).await?;
-        self.check()?;
+        self.check_after_fence()?;
 
         let BucketSurvey {
             listing,
             mut replay,
             report,
+            ..
         } = self.survey;
         let chunks = &scanner.chunks;
         let entropy = &fencer.entropy;
-        let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
+        let epoch = NewEpoch::new(replay.state(), &listing, fence, chunks, &**entropy);
         let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
         repair(chunks, &mut replay, shipped.rebuilt, epoch.at, &**entropy).await?;
         report
             .streams
             .iter()
-            .for_each(|it| replay.state.add_losses(it.stream_id, &it.missing));
-        if options.from_chunks && replay.state.unpaged_chunk_count() > PAGE_CHUNKS_MAX {
-            store_pages(scanner, &mut replay.state, epoch.at, &**entropy).await?;
+            .for_each(|it| replay.state_mut().add_losses(it.stream_id, &it.missing));
+        if options.from_chunks && replay.state().unpaged_chunk_count() > PAGE_CHUNKS_MAX {
+            store_pages(scanner, replay.state_mut(), epoch.at, &**entropy).await?;
         }
         let state = epoch.start(
-            &replay.state,
+            replay.state(),
             shipped.streams,
             chunks,
-            &report,
-            options.release_streams,
+            options.release_streams && options.declared_epoch != Some(replay.state().epoch()),
         )?;
         scanner.start(RecoveryPhase::Writing, 0);
         fencer.check(&fence).await?;
@@ -266,31 +349,69 @@ impl Recovery {
     }
 }
 
-/// Reads the bucket until nothing seems lost, or [`SURVEYS_MAX`] times. The first attempt continues
-/// the `earlier` replay.
+fn new_scanner(
+    source: &RecoverySource,
+    options: Options,
+    progress: watch::Sender<RecoveryProgress>,
+) -> Arc<BucketScanner> {
+    let mut scanner = BucketScanner::of_source(source.clone(), progress);
+    scanner.checks_all_chunks = options.drain.is_some();
+    Arc::new(scanner)
+}
+
+async fn read_history(scanner: &BucketScanner, options: Options) -> Result<History, Error> {
+    let owners = Owners::read(&scanner.chunks).await;
+    let owners = owners.map_err(Error::OwnerFile)?;
+    let Some(token) = options.drain else {
+        return History::choose(owners, options.epoch);
+    };
+    if options.from_chunks || options.until_ms.is_some() || options.epoch.is_some() {
+        return Err(DrainError::Conflict.into());
+    }
+    if !token.is_from(scanner.chunks.names.cluster_id().as_bytes()) {
+        return Err(DrainError::Foreign.into());
+    }
+    let head = drain::find_head(token, &owners)?;
+    History::choose(owners, Some(head))
+}
+
+/// Describes what the bucket lacks of a drain, if a copy may still receive it.
+fn cause_to_wait(opened: Result<&Recovery, &Error>) -> Option<String> {
+    let describe = |error: &Error| error.may_be_copy_lag().then(|| error_chain(error));
+    match opened {
+        Ok(recovery) if drain::needs_intervention(recovery.report()) => None,
+        Ok(recovery) => describe(&recovery.check().err()?),
+        Err(error) => describe(error),
+    }
+}
+
+/// Reads the bucket until nothing seems lost, or [`SURVEYS_MAX`] times. Each attempt continues the
+/// `earlier` replay.
 async fn survey(
     scanner: &BucketScanner,
     fencer: &Fencer,
     options: Options,
     only: Option<&str>,
-    file: Option<&ClusterFile>,
-    mut earlier: Option<Replay>,
+    history: &History,
+    mut earlier: Option<RecoveredLog>,
 ) -> Result<BucketSurvey, Error> {
     let mut attempts = 1;
     loop {
         scanner.start(RecoveryPhase::Listing, 0);
-        let mut listing = BucketListing::new(&scanner.chunks).await?;
+        let mut listing = BucketListing::new(&scanner.chunks, history).await?;
         let entropy = &*fencer.entropy;
         let found = if options.from_chunks {
             rebuild::run(scanner, &mut listing, entropy).await
         } else {
-            match Box::pin(replay::run(scanner, &mut listing, file, earlier.take())).await {
-                Ok(newest) => {
+            match Box::pin(replay::run(scanner, &mut listing, earlier.take())).await {
+                Ok((newest, report)) => {
+                    // A continued replay would not meet the causes of these losses again.
+                    earlier = report.losses.is_empty().then(|| newest.clone());
                     let until_ms = options.until_ms;
                     Box::pin(end::choose(
                         scanner,
                         &mut listing,
-                        newest,
+                        (newest, report),
                         until_ms,
                         only,
                         entropy,
@@ -305,10 +426,19 @@ async fn survey(
         let is_requested = |loss: &Loss| matches!(loss, Loss::GoesBack { .. });
         match found {
             Ok((replay, mut report)) if is_last || report.losses.iter().all(is_requested) => {
-                let epoch_max = listing.epoch_max().max(replay.state.epoch());
-                report.epoch = fencer.successor(file, epoch_max).epoch;
+                report.epoch = replay.state().epoch();
+                let doubt = question_history(scanner, history, replay.state(), report.newest_ms);
+                let doubt = Box::pin(doubt).await?;
+                report.losses.splice(..0, doubt);
+                if only.is_none() {
+                    let unused = std::mem::take(&mut listing.unused_chunks);
+                    report.abandoned =
+                        Box::pin(abandoned::find(scanner, replay.state(), unused)).await?;
+                }
+                report.ends_at_drain = drain::is_at_drain(replay.state(), &report);
                 return Ok(BucketSurvey {
                     listing,
+                    newest: earlier,
                     replay,
                     report,
                 });
@@ -320,10 +450,25 @@ async fn survey(
     }
 }
 
+/// Returns why the applications may have used another history than the one that ends at `end_ms`.
+async fn question_history(
+    scanner: &BucketScanner,
+    history: &History,
+    state: &State,
+    end_ms: u64,
+) -> Result<Option<Loss>, Error> {
+    if history.is_settled {
+        return Ok(history.abandoned_successor());
+    }
+    let epoch = history.epoch;
+    let ancestor = replay::continued_ancestor(scanner, state, end_ms).await?;
+    Ok(ancestor.map(|ancestor| Loss::ContinuedAncestor { ancestor, epoch }))
+}
+
 /// Applies the repairs with the `rebuilt` chunks to the State, as if they were the entry `at`.
 async fn repair(
     store: &ChunkStore,
-    replay: &mut Replay,
+    replay: &mut RecoveredLog,
     mut rebuilt: BTreeMap<ChunkId, Vec<ChunkRef>>,
     at: LogId,
     entropy: &dyn Entropy,
@@ -335,7 +480,7 @@ async fn repair(
         ..
     } in std::mem::take(&mut replay.repairs)
     {
-        let Some(stream) = replay.state.stream(stream_id) else {
+        let Some(stream) = replay.state().stream(stream_id) else {
             continue;
         };
         let mut chunks = Vec::new();
@@ -347,7 +492,7 @@ async fn repair(
             retry(|| store.replacement(stream, (chunks.clone(), is_page), at.index, entropy))
                 .await?;
         replay
-            .state
+            .state_mut()
             .chunks_replaced(at, &command)
             .expect("the section is from this State");
     }

@@ -214,7 +214,7 @@ def error_for(problem):
     message = f"stream {STREAM}: {problem['reason']}: {problem['detail']}"
     # The next round reads the cursor, which shows what an unknown effect or a recovery has left.
     is_in_doubt = problem["effect"] == "UNKNOWN" and problem["reason"] != "DAMAGED"
-    was_recovered = problem["reason"] in ("EPOCH_CHANGED", "AHEAD_OF_STREAM")
+    was_recovered = problem["reason"] in ("EPOCH_CHANGED", "EPOCH_UNKNOWN", "AHEAD_OF_STREAM")
     if problem["retry"] or is_in_doubt or was_recovered:
         return TransientError(message)
     return FatalError(message)

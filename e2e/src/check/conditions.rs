@@ -29,7 +29,7 @@ pub struct StreamContents {
 /// The history of the stream between two recoveries.
 #[derive(Clone, Debug, Default)]
 pub struct Epoch {
-    pub number: u32,
+    pub number: u64,
     pub start: StreamContents,
     pub appends: Vec<Append>,
     pub end: StreamContents,
@@ -64,7 +64,7 @@ pub enum Outcome {
     KeyChanged(u64),
     /// It was refused with this stored value.
     WrongCursor(String),
-    /// It was refused because a recovery has lost its position.
+    /// It was refused because a recovery has lost its position, or that is from another history.
     EpochChanged,
     /// It was refused without effect for another reason.
     Refused,
@@ -97,7 +97,7 @@ impl Append {
     }
 }
 
-/// Checks the epochs of a stream, oldest first.
+/// Checks the epochs of a stream along one line of descent, oldest first.
 #[must_use]
 pub fn check(stream: &str, epochs: &[Epoch]) -> Report {
     let mut report = Report::default();
@@ -246,6 +246,10 @@ impl<'h> EpochChecker<'h, '_> {
         let Some(offset) = self.offset_of(append) else {
             return;
         };
+        if since.epoch > epoch.number || epochs.iter().all(|it| it.number != since.epoch) {
+            let detail = format!("{append:?} is written with a position of another history");
+            self.violate(Rule::Condition, &detail);
+        }
         let later = epochs
             .iter()
             .filter(|it| it.number > since.epoch && it.number <= epoch.number);

@@ -129,6 +129,55 @@ pub(super) async fn set_link(layout: &ClusterLayout, node: u8, up: bool) -> anyh
     batch(Some(&layout.control_plane_namespace()), &line).await
 }
 
+/// Joins the bridges of two clusters, so that their control planes, nodes and Pods reach each other.
+pub(super) async fn connect(one: &ClusterLayout, other: &ClusterLayout) -> anyhow::Result<()> {
+    let link = format!(
+        "link add region type veth peer name region netns {}\n",
+        other.control_plane_namespace()
+    );
+    batch(Some(&one.control_plane_namespace()), &link).await?;
+    for (from, to) in [(one, other), (other, one)] {
+        let plane = from.control_plane_namespace();
+        batch(Some(&plane), "link set region master bridge up\n").await?;
+        batch(Some(&plane), &routes_to(to, "bridge")?).await?;
+        for node in 1..=NODES {
+            batch(Some(&from.node_namespace(node)), &routes_to(to, "eth0")?).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the commands that add routes to another cluster, whose nodes are on the link `device`.
+fn routes_to(other: &ClusterLayout, device: &str) -> anyhow::Result<String> {
+    let family = other.primary_family();
+    let mut lines = format!("route add {} dev {device}\n", family.control_plane());
+    for node in 1..=NODES {
+        let address = family.node(node);
+        writeln!(lines, "route add {address} dev {device}")?;
+        writeln!(lines, "route add {} via {address}", family.pods(node))?;
+    }
+    Ok(lines)
+}
+
+/// Starts or stops dropping the packets from a control plane to the Pods of another cluster.
+pub(super) async fn set_route_to_pods(
+    from: &ClusterLayout,
+    to: &ClusterLayout,
+    up: bool,
+) -> anyhow::Result<()> {
+    let family = to.primary_family();
+    let mut lines = String::new();
+    for node in 1..=NODES {
+        let pods = family.pods(node);
+        if up {
+            writeln!(lines, "route replace {pods} via {}", family.node(node))?;
+        } else {
+            writeln!(lines, "route replace blackhole {pods}")?;
+        }
+    }
+    batch(Some(&from.control_plane_namespace()), &lines).await
+}
+
 /// Removes the network, even if it was only partly created.
 pub(super) async fn remove_network(layout: &ClusterLayout) -> anyhow::Result<()> {
     let mut lines = String::new();

@@ -1,4 +1,4 @@
-//! The table of all scenarios, and the tests that run them on five clusters.
+//! The table of all scenarios, and the tests that run them on six clusters.
 //!
 //! A typical scenario creates its own namespace, appends numbered records, injects a fault, and
 //! then checks the application's table for lost, duplicated or reordered records.
@@ -21,6 +21,7 @@ mod display;
 mod fake_webhooks;
 mod faults;
 mod first_day;
+mod host_programs;
 mod http;
 mod mesh;
 mod metrics;
@@ -28,6 +29,7 @@ mod on_call;
 mod pods;
 mod rbac;
 mod recovery;
+mod regions;
 mod remote;
 pub(crate) mod replicas;
 mod shards;
@@ -235,7 +237,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
     }
     Recovery {
         recovery::writer_is_recovered_from_its_bucket,
-        recovery::writer_fails_over_to_a_lagging_bucket,
+        regions::fifty_subscriptions_fail_over_and_back,
     }
 };
 

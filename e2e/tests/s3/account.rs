@@ -86,7 +86,7 @@ async fn bucket_works_with_pyramid() -> anyhow::Result<()> {
         if passes(contract::check_conditions_on_missing_object(store).boxed_local()).await {
             "ok      conditional writes to a missing object"
         } else {
-            "warning conditional writes to a missing object failed; never delete cluster.json while \
+            "warning conditional writes to a missing object failed; never delete the owner file while \
          a Writer runs"
         },
     );

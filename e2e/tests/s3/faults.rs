@@ -30,7 +30,7 @@ const CHUNKS_PER_STREAM: u64 = 10;
 /// The number of failing requests per 1,000.
 const FAILURES_PER_MILLE: u32 = 300;
 
-/// Shipping a chunk takes a put, a read of its header and a read of `cluster.json`.
+/// Shipping a chunk takes a put, a read of its header and a read of the owner file.
 const CALLS_PER_CHUNK: u64 = 3;
 
 /// The key object of a stream is put and read back.

@@ -7,13 +7,13 @@ use pyramid_e2e::fault_proxy::{HoldPoint, S3Operation};
 use pyramid_e2e::process::log_line;
 use pyramid_e2e::writer::CLUSTER_ID;
 use pyramid_protocol::pb::v1::ChunkLocation;
-use pyramid_storage::{ClusterId, ObjectNames, cluster_file};
+use pyramid_storage::{ClusterId, ObjectNames, owner_file};
 use tokio::time::timeout;
 
 use crate::test_env::{Bucket, DEADLINE, TestEnv, values};
 
 /// The requests of an upload: put the stream key, put the chunk, and read the chunk's header back.
-/// The first request of each process reads `cluster.json`.
+/// The first request of each process reads the owner file.
 const UPLOAD_CALLS: [(S3Operation, PathFilter); 3] = [
     (S3Operation::Put, is_key),
     (S3Operation::Put, is_chunk),
@@ -51,14 +51,14 @@ async fn kill_at_every_call(side: HoldPoint) {
     let mut env = TestEnv::prepare(Bucket::http().await, 21).await.unwrap();
     let store = env.bucket.open().await;
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER_ID)).unwrap();
-    // After the probe of the store, the first object of a new cluster is `cluster.json`.
+    // After the probe of the store, the first object of a new cluster is the owner file.
     env.proxy
-        .hold_next(S3Operation::Put, |path| path.contains("cluster.json"), side);
+        .hold_next(S3Operation::Put, |path| path.contains("/o/"), side);
     env.start().await.unwrap();
     timeout(DEADLINE, env.proxy.wait_until_held())
         .await
-        .expect("the Writer puts cluster.json");
-    let is_there = cluster_file::read(&*store, &names).await.is_ok();
+        .expect("the Writer puts the owner file");
+    let is_there = owner_file::read(&*store, &names, 0).await.is_ok();
     assert_eq!(is_there, side == HoldPoint::After);
     env.kill_writer().await.unwrap();
     env.proxy.release();
@@ -111,7 +111,7 @@ async fn kill_at_every_call(side: HoldPoint) {
         } else if names.parse_snapshot(&object.key).is_none()
             && names.parse_archive(&object.key).is_none()
         {
-            assert_eq!(object.key, names.cluster_file());
+            assert_eq!(object.key, names.owner_file(0));
         }
     }
     let mut live = BTreeSet::new();

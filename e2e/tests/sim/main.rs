@@ -20,8 +20,9 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    ConditionEvent, Fault, IncidentCounts, RunReport, Scenario, ShardEvent, churn, cold_stream,
-    conditions, failover, handovers, idle_hour, shards, simulate, simulate_with, stalls,
+    ConditionEvent, Fault, IncidentCounts, RegionEvent, RunReport, Scenario, ShardEvent, churn,
+    cold_stream, conditions, failover, handovers, idle_hour, regions, shards, simulate,
+    simulate_with, stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -38,6 +39,9 @@ const VOLUME_LOSS_SEEDS: u64 = 6;
 
 /// The default number of seeds with a replicated bucket.
 const FAILOVER_SEEDS: u64 = 2;
+
+/// The default number of seeds with two regions. Any two in a row have every kind of incident.
+const REGION_SEEDS: u64 = 2;
 
 /// The default number of seeds with shards. Any four in a row have every variant of the run.
 const SHARD_SEEDS: u64 = 4;
@@ -352,6 +356,26 @@ fn lagging_copies_and_earlier_times_leave_no_hole() {
     );
 }
 
+/// `REGIONS` sets the number of seeds. Even ones share a bucket, and odd ones replicate it.
+#[test]
+fn consumers_are_exact_or_halted_across_regions() {
+    let from = env_number("FROM").unwrap_or(1);
+    let seeds = env_number("REGIONS").unwrap_or(REGION_SEEDS);
+    if seeds == 1 {
+        print_logs();
+    }
+    let mut missing = RegionEvent::ALL.to_vec();
+    for seed in from..from + seeds {
+        let events = regions(seed).unwrap();
+        log_line(&format!("regions, seed {seed}: {events:?}"));
+        missing.retain(|event| !events.contains(event));
+    }
+    assert!(
+        missing.is_empty() || seeds < REGION_SEEDS,
+        "too quiet: no {missing:?}"
+    );
+}
+
 /// `ROTATIONS` sets the number of seeds. Odd ones have three replicas.
 #[test]
 fn leaked_keys_open_nothing_after_rotations_under_load() {
@@ -472,10 +496,10 @@ fn idle_writer_only_archives_heartbeats() {
     for seed in long_run_seeds() {
         let calls = idle_hour(seed).unwrap();
         // The Writer scans for orphans, lost snapshots and lost archive objects hourly, and reads
-        // cluster.json every 5 s.
+        // the owner file every 5 s. It lists the owner files every minute.
         // Each sweep also reads the index pages, of which each stream has at most one here.
-        // A heartbeat is uploaded and read back, and then cluster.json is read.
-        let most = 2 * (6 + 2) + 12 * 73 + 3 * 18;
+        // A heartbeat is uploaded and read back, and then the owner file is read.
+        let most = 2 * (6 + 2) + (12 + 1) * 73 + 3 * 18;
         assert!(
             calls <= most,
             "seed {seed}: {calls} calls of the object store"

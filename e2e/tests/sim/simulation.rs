@@ -19,7 +19,7 @@
 //! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
 //! `failover`, recovers from copies of the bucket that lag, and a fourth splits a stream into
 //! `shards` while everything around them fails. In a fifth, clients compete with `conditions` and
-//! cursors.
+//! cursors. The sixth moves a Writer between two `regions`.
 
 mod admin;
 mod application;
@@ -41,6 +41,7 @@ mod plan;
 mod pusher;
 mod reconciler;
 mod recovery_point;
+mod regions;
 mod replicas;
 mod requests;
 mod retention;
@@ -74,6 +75,8 @@ use self::conditions::ConditionEvents;
 use self::failover::FailoverStats;
 use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
+pub(crate) use self::regions::RegionEvent;
+use self::regions::RegionEvents;
 pub(crate) use self::shards::ShardEvent;
 use self::shards::ShardReport;
 pub(crate) use self::sim_env::IncidentCounts;
@@ -242,6 +245,11 @@ pub(crate) fn conditions(seed: u64) -> anyhow::Result<ConditionEvents> {
 /// Runs the [`mod@failover`] simulation for this seed.
 pub(crate) fn failover(seed: u64) -> anyhow::Result<FailoverStats> {
     run_simulated(seed, Box::pin(failover::failover(seed)))
+}
+
+/// Runs the [`mod@regions`] simulation for this seed.
+pub(crate) fn regions(seed: u64) -> anyhow::Result<RegionEvents> {
+    run_simulated(seed, Box::pin(regions::regions(seed)))
 }
 
 /// Runs the [`mod@stalls`] simulation for this seed.

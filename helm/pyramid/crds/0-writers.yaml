@@ -1426,10 +1426,13 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              drainToken:
+                description: "The token with which a recovery checks a planned move: append \",drain=\" and this value to the annotation pyramid.dev/recover of the new Writer. Unset until the drain is archived."
+                type: string
               epoch:
                 description: >-
-                  The epoch of the log, which increases with each recovery. Unset until the
-                  Writer has been bootstrapped.
+                  The epoch of the log, which names its history. Each recovery starts a new one.
+                  Unset until the Writer has been bootstrapped.
                 format: int64
                 type: integer
               featureLevel:
@@ -1564,6 +1567,12 @@ spec:
                   The result of the most recent recovery, from the bucket or from a surviving
                   replica.
                 properties:
+                  endedAtDrain:
+                    default: false
+                    description: >-
+                      Whether a recovery from the bucket has ended at a drain. Otherwise, the old
+                      Writer may have acknowledged later appends, which are lost.
+                    type: boolean
                   streamCount:
                     description: The number of recovered streams.
                     format: int32

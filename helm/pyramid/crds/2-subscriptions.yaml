@@ -89,6 +89,14 @@ spec:
                   shards: 1
                 description: Configures how records are delivered to Pods.
                 properties:
+                  archivedOnly:
+                    description: >-
+                      Delivers a record only once it is archived in the object store, so that a
+                      recovery from that bucket never halts the Subscription. This adds about one archive
+                      interval of latency, and delivery waits while the store is down. A recovery still
+                      loses acknowledged appends that were not archived, unless an outbox, a relay or an
+                      import resends them.
+                    type: boolean
                   maxPushBytes:
                     description: >-
                       The maximum size of the records in one push, in bytes, without the overhead of
@@ -213,7 +221,7 @@ spec:
                     epoch:
                       description: The epoch of the application's position, as in status.streams.
                       format: int64
-                      maximum: 4294967295
+                      maximum: 9007199254740991
                       minimum: 0
                       type: integer
                     key:
@@ -254,7 +262,7 @@ spec:
                         epoch:
                           description: The current epoch of the stream.
                           format: int64
-                          maximum: 4294967295
+                          maximum: 9007199254740991
                           minimum: 0
                           type: integer
                         offset:
@@ -333,7 +341,8 @@ spec:
                     default: Earliest
                     description: >-
                       Earliest starts at the oldest retained record. Latest starts at the end of the
-                      Stream as of the time when a pusher first queries the application.
+                      Stream as of the time when a pusher first queries the application. With
+                      delivery.archivedOnly, that is the end of the archived records.
                     enum:
                     - Earliest
                     - Latest
@@ -553,6 +562,59 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              divergences:
+                description: >-
+                  Up to 64 Streams in which the application has applied records that a recovery
+                  has lost. The command pyramid sub halted lists and moves them.
+                items:
+                  description: >-
+                    The positions of one epoch that a Stream does not contain, of all shards and
+                    Pods together.
+                  properties:
+                    acceptedOffset:
+                      description: The offset of the furthest position.
+                      format: int64
+                      type: integer
+                    epoch:
+                      description: The epoch of the positions.
+                      format: int64
+                      type: integer
+                    name:
+                      description: The name of the Stream.
+                      type: string
+                    namespace:
+                      description: The namespace of the Stream.
+                      type: string
+                    resumeEpoch:
+                      description: >-
+                        The current epoch, in which the application can continue at safeOffset. Absent
+                        if that offset is unknown or trimmed.
+                      format: int64
+                      type: integer
+                    safeOffset:
+                      description: >-
+                        The offset of the first record that was applied and then lost. Absent if it is
+                        unknown, because the Writer does not descend from that epoch.
+                      format: int64
+                      type: integer
+                    streamID:
+                      description: The stream id of the positions.
+                      format: int64
+                      type: integer
+                  required:
+                  - acceptedOffset
+                  - epoch
+                  - name
+                  - namespace
+                  - streamID
+                  type: object
+                maxItems: 64
+                type: array
+                x-kubernetes-list-type: atomic
+              divergencesOmitted:
+                description: The number of entries that did not fit in divergences. Absent if all did.
+                format: int64
+                type: integer
               lagRecords:
                 description: >-
                   The number of records that the application has not accepted yet, summed over

@@ -4,6 +4,7 @@
 //! ([`plan`](mod@plan)) and executes it ([`act`]). When no step is left, it updates the [`status`].
 
 mod act;
+mod approval;
 mod children;
 mod dry_run;
 mod error;
@@ -339,13 +340,13 @@ impl WriterReconciler {
             } else {
                 executor.update_status(&step).await?;
             }
-            return Ok(self.requeue(&step));
+            return Ok(self.requeue(&step, observed.is_draining()));
         }
         Ok(Action::requeue(self.context.settings.waits.progress()))
     }
 
     /// Returns when to reconcile again if no watch event arrives.
-    fn requeue(&self, step: &WriterAction) -> Action {
+    fn requeue(&self, step: &WriterAction, is_draining: bool) -> Action {
         let waits = self.context.settings.waits;
         if step == &WriterAction::Deleted {
             return Action::await_change();
@@ -355,8 +356,13 @@ impl WriterReconciler {
         let is_idle = matches!(
             step,
             WriterAction::Stable | WriterAction::Stall(_) | WriterAction::Wait(WaitReason::Resume)
-        ) && step != &WriterAction::Stall(StallReason::QuorumLost);
-        let wait = if is_idle {
+        );
+        // These outages can end without an event: a replica returns, or a key reaches the Pod.
+        let is_outage = matches!(
+            step,
+            WriterAction::Stall(StallReason::QuorumLost | StallReason::PrefixInUse)
+        );
+        let wait = if is_idle && !is_outage && !is_draining {
             waits.stats()
         } else {
             waits.progress()

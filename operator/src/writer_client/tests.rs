@@ -94,6 +94,13 @@ impl Admin for FakeAdmin {
         unexpected_call()
     }
 
+    async fn discard_epoch(
+        &self,
+        _: Request<pb::DiscardEpochRequest>,
+    ) -> Result<Response<pb::DiscardEpochResponse>, Status> {
+        unexpected_call()
+    }
+
     async fn confirm_kek(
         &self,
         _: Request<pb::ConfirmKekRequest>,
@@ -617,7 +624,7 @@ fn page_with_longest_names_fits_the_limit() {
     let stream = pb::StreamInfo {
         name: name.clone(),
         stream_id: u64::MAX,
-        epoch: u32::MAX,
+        epoch: u64::MAX,
         first_offset: u64::MAX,
         next_offset: u64::MAX,
         shipped_offset: u64::MAX,
@@ -635,6 +642,7 @@ fn page_with_longest_names_fits_the_limit() {
         has_forgotten_producers: true,
         cursor_count: u64::MAX,
         has_lost_cursors: true,
+        archived_offset: None,
     };
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),

@@ -259,7 +259,8 @@ fn handle_wrong_offset(
 }
 
 /// Returns whether an application that is at `actual` instead of `base` has only advanced, as after
-/// a lost response or the push of another pusher.
+/// a lost response or the push of another pusher. The next read refuses a higher epoch if it is from
+/// another history.
 pub(crate) fn has_advanced(base: Position, actual: Position) -> bool {
     actual.stream_id == base.stream_id && actual.epoch >= base.epoch && actual.offset >= base.offset
 }
@@ -283,11 +284,13 @@ pub(crate) struct StreamView {
     /// The id of the stream that currently has the name.
     pub(crate) stream_id: StreamId,
     /// The current epoch.
-    pub(crate) epoch: u32,
+    pub(crate) epoch: u64,
     /// The offset of the oldest retained record.
     pub(crate) first_offset: Offset,
     /// The offset of the next record.
     pub(crate) next_offset: Offset,
+    /// The end of the archived records, or `None` until the stream and its epoch are archived.
+    pub(crate) archived_offset: Option<Offset>,
 }
 
 impl StreamView {
@@ -319,6 +322,7 @@ impl TryFrom<&pb::StreamInfo> for StreamView {
             epoch,
             first_offset: Offset::new(first_offset),
             next_offset: position.offset,
+            archived_offset: info.archived_offset.map(Offset::new),
         })
     }
 }
@@ -333,7 +337,7 @@ pub(crate) mod tests {
         position_in_epoch(1, offset)
     }
 
-    pub(crate) fn position_in_epoch(epoch: u32, offset: u64) -> Position {
+    pub(crate) fn position_in_epoch(epoch: u64, offset: u64) -> Position {
         Position {
             stream_id: StreamId::new(7).unwrap(),
             epoch,
@@ -670,6 +674,7 @@ pub(crate) mod tests {
 
     pub(crate) fn stream() -> StreamView {
         StreamView {
+            archived_offset: None,
             stream_id: StreamId::new(7).unwrap(),
             epoch: 2,
             first_offset: Offset::new(5),

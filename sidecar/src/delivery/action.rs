@@ -10,6 +10,7 @@ use pyramid_protocol::{Offset, Position, StreamId};
 use pyramid_runtime::Entropy;
 use tokio::time::Instant;
 
+use super::archive::{ArchiveGoal, ArchiveOutcome};
 use super::halt::{Halt, HaltReason};
 use super::resolver::ShardFault;
 use super::settings::StreamSettings;
@@ -28,7 +29,7 @@ pub(super) struct Inputs<'a> {
     pub(super) has_lease: bool,
     pub(super) has_retry_slot: bool,
     /// The stream id and epoch that all shards of the stream have entered.
-    pub(super) open_gate: Option<(StreamId, u32)>,
+    pub(super) open_gate: Option<(StreamId, u64)>,
     /// Whether a stream is waiting for memory to read into.
     pub(super) is_memory_contended: bool,
     /// The limits that the application and the free memory set for the next push.
@@ -74,6 +75,8 @@ pub(super) enum Action {
     },
     /// Appends the copy of a rejected record, and waits until it is durable.
     Park(Rejection, pb::AppendRequest),
+    /// Waits for a limited time until a position is archived.
+    AwaitArchive(ArchiveGoal),
     /// Fetches the leader's view of the stream.
     Fetch(Purpose),
     /// Lets the Writer judge the position of a halt again.
@@ -118,6 +121,7 @@ impl Action {
             | Self::Read(_)
             | Self::Acquire(Slot::Park { .. })
             | Self::Park(..)
+            | Self::AwaitArchive(_)
             | Self::Fetch(_)
             | Self::Probe(_) => WaitCause::Writer,
         }
@@ -133,6 +137,7 @@ pub(super) enum Event {
     Acquired(Slot),
     Pushed(FinishedPush),
     Parked(Rejection, Result<pb::Appended, Refusal>),
+    Archived(ArchiveGoal, Result<ArchiveOutcome, String>),
     Fetched(Purpose, StreamView),
     Probed(Probe),
     Resolved(Result<Position, ShardFault>),

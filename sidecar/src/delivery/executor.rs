@@ -8,19 +8,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use pyramid_client::{AppendSession, append, read};
-use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use pyramid_client::{AppendSession, append, connection, read};
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Position, StreamName};
-use pyramid_runtime::Reservation;
+use pyramid_runtime::{Backoff, Reservation};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::action::{Action, Event, FinishedPush, Probe, Push, Slot};
+use super::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
 use super::context::WorkerContext;
 use super::machine::Delivery;
 use super::shard_group::GroupClient;
 use crate::application::negotiation::PushSummary;
 use crate::memory::PushReservation;
+
+/// The pauses between the queries of a wait for the archive. A pusher may not read its parking stream,
+/// so it has to poll.
+const ARCHIVE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+
+/// A longer wait for the archive is reported, and then repeated.
+const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Performs the actions of one delivery.
 pub(super) struct Executor {
@@ -96,6 +104,10 @@ impl Executor {
             }
             Action::Park(rejection, request) => {
                 Event::Parked(rejection, Box::pin(self.append(request)).await)
+            }
+            Action::AwaitArchive(goal) => {
+                let outcome = Box::pin(self.await_archive(&goal)).await;
+                Event::Archived(goal, outcome)
             }
             Action::Fetch(purpose) => {
                 let stream = Box::pin(self.shared.stream_view(&self.stream)).await;
@@ -189,6 +201,27 @@ impl Executor {
         };
         let session = AppendSession::new(self.shared.reads.context().client.clone(), options);
         session.append(request).await.await
+    }
+
+    async fn await_archive(&self, goal: &ArchiveGoal) -> Result<ArchiveOutcome, String> {
+        let client = &self.shared.reads.context().client;
+        let deadline = Instant::now() + ARCHIVE_WAIT_MAX;
+        let mut backoff = ARCHIVE_BACKOFF;
+        while Instant::now() < deadline {
+            sleep(backoff.next_delay()).await;
+            let stream = goal.stream.clone();
+            let outcome = match client.get_stream(pb::GetStreamRequest { stream }).await {
+                Ok(stream) => goal.outcome(&stream),
+                Err(connection::Error::Refused(it)) if it.reason() == Reason::NotFound => {
+                    Some(ArchiveOutcome::MayBeLost)
+                }
+                Err(error) => return Err(error.to_string()),
+            };
+            if let Some(outcome) = outcome {
+                return Ok(outcome);
+            }
+        }
+        Err(ARCHIVE_IS_LATE.to_owned())
     }
 
     async fn probe(&self, position: Position) -> Probe {

@@ -52,14 +52,15 @@ pub(crate) enum HaltReason {
     /// The Writer was recovered with data loss, and the application is past the surviving records.
     EpochChanged {
         stored: Position,
-        /// The offset up to which the older epoch is still valid, if known.
+        /// The offset up to which the stored epoch is still valid. It is unknown if that epoch is
+        /// from another history.
         safe: Option<Offset>,
     },
     /// The Writer was recovered with data loss, and another shard is past the surviving records.
     SiblingPastLoss {
         /// The position of that shard.
         past: Position,
-        safe: Offset,
+        safe: Option<Offset>,
     },
     /// The handler or its positions do not fit the subscription's shards.
     Shards(ShardFault),
@@ -91,6 +92,14 @@ pub(crate) enum HaltReason {
 }
 
 impl HaltReason {
+    /// Returns whether a recovery has lost the trim or the deletion that caused this halt.
+    pub(crate) fn is_undone(&self, stream: StreamView) -> bool {
+        let (Self::Trimmed { stored } | Self::StreamRecreated { stored, .. }) = self else {
+            return false;
+        };
+        stored.stream_id == stream.stream_id && stored.offset >= stream.first_offset
+    }
+
     /// Returns the state to report for this halt.
     pub(crate) fn state(&self) -> PushState {
         match self {
@@ -137,10 +146,10 @@ impl HaltedShards {
         let after = |offset: Offset| offset.get().saturating_add(1)..u64::MAX;
         let (stored, offsets) = match *halt {
             HaltReason::StreamRecreated { stored, .. } => (stored, 0..u64::MAX),
-            HaltReason::EpochChanged { stored, safe } => {
-                (stored, after(safe.unwrap_or(stream.next_offset)))
+            HaltReason::EpochChanged { stored, safe }
+            | HaltReason::SiblingPastLoss { past: stored, safe } => {
+                (stored, safe.map_or(0..u64::MAX, after))
             }
-            HaltReason::SiblingPastLoss { past, safe } => (past, after(safe)),
             HaltReason::Trimmed { stored } => (stored, 0..stream.first_offset.get()),
             HaltReason::RecordsLost { stored, end } => (stored, stored.offset.get()..end.get()),
             HaltReason::AheadOfStream { stored, next } => (stored, after(next)),
@@ -180,7 +189,7 @@ pub(crate) enum RefusalAction {
 pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> RefusalAction {
     match refusal.reason() {
         Reason::Trimmed => RefusalAction::Halt(HaltReason::Trimmed { stored }),
-        Reason::EpochChanged => {
+        Reason::EpochChanged | Reason::EpochUnknown => {
             let safe = match refusal.detail {
                 Some(Detail::SafeOffset(safe)) => Some(Offset::new(safe)),
                 _ => None,
@@ -201,7 +210,6 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
         | Reason::NotFound
         | Reason::Closed
         | Reason::WrongOffset
-        | Reason::EpochAhead
         | Reason::ProducerFenced
         | Reason::OutOfOrder
         | Reason::UnknownProducer
@@ -234,21 +242,10 @@ pub(crate) fn check_against_leader(stored: Position, stream: StreamView) -> Opti
             now: stream.stream_id,
         });
     }
-    if stored.epoch > stream.epoch {
-        // The leader does not know this epoch yet.
-        return None;
-    }
-    if stored.offset > stream.next_offset {
-        return Some(if stored.epoch < stream.epoch {
-            HaltReason::EpochChanged { stored, safe: None }
-        } else {
-            HaltReason::AheadOfStream {
-                stored,
-                next: stream.next_offset,
-            }
-        });
-    }
-    None
+    // Only a read can judge a position of another epoch.
+    let next = stream.next_offset;
+    (stored.epoch == stream.epoch && stored.offset > next)
+        .then_some(HaltReason::AheadOfStream { stored, next })
 }
 
 #[cfg(test)]
@@ -270,12 +267,16 @@ mod tests {
                 stored: position_at(4)
             })
         );
-        for (detail, safe) in [
-            (Some(Detail::SafeOffset(3)), Some(Offset::new(3))),
-            (None, None),
+        for (reason, detail, safe) in [
+            (
+                Reason::EpochChanged,
+                Some(Detail::SafeOffset(3)),
+                Some(Offset::new(3)),
+            ),
+            (Reason::EpochUnknown, None, None),
         ] {
             assert_eq!(
-                classify_refused_read(position_at(4), &refusal(Reason::EpochChanged, detail)),
+                classify_refused_read(position_at(4), &refusal(reason, detail)),
                 RefusalAction::Halt(HaltReason::EpochChanged {
                     stored: position_at(4),
                     safe
@@ -317,16 +318,9 @@ mod tests {
                     next: Offset::new(20),
                 }),
             ),
-            // The next read checks the position against the safe offset.
+            // The next read judges a position of another epoch.
             (position_in_epoch(1, 20), None),
-            (
-                position_in_epoch(1, 21),
-                Some(HaltReason::EpochChanged {
-                    stored: position_in_epoch(1, 21),
-                    safe: None,
-                }),
-            ),
-            // The leader does not know this epoch yet.
+            (position_in_epoch(1, 21), None),
             (position_in_epoch(3, 21), None),
             (
                 replaced,

@@ -88,15 +88,11 @@ fn cause(halt: &HaltReason) -> String {
             format!("the application is at {stored}, but the stream was recreated with id {now}")
         }
         HaltReason::EpochChanged { stored, safe } => {
-            let lost = match safe {
-                Some(offset) => format!("from offset {offset} on"),
-                None => "before that position".to_owned(),
-            };
-            format!("the application is at {stored}, but the Writer has lost records {lost}")
+            format!("the application is at {stored}, but {}", loss(*safe))
         }
         HaltReason::SiblingPastLoss { past, safe } => format!(
-            "this shard waits for another one, which is at {past}, although the Writer has lost \
-             records from offset {safe} on"
+            "this shard waits for another one, which is at {past}, although {}",
+            loss(*safe)
         ),
         HaltReason::Shards(fault) => fault.to_string(),
         HaltReason::Trimmed { stored } => {
@@ -113,6 +109,13 @@ fn cause(halt: &HaltReason) -> String {
         HaltReason::Rejected { offset, reason, .. } => {
             format!("the application rejected the record at offset {offset}: {reason}")
         }
+    }
+}
+
+fn loss(safe: Option<Offset>) -> String {
+    match safe {
+        Some(offset) => format!("the Writer has lost records from offset {offset} on"),
+        None => "the Writer has another history, and the fork point is unknown".to_owned(),
     }
 }
 
@@ -169,9 +172,13 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             by_hand("decide what to do with the old records"),
             Some(Offset::START),
         ),
-        HaltReason::EpochChanged { stored, safe } => (stored, by_hand("undo their effects"), safe),
-        HaltReason::SiblingPastLoss { past, safe } => {
-            (past, by_hand("undo their effects"), Some(safe))
+        HaltReason::EpochChanged { stored, safe }
+        | HaltReason::SiblingPastLoss { past: stored, safe } => {
+            let change = match safe {
+                Some(_) => "undo their effects",
+                None => "if this is the right Writer, undo back to an OFFSET that both share",
+            };
+            (stored, by_hand(change), safe)
         }
         HaltReason::Shards(ShardFault::TooFew(count)) => {
             let scale = command("scale", subscription, &format!(" --shards {count}"));
@@ -261,6 +268,7 @@ mod tests {
             epoch: 2,
             first_offset,
             next_offset,
+            archived_offset: None,
         });
         halt_message(
             &key,
@@ -418,6 +426,7 @@ mod tests {
             epoch: 2,
             first_offset,
             next_offset,
+            archived_offset: None,
         };
         let positions = [3, 4, 5, 9, 10, 30].map(|offset| at(1, offset));
         let positions = [&positions[..], &[at(2, 4), at(2, 12)]].concat();
@@ -439,7 +448,7 @@ mod tests {
             (
                 HaltReason::SiblingPastLoss {
                     past: at(1, 30),
-                    safe,
+                    safe: Some(safe),
                 },
                 "4, 5",
                 "8:1:10 --through 30 --to 8:2:9",

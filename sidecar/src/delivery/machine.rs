@@ -182,6 +182,7 @@ impl Delivery {
             Event::Acquired(Slot::Park { rejection, .. }) => self.park(rejection, inputs),
             Event::Pushed(push) => self.handle_push(push, inputs),
             Event::Parked(rejection, result) => self.handle_parked(rejection, result, inputs),
+            Event::Archived(goal, result) => self.handle_archived(&goal, result, inputs),
             Event::Probed(probe) => self.handle_probe(probe, inputs),
             Event::Surveyed(halt, positions) => self.handle_survey(halt, &positions),
         };
@@ -275,6 +276,9 @@ impl Delivery {
         }
         // A rejection from before a retry must not halt the stream after it.
         self.take_unparked();
+        if latest.archived_only != before.archived_only {
+            self.release_buffer();
+        }
         if latest.retry_token != before.retry_token {
             self.omissions.reset_count();
         }
@@ -317,7 +321,7 @@ impl Delivery {
             Purpose::RefusedRead { halt, message } => {
                 self.judge_refusal(halt, message, stream, inputs)
             }
-            Purpose::Review(reason) => self.move_or_advise(reason, stream),
+            Purpose::Review(reason) => self.move_or_advise(reason, stream, inputs),
         }
     }
 

@@ -2,10 +2,12 @@
 //!
 //! The worker appends the copy, waits until it is durable, and only then moves the application past
 //! the record. A crash in between parks the record again, with the same `parked-position`.
+//! With `archived_only`, it also waits until the copy is archived.
 
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken, Records};
 
+use super::archive::{ArchiveGoal, ArchiveOutcome};
 use crate::subscribed_stream::SubscribedStream;
 
 /// The header with a parked record's source position. It also marks the record as a copy.
@@ -155,6 +157,8 @@ pub(crate) struct OmissionTracker {
     run: Option<ParkedRun>,
     /// The application's next record, if it is being omitted.
     pending: Option<(Position, Omission)>,
+    /// The end of the last parked copy, until it is known to be archived.
+    unarchived_copy: Option<ArchiveGoal>,
     /// Whether this pusher has seen the start of the run, so that no other Pod's count applies.
     has_accepted: bool,
     /// Whether another pusher may have held the lease since the last position.
@@ -175,6 +179,25 @@ impl OmissionTracker {
     /// Records that the application is about to be moved past the record at `at`.
     pub(crate) fn start(&mut self, at: Position, omission: Omission) {
         self.pending = Some((at, omission));
+    }
+
+    /// Records that the record at `at` has a durable copy.
+    pub(super) fn record_copy(&mut self, at: Position, copy: ArchiveGoal) {
+        self.start(at, Omission::Parked);
+        self.unarchived_copy = Some(copy);
+    }
+
+    /// Returns the offset of the record that is being parked and its copy, unless that is archived.
+    pub(super) fn unarchived_copy(&self) -> Option<(Offset, &ArchiveGoal)> {
+        let (at, _) = self.pending.filter(|(_, how)| *how == Omission::Parked)?;
+        Some((at.offset, self.unarchived_copy.as_ref()?))
+    }
+
+    /// Ends the wait for that copy. If it may be lost, the record is pushed and parked again.
+    pub(super) fn settle_copy(&mut self, outcome: ArchiveOutcome) {
+        self.unarchived_copy = None;
+        self.pending
+            .take_if(|_| outcome == ArchiveOutcome::MayBeLost);
     }
 
     /// Records that the application has accepted records.

@@ -7,6 +7,7 @@ use pyramid_protocol::pb::v1::{self as pb, StartFrom};
 use pyramid_protocol::{Offset, Position};
 use tokio::time::Instant;
 
+use crate::application::negotiation::{StreamView, first_position};
 use crate::delivery::halt::HaltReason;
 use crate::delivery::parking::{ParkedRun, ParkingTarget};
 use crate::delivery::skips::Skips;
@@ -27,6 +28,7 @@ pub(crate) struct StreamSettings {
     pub(crate) stream_id: u64,
     pub(crate) start_from: StartFrom,
     pub(crate) paused: bool,
+    pub(crate) archived_only: bool,
     pub(crate) push_timeout: Duration,
     pub(crate) skips: Skips,
     pub(crate) retry_token: String,
@@ -59,6 +61,7 @@ impl StreamSettings {
                 StartFrom::Earliest | StartFrom::Unspecified => StartFrom::Earliest,
             },
             paused: assignment.paused,
+            archived_only: assignment.archived_only,
             push_timeout: match assignment.push_timeout_ms {
                 0 => default_timeout,
                 ms => Duration::from_millis(ms.into()),
@@ -76,6 +79,21 @@ impl StreamSettings {
             }),
             parked_records: assigned.parked_records,
         })
+    }
+
+    /// Returns the start of an application without a position. It may have to be archived first.
+    pub(crate) fn start_in(&self, mut stream: StreamView) -> Position {
+        if self.archived_only
+            && let Some(archived) = stream.archived_offset
+        {
+            stream.next_offset = archived.max(stream.first_offset);
+        }
+        first_position(self.start_from, stream)
+    }
+
+    /// Returns whether the application may not store this offset in the stream's current epoch yet.
+    pub(crate) fn awaits_archive(&self, stream: StreamView, offset: Offset) -> bool {
+        self.archived_only && stream.archived_offset.is_none_or(|end| end < offset)
     }
 
     /// Returns whether the configuration has changed, as opposed to the pusher's own progress.

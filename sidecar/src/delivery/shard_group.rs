@@ -20,7 +20,8 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::application::cursor_request::{self, Reply};
-use crate::application::negotiation::{StreamView, first_position};
+use crate::application::negotiation::StreamView;
+use crate::delivery::archive::ARCHIVE_IS_LATE;
 use crate::delivery::context::WorkerContext;
 use crate::delivery::halt::{HaltReason, RefusalAction, classify_refused_read};
 use crate::delivery::resolver::{Resolver, ShardFault, SplitMarkers, Step, split_positions};
@@ -73,14 +74,14 @@ struct Cache {
     generation: u64,
     markers: SplitMarkers,
     /// The stream id and epoch for which the gate is open.
-    open: Option<(StreamId, u32)>,
+    open: Option<(StreamId, u64)>,
     /// The last survey and its time. Halted shards would otherwise each query all others.
     survey: Option<(Instant, Survey)>,
 }
 
 impl ShardGroup {
     /// Returns the stream id and epoch that all shards have entered.
-    pub(crate) fn open_gate(&self) -> Option<(StreamId, u32)> {
+    pub(crate) fn open_gate(&self) -> Option<(StreamId, u64)> {
         self.cache.lock().open
     }
 
@@ -138,8 +139,12 @@ pub(crate) enum Gate {
     Open,
     /// A position has changed during the attempt.
     Changed,
-    /// The shard at `past` has applied records from offset `safe` on, which are lost.
-    Closed { past: Position, safe: Offset },
+    /// The shard at `past` has applied records from offset `safe` on, which are lost. That offset is
+    /// unknown if the shard is in another history.
+    Closed {
+        past: Position,
+        safe: Option<Offset>,
+    },
     /// The position of a shard is unknown.
     Fault(ShardFault),
 }
@@ -162,9 +167,9 @@ impl GroupClient {
         let found = self.search(self.key.cursor.shard, None).await?;
         if let (Ok(found), Some((stream_id, epoch))) = (found, open)
             && found.stream_id == stream_id
-            && found.epoch < epoch
+            && found.epoch != epoch
         {
-            // The database was restored while this worker did not look at it.
+            // The database was restored or has entered another epoch without this worker.
             self.group.forget();
         }
         Ok(self.group.explain(self.key.cursor.shard, found))
@@ -204,8 +209,8 @@ impl GroupClient {
             Err(fault) => return Ok(Gate::Fault(fault)),
         };
         for past in furthest_per_epoch(&outdated) {
-            if let Some(safe) = self.safe_offset_before(past, stream).await? {
-                return Ok(Gate::Closed { past, safe });
+            if let Some(closed) = self.check_survival(past, stream).await? {
+                return Ok(closed);
             }
         }
         // A late push of the old epoch fails from now on, because its base has changed.
@@ -363,7 +368,10 @@ impl GroupClient {
 
     async fn start(&self) -> Result<Reply, String> {
         let stream = self.shared.stream_view(&self.key.cursor.stream).await?;
-        let next = first_position(self.settings.borrow().start_from, stream);
+        let next = self.settings.borrow().start_in(stream);
+        if self.settings.borrow().awaits_archive(stream, next.offset) {
+            return Err(ARCHIVE_IS_LATE.to_owned());
+        }
         let request = cursor_request::empty(&self.key.with_shard(Shard::WHOLE), None, next);
         self.send(pb::PushRequest {
             stream_next_offset: stream.next_offset.get(),
@@ -397,7 +405,7 @@ impl GroupClient {
         &self,
         shard: Shard,
         stored: Position,
-        epoch: u32,
+        epoch: u64,
     ) -> Result<bool, String> {
         let next = Position { epoch, ..stored };
         let request = cursor_request::empty(&self.key.with_shard(shard), Some(stored), next);
@@ -405,12 +413,12 @@ impl GroupClient {
         Ok(reply == Reply::Accepted || reply == Reply::Stored(Some(next)))
     }
 
-    /// Returns the safe offset of the epoch of `position`, if the position is past it.
-    async fn safe_offset_before(
+    /// Returns a closed gate if `position` is past its safe offset, or in another history.
+    async fn check_survival(
         &self,
         position: Position,
         stream: StreamView,
-    ) -> Result<Option<Offset>, String> {
+    ) -> Result<Option<Gate>, String> {
         let reads = self.shared.reads.context();
         let mut reader = reads.read_one(&self.key.cursor.stream, position);
         let refusal = match timeout(self.shared.timing.call_timeout, reader.next()).await {
@@ -425,11 +433,15 @@ impl GroupClient {
             }
         };
         match classify_refused_read(position, &refusal) {
-            RefusalAction::Halt(HaltReason::EpochChanged {
-                safe: Some(safe), ..
-            }) => Ok(Some(safe)),
-            // The Writer checks the epoch first. These halts concern only their own shard.
-            RefusalAction::Halt(HaltReason::Trimmed { .. } | HaltReason::RecordsLost { .. }) => {
+            RefusalAction::Halt(HaltReason::EpochChanged { safe, .. }) => Ok(Some(Gate::Closed {
+                past: position,
+                safe,
+            })),
+            // The Writer checks the epoch first. These halts concern only their own shard. If it
+            // knows a higher epoch, `stream` is outdated.
+            RefusalAction::Halt(HaltReason::Trimmed { .. } | HaltReason::RecordsLost { .. })
+                if position.epoch < stream.epoch =>
+            {
                 Ok(None)
             }
             RefusalAction::Halt(_) | RefusalAction::QueryLeader | RefusalAction::Retry => {
@@ -459,11 +471,11 @@ impl GroupClient {
     }
 }
 
-/// Returns the siblings of `own`, including itself, whose position is in an earlier epoch. One in
+/// Returns the siblings of `own`, including itself, whose position is in another epoch. One in
 /// another stream is halted by itself, and has applied nothing of this one.
 fn outdated(own: Shard, positions: &[Position], stream: StreamView) -> Vec<(Shard, Position)> {
     let all = own.count().shards().zip(positions.iter().copied());
-    all.filter(|(_, at)| at.stream_id == stream.stream_id && at.epoch < stream.epoch)
+    all.filter(|(_, at)| at.stream_id == stream.stream_id && at.epoch != stream.epoch)
         .collect()
 }
 
@@ -471,7 +483,7 @@ fn outdated(own: Shard, positions: &[Position], stream: StreamView) -> Vec<(Shar
 fn furthest_per_epoch(outdated: &[(Shard, Position)]) -> Vec<Position> {
     let mut positions: Vec<Position> = outdated.iter().map(|(_, at)| *at).collect();
     positions.sort_by_key(|at| at.offset);
-    let by_epoch: BTreeMap<u32, Position> = positions.iter().map(|at| (at.epoch, *at)).collect();
+    let by_epoch: BTreeMap<u64, Position> = positions.iter().map(|at| (at.epoch, *at)).collect();
     by_epoch.into_values().collect()
 }
 
@@ -479,7 +491,7 @@ fn furthest_per_epoch(outdated: &[(Shard, Position)]) -> Vec<Position> {
 mod tests {
     use super::*;
 
-    fn at(stream_id: u64, epoch: u32, offset: u64) -> Position {
+    fn at(stream_id: u64, epoch: u64, offset: u64) -> Position {
         pb::Position {
             stream_id,
             epoch,
@@ -490,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn gate_checks_the_furthest_position_of_each_earlier_epoch() {
+    fn gate_checks_the_furthest_position_of_each_other_epoch() {
         let first_offset = Offset::START;
         let next_offset = Offset::new(20);
         let stream_id = StreamId::new(7).unwrap();
@@ -499,13 +511,14 @@ mod tests {
             epoch: 3,
             first_offset,
             next_offset,
+            archived_offset: None,
         };
         let positions = [
             at(7, 1, 9),
             at(7, 3, 15),
             at(7, 1, 4),
             at(6, 1, 50),
-            at(7, 2, 6),
+            at(7, 4, 6),
         ];
         let outdated = outdated(Shard::new(0, 8).unwrap(), &positions, stream);
         assert_eq!(
@@ -515,7 +528,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             [0, 2, 4]
         );
-        assert_eq!(furthest_per_epoch(&outdated), [at(7, 1, 9), at(7, 2, 6)]);
+        assert_eq!(furthest_per_epoch(&outdated), [at(7, 1, 9), at(7, 4, 6)]);
     }
 
     #[test]

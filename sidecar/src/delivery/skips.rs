@@ -138,7 +138,7 @@ pub(crate) fn first_run(mut offsets: impl Iterator<Item = Offset>) -> Option<Ran
 mod tests {
     use super::*;
 
-    fn wire(stream_id: u64, epoch: u32, offset: u64) -> pb::Position {
+    fn wire(stream_id: u64, epoch: u64, offset: u64) -> pb::Position {
         pb::Position {
             stream_id,
             epoch,
@@ -146,7 +146,7 @@ mod tests {
         }
     }
 
-    fn position(stream_id: u64, epoch: u32, offset: u64) -> Position {
+    fn position(stream_id: u64, epoch: u64, offset: u64) -> Position {
         wire(stream_id, epoch, offset).try_into().unwrap()
     }
 

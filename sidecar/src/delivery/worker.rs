@@ -129,11 +129,15 @@ impl StreamWorker {
         self.shared.board.set_wait(&self.key, action.wait_cause());
         if let Action::Read(position) = action {
             self.reader = None;
-            self.reader = Some(self.shared.reads.join(&self.key.cursor, position));
+            let reads = &self.shared.reads;
+            self.reader = Some(reads.join(&self.key.cursor, position, settings.archived_only));
         }
         let in_flight = action.offsets_in_flight();
         let is_abortable = !matches!(action, Action::Send { .. } | Action::Park(..));
-        let may_stall = matches!(action, Action::Send { .. } | Action::Reserve(_));
+        let may_stall = matches!(
+            action,
+            Action::Send { .. } | Action::Reserve(_) | Action::AwaitArchive(_)
+        );
         let is_idle = matches!(action, Action::Wait { .. });
         if let Some(reader) = self.reader.as_ref().filter(|_| !may_stall && !is_idle) {
             reader.hold();

@@ -78,7 +78,7 @@ pub(super) async fn wait(
         reached: BTreeMap::new(),
         reported: BTreeSet::new(),
         fresh_since: Instant::now(),
-        valid_in_epoch: position.epoch,
+        valid_in_epochs: BTreeSet::from([position.epoch]),
     }
     .run(&stream, timeout)
     .await
@@ -96,8 +96,8 @@ struct Waiter<'a> {
     reported: BTreeSet<Arc<str>>,
     /// The responses to queries that were sent before this time are of no use.
     fresh_since: Instant,
-    /// The latest epoch in which the position is known to exist.
-    valid_in_epoch: u32,
+    /// The epochs for which the position needs no further check.
+    valid_in_epochs: BTreeSet<u64>,
 }
 
 /// The reason why a call has not succeeded.
@@ -196,16 +196,48 @@ impl Waiter<'_> {
 
     /// Fails unless the position has survived all recoveries up to `epoch`. The offset of a lost
     /// position is reached too, but with other records.
-    async fn check_survival(&mut self, key: &SubscribedStream, epoch: u32) -> Result<(), Obstacle> {
-        if epoch <= self.valid_in_epoch {
+    async fn check_survival(&mut self, key: &SubscribedStream, epoch: u64) -> Result<(), Obstacle> {
+        if !self.valid_in_epochs.contains(&epoch) {
+            self.confirm(key, self.position, epoch).await?;
+            self.valid_in_epochs.insert(epoch);
+        }
+        Ok(())
+    }
+
+    /// Fails unless an application in `epoch` has had the same records up to the position. That is
+    /// the case if both epochs agree with the Writer up to that offset.
+    async fn check_history(&mut self, key: &SubscribedStream, epoch: u64) -> Result<(), Obstacle> {
+        if epoch == self.position.epoch {
             return Ok(());
         }
+        let applied = Position {
+            epoch,
+            ..self.position
+        };
+        match self.confirm(key, applied, epoch).await {
+            // A move of the application can end this.
+            Err(Obstacle::Refused(refusal)) => Err(Obstacle::Polled(format!(
+                "the Writer refuses the position of {}: {}",
+                key.cursor, refusal.message
+            ))),
+            Err(obstacle) => Err(obstacle),
+            Ok(()) => self.check_survival(key, epoch).await,
+        }
+    }
+
+    /// Fails unless a Writer that is not older than `epoch` contains the position `at`.
+    async fn confirm(
+        &self,
+        key: &SubscribedStream,
+        at: Position,
+        epoch: u64,
+    ) -> Result<(), Obstacle> {
         let route = self.service.delivery(&key.subscription);
         let client = route.map_err(Obstacle::OnBoard)?.upstream.client.clone();
         let options = read::Options {
             max_records: 1,
             budget: self.service.limits.records.clone(),
-            ..read::Options::from_position(key.cursor.stream.clone(), self.position)
+            ..read::Options::from_position(key.cursor.stream.clone(), at)
         };
         match Reader::new(client, options).next().await {
             Some(Ok(ReadEvent::Started { position, .. })) if position.epoch >= epoch => {}
@@ -218,7 +250,6 @@ impl Waiter<'_> {
                 return Err(Obstacle::Polled(cause));
             }
         }
-        self.valid_in_epoch = epoch;
         Ok(())
     }
 
@@ -289,7 +320,7 @@ impl Waiter<'_> {
                     }));
                 }
                 None if self.is_reached_by(applied) => {
-                    self.check_survival(key, applied.epoch).await?;
+                    self.check_history(key, applied.epoch).await?;
                     reached.push(applied);
                 }
                 Some(_) | None => {

@@ -185,7 +185,7 @@ fn parse_header<T: FromStr>(
         .ok_or_else(invalid)
 }
 
-fn token(stream_id: u64, epoch: u32, offset: u64) -> Option<PositionToken> {
+fn token(stream_id: u64, epoch: u64, offset: u64) -> Option<PositionToken> {
     pb::Position {
         stream_id,
         epoch,

@@ -212,6 +212,7 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
         epoch,
         start,
         follow,
+        archived_only,
         // The application has neither a fetcher nor permissions on the object store.
         chunk_versions: _,
         chunk_failed: _,
@@ -240,6 +241,7 @@ fn read_options(request: pb::ReadRequest) -> Result<read::Options, Refusal> {
             .transpose()?,
         epoch,
         follow,
+        archived_only,
         max_records,
         max_bytes,
         give_up_after: Some(if follow {

@@ -50,7 +50,8 @@ pub(crate) struct SharedReads {
     groups: Mutex<Groups>,
 }
 
-type Groups = BTreeMap<(StreamName, ShardCount), Weak<Mutex<ReadGroup>>>;
+/// The key includes `archived_only`, because the shards adopt a change of it one by one.
+type Groups = BTreeMap<(StreamName, ShardCount, bool), Weak<Mutex<ReadGroup>>>;
 
 impl SharedReads {
     pub(crate) fn new(context: ReadContext) -> Self {
@@ -64,12 +65,18 @@ impl SharedReads {
         &self.context
     }
 
-    fn group_of(&self, stream: &StreamName, count: ShardCount) -> Arc<Mutex<ReadGroup>> {
+    fn group_of(
+        &self,
+        stream: &StreamName,
+        count: ShardCount,
+        archived_only: bool,
+    ) -> Arc<Mutex<ReadGroup>> {
         let create = || {
             Arc::new(Mutex::new(ReadGroup {
                 context: self.context.clone(),
                 stream: stream.clone(),
                 count,
+                archived_only,
                 shards: BTreeMap::new(),
                 reads: BTreeMap::new(),
                 last_id: 0,
@@ -80,15 +87,22 @@ impl SharedReads {
         }
         let mut groups = self.groups.lock();
         groups.retain(|_, group| group.strong_count() > 0);
-        let known = groups.entry((stream.clone(), count)).or_default();
+        let known = groups
+            .entry((stream.clone(), count, archived_only))
+            .or_default();
         let group = known.upgrade().unwrap_or_else(create);
         *known = Arc::downgrade(&group);
         group
     }
 
     /// Adds a shard at `position`. Its read starts with the first [`ShardReader::collect`].
-    pub(crate) fn join(&self, cursor: &Cursor, position: Position) -> ShardReader {
-        let group = self.group_of(&cursor.stream, cursor.shard.count());
+    pub(crate) fn join(
+        &self,
+        cursor: &Cursor,
+        position: Position,
+        archived_only: bool,
+    ) -> ShardReader {
+        let group = self.group_of(&cursor.stream, cursor.shard.count(), archived_only);
         let signals = Arc::new(ShardSignals::default());
         let now = Instant::now();
         let inbox = Inbox::new(cursor.shard, position);
@@ -217,6 +231,7 @@ struct ReadGroup {
     context: ReadContext,
     stream: StreamName,
     count: ShardCount,
+    archived_only: bool,
     shards: BTreeMap<u64, ShardState>,
     reads: BTreeMap<u64, ReadState>,
     last_id: u64,
@@ -447,7 +462,8 @@ impl ReadTask {
         if self.is_shared() {
             self.wait_for_other_shards(start, joined_at).await;
         }
-        let mut reader = self.context.follow(&self.stream, start);
+        let archived_only = self.group.lock().archived_only;
+        let mut reader = self.context.follow(&self.stream, start, archived_only);
         loop {
             let next = async {
                 self.wait_until_needed().await?;

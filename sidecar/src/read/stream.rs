@@ -34,9 +34,15 @@ pub(crate) struct ReadContext {
 
 impl ReadContext {
     /// Returns a reader that follows the stream from `position`.
-    pub(crate) fn follow(&self, stream: &StreamName, position: Position) -> Reader {
+    pub(crate) fn follow(
+        &self,
+        stream: &StreamName,
+        position: Position,
+        archived_only: bool,
+    ) -> Reader {
         let options = read::Options {
             follow: true,
+            archived_only,
             fetcher: self.fetcher.clone(),
             budget: self.budget.clone(),
             ..read::Options::from_position(stream.clone(), position)
@@ -92,7 +98,7 @@ impl ReadStatus {
     pub(crate) fn apply(
         &mut self,
         item: Option<Result<ReadEvent, read::Error>>,
-        epoch: &mut u32,
+        epoch: &mut u64,
         metrics: &Metrics,
     ) -> Option<Batches> {
         match item {

@@ -181,6 +181,38 @@ fn assert_lost(result: Result<u64, Status>) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn offsets_of_another_history_never_count() {
+    let (writer, application, pusher) = start(1, &[]).await;
+    writer.simulate_data_loss("a", END);
+    writer.switch_history("a", 5);
+    sleep(Duration::from_secs(1)).await;
+    for epoch in [4, 6] {
+        let foreign = pb::Position { epoch, ..at(END) };
+        store(&application, &[("a", foreign)]);
+        assert_times_out(&pusher, "", "the Writer refuses the position of a").await;
+        let request = pb::WaitAppliedRequest {
+            stream: "a".to_owned(),
+            position: Some(foreign),
+            ..Default::default()
+        };
+        let waited = local_client(&pusher).wait_applied(request).await;
+        let refusal = Refusal::from_trailer(&waited.unwrap_err()).unwrap();
+        assert_eq!(refusal.reason(), Reason::EpochUnknown);
+    }
+    store(
+        &application,
+        &[(
+            "a",
+            pb::Position {
+                epoch: 5,
+                ..at(END)
+            },
+        )],
+    );
+    assert_eq!(wait(&pusher, "", 1_000).await.unwrap(), END);
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_position_is_refused_wherever_the_application_is() {
     let (writer, application, pusher) = start(1, &[]).await;
     let (waited, ()) = tokio::join!(wait(&pusher, "", 60_000), async {

@@ -7,7 +7,7 @@ use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::{TestPusher, config, start_all, wait_for_state, writer_with_stream};
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 
-pub(crate) fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
+pub(crate) fn position(writer: &FakeWriter, epoch: u64, offset: u64) -> pb::Position {
     pb::Position {
         stream_id: writer.inspect(|writer| writer.streams["a"].id),
         epoch,
@@ -88,15 +88,14 @@ async fn stale_replica_does_not_cause_a_halt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
+async fn halt_ends_when_a_writer_knows_the_epoch() {
     let writer = writer_with_stream().await;
     let application = FakeApplication::start().await;
     // The position is beyond this Writer's end, but valid in the Writer that has replaced it.
     let stored = position(&writer, 2, 41);
     store_position(&application, stored);
     let _pusher = TestPusher::start(&writer, &application).await;
-    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
-    assert_eq!(message, refusal(Reason::EpochAhead).message);
+    wait_for_state(&writer, "a", PushState::HaltedEpochChanged).await;
     assert_eq!(
         application.inspect(|state| state.database.positions["a"]),
         stored
@@ -107,6 +106,29 @@ async fn writer_of_an_older_epoch_does_not_cause_a_halt() {
         .wait_for_values("a", &writer.values("a")[41..])
         .await;
     application.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_delivery_halts_in_a_sibling_history() {
+    for sibling in [4, 6] {
+        let writer = writer_with_stream().await;
+        writer.simulate_data_loss("a", 40);
+        writer.switch_history("a", 5);
+        let application = FakeApplication::start().await;
+        let _pusher = TestPusher::start(&writer, &application).await;
+        application.wait_for_values("a", &writer.values("a")).await;
+        writer.switch_history("a", sibling);
+        assert_eq!(
+            wait_for_state(&writer, "a", PushState::HaltedEpochChanged).await,
+            format!(
+                "the application is at 40 (stream 1, epoch 5), but the Writer has another history, \
+                 and the fork point is unknown; if this is the right Writer, undo back to an OFFSET \
+                 that both share (follow docs/guides/change-a-database.md), then run `pyramid sub \
+                 move s --stream a --from 1:5:40 --to 1:{sibling}:OFFSET --reason TEXT`"
+            )
+        );
+        assert_halted(&writer, &application).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

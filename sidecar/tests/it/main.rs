@@ -10,6 +10,7 @@
 
 mod application;
 mod applied;
+mod archived;
 mod assignment;
 mod delivery;
 mod fake_application;

@@ -12,7 +12,7 @@ use crate::skips::{add_skip, omitted, retry, start_with_fault, values_without};
 use crate::{TestPusher, wait_for_report, wait_for_state, writer_with_stream};
 
 /// Starts [`writer_with_stream`], with parking in stream `p`.
-async fn writer_with_parking(max_in_a_row: u32) -> FakeWriter {
+pub(crate) async fn writer_with_parking(max_in_a_row: u32) -> FakeWriter {
     let writer = writer_with_stream().await;
     writer.create("p");
     let parking = pb::Parking {

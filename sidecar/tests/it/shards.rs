@@ -472,6 +472,32 @@ async fn no_shard_enters_the_new_epoch_until_all_are_moved() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shard_in_another_history_holds_all_until_it_is_moved() {
+    for sibling in [4, 6] {
+        let (writer, application) = start(4, 1).await;
+        store_shards(&writer, &application, [0; 4]);
+        writer.simulate_data_loss("a", 8);
+        writer.switch_history("a", 5);
+        let foreign = position(&writer, sibling, 1);
+        application.change(|state| state.database.positions.insert("a#2/4".to_owned(), foreign));
+        let before = database(&application);
+        let _pusher = TestPusher::start(&writer, &application).await;
+        let advice = format!("--from 1:{sibling}:1 --through 1 --to 1:5:OFFSET ");
+        for cursor in SHARDS {
+            wait_for_halt(&writer, cursor, PushState::HaltedEpochChanged, &advice).await;
+        }
+        assert_eq!(database(&application), before);
+        let moved = pb::Skip {
+            at: Some(foreign),
+            resume_at: Some(position(&writer, 5, 0)),
+            ..pb::Skip::default()
+        };
+        writer.change_assignment("s", |assignment| assignment.streams[0].skips.push(moved));
+        wait_for_all_except(&writer, &application, &[]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn gate_also_covers_the_shards_of_other_pods_and_a_restore() {
     let (writer, application) = start(4, 1).await;
     writer.lease("s", &["a#1/4"], LONG_LEASE_MS);

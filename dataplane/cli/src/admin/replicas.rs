@@ -68,7 +68,7 @@ struct Candidate {
 #[derive(Clone)]
 struct ExpectedMember {
     cluster_id: Bytes,
-    epoch: u32,
+    epoch: u64,
     node_id: u64,
 }
 

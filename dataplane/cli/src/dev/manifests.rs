@@ -429,6 +429,7 @@ impl Objects {
             push_timeout_ms: push_timeout_seconds.saturating_mul(1_000),
             parking,
             shards: shards.get(),
+            archived_only: spec.delivery.archived_only,
             ..pb::PutSubscription::default()
         };
         Ok(Delivery {
@@ -522,7 +523,8 @@ mod tests {
     fn objects_become_streams_and_deliveries() {
         let spec = "spec: {streams: [{name: rates, namespace: bank}], \
                     streamSelector: {matchLabels: {a: b}}, \
-                    onReject: {parkTo: {name: parked}}, delivery: {maxPushRecords: 5}, skips: [], \
+                    onReject: {parkTo: {name: parked}}, skips: [], \
+                    delivery: {maxPushRecords: 5, archivedOnly: true}, \
                     target: {protocol: HTTP, port: 8081, path: /push}}";
         let plan = plan(&[
             (
@@ -560,6 +562,7 @@ mod tests {
             ..
         } = &deliveries[0];
         assert_eq!(subscription.streams, ["bank/rates", "orders"]);
+        assert!(subscription.archived_only);
         assert_eq!(target.to_string(), "http://127.0.0.1:8081/push");
         assert_eq!(
             target.limits,

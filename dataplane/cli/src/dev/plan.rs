@@ -28,6 +28,11 @@ pub(super) struct PlanArgs {
     #[arg(long, value_name = "[NAME:]STREAM=TARGET", value_parser = parse_subscribe)]
     subscribe: Vec<SubscribeFlag>,
 
+    /// Push only archived records for --subscribe, like spec.delivery.archivedOnly. This adds about
+    /// one archive interval of latency.
+    #[arg(long, requires = "subscribe")]
+    archived_only: bool,
+
     #[command(flatten)]
     parking: ParkingArgs,
 
@@ -160,6 +165,7 @@ impl Plan {
                 start_from: pb::StartFrom::Earliest.into(),
                 mode: pb::DeliveryMode::Broadcast.into(),
                 parking: parking_of(stream),
+                archived_only: args.archived_only,
                 ..pb::PutSubscription::default()
             };
             plan.deliveries.push(Delivery {

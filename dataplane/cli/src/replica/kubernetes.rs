@@ -158,12 +158,13 @@ impl Cluster {
         )
     }
 
-    /// Sets or removes the annotation that drains a Writer, and waits for its effect.
+    /// Sets or removes the annotation that drains a Writer, and waits for its effect. Returns the token
+    /// of the drain, or `None` after an undo.
     pub(crate) async fn set_drained(
         &self,
         name: Option<&str>,
         drained: bool,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<String>> {
         let writer = self.select_writer(name).await?;
         self.annotate(
             &writer,
@@ -178,11 +179,11 @@ impl Cluster {
             let status = self
                 .read_writer(&namespace, &writer.name_any())
                 .await?
-                .status;
-            let conditions = status.map(|status| status.conditions).unwrap_or_default();
-            let found = find(&conditions, types::DRAINED);
+                .status
+                .unwrap_or_default();
+            let found = find(&status.conditions, types::DRAINED);
             if found.map(|it| &*it.status) == drained.then_some("True") {
-                return Ok(());
+                return Ok(status.drain_token);
             }
             if let Some(lost) = found.filter(|it| drained && it.reason == reasons::RECORDS_LOST) {
                 // The condition may be from before the loss was accepted or restored.
@@ -228,6 +229,38 @@ impl Cluster {
             if status.recovery_window_token.is_some_and(|it| it != token) {
                 return Ok(());
             }
+            notices.print("the operator has not reacted yet; Ctrl-C does not cancel the request");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks the operator to discard an epoch, and waits until it has removed the request.
+    pub(crate) async fn discard_epoch(&self, name: Option<&str>, epoch: u64) -> anyhow::Result<()> {
+        let writer = self.select_writer(name).await?;
+        let epoch_of = |writer: &Writer| u64::try_from(writer.status.as_ref()?.epoch?).ok();
+        let own = epoch_of(&writer).context(NO_LEADER)?;
+        ensure!(
+            epoch != own,
+            "the Writer is running in that epoch; name one that `pyramid verify` reports"
+        );
+        let request = format!("{epoch}@{own}");
+        self.annotate(&writer, annotation::DISCARD_EPOCH, Some(&request))
+            .await?;
+        let namespace = writer.namespace().unwrap_or_default();
+        let mut notices = DelayNotices::new();
+        loop {
+            let current = self.read_writer(&namespace, &writer.name_any()).await?;
+            ensure!(
+                current.uid() == writer.uid() && epoch_of(&current) == Some(own),
+                "the Writer was recovered or replaced, which cancels the request"
+            );
+            let Some(pending) = current.annotations().get(annotation::DISCARD_EPOCH) else {
+                return Ok(());
+            };
+            ensure!(
+                *pending == request,
+                "the request was refused or replaced, and its annotation now reads {pending:?}"
+            );
             notices.print("the operator has not reacted yet; Ctrl-C does not cancel the request");
             sleep(POLL_INTERVAL).await;
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pyramid_protocol::epoch::are_siblings;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde_json::json;
@@ -48,7 +49,7 @@ pub(super) struct Args {
 }
 
 /// Orders replicas by how advanced their logs are, as a Raft election does.
-fn advancement(info: &pb::GetInfoResponse) -> (u32, u64, u64) {
+fn advancement(info: &pb::GetInfoResponse) -> (u64, u64, u64) {
     (info.epoch, info.last_log_term, info.last_log_index)
 }
 
@@ -66,6 +67,16 @@ pub(super) async fn run(
         .max_by_key(|info| advancement(info));
     let best =
         best.context("no replica with data responds; if all are lost, run `pyramid recover`")?;
+    if let Some((address, _)) = survivors
+        .iter()
+        .find(|(_, it)| are_siblings(it.epoch, best.epoch))
+    {
+        bail!(
+            "the replica at {address} has another history than replica {}, so their logs cannot be \
+             compared; stop the replicas of the history that you give up",
+            best.node_id
+        );
+    }
     let Some(id) = args.id else {
         return print_survivors(&survivors, best, output);
     };

@@ -56,7 +56,7 @@ impl OffsetArg {
         self,
         client: &Client,
         stream: &StreamName,
-        epoch: u32,
+        epoch: u64,
         records: u64,
     ) -> Self {
         let position = match self {
@@ -78,9 +78,10 @@ impl OffsetArg {
             if matches!(
                 event,
                 ReadEvent::Started {
+                    position: start,
                     is_stale: false,
                     ..
-                }
+                } if start.epoch == epoch
             ) {
                 return Self::Position(Position { epoch, ..position });
             }
@@ -89,7 +90,7 @@ impl OffsetArg {
     }
 
     /// Returns the offset in a stream that now has this id and epoch.
-    pub(crate) fn resolve(self, stream_id: u64, epoch: u32) -> anyhow::Result<u64> {
+    pub(crate) fn resolve(self, stream_id: u64, epoch: u64) -> anyhow::Result<u64> {
         let offset = self.get();
         ensure!(
             self.matches(pb::Position {

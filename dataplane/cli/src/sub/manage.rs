@@ -54,6 +54,12 @@ pub(super) struct ApplyArgs {
     #[arg(long, value_enum, default_value_t = StartFrom::Earliest, value_name = "START")]
     start_from: StartFrom,
 
+    /// Push only archived records, so that a recovery from the Writer's bucket halts no stream. This
+    /// adds about one archive interval of latency. A recovery still loses acknowledged appends that
+    /// were not archived, unless their producer resends them.
+    #[arg(long)]
+    archived_only: bool,
+
     #[command(flatten)]
     parking: ParkingArgs,
 }
@@ -198,6 +204,7 @@ pub(super) async fn apply(
         mode,
         shards,
         start_from,
+        archived_only,
         parking,
     } = args;
     ensure!(
@@ -223,6 +230,7 @@ pub(super) async fn apply(
         streams: streams.iter().map(StreamName::to_string).collect(),
         start_from: start_from.into(),
         mode: mode.into(),
+        archived_only,
         service_accounts,
         parking: parking.to_request(),
         shards: shards.map_or(0, ShardCount::get),

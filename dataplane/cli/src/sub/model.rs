@@ -29,7 +29,7 @@ impl std::fmt::Display for SubscriptionName {
 
 impl SubscriptionName {
     /// Returns the name that the subscription has on its Writer.
-    fn full_name(&self) -> String {
+    pub(super) fn full_name(&self) -> String {
         match &self.namespace {
             Some(namespace) => format!("{namespace}/{}", self.name),
             None => self.name.clone(),
@@ -137,13 +137,41 @@ impl Summary {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Subscription {
     pub(super) summary: Summary,
+    pub(super) archived_only: bool,
     pub(super) park_to: Option<String>,
     pub(super) skips: Vec<Skip>,
     pub(super) streams: Vec<StreamProgress>,
     pub(super) streams_omitted: u64,
+    /// Ordered by stream and epoch.
+    pub(super) divergences: Vec<Divergence>,
+    pub(super) divergences_omitted: u64,
 }
 
 impl Subscription {
+    /// Returns whether an omitted row may be halted. Halted rows come first.
+    pub(super) fn may_omit_halts(&self) -> bool {
+        self.streams_omitted > 0 && self.streams.last().is_none_or(StreamProgress::is_halted)
+    }
+
+    /// Returns whether an application may have diverged in the epoch from which `skip` moves it.
+    fn may_diverge_at(&self, skip: &Skip) -> bool {
+        let origin = (&skip.stream, skip.at.epoch);
+        let mut listed = self
+            .divergences
+            .iter()
+            .map(|it| (&it.stream, it.accepted.epoch));
+        listed
+            .find(|it| *it >= origin)
+            .map_or(self.divergences_omitted > 0, |it| it == origin)
+    }
+
+    /// Returns whether current reports show that the move of a [`Divergence`] was made. Other streams
+    /// may still be halted, and fill all rows.
+    pub(super) fn has_left_divergence(&self, skip: &Skip) -> bool {
+        let is_current = self.summary.is_active() && !self.summary.has_stale_stream;
+        self.has_finished_move(skip) || (is_current && !self.may_diverge_at(skip))
+    }
+
     /// Returns whether `skip` is a move that no application is known or suspected to need.
     pub(super) fn is_left_over(&self, skip: &Skip) -> bool {
         let may_need = |it: &StreamProgress| {
@@ -152,11 +180,9 @@ impl Subscription {
                     .accepted()
                     .map_or(!it.is(PushState::Standby), |at| skip.contains(at))
         };
-        // Halted rows come first.
-        let may_omit_halts =
-            self.streams_omitted > 0 && self.streams.last().is_none_or(StreamProgress::is_halted);
         skip.resume_at.is_some()
-            && !may_omit_halts
+            && !self.may_omit_halts()
+            && !self.may_diverge_at(skip)
             && !self
                 .streams
                 .iter()
@@ -189,6 +215,40 @@ impl Subscription {
     }
 }
 
+/// The positions of one epoch that a stream does not contain, of all shards and Pods together.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Divergence {
+    pub(super) stream: String,
+    /// The furthest of the positions.
+    pub(super) accepted: pb::Position,
+    /// The offset of the first lost record, if the fork point is known.
+    pub(super) safe_offset: Option<u64>,
+    /// The current epoch, if the stream still contains the safe offset.
+    pub(super) resume_epoch: Option<u64>,
+}
+
+impl Divergence {
+    /// Returns the move to the safe offset. It covers no position beyond those that the user has seen.
+    pub(super) fn to_move(&self, reason: &str) -> Option<Skip> {
+        let safe = self.safe_offset?;
+        Some(Skip {
+            stream: self.stream.clone(),
+            at: pb::Position {
+                offset: safe.saturating_add(1),
+                ..self.accepted
+            },
+            to_offset: Some(self.accepted.offset.saturating_add(1)),
+            key: Bytes::new(),
+            resume_at: Some(pb::Position {
+                epoch: self.resume_epoch?,
+                offset: safe,
+                ..self.accepted
+            }),
+            reason: reason.to_owned(),
+        })
+    }
+}
+
 /// The progress of one application in one stream or shard. The fields are the JSON output.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct StreamProgress {
@@ -198,7 +258,7 @@ pub(super) struct StreamProgress {
     pub(super) pod: Option<String>,
     pub(super) state: Option<String>,
     pub(super) stream_id: Option<u64>,
-    pub(super) epoch: Option<u32>,
+    pub(super) epoch: Option<u64>,
     pub(super) accepted_offset: Option<u64>,
     /// The offset of the Pod that has come furthest, if that is another one.
     pub(super) furthest_offset: Option<u64>,
@@ -372,6 +432,7 @@ pub(super) enum Change {
     RaiseShards(u32),
     AddSkip(Skip),
     RemoveSkip(Skip),
+    All(Vec<Self>),
 }
 
 impl Change {
@@ -395,6 +456,11 @@ impl Change {
             }
             Self::RaiseShards(_) | Self::AddSkip(_) => {}
             Self::RemoveSkip(skip) => new.skips.retain(|it| !it.is_same_entry(skip)),
+            Self::All(changes) => {
+                for change in changes {
+                    new = change.apply(name, &new)?.unwrap_or(new);
+                }
+            }
         }
         Ok((new != *old).then_some(new))
     }

@@ -15,7 +15,7 @@ use pyramid_protocol::pb::v1::{self as pb, PushState};
 use serde_json::{Map, Value, json};
 
 use super::model::{
-    Change, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
+    Change, Divergence, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
     UPDATE_ATTEMPTS_MAX,
 };
 use crate::cluster::streams::format_condition;
@@ -343,11 +343,27 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
     let park_to = object.spec.on_reject.as_ref().map(|it| &it.park_to);
     Ok(Subscription {
         summary,
+        archived_only: object.spec.delivery.archived_only,
         park_to: park_to.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
         skips,
         streams_omitted: rows - streams.len() as u64,
         streams,
+        divergences: status.divergences.iter().map(to_divergence).collect(),
+        divergences_omitted: to_count(status.divergences_omitted).unwrap_or(0),
     })
+}
+
+fn to_divergence(divergence: &crd::Divergence) -> Divergence {
+    Divergence {
+        stream: format!("{}/{}", divergence.namespace, divergence.name),
+        accepted: pb::Position {
+            stream_id: divergence.stream_id.cast_unsigned(),
+            epoch: divergence.epoch.cast_unsigned(),
+            offset: divergence.accepted_offset.cast_unsigned(),
+        },
+        safe_offset: to_count(divergence.safe_offset),
+        resume_epoch: to_count(divergence.resume_epoch),
+    }
 }
 
 fn to_progress(stream: &StreamLag) -> StreamProgress {

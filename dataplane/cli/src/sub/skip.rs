@@ -3,7 +3,6 @@
 //! What a command is about to do goes to standard error, and its result to standard output.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use bytes::Bytes;
@@ -18,17 +17,13 @@ use super::manage::next_steps;
 use super::model::{
     Change, Skip, StreamProgress, Subscription, Summary, argument, is_new_skip, token,
 };
+use super::moves::{MOVE_POLL_INTERVAL, MOVE_WAIT_MAX};
 use super::record::{self, RecordLookup, StreamRange};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
 use crate::output::{Output, confirm, escape_for_terminal, pluralize, print_notice};
 use crate::stream::key;
 use crate::stream::offset::OffsetArg;
-
-/// How long `pyramid sub move` waits for delivery to continue before it leaves the move in place.
-const MOVE_WAIT_MAX: Duration = Duration::from_mins(1);
-
-const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments that select a stream of a subscription.
 #[derive(Debug, clap::Args)]
@@ -99,7 +94,7 @@ Examples:
 
 Delivery halts if the stream lacks the application's position, because it was trimmed, recreated or
 recovered with data loss, or if the next records are lost. `pyramid sub status` then prints this
-command with both positions.
+command with both positions. After a recovery, `pyramid sub halted` moves many at once.
 
 A move accepts that the application's data no longer matches the stream. If that is not acceptable,
 rebuild the data instead. The move applies only while an application is halted at exactly --from,
@@ -148,7 +143,7 @@ pub(super) struct UnskipArgs {
     key: Option<Bytes>,
 }
 
-fn parse_reason(text: &str) -> Result<String, String> {
+pub(super) fn parse_reason(text: &str) -> Result<String, String> {
     if text.trim().is_empty() || text.len() > SKIP_REASON_BYTES_MAX {
         return Err(format!(
             "expected a reason of 1 to {SKIP_REASON_BYTES_MAX} bytes"

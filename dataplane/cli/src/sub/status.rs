@@ -68,7 +68,7 @@ has stored, and SOURCE is where that position is from:
 States of a stream:
   ASKING     The pusher is querying the application for its position
   PUSHING    Records are being delivered
-  WAITING    The application has accepted all records
+  WAITING    The application has accepted all records, or all archived ones with --archived-only
   PAUSED     The subscription is paused
   STANDBY    Another Pod holds the stream or shard
   RETRYING   Delivery is failing, or has made no progress for 30 s; the next line shows the cause
@@ -153,6 +153,7 @@ fn summary_json(summary: &Summary) -> Value {
 fn status_json(subscription: &Subscription) -> Value {
     let mut object = summary_json(&subscription.summary);
     let details = [
+        ("archived_only", json!(subscription.archived_only)),
         ("park_to", json!(subscription.park_to)),
         (
             "skips",
@@ -212,10 +213,12 @@ fn summary_table(summaries: &[Summary]) -> Vec<String> {
 fn status_lines(subscription: &Subscription) -> Vec<String> {
     let Subscription {
         summary,
+        archived_only,
         park_to,
         skips,
         streams,
         streams_omitted,
+        ..
     } = subscription;
     let mut details = Vec::new();
     if !summary.message.is_empty() {
@@ -234,6 +237,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
             pluralize(*streams_omitted, "more row")
         ));
     }
+    details.extend(archived_only.then(|| "Delivers only archived records".to_owned()));
     details.extend(park_to.iter().map(|to| format!("Parking target: {to}")));
     if !skips.is_empty() {
         details.push(format!("Skips ({} of {SKIPS_MAX}):", skips.len()));
@@ -468,6 +472,7 @@ mod tests {
         };
         Subscription {
             summary,
+            archived_only: false,
             park_to: Some("parked".to_owned()),
             skips: vec![
                 Skip {
@@ -481,6 +486,8 @@ mod tests {
             ],
             streams: vec![stream],
             streams_omitted: 5,
+            divergences: Vec::new(),
+            divergences_omitted: 0,
         }
     }
 

@@ -5,7 +5,7 @@ use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState, Reason};
 use pyramid_protocol::shard::cursor_name;
 
 use super::model::{
-    Change, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
+    Change, Divergence, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
     UPDATE_ATTEMPTS_MAX, is_raise,
 };
 use crate::admin::AdminConnection;
@@ -53,9 +53,12 @@ pub(super) async fn list(
         found.push(Subscription {
             summary: to_summary(&stats),
             skips: to_settings(&declared).skips,
+            archived_only: declared.archived_only,
             park_to: declared.parking.map(|parking| parking.stream),
             streams_omitted: stats.streams_omitted.into(),
             streams: stats.streams.into_iter().map(to_progress).collect(),
+            divergences: stats.divergences.into_iter().map(to_divergence).collect(),
+            divergences_omitted: stats.divergences_omitted.into(),
         });
     }
     Ok(found)
@@ -258,6 +261,15 @@ fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
         parked_records: Some(stats.parked_records),
         parked_time_ms: (stats.parked_records > 0).then_some(stats.parked_time_ms),
         message: message.to_owned(),
+    }
+}
+
+fn to_divergence(divergence: pb::Divergence) -> Divergence {
+    Divergence {
+        stream: divergence.stream,
+        accepted: divergence.accepted.unwrap_or_default(),
+        safe_offset: divergence.safe_offset,
+        resume_epoch: divergence.resume_epoch,
     }
 }
 

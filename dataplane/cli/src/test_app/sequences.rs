@@ -65,8 +65,9 @@ pub(super) async fn stale_and_gap(probe: &mut Probe) -> CheckResult {
 
 pub(super) async fn epoch(probe: &mut Probe) -> CheckResult {
     let mut stream = probe.started_stream(1).await?;
+    // An epoch has 53 bits, and the low 32 are the same here.
     let recovered = pb::Position {
-        epoch: 2,
+        epoch: stream.at.epoch + (1 << 52),
         ..stream.at
     };
     let recreated = pb::Position {

@@ -387,7 +387,7 @@ async fn check_keys(cluster: &TestCluster) {
     );
 
     let writers: Api<Writer> = Api::namespaced(cluster.client.clone(), cluster.namespace);
-    let report = async |token: &str, epoch: u32, until: Option<&str>| {
+    let report = async |token: &str, epoch: u64, until: Option<&str>| {
         let keys = json!([
             {"id": "1", "active": false, "unused": until.is_none(), "streamCount": 0, "neededUntilTime": until},
             {"id": "2", "active": true, "unused": false, "streamCount": 3},
@@ -408,7 +408,7 @@ async fn check_keys(cluster: &TestCluster) {
     );
 
     // Runs the command, and changes the status as the operator would once `token` is requested.
-    let end_window = async |token: &str, next_token: &str, epoch: u32| {
+    let end_window = async |token: &str, next_token: &str, epoch: u64| {
         let mut command = cluster.command(&["keys", "end-window", "shop/own", "--yes"]);
         let child = command
             .stdout(Stdio::piped())

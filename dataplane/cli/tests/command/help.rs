@@ -29,7 +29,8 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 17] = [
+const EXPECTED_ERRORS: [(&str, &str); 18] = [
+    ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
     ("keys end-window --yes", "no key is retiring"),
     ("export orders --until 15m", "before the recovery window"),
@@ -333,7 +334,7 @@ fn every_help_example_runs() {
 fn dev_help_groups_its_flags() {
     let expected = [
         "Options: --data-dir --replicas --output --help --version",
-        "Subscription options: --subscribe --park-to --park-max-in-a-row --filename \
+        "Subscription options: --subscribe --archived-only --park-to --park-max-in-a-row --filename \
          --namespace --target",
         "Network options: --listen --admin-listen --local-listen --ops-listen --pusher-ops-listen \
          --console-port --allow-host --expose",

@@ -26,7 +26,7 @@ fn stopped_dev() -> DevProcess {
 }
 
 /// Removes the log, as if its volume had been lost.
-fn delete_log(data_dir: &Path) {
+pub(crate) fn delete_log(data_dir: &Path) {
     std::fs::remove_file(data_dir.join("identity")).unwrap();
     std::fs::remove_dir_all(data_dir.join("wal")).unwrap();
     // A young Writer that was killed has no checkpoint.
@@ -51,7 +51,7 @@ fn lost_log_is_rebuilt_from_the_objects() {
         .remove(0);
     assert_eq!(planned["recovered"], false);
     let recovered = dev.run(["recover", "--output", "json"]).json().remove(0);
-    for (name, expected) in [("recovered", true), ("complete", true)] {
+    for (name, expected) in [("recovered", true), ("ended_at_drain", false)] {
         assert_eq!(recovered[name], expected, "{recovered}");
     }
     assert_eq!(recovered["streams"], planned["streams"]);
@@ -299,13 +299,26 @@ fn future_time_restores_nothing() {
 fn drained_writer_is_moved_without_loss() {
     let flags = ["--archive-interval", "10m"];
     let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
-    dev.run(["drain"]).ok();
+    let printed = dev.run(["drain"]).ok();
+    let undone = printed.split_once("\ndrain token: ").unwrap().1.trim();
     dev.run(["drain", "--undo"]).ok();
     dev.run(["stream", "append", "orders", "coffee"]).ok();
-    dev.run(["drain"]).ok();
+    let drained = dev.run(["drain", "--output", "json"]).json().remove(0);
+    let token = drained["drain_token"].as_str().unwrap();
     dev.signal(Signal::SIGKILL);
     delete_log(&dev.data_dir());
-    dev.run(["recover", "--take-over"]).ok();
+    let error = dev
+        .run(["recover", "--drain-token", undone])
+        .expect_failure(1);
+    assert!(error.contains("the drain was undone"), "{error}");
+    let last = dev.objects("pya").pop().unwrap();
+    let hidden = dev.dir.path().join("hidden");
+    std::fs::rename(&last, &hidden).unwrap();
+    let planned = dev.run(["recover", "--drain-token", token, "--dry-run"]);
+    assert_eq!(planned.code, Some(3), "{planned:?}");
+    std::fs::rename(&hidden, &last).unwrap();
+    let printed = dev.run(["recover", "--drain-token", token]).ok();
+    assert!(printed.contains("\nIt ends at a drain"), "{printed}");
     dev.restart();
     dev.run(["stream", "append", "orders", "milk"]).ok();
     assert_eq!(
@@ -331,7 +344,7 @@ fn missing_chunk_leaves_no_hole() {
     assert!(!output.contains(advice), "{output}");
     for expected in [
         ".pyc is missing or damaged, so the recovery ends before it\n",
-        "\norders: the records from offset 0 on are left out; the stream had reached at least offset 1",
+        "\norders: offsets 0 to 1 (exclusive) are left out: `pyramid export orders --epoch 0 --from-offset 0`",
         "\nThe recovery ends at ",
     ] {
         assert!(output.contains(expected), "{output}");
@@ -339,7 +352,70 @@ fn missing_chunk_leaves_no_hole() {
 }
 
 #[test]
-fn missing_cluster_file_fails_the_recovery() {
+fn left_out_records_are_salvaged_without_their_cursors() {
+    let mut dev = DevProcess::start_with(&[]).with_orders(&[]);
+    let archive = |append: &str| {
+        stream(&dev, append).ok();
+        dev.run(["drain"]).ok();
+        let objects = dev.objects("pya");
+        dev.run(["drain", "--undo"]).ok();
+        objects
+    };
+    let copied = archive("append orders tea --cursor relay --next 1");
+    archive("append orders lost --cursor relay --base 1 --next 2");
+    dev.signal(Signal::SIGKILL);
+    delete_log(&dev.data_dir());
+    let mut late = Vec::new();
+    for path in dev
+        .objects("pya")
+        .into_iter()
+        .filter(|it| !copied.contains(it))
+    {
+        let bytes = std::fs::read(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        late.push((path, bytes));
+    }
+    let report = dev
+        .run(["recover", "--take-over", "--output", "json"])
+        .json()
+        .remove(0);
+    for (path, bytes) in late {
+        std::fs::write(path, bytes).unwrap();
+    }
+    dev.restart();
+    let verified = dev.run(["verify", "--output", "json"]).json().remove(0);
+    let export = ["export", "orders", "--epoch", "0", "--from-offset", "1"];
+    assert_eq!(
+        verified["abandoned"][0]["streams"][0]["command"],
+        format!("pyramid {}", export.join(" "))
+    );
+    let file = dev.dir.path().join("lost.jsonl");
+    std::fs::write(&file, dev.run(export).stdout).unwrap();
+    stream(
+        &dev,
+        &format!(
+            "append orders --import --producer salvage-0-1 --file {}",
+            file.display()
+        ),
+    )
+    .ok();
+    stream(&dev, "append orders milk --cursor relay --base 1 --next 3").ok();
+    assert_eq!(stream(&dev, "read orders").ok(), "tea\nlost\nmilk\n");
+
+    let error = dev
+        .run(["discard", &report["epoch"].to_string(), "--yes"])
+        .expect_failure(1);
+    assert!(
+        error.contains("the Writer is running in that epoch"),
+        "{error}"
+    );
+    dev.run(["discard", "0", "--yes"]).ok();
+    dev.run(["drain"]).ok();
+    assert!(dev.run(["verify"]).ok().contains("epoch 0 is discarded"));
+}
+
+#[test]
+fn missing_owner_file_fails_the_recovery() {
     let dev = stopped_dev();
     delete_log(&dev.data_dir());
     std::fs::remove_file(dev.objects("json").remove(0)).unwrap();
@@ -356,7 +432,7 @@ fn damaged_archive_fails_the_dry_run_and_the_recovery() {
     delete_log(&dev.data_dir());
     let name = dev.objects("pya").pop().unwrap();
     let directory = name.parent().unwrap();
-    let later = format!("{:010}-{:020}-{:020}-{:020}-{:016x}.pya", 0, 900, 900, 1, 1);
+    let later = format!("{:016}-{:020}-{:020}-{:020}-{:016x}.pya", 0, 900, 900, 1, 1);
     std::fs::write(directory.join(later), "damaged").unwrap();
     let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
     let before = owner();
@@ -374,10 +450,8 @@ fn damaged_archive_fails_the_dry_run_and_the_recovery() {
         .run(["recover", "--allow-loss", "--output", "json"])
         .json()
         .remove(0);
-    assert_eq!(
-        (&report["recovered"], &report["complete"]),
-        (&true.into(), &false.into())
-    );
+    assert_eq!(report["recovered"], true);
+    assert!(!report["losses"].as_array().unwrap().is_empty());
 }
 
 /// Follows the advice for a stream that was rebuilt from its chunks.

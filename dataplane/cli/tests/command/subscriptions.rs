@@ -18,6 +18,7 @@ use tokio::runtime::Runtime;
 use tonic::{Request, Response, Status};
 
 use crate::harness::{CommandOutput, DevProcess, command, run, wait_until};
+use crate::recover::delete_log;
 
 /// The cursor of `--subscribe orders=PORT`.
 const CURSOR: &str = "dev-orders:orders";
@@ -439,6 +440,25 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
 }
 
 #[test]
+fn archived_only_is_declared_shown_and_delivered() {
+    let application = Application::start();
+    let dev = DevProcess::start_with(&[&application.flag, "--archived-only", "--park-to=parked"]);
+    dev.run(["stream", "append", "orders", "tea", "bad", "milk"])
+        .ok();
+    assert_eq!(application.values_at(3), ["tea", "milk"]);
+    assert_eq!(status(&dev)["archived_only"], json!(true));
+    for (flag, expected) in [(" --archived-only", true), ("", false)] {
+        sub(
+            &dev,
+            &format!("apply other --stream orders --attach other{flag}"),
+        )
+        .ok();
+        let shown = sub(&dev, "status other").ok();
+        assert_eq!(shown.contains("only archived records"), expected, "{shown}");
+    }
+}
+
+#[test]
 fn dev_parks_rejected_records_up_to_the_limit() {
     let application = Application::start();
     let dev = DevProcess::start_with(&[
@@ -654,4 +674,57 @@ fn writer_that_drops_the_call_is_explained() {
         error.contains("it may be overloaded or restarting"),
         "{error}"
     );
+}
+
+#[test]
+fn halted_lists_and_moves_what_a_recovery_has_lost() {
+    let application = Application::start();
+    let mut dev = DevProcess::start_with(&[&application.flag]);
+    dev.run(["stream", "append", "orders", "kept"]).ok();
+    application.values_at(1);
+    sub(&dev, "apply absent --stream orders --attach absent").ok();
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    delete_log(&dev.data_dir());
+    dev.run(["recover"]).ok();
+    // The application has applied two records that were never archived.
+    let mut database = application.database.lock().unwrap();
+    database.positions.get_mut(CURSOR).unwrap().offset = 3;
+    let stream_id = database.positions[CURSOR].stream_id;
+    drop(database);
+    dev.restart();
+    wait_for(&dev, "HALTED_EPOCH_CHANGED", Some(3));
+
+    let unknown = json!({
+        "name": "absent", "stream": null, "state": "UNKNOWN", "position": null,
+        "accepted_offset": null, "safe_offset": null, "message": "no pusher is attached",
+    });
+    let row = |state: &str| {
+        json!({
+            "name": "dev-orders", "stream": "orders", "state": state, "message": "",
+            "position": format!("{stream_id}:0:3"), "accepted_offset": 3, "safe_offset": 1,
+        })
+    };
+    sub(&dev, "halted --move --reason undone --yes").expect_failure(2);
+    sub(&dev, "halted absent --move --reason undone --yes").ok();
+    assert_eq!(
+        sub(&dev, "halted --all --move --reason undone").code,
+        Some(1)
+    );
+    assert_eq!(
+        sub(&dev, "halted --output json").json(),
+        [unknown, row("DIVERGED")]
+    );
+
+    let moved = sub(
+        &dev,
+        "halted dev-orders --move --reason undone --yes --output json",
+    );
+    assert_eq!(moved.code, Some(0), "{moved:?}");
+    assert_eq!(
+        serde_json::from_str::<Value>(&moved.stdout).unwrap(),
+        row("MOVED")
+    );
+    assert_eq!(status(&dev)["skips"], json!([]));
+    dev.run(["stream", "append", "orders", "new"]).ok();
+    assert_eq!(application.values_at(2), ["kept", "new"]);
 }

@@ -222,15 +222,15 @@ fn backup_is_verified_without_the_data_directory() {
         "{error}"
     );
     let dir = copy.join("0".repeat(32));
-    fs::create_dir(&dir).unwrap();
-    fs::write(dir.join("cluster.json"), "{}").unwrap();
+    fs::create_dir_all(dir.join("o")).unwrap();
+    fs::write(dir.join("o/0000000000000000.json"), "{}").unwrap();
     let error = on_copy(&[]).expect_failure(1);
     assert!(
         error.contains("several clusters; pass --cluster-id with one of 0000"),
         "{error}"
     );
     assert!(error.contains(cluster), "{error}");
-    fs::write(copy.join(cluster).join("cluster.json"), "{").unwrap();
+    fs::write(copy.join(cluster).join("o/0000000000000000.json"), "{").unwrap();
     let error = on_copy(&["--cluster-id", cluster]).expect_failure(3);
     assert!(error.contains("restore it if it is damaged"), "{error}");
 }

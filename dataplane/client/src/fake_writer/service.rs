@@ -45,6 +45,7 @@ fn info(name: &str, stream: &FakeStream) -> pb::StreamInfo {
         first_offset: stream.first,
         next_offset: stream.next(),
         shipped_offset: stream.shipped_offset(),
+        archived_offset: stream.archived,
         has_forgotten_producers: stream.has_forgotten_producers,
         ..pb::StreamInfo::default()
     }
@@ -432,11 +433,12 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         .get_mut(&request.stream)
         .ok_or(refusal(Reason::NotFound))?;
     let stream_id = stream.id;
+    let epoch = stream.epoch;
     let appended = |first: u64, duplicate| pb::Appended {
         stream_id,
         first_offset: Some(first),
         next_offset: Some(first + u64::from(records.count())),
-        epoch: 1,
+        epoch,
         append_time_ms: TIME_MS,
         duplicate,
     };
@@ -547,6 +549,16 @@ impl ReadCall {
             .chunks
             .iter()
             .find(|it| cursor < it.next_offset && versions.contains(&it.version))
+            .filter(|it| Some(it.next_offset) <= self.end(stream))
+    }
+
+    /// Returns where the stream ends for this read, if that is known.
+    fn end(&self, stream: &FakeStream) -> Option<u64> {
+        if self.request.archived_only {
+            stream.archived
+        } else {
+            Some(stream.next())
+        }
     }
 
     /// Returns the batches before the next location, as far as their plain size fits in the window.
@@ -557,7 +569,7 @@ impl ReadCall {
             .filter(|batch| cursor < batch.next_offset().get());
         let end = self
             .next_located(stream, cursor)
-            .map_or(u64::MAX, |chunk| chunk.base_offset);
+            .map_or(self.end(stream).unwrap(), |chunk| chunk.base_offset);
         let unsent = unsent.take_while(|batch| batch.base_offset.get() < end);
         let mut batches = Vec::new();
         for batch in unsent.take(BATCHES_PER_MESSAGE) {
@@ -600,6 +612,7 @@ impl ReadCall {
             .streams
             .get(&self.request.stream)
             .ok_or(refusal(Reason::NotFound))?;
+        let end = self.end(stream).ok_or(refusal(Reason::Unavailable))?;
         let Some((id, cursor)) = self.cursor else {
             let cursor = start_offset(&self.request, stream)?;
             self.cursor = Some((stream.id, cursor));
@@ -611,7 +624,7 @@ impl ReadCall {
             let start = pb::ReadStart {
                 position: Some(position),
                 first_offset: stream.first,
-                next_offset: stream.next(),
+                next_offset: end.max(cursor),
                 stale: false,
             };
             state
@@ -648,7 +661,7 @@ impl ReadCall {
             self.cursor = Some((id, chunk.next_offset));
             return Ok(ReadStep::Item(Item::Chunk(chunk)));
         }
-        if cursor < stream.next() {
+        if cursor < end {
             let may_compress = self.request.accept_compressed && !state.sends_only_plain;
             let sent_before = self.sent_bytes;
             let step = self.send_batches(stream, cursor, may_compress);
@@ -687,8 +700,9 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
         None => return Err(refusal(Reason::Invalid)),
     };
     if let Some(epoch) = request.epoch {
-        if epoch > stream.epoch {
-            return Err(refusal(Reason::EpochAhead));
+        // A stream is created in epoch 1.
+        if epoch > 1 && stream.safe_offsets.iter().all(|(known, _)| *known != epoch) {
+            return Err(refusal(Reason::EpochUnknown));
         }
         let newer = stream
             .safe_offsets

@@ -26,11 +26,13 @@ pub struct Options {
     /// If set, the read fails with `STREAM_RECREATED` unless the stream has this id.
     pub stream_id: Option<StreamId>,
     /// The epoch of the start offset. Above its safe offset, the read fails with `EPOCH_CHANGED`.
-    pub epoch: Option<u32>,
+    pub epoch: Option<u64>,
     /// Where to start.
     pub start: Start,
     /// Whether to keep reading newly appended records after catching up.
     pub follow: bool,
+    /// Whether to read only archived records, which a recovery from the Writer's bucket keeps.
+    pub archived_only: bool,
     /// The record limit, or 0 for none. The reader returns at least one batch, then whole batches
     /// up to the limit.
     pub max_records: u64,
@@ -57,6 +59,7 @@ impl Options {
             epoch: None,
             start,
             follow: false,
+            archived_only: false,
             max_records: 0,
             max_bytes: 0,
             fetcher: None,

@@ -123,6 +123,7 @@ impl ReadProgress {
             epoch: self.position.map(|reached| reached.epoch).or(options.epoch),
             start: Some(start),
             follow: options.follow,
+            archived_only: options.archived_only,
             chunk_versions: Vec::new(),
             max_records: self.records_left.unwrap_or(0),
             max_bytes: self.bytes_left.unwrap_or(0),
@@ -224,7 +225,7 @@ mod tests {
         StreamId::new(id).unwrap()
     }
 
-    fn start(stream_id: u64, epoch: u32, offset: u64) -> pb::ReadStart {
+    fn start(stream_id: u64, epoch: u64, offset: u64) -> pb::ReadStart {
         let position = Some(pb::Position {
             stream_id,
             epoch,

@@ -672,9 +672,27 @@ async fn newer_epoch_fails_and_the_next_read_goes_elsewhere() {
     let error = read_to_end(&mut Reader::new(client.clone(), options.clone())).await;
     assert_eq!(
         error,
-        Some(Error::Refused(Box::new(refusal(Reason::EpochAhead))))
+        Some(Error::Refused(Box::new(refusal(Reason::EpochUnknown))))
     );
     assert_reads_from(&mut Reader::new(client, options), &recovered, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_read_fails_once_its_history_is_gone() {
+    let (_, writer) = replaced_and_recovered().await;
+    let options = Options {
+        follow: true,
+        ..options(&writer)
+    };
+    let mut reader = Reader::new(client_of(writer.addresses()), options);
+    assert_reads_from(&mut reader, &writer, 0).await;
+    writer.switch_history("a", 3);
+    let switched_at = tokio::time::Instant::now();
+    assert_eq!(
+        read_to_end(&mut reader).await,
+        Some(Error::Refused(Box::new(refusal(Reason::EpochUnknown))))
+    );
+    assert!((10..20).contains(&switched_at.elapsed().as_secs()));
 }
 
 #[tokio::test(start_paused = true)]

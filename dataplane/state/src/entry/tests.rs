@@ -245,7 +245,7 @@ fn cursors_follow_the_records_of_all_appends() {
         records(&[b"one"]).to_stored()
     );
     // An append that has no records has neither their checksum nor their length.
-    for field in [52, 60] {
+    for field in [56, 64] {
         let mut bytes = payload.to_vec();
         bytes[BATCH_HEADER_LEN + 2 * OP_LEN + field] = 1;
         assert_eq!(
@@ -286,7 +286,7 @@ fn partial_read_detects_damage_to_a_frame_or_its_checksums() {
     );
     assert_eq!(appends[1].records, records(&[b"one"]).to_stored());
     let frame_start = 2 * OP_LEN;
-    for position in (52..OP_LEN).chain(frame_start..frame_start + FRAME.len()) {
+    for position in (56..OP_LEN).chain(frame_start..frame_start + FRAME.len()) {
         let mut bytes = batch_with_frame().to_vec();
         bytes[BATCH_HEADER_LEN + position] ^= 1;
         assert_eq!(read(bytes.into()), None, "byte {position}");
@@ -409,18 +409,18 @@ fn inconsistent_ops_are_rejected() {
             1,
             "an append has an expected epoch but no expected offset",
         ),
-        (first + 32, 1, "an append has a sequence but no producer id"),
-        (first + 36, 1, "a cursor extends beyond the end of the data"),
-        (first + 48, 0, "an append has no records"),
-        (first + 64, 7, "the length of a frame"),
-        (first + 68, 1, "the length of a frame"),
+        (first + 36, 1, "an append has a sequence but no producer id"),
+        (first + 40, 1, "a cursor extends beyond the end of the data"),
+        (first + 52, 0, "an append has no records"),
+        (first + 68, 7, "the length of a frame"),
+        (first + 72, 1, "the length of a frame"),
         (
-            first + OP_LEN + 56,
+            first + OP_LEN + 60,
             1,
             "the records of two appends are not contiguous",
         ),
         (
-            first + OP_LEN + 60,
+            first + OP_LEN + 64,
             1,
             "the appends do not cover all of the entry's record data",
         ),
@@ -479,7 +479,7 @@ fn entry_holds_4096_appends() {
 #[test]
 fn sentinel_values_are_not_constructible() {
     assert_eq!(Expectation::new(0, Offset::new(u64::MAX)), None);
-    assert!(Expectation::new(u32::MAX, Offset::new(u64::MAX - 1)).is_some());
+    assert!(Expectation::new(u64::MAX, Offset::new(u64::MAX - 1)).is_some());
     assert_eq!(Producer::new(0, 0, 0), None);
     assert_eq!(Producer::new(ID_MAX + 1, 0, 0), None);
     assert!(Producer::new(1, 0, 0).is_some() && Producer::new(ID_MAX, 0, 0).is_some());
@@ -492,7 +492,7 @@ proptest! {
             (
                 1..=ID_MAX,
                 any::<u32>(),
-                prop::option::of((any::<u32>(), 0..u64::MAX)),
+                prop::option::of((any::<u64>(), 0..u64::MAX)),
                 prop::option::of((1..=ID_MAX, any::<u32>(), any::<u64>())),
                 prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..5),
             ),

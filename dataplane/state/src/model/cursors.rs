@@ -25,7 +25,7 @@ impl ModelCursors {
         &mut self,
         update: &stored::CursorMove,
         time_ms: u64,
-        epoch: u32,
+        epoch: u64,
     ) -> Result<(), CursorRefusal> {
         if update.next == update.base {
             return Err(CursorRefusal::Invalid);
@@ -75,7 +75,7 @@ impl ModelCursors {
         &mut self,
         change: &Change,
         time_ms: u64,
-        epoch: u32,
+        epoch: u64,
     ) -> Result<ControlOutcome, ControlRefusal> {
         let count = match change {
             Change::Put(put) if put.value.is_none() && !self.by_name.contains_key(&put.name) => {

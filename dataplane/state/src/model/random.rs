@@ -12,8 +12,9 @@ use pyramid_protocol::{LogId, Offset, StreamId};
 use pyramid_runtime::{Entropy, SeededEntropy};
 use stored::command::Command;
 
-use super::{EntryResult, ModelStream, StateModel};
+use super::{EPOCH_STEP, EntryResult, ModelStream, StateModel, lineage};
 use crate::entry::{Entry, Expectation, Op, Producer, Stamp};
+use crate::fixture::set_epochs;
 use crate::live_index::LiveIndex;
 use crate::{ApplyResult, Incarnation, Producers, State, id_in_epoch};
 
@@ -41,7 +42,7 @@ const OUTCOME_KINDS: [&str; 69] = [
     "Refused(RecordsMismatch",
     "Refused(Drained",
     "Refused(Recovered",
-    "Refused(EpochAhead",
+    "Refused(EpochUnknown",
     "Refused(EpochChanged",
     "Refused(WrongOffset",
     "Refused(Cursor",
@@ -273,7 +274,9 @@ impl TestCase {
             index: self.at.index + (1 << 32),
         };
         let mut image = self.state.to_image();
-        image.epoch += 1;
+        image.epoch += EPOCH_STEP;
+        let epochs: Vec<u64> = lineage(image.epoch).skip(1).collect();
+        set_epochs(&mut image, &epochs);
         image.applied_term = self.at.term - 1;
         image.applied_index = self.at.index;
         image.entry_term = self.at.term - 1;
@@ -293,7 +296,7 @@ impl TestCase {
         self.unrestored_state = self.state.clone();
         self.live = LiveIndex::default();
 
-        self.model.epoch += 1;
+        self.model.epoch += EPOCH_STEP;
         for stream in self
             .model
             .streams
@@ -747,9 +750,9 @@ impl EntryGenerator {
         let stale = u32::from(self.one_in(15));
         op.stream_revision = (1 + stream.close_toggles).saturating_sub(stale);
         if self.one_in(3) {
-            let epoch = self.random_below(u64::from(model.epoch) + 1) + u64::from(self.one_in(8));
+            let epoch = self.random_epoch(model);
             let offset = Offset::new(self.random_near(stream.next()));
-            op.expectation = Expectation::new(u32::try_from(epoch).unwrap(), offset);
+            op.expectation = Expectation::new(epoch, offset);
         }
         if self.is_fault_free || self.one_in(2) {
             op = self.with_producer(op, stream);
@@ -870,13 +873,20 @@ impl EntryGenerator {
         }
     }
 
+    /// Returns an epoch of the model's history, or sometimes a sibling of one.
+    fn random_epoch(&self, model: &StateModel) -> u64 {
+        self.random_below(model.epoch / EPOCH_STEP + 1) * EPOCH_STEP + u64::from(self.one_in(8))
+    }
+
     fn init_producer(&self, model: &StateModel, stream: &ModelStream, stream_id: u64) -> Command {
         // Resume with the id of any producer, as it was in any epoch.
         let any_id = self
             .pick(&stream.producers)
             .map_or(1, |producer| producer.id);
-        let epoch = u32::try_from(self.random_below(u64::from(model.epoch) + 1)).unwrap();
-        let resume = self.one_in(4).then(|| id_in_epoch(epoch, any_id));
+        let epoch = self.random_epoch(model);
+        let resume = self
+            .one_in(4)
+            .then(|| id_in_epoch(epoch, any_id % EPOCH_STEP));
         let names = if self.is_fault_free { 1 } else { 4 };
         let name = format!("p{}", self.random_below(names));
         let new_id = id_in_epoch(model.epoch, 1 + self.random_below(50));
@@ -971,9 +981,10 @@ impl EntryGenerator {
                     safe_offset: self.random_below(20),
                 };
                 Command::StartEpoch(stored::StartEpoch {
-                    epoch: model.epoch + u32::from(!self.one_in(4)),
+                    epoch: model.epoch + if self.one_in(4) { 1 } else { EPOCH_STEP },
                     incarnation: vec![1; 16].into(),
                     streams: (1..=40).filter(|_| self.one_in(2)).map(uncertain).collect(),
+                    fork_index: None,
                 })
             }
             _ if model.is_drained || self.one_in(60) => Command::SetDrained(stored::SetDrained {
@@ -1126,7 +1137,7 @@ fn create(name: &str, stream_id: u64, generation: u64) -> Command {
     })
 }
 
-fn snapshot(index: u64, complete_at: u64, epoch: u32) -> Command {
+fn snapshot(index: u64, complete_at: u64, epoch: u64) -> Command {
     Command::SnapshotPublished(stored::SnapshotPublished {
         released_indexes: Vec::new(),
         snapshot: Some(stored::SnapshotDescriptor {

@@ -154,7 +154,7 @@ fn deletion_keeps_only_id_and_pending_objects() {
         deleted_ms,
         object_count: 2,
         had_uploads: true,
-        had_records: true,
+        next_offset: 3,
     };
     let image = log.state.to_image();
     let ids = stored::IdRange {
@@ -444,13 +444,7 @@ fn wal_budgets_are_kept_until_the_next_epoch() {
         State::decode(&log.state.encode()).unwrap().wal_budgets(),
         budgets
     );
-    let epoch = log.state.epoch() + 1;
-    let incarnation = vec![1; 16].into();
-    log.command(Command::StartEpoch(stored::StartEpoch {
-        epoch,
-        incarnation,
-        streams: vec![],
-    }));
+    log.start_epoch(epoch(1));
     assert!(log.state.wal_budgets().is_empty());
 }
 

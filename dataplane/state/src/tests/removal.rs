@@ -4,7 +4,9 @@ use pyramid_protocol::limits::{PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX};
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, ProducerRef};
 
-use crate::fixture::{ORDERS, TestLog, create, from_producer, init_producer, op, set_closed};
+use crate::fixture::{
+    ORDERS, TestLog, create, epoch, from_producer, init_producer, op, set_closed,
+};
 use crate::size::{PRODUCER_BYTES, STREAM_BYTES, TOMBSTONE_BYTES};
 use crate::{
     AppendOutcome, AppendRefusal, ControlOutcome, ControlRefusal, IdleProducers, State, Tenant,
@@ -68,20 +70,6 @@ fn assert_unknown(log: &mut TestLog, command: Command) {
     assert_eq!(log.apply_refused(command), ControlRefusal::UnknownProducer);
 }
 
-fn start_epoch(log: &mut TestLog) {
-    let epoch = log.state.epoch() + 1;
-    let incarnation = vec![1; 16].into();
-    let start = stored::StartEpoch {
-        epoch,
-        incarnation,
-        streams: Vec::new(),
-    };
-    assert_eq!(
-        log.command(Command::StartEpoch(start)),
-        ControlOutcome::EpochStarted
-    );
-}
-
 #[test]
 fn removed_producer_is_refused_however_it_returns() {
     for removal in [
@@ -119,13 +107,44 @@ fn removed_producer_is_refused_however_it_returns() {
                 AppendOutcome::Refused(AppendRefusal::UnknownProducer)
             );
         }
-        for epoch in 0..3 {
+        for number in 0..3 {
             assert_unknown(&mut log, init("local", 9, Some(7), false));
             let resumed = start(&mut log, init("local", 9, Some(8), false));
-            assert_eq!(resumed, (id_in_epoch(epoch, 8), 2));
-            start_epoch(&mut log);
+            assert_eq!(resumed, (id_in_epoch(epoch(number), 8), 2));
+            log.start_epoch(epoch(number + 1));
         }
     }
+}
+
+#[test]
+fn inherited_producer_cannot_cross_between_histories() {
+    let history = |epochs: &[u64]| {
+        let mut log = TestLog::with_orders(0);
+        log.producer("p", 7);
+        for epoch in epochs {
+            log.start_epoch(*epoch);
+        }
+        let (id, _) = start(&mut log, init("local", 9, Some(7), false));
+        (log, id)
+    };
+    let (mut log, own_id) = history(&[epoch(1), epoch(3)]);
+    for (sibling, refusal) in [
+        (epoch(1) + 1, AppendRefusal::Recovered),
+        (epoch(2), AppendRefusal::Recovered),
+        (epoch(3) - 1, AppendRefusal::UnknownProducer),
+        (epoch(3) + 1, AppendRefusal::UnknownProducer),
+        (epoch(4), AppendRefusal::Recovered),
+    ] {
+        // The instance and the sequence are the same in both histories.
+        let (_, id) = history(&[sibling]);
+        let outcome = log.assert_not_written(from_producer(op(ORDERS, 1), id, 2, 0));
+        assert_eq!(outcome, AppendOutcome::Refused(refusal), "{sibling}");
+        assert_unknown(&mut log, init("local", 9, Some(id), false));
+    }
+    log.appended(from_producer(op(ORDERS, 1), own_id, 2, 0));
+    let (_, ancestor_id) = history(&[epoch(1)]);
+    let resumed = start(&mut log, init("local", 9, Some(ancestor_id), false));
+    assert_eq!(resumed, (own_id, 1));
 }
 
 #[test]
@@ -136,8 +155,8 @@ fn tombstone_is_per_identity_and_survives_a_move() {
         init("spiffe://old/ns/shop/sa/app", 7, None, false),
     );
     assert_eq!(log.command(remove(&[(ORDERS, 7)], false)), removed(1));
-    start_epoch(&mut log);
-    let id = id_in_epoch(1, 8);
+    log.start_epoch(epoch(1));
+    let id = id_in_epoch(epoch(1), 8);
     assert_unknown(
         &mut log,
         init("spiffe://new/ns/shop/sa/app", id, None, false),
@@ -155,8 +174,8 @@ fn tombstone_is_per_identity_and_survives_a_move() {
 fn new_id_must_differ_from_those_of_earlier_epochs() {
     let mut log = TestLog::with_orders(0);
     log.producer("p", 7);
-    start_epoch(&mut log);
-    let refused = log.apply_refused(init_producer(ORDERS, "q", id_in_epoch(1, 7), None));
+    log.start_epoch(epoch(1));
+    let refused = log.apply_refused(init_producer(ORDERS, "q", id_in_epoch(epoch(1), 7), None));
     assert_eq!(refused, ControlRefusal::IdUsed);
 }
 

@@ -28,7 +28,7 @@ pub struct ChunkIdentity<'a> {
     /// The naming scheme, which determines the cluster id and the object key.
     pub names: &'a ObjectNames,
     /// The epoch in which the chunk is encrypted.
-    pub epoch: u32,
+    pub epoch: u64,
     pub stream_id: StreamId,
     /// The log index of the `Seal` command, or the last applied one for a merged chunk.
     pub intent: u64,
@@ -444,7 +444,7 @@ pub fn head_len(bytes: &[u8]) -> Option<u64> {
 #[must_use]
 pub fn lost(
     range: &Range<Offset>,
-    epoch: u32,
+    epoch: u64,
     time_ms: u64,
     stream_key: &StreamKey,
     entropy: &dyn Entropy,

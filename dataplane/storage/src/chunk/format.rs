@@ -43,11 +43,11 @@ const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 /// The header of a chunk.
 ///
 /// ```text
-///   0  8 "PYRCHNK1"    8  2 version     10 2 header_len   12 4 flags (0)
-///  16 16 cluster id   32  4 epoch       36 4 key generation
+///   0  8 "PYRCHNK1"    8  2 version     10 2 header_len   12 4 key generation
+///  16 16 cluster id   32  8 epoch
 ///  40  8 stream id    48  8 base_offset 56 8 next_offset
 ///  64  4 batch_count  68  4 frame_count 72 8 intent
-///  80  4 generation   84  1 codec (1 zstd)   85 1 cipher (1 AES-256-CBC + BLAKE3)   86 2 zero
+///  80  4 generation   84  1 codec (1 zstd)   85 1 cipher (1 AES-256-CBC + BLAKE3)   86 2 flags (0)
 ///  88  8 first_time_ms   96 8 last_time_ms   104 8 plain_bytes   112 8 total_len
 /// 120 40 wrapped chunk key
 /// 160 32 digest before  192 32 digest after, both encrypted
@@ -59,7 +59,7 @@ pub struct ChunkHeader {
     pub version: u16,
     pub cluster_id: ClusterId,
     /// The epoch in which the chunk is encrypted.
-    pub epoch: u32,
+    pub epoch: u64,
     /// The generation of the stream key that protects the chunk, from 1.
     pub key_generation: u32,
     pub stream_id: StreamId,
@@ -116,10 +116,9 @@ impl ChunkHeader {
         bytes.put_slice(MAGIC);
         bytes.put_u16_le(self.version);
         bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("256 fits 16 bits"));
-        bytes.put_u32_le(0);
-        bytes.put_slice(self.cluster_id.as_bytes());
-        bytes.put_u32_le(self.epoch);
         bytes.put_u32_le(self.key_generation);
+        bytes.put_slice(self.cluster_id.as_bytes());
+        bytes.put_u64_le(self.epoch);
         bytes.put_u64_le(self.stream_id.get());
         bytes.put_u64_le(self.base_offset.get());
         bytes.put_u64_le(self.next_offset.get());
@@ -141,6 +140,12 @@ impl ChunkHeader {
         bytes
     }
 
+    /// Returns the header at the start of `bytes`, if it is valid. It is not authenticated.
+    #[must_use]
+    pub fn peek(bytes: &[u8]) -> Option<Self> {
+        Self::decode(bytes).ok()
+    }
+
     /// Decodes the first 256 bytes. The result is range-checked, but not yet authenticated.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
@@ -148,14 +153,13 @@ impl ChunkHeader {
         let version = rest.get_u16_le();
         let known = magic == *MAGIC
             && READABLE_VERSIONS.contains(&u32::from(version))
-            && usize::from(rest.get_u16_le()) == HEADER_LEN
-            && rest.get_u32_le() == 0;
+            && usize::from(rest.get_u16_le()) == HEADER_LEN;
         if !known {
             return Err(CorruptError);
         }
-        let cluster_id = ClusterId::new(take(&mut rest)?);
-        let epoch = rest.get_u32_le();
         let key_generation = rest.get_u32_le();
+        let cluster_id = ClusterId::new(take(&mut rest)?);
+        let epoch = rest.get_u64_le();
         let stream_id = StreamId::new(rest.get_u64_le()).ok_or(CorruptError)?;
         let base_offset = Offset::new(rest.get_u64_le());
         let next_offset = Offset::new(rest.get_u64_le());
@@ -165,7 +169,7 @@ impl ChunkHeader {
         let generation = rest.get_u32_le();
         let codec = rest.get_u8();
         let cipher = rest.get_u8();
-        let zero = rest.get_u16_le();
+        let flags = rest.get_u16_le();
         let header = Self {
             version,
             cluster_id,
@@ -189,7 +193,7 @@ impl ChunkHeader {
             },
             writer_mac: take(&mut rest)?,
         };
-        let known = codec == CODEC_ZSTD && cipher == CIPHER_AES_256_CBC_BLAKE3 && zero == 0;
+        let known = codec == CODEC_ZSTD && cipher == CIPHER_AES_256_CBC_BLAKE3 && flags == 0;
         if known && header.is_valid() {
             Ok(header)
         } else {

@@ -247,7 +247,7 @@ pub const KEY_BYTES_MAX: usize = 1024;
 /// The maximum length of a key segment in bytes. File systems allow 255.
 const SEGMENT_BYTES_MAX: usize = 200;
 
-/// The name of an object, such as `dev/8f…/cluster.json`.
+/// The name of an object, such as `dev/8f…/o/0000000000000000.json`.
 ///
 /// Segments are separated by slashes, are not empty, do not start with a dot, and contain only
 /// letters, digits, `.`, `_` and `-`. A key is therefore valid without escaping as a relative path,
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn keys_cannot_escape_their_directory() {
         let long = "a".repeat(SEGMENT_BYTES_MAX);
-        for text in ["a", "dev/0a/cluster.json", "A_b-c.d/e", &long] {
+        for text in ["a", "dev/0a/o/0000000000000000.json", "A_b-c.d/e", &long] {
             assert_eq!(
                 text.parse::<ObjectKey>().map(|key| key.to_string()),
                 Ok(text.to_owned())

@@ -82,7 +82,7 @@ impl Label for Reason {
         Self::StreamRecreated,
         Self::WrongOffset,
         Self::EpochChanged,
-        Self::EpochAhead,
+        Self::EpochUnknown,
         Self::ProducerFenced,
         Self::OutOfOrder,
         Self::UnknownProducer,

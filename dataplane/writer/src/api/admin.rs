@@ -3,6 +3,7 @@
 mod info;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use prost::Message;
@@ -13,7 +14,7 @@ use pyramid_protocol::pb::v1::admin_server::Admin;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::shard::is_subscription_name;
-use pyramid_protocol::{Grantee, StreamId, StreamName};
+use pyramid_protocol::{DrainToken, Grantee, StreamId, StreamName};
 use pyramid_runtime::text::truncate;
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::{
@@ -39,6 +40,9 @@ use crate::member::{Member, MemberPhase};
 use crate::objects::settings::CHUNK_BYTES_MAX;
 use crate::recover;
 
+/// How long the response to the undo of a drain waits for the archive. The operator gives a call 5 s.
+const UNDO_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A request that changes which cluster or epoch a replica belongs to.
 pub struct BootstrapCall {
     pub cluster_id: [u8; 16],
@@ -58,7 +62,7 @@ pub enum BootstrapKind {
     Recover(recover::Options),
     /// The replica has survived the majority of this epoch, or is a single one that was refused. It
     /// continues alone in the next epoch.
-    Survive { epoch: u32, allow_loss: bool },
+    Survive { epoch: u64, allow_loss: bool },
 }
 
 /// The id of the node that bootstraps a cluster.
@@ -195,16 +199,23 @@ impl Admin for AdminService {
         let pb::RecoverRequest {
             cluster_id,
             release_streams,
+            declared_epoch,
             allow_loss,
             from_chunks,
             take_over,
+            drain_token,
+            epoch,
         } = request.into_inner();
+        let drain = drain_token.map(|it| it.parse::<DrainToken>()).transpose();
         let options = recover::Options {
             take_over,
             allow_loss,
             from_chunks,
             release_streams,
+            declared_epoch,
             until_ms: None,
+            epoch,
+            drain: drain.map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?,
         };
         self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options))
             .await?;
@@ -220,7 +231,15 @@ impl Admin for AdminService {
             drained,
         } = request.into_inner();
         let command = Command::SetDrained(stored::SetDrained { drained });
-        self.leader(&cluster_id).await?.command(command).await?;
+        let member = self.leader(&cluster_id).await?;
+        member.command(command).await?;
+        // A recovery accepts the token, and fences without a challenge, until it can see the undo.
+        if !drained && !member.shipper.archive_now(UNDO_ARCHIVE_TIMEOUT).await {
+            tracing::warn!(
+                "the drain is undone, but that is not archived yet; do not use its token, because \
+                 that recovery would lose the new appends"
+            );
+        }
         Ok(Response::new(pb::SetDrainedResponse {}))
     }
 
@@ -242,6 +261,26 @@ impl Admin for AdminService {
                 .await?;
         }
         Ok(Response::new(pb::EndRecoveryWindowResponse {}))
+    }
+
+    async fn discard_epoch(
+        &self,
+        request: Request<pb::DiscardEpochRequest>,
+    ) -> Result<Response<pb::DiscardEpochResponse>, Status> {
+        let pb::DiscardEpochRequest { cluster_id, epoch } = request.into_inner();
+        let epoch = epoch.ok_or_else(|| bad_request("the epoch is missing".to_owned()))?;
+        let member = self.leader(&cluster_id).await?;
+        let is_known = member.shipper.knows_epoch(epoch).await;
+        if !is_known.map_err(|error| Refusal::new(Reason::Unavailable, error.to_string()))? {
+            let message = format!(
+                "the Writer has found no object of epoch {epoch}; check the number, and if \
+                 `pyramid verify` reports it, try again in an hour"
+            );
+            return Err(bad_request(message).into());
+        }
+        let command = Command::DiscardEpoch(stored::DiscardEpoch { epoch });
+        member.command(command).await?;
+        Ok(Response::new(pb::DiscardEpochResponse {}))
     }
 
     async fn confirm_kek(
@@ -652,6 +691,14 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
         check_name_and_id(member, name, stream_id)?;
         let command = Command::DeleteStream(stored::DeleteStream { stream_id });
         let outcome = member.outcome(command).await?;
+        if outcome == ControlOutcome::Deleted && member.shipper.may_have_abandoned() {
+            tracing::warn!(
+                stream = name,
+                stream_id,
+                "the deletion also erases any records of this stream that a recovery has left out; \
+                 if you need them, export them now"
+            );
+        }
         // A concurrent request may have deleted the stream first.
         let is_deleted = matches!(
             outcome,

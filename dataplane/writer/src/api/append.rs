@@ -784,7 +784,7 @@ fn check_open(
 /// a log entry.
 fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
     use Reason::{
-        AheadOfStream, Closed, Denied, EpochAhead, EpochChanged, KeyChanged, NotFound,
+        AheadOfStream, Closed, Denied, EpochChanged, EpochUnknown, KeyChanged, NotFound,
         StreamRecreated, UnknownProducer,
     };
     let Some(pb::append_response::Result::Refused(refusal)) = &response.result else {
@@ -795,7 +795,7 @@ fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
         NotFound | Denied | Closed | StreamRecreated | UnknownProducer
     ) || matches!(
         refusal.reason(),
-        KeyChanged | AheadOfStream | EpochChanged | EpochAhead
+        KeyChanged | AheadOfStream | EpochChanged | EpochUnknown
     )
 }
 

@@ -36,6 +36,9 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a pusher should wait before it retries an unknown subscription.
 const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 
+/// How long an assignment waits for its number of shards to be archived before the call is refused.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The memory of a stream or shard in the lease table and in the final reports of a subscription.
 const LEASE_BYTES: usize = 256;
 
@@ -130,8 +133,12 @@ impl AttachCall {
             {
                 self.config_version = *self.configuration.borrow_and_update();
                 registration.leases.mark_unchanged();
-                let (assignment, recheck_at) =
-                    assignment(&self.member, &self.caller, registration)?;
+                let Some((assignment, recheck_at)) =
+                    assignment(&self.member, &self.caller, registration)?
+                else {
+                    archive_shards(&self.member).await?;
+                    continue;
+                };
                 let is_exclusive = assignment.mode() == pb::DeliveryMode::Exclusive;
                 let is_due = is_exclusive && self.resend_at.is_some_and(|at| at <= Instant::now());
                 let has_changed = self
@@ -309,12 +316,25 @@ fn find_subscription<'a>(
     })
 }
 
-/// Computes the pusher's assignment, and the time at which lease timers may change it.
+/// Waits until the current numbers of shards are archived.
+async fn archive_shards(member: &Member) -> Result<(), Refusal> {
+    if member.shipper.archive_now(ARCHIVE_TIMEOUT).await {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        pb::Reason::Unavailable,
+        "waiting for the archive to hold the subscription's number of shards; if this persists, \
+         check the Writer's object store",
+    ))
+}
+
+/// Computes the pusher's assignment, and the time at which lease timers may change it. Returns `None`
+/// if its number of shards must be archived first.
 fn assignment(
     member: &Member,
     caller: &Caller,
     registration: &PusherRegistration,
-) -> Result<(pb::Assignment, Option<Instant>), Refusal> {
+) -> Result<Option<(pb::Assignment, Option<Instant>)>, Refusal> {
     let final_reports = registration.attached.final_reports();
     let (found, mut streams) = member.view.read(|state, _| {
         let found = find_subscription(state, caller, &registration.subscription)?;
@@ -322,6 +342,9 @@ fn assignment(
         Ok::<_, Refusal>((Arc::clone(found), streams))
     })?;
     registration.attached.set_object(lag::uid(&found));
+    if member.shipper.has_unarchived_shards(&found) {
+        return Ok(None);
+    }
     let LeaseStatus { leased, recheck_at } = match found.mode() {
         stored::DeliveryMode::Exclusive => registration.attached.leases(&found),
         stored::DeliveryMode::Unspecified | stored::DeliveryMode::Broadcast => {
@@ -343,13 +366,14 @@ fn assignment(
         streams,
         start_from: pb::StartFrom::from(found.start_from()).into(),
         paused: found.paused,
+        archived_only: found.archived_only,
         mode: pb::DeliveryMode::from(found.mode()).into(),
         push_timeout_ms: found.push_timeout_ms,
         retry_token: found.retry_token.clone(),
         parking: found.parking.clone().map(Into::into),
         epoch: member.view.read(|state, _| state.epoch()),
     };
-    Ok((assignment, recheck_at))
+    Ok(Some((assignment, recheck_at)))
 }
 
 /// Returns each shard of each stream of the subscription, without their leases.
@@ -378,7 +402,7 @@ fn assigned_streams(
     let mut assigned = Vec::new();
     for ((name, stream), parking_refusal) in streams {
         // The first shard takes them.
-        let mut skips = stream.map(|it| it.assigned_skips(&subscription.skips, state.epoch()));
+        let mut skips = stream.map(|it| it.assigned_skips(&subscription.skips, state));
         let parking_refusal = parking_refusal.map(|it| it.to_string()).unwrap_or_default();
         for shard in subscription.shard_count().shards() {
             let last = stream

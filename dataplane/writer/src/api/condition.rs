@@ -6,7 +6,7 @@ use pyramid_protocol::limits::CONDITION_KEYS_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Position, Records, StreamId};
-use pyramid_state::{AppendRefusal, Stream};
+use pyramid_state::{AppendRefusal, State, Stream};
 
 use crate::api::streams::existing_stream;
 use crate::log::appender::Condition;
@@ -40,7 +40,7 @@ pub(super) fn parse_condition(
     }
     let since = member.view.read(|state, _| {
         let stream = existing_stream(state, caller, &request.stream, stream_id)?;
-        in_current_epoch(since, stream, state.epoch())
+        in_current_epoch(since, stream, state)
     })?;
     Ok(Some(Condition::new(since, keys)))
 }
@@ -66,9 +66,10 @@ fn distinct_keys(records: Option<&Records>) -> Result<BTreeSet<&[u8]>, Refusal> 
 }
 
 /// Returns the same place in the Writer's epoch, or refuses a position that is not in the stream.
-fn in_current_epoch(since: Position, stream: &Stream, epoch: u32) -> Result<Position, Refusal> {
-    if since.epoch > epoch {
-        return Err(refusals::epoch_ahead(epoch, since.epoch));
+fn in_current_epoch(since: Position, stream: &Stream, state: &State) -> Result<Position, Refusal> {
+    let epoch = state.epoch();
+    if !state.descends_from(since.epoch) {
+        return Err(refusals::epoch_unknown(epoch, since.epoch));
     }
     if let Some(safe) = stream
         .safe_since(since.epoch)

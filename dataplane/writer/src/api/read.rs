@@ -9,10 +9,15 @@
 //!
 //! Small chunks are fetched in parallel, within the memory that one large chunk needs.
 //!
+//! For a read of only archived records, the stream ends at its [`ArchivedEnd`]. A chunk can be ahead of
+//! the archive, and a recovery would then leave out its records.
+//!
 //! A replica without a leader serves a stale read, so that history remains readable when the
 //! majority is lost. Its records are committed, but it cannot know where the stream ends or whether
 //! it exists. In place of any such claim, it responds with `NOT_LEADER`.
 
+mod archived;
+mod failures;
 mod start;
 
 use std::collections::VecDeque;
@@ -20,6 +25,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use futures::{Stream, stream};
 use parking_lot::Mutex;
 use pyramid_protocol::limits::{CHUNK_VERSIONS_MAX, LOCATIONS_PER_READ_MAX};
@@ -27,17 +33,20 @@ use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
-use pyramid_protocol::pb::v1::{self as pb, FaultKind, Reason, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StoredBatch, StreamId, StreamName, batch};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
 use pyramid_state::{State, Stream as StreamState};
-use pyramid_storage::chunk::{ChunkReader, LocateError, ReadError, StartPosition as ChunkStart};
-use pyramid_storage::object_store;
+use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition as ChunkStart};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use self::archived::ArchivedEnd;
+use self::failures::{
+    known_loss_refusal, member_refusal, read_refusal, store_refusal, trimmed_refusal,
+};
 use self::start::start_offset;
 use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
@@ -187,6 +196,8 @@ struct ReadSession {
     /// The offset of the next record to send.
     position: Offset,
     follow: bool,
+    /// Set if only archived records are sent.
+    archived: Option<ArchivedEnd>,
     /// The versions of the chunks that the caller fetches itself.
     chunk_versions: Vec<u32>,
     accept_compressed: bool,
@@ -233,7 +244,8 @@ enum NextSource {
         end: Offset,
     },
     CaughtUp {
-        next: Offset,
+        /// Whether the stream has further records, which are not archived yet.
+        awaits_archive: bool,
     },
 }
 
@@ -255,7 +267,7 @@ async fn start_read(
         Err(refusal) => refusal,
     };
     let is_leaderless = refusal.reason() == Reason::NotLeader && member.may_serve_stale();
-    if !is_leaderless || needs_exact_end(&request) {
+    if !is_leaderless || request.archived_only || needs_exact_end(&request) {
         return Err(refusal);
     }
     let opened = open_session(Arc::clone(&member), caller, account, request, name, None).await;
@@ -298,13 +310,18 @@ async fn open_session(
     let subscriptions = member.view.subscriptions();
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
     account.mark_authorized();
+    let mut archived = None;
+    if request.archived_only {
+        archived = Some(Box::pin(ArchivedEnd::find(&member, &stream)).await?);
+    }
     let subscription = member.view.subscribe([stream.id].into());
     let (stream, epoch) = member.view.read(|state, _| {
         let stream = existing_stream(state, &caller, name.as_str(), stream.id)?;
         caller.check(Permission::Read, stream, state)?;
         Ok::<_, Refusal>((Arc::clone(stream), state.epoch()))
     })?;
-    let position = start_offset(&member, &caller, &account, &stream, epoch, &request).await?;
+    let end = readable_end(&stream, archived.as_mut());
+    let position = start_offset(&member, &caller, &account, &stream, end, epoch, &request).await?;
     let stale = leadership.is_none();
     if stale && position == stream.next {
         return Err(member.not_leader());
@@ -322,7 +339,7 @@ async fn open_session(
             .into(),
         ),
         first_offset: stream.first.get(),
-        next_offset: stream.next.get(),
+        next_offset: end.max(position).get(),
         stale,
     };
     let limit = |limit: u64| (limit > 0).then_some(limit);
@@ -336,6 +353,7 @@ async fn open_session(
         name,
         position,
         follow: request.follow,
+        archived,
         chunk_versions: request.chunk_versions,
         accept_compressed: request.accept_compressed,
         limit: read_limit,
@@ -358,25 +376,12 @@ async fn open_session(
     Ok((start, reader))
 }
 
-fn trimmed_refusal(stream: &StreamState, offset: Offset) -> Refusal {
-    Refusal::new(
-        Reason::Trimmed,
-        format!(
-            "offset {offset} is trimmed; the first retained offset is {}",
-            stream.first
-        ),
-    )
-    .with_detail(Detail::FirstOffset(stream.first.get()))
-}
-
-/// Returns the refusal for a failed read at `offset`, if that is known to be lost.
-fn known_loss_refusal(stream: &StreamState, offset: Offset) -> Option<Refusal> {
-    let end = stream.loss_end(offset)?;
-    let message = format!(
-        "offsets {offset} to {end} (exclusive) are lost, because their objects are missing or \
-         damaged; restore the objects, or continue at offset {end}"
-    );
-    Some(Refusal::new(Reason::Damaged, message).with_detail(Detail::NextOffset(end.get())))
+/// Returns the offset up to which a read may send the records of `stream` now.
+fn readable_end(stream: &StreamState, archived: Option<&mut ArchivedEnd>) -> Offset {
+    archived.map_or(stream.next, |archived| {
+        archived.update(stream);
+        archived.offset
+    })
 }
 
 /// Returns the memory needed to read a chunk, in bytes.
@@ -442,90 +447,6 @@ async fn read_page(
             .with_detail(Detail::NextOffset(page.next_offset)),
         }
     })
-}
-
-/// Returns the refusal of `member`, which cannot open or locate a chunk.
-fn member_refusal(member: &Member, error: &store::Error) -> Refusal {
-    let refusal = access_refusal(member.node_id, error);
-    if matches!(error, store::Error::Key(_)) && member.yields_for_keys() {
-        return Refusal::new(Reason::Unavailable, refusal.message);
-    }
-    refusal
-}
-
-/// Returns the refusal of the replica `node_id`, which cannot open or locate a chunk.
-fn access_refusal(node_id: u64, error: &store::Error) -> Refusal {
-    match error {
-        store::Error::Key(cause) => Refusal::new(
-            Reason::Damaged,
-            format!("replica {node_id} is missing a key that this stream needs: {cause}"),
-        ),
-        store::Error::Locate(LocateError::WrongStreamKey(damaged)) => Refusal::new(
-            Reason::Damaged,
-            format!("the stream key does not open this chunk: {damaged}; run `pyramid verify`"),
-        ),
-        store::Error::Locate(LocateError::Store(store)) => store_refusal(store),
-    }
-}
-
-/// Even a refused request is retried, because credentials are reloaded and another replica may take
-/// over. Clients get only the store's code, because the whole error can name buckets and access keys.
-fn store_refusal(error: &object_store::Error) -> Refusal {
-    let code = if let object_store::Error::Refused {
-        response: Some(response),
-        ..
-    } = error
-    {
-        format!(" ({})", response.explain())
-    } else {
-        String::new()
-    };
-    let message =
-        format!("the Writer cannot read from the object store{code}; its log has the details");
-    Refusal::new(Reason::Unavailable, message)
-}
-
-/// Returns the refusal of `member`, which cannot read a chunk. A replica that reaches another
-/// object store cannot judge the original one.
-fn read_refusal(member: &Member, error: &ReadError) -> Refusal {
-    if member
-        .consensus
-        .report()
-        .faults
-        .iter()
-        .any(|fault| fault.kind() == FaultKind::OtherStore)
-    {
-        let message = format!(
-            "replica {} does not reach the Writer's original object store; retry, and see its log",
-            member.node_id
-        );
-        return Refusal::new(Reason::Unavailable, message);
-    }
-    chunk_refusal(error)
-}
-
-fn chunk_refusal(error: &ReadError) -> Refusal {
-    match error {
-        ReadError::Damaged(damaged) => {
-            tracing::error!(%damaged, "a stored chunk failed verification");
-            Refusal::new(
-                Reason::Damaged,
-                format!("{damaged}; the rest of the chunk is not returned; restore the object"),
-            )
-        }
-        // The state references this chunk, so the object has been lost.
-        ReadError::Store(object_store::Error::NotFound { key }) => {
-            tracing::error!(key, "a stored chunk is missing");
-            Refusal::new(
-                Reason::Damaged,
-                format!("{key} is missing from the object store; restore the object"),
-            )
-        }
-        ReadError::Store(store) => {
-            tracing::warn!(error = error_chain(store), "failed to read a chunk");
-            store_refusal(store)
-        }
-    }
 }
 
 impl ReadSession {
@@ -602,14 +523,17 @@ impl ReadSession {
                 NextSource::CaughtUp { .. } if self.leadership.is_none() => {
                     return Err(self.member.not_leader());
                 }
-                NextSource::CaughtUp { next } if !self.caught_up => {
+                NextSource::CaughtUp { .. } if !self.caught_up => {
                     self.caught_up = true;
                     return Ok(Some(Item::CaughtUp(pb::CaughtUp {
-                        next_offset: next.get(),
+                        next_offset: self.position.get(),
                     })));
                 }
-                NextSource::CaughtUp { .. } => {
+                NextSource::CaughtUp { awaits_archive } => {
+                    // A round of the archiver must not wake the readers of idle streams.
+                    let archived = self.archived.as_mut().filter(|_| awaits_archive);
                     tokio::select! {
+                        Some(()) = OptionFuture::from(archived.map(ArchivedEnd::changed)) => {}
                         _ = self.subscription.changed() => {}
                         // The view outlives the reader, so this cannot fail.
                         _ = self.subscriptions.changed() => {}
@@ -621,7 +545,16 @@ impl ReadSession {
 
     /// Returns whether the caller fetches `chunk` itself. A placeholder has no object to fetch.
     fn wants_location(&self, chunk: &ChunkRef) -> bool {
-        chunk.version != 0 && self.chunk_versions.contains(&chunk.version)
+        chunk.version != 0
+            && self.chunk_versions.contains(&chunk.version)
+            && self.may_reach(chunk.next_offset)
+    }
+
+    /// Returns whether the read may send the records before `offset` without waiting for the archive.
+    fn may_reach(&self, offset: u64) -> bool {
+        self.archived
+            .as_ref()
+            .is_none_or(|it| offset <= it.offset.get())
     }
 
     /// Opens `chunk` at the position, and as many of its successors as fit in the memory and in the
@@ -665,6 +598,7 @@ impl ReadSession {
         while let Some(next) = index::chunk_at(page, Offset::new(end))
             .or_else(|| stream.chunks.at(Offset::new(end)))
             .filter(|next| next.base_offset == end && !self.wants_location(next))
+            && self.may_reach(next.next_offset)
             && memory_bytes + open_bytes(next) <= OPEN_CHUNKS_BYTES_MAX
             && self
                 .limit
@@ -701,7 +635,7 @@ impl ReadSession {
 
     /// Returns the source of the next item, and looks up its chunk if that is in a page.
     async fn next_source(&mut self) -> Result<NextSource, Refusal> {
-        let source = self.member.view.read(|state, _| self.step(state))?;
+        let source = self.step()?;
         if matches!(
             source,
             NextSource::Live { .. } | NextSource::CaughtUp { .. }
@@ -714,7 +648,7 @@ impl ReadSession {
         let chunks = read_page(&self.member, &stream, &page).await;
         // The read may have taken so long that the records were trimmed, or the page was replaced.
         self.check_permission()?;
-        match self.member.view.read(|state, _| self.step(state))? {
+        match self.step()? {
             NextSource::Page(stream, current) if current.r == page.r => {
                 let chunks = chunks.map_err(|refusal| {
                     // Only the refusal for a lost page has a detail.
@@ -734,10 +668,20 @@ impl ReadSession {
         }
     }
 
-    fn step(&self, state: &State) -> Result<NextSource, Refusal> {
+    fn step(&mut self) -> Result<NextSource, Refusal> {
+        let view = Arc::clone(&self.member.view);
+        view.read(|state, _| self.source_in(state))
+    }
+
+    fn source_in(&mut self, state: &State) -> Result<NextSource, Refusal> {
         let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
         if self.position < stream.first {
             return Err(trimmed_refusal(stream, self.position));
+        }
+        let end = readable_end(stream, self.archived.as_mut());
+        if self.position >= end {
+            let awaits_archive = self.position < stream.next;
+            return Ok(NextSource::CaughtUp { awaits_archive });
         }
         if let Some(page) = stream.pages.at(self.position) {
             return Ok(NextSource::Page(Arc::clone(stream), page.clone()));
@@ -749,10 +693,7 @@ impl ReadSession {
                 .ok_or_else(|| self.gap_refusal())?;
             return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone(), None));
         }
-        if self.position < stream.next {
-            return Ok(NextSource::Live { end: stream.next });
-        }
-        Ok(NextSource::CaughtUp { next: stream.next })
+        Ok(NextSource::Live { end })
     }
 
     async fn locate(&mut self, stream: &StreamState, chunk: &ChunkRef) -> Result<Item, Refusal> {
@@ -805,7 +746,7 @@ impl ReadSession {
             Err(error) => {
                 // The chunk of a stalled reader may have been trimmed or merged, and deleted.
                 let opened = chunk.index_revision;
-                let source = self.member.view.read(|state, _| self.step(state))?;
+                let source = self.step()?;
                 let (NextSource::Chunk(stream, ..) | NextSource::Page(stream, _)) = source else {
                     return Err(read_refusal(&self.member, &error));
                 };
@@ -889,6 +830,11 @@ impl ReadSession {
         for batch in batches.into_iter().map(Into::<StoredBatch>::into) {
             if batch.next_offset() <= self.position {
                 continue;
+            }
+            if !self.may_reach(batch.next_offset().get()) {
+                // The chunk is opened again once the archive has advanced.
+                self.chunk = None;
+                break;
             }
             let batch = self
                 .prepare(batch)
@@ -977,50 +923,5 @@ impl ReadLimit {
 
     fn is_exhausted(&self) -> bool {
         !self.is_first && (self.records == Some(0) || self.bytes == Some(0))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use pyramid_storage::keys::UnwrapError;
-
-    use super::*;
-
-    #[test]
-    fn missing_key_is_named_and_not_retried() {
-        let kek_id = || "2".to_owned();
-        for cause in [
-            UnwrapError::UnknownKek { kek_id: kek_id() },
-            UnwrapError::WrongKey { kek_id: kek_id() },
-        ] {
-            let message = format!("replica 3 is missing a key that this stream needs: {cause}");
-            let refusal = access_refusal(3, &store::Error::Key(cause));
-            assert_eq!(
-                (refusal.reason(), refusal.retry, refusal.message),
-                (Reason::Damaged, false, message)
-            );
-        }
-    }
-
-    #[test]
-    fn store_refusal_shows_only_the_code_and_known_advice() {
-        let archived = " (403 InvalidObjectState: the object is archived; restore it, and exclude \
-                        the prefix from the lifecycle rule)";
-        for (code, shown) in [
-            (Some("InvalidObjectState"), archived),
-            (Some("Other"), " (403 Other)"),
-            (None, ""),
-        ] {
-            let refusal = store_refusal(&object_store::Error::Refused {
-                action: "get",
-                key: "a".to_owned(),
-                reason: "text with the name of the bucket".to_owned(),
-                response: code.map(|_| Box::new(object_store::ResponseCode::new(403, code))),
-            });
-            let message = format!(
-                "the Writer cannot read from the object store{shown}; its log has the details"
-            );
-            assert_eq!((refusal.retry, refusal.message), (true, message));
-        }
     }
 }

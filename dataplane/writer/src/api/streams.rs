@@ -58,6 +58,7 @@ pub(crate) fn stream_info(
         has_forgotten_producers: stream.producers.has_forgotten(),
         cursor_count: stream.cursors.len() as u64,
         has_lost_cursors: stream.cursors.has_lost(),
+        archived_offset: None,
     }
 }
 
@@ -131,13 +132,17 @@ pub(super) async fn get(
     let name = parse_name(&request.stream)?;
     member.ensure_readable().await?;
     let recovery_point_ms = member.shipper.recovery_point_ms().await;
+    let archived = member.shipper.archived_ends();
     member.view.read(|state, live| {
         // Any permission on a stream allows the caller to see its offsets.
         let stream = state
             .stream_by_name(&name)
             .filter(|stream| caller.can_see(stream, state));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
-        Ok(stream_info(state, live, stream, recovery_point_ms))
+        Ok(pb::StreamInfo {
+            archived_offset: archived.and_then(|it| it.end_of(stream)).map(Offset::get),
+            ..stream_info(state, live, stream, recovery_point_ms)
+        })
     })
 }
 

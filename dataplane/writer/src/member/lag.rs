@@ -3,6 +3,7 @@
 //! Everything here is a pure function of a [`LagSnapshot`], which holds no lock.
 
 mod backlog;
+mod divergence;
 pub(crate) mod recorder;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,8 @@ use pyramid_protocol::pb::stored::v1::{DeliveryMode, RememberedPosition, StartFr
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Shard, ShardCount};
+use pyramid_runtime::millis;
+use pyramid_state::bookmark::Bookmark;
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::{State, Stream};
 use tokio::time::Instant;
@@ -38,10 +41,19 @@ const FIELD_OVERHEAD_BYTES: usize = 8;
 /// A report of `WAITING` is wrong if an unaccepted record is older than this.
 const WAITING_LAG_MS_MAX: u64 = 30_000;
 
+/// A wait for the archive is a failure once it has exceeded the archive interval by more than this.
+const ARCHIVE_DELAY_MS_MAX: u64 = 10_000;
+
+/// This names no error of the store, because tenants must not learn about the bucket.
+const ARCHIVE_IS_LATE: &str = "waiting for the archive, because the object store is down or slow; \
+                               see the Writer's status and log";
+
 /// The reports and the State at one point in time.
 pub(crate) struct LagSnapshot {
     state: State,
     live: LiveIndex,
+    archived_ends: Option<Arc<Bookmark>>,
+    archive_interval_ms: u64,
     /// The attached pushers by subscription, in the order in which they attached.
     pushers: BTreeMap<String, Vec<Pusher>>,
     final_reports: BTreeMap<String, Arc<FinalReports>>,
@@ -76,6 +88,8 @@ struct Progress<'a> {
     is_standby: bool,
     /// The reason why the state in `report` cannot be trusted.
     outdated_because: Option<&'static str>,
+    /// By how much the archive is late, if the pusher has nothing else to wait for.
+    archive_delay_ms: Option<u64>,
     /// The name of the Pod, if the entry stands for one that has vanished.
     vanished_pod: Option<&'a str>,
     /// The highest offset of any pusher in the stream or shard, including those that have just
@@ -93,6 +107,8 @@ impl LagSnapshot {
         Some(Self {
             state: image.state,
             live: image.live,
+            archived_ends: member.shipper.archived_ends(),
+            archive_interval_ms: millis(member.shipper.archive_interval()),
             pushers,
             final_reports,
             vanished: member.attachments.vanished_pods(),
@@ -185,6 +201,7 @@ impl<'a> SubscriptionLag<'a> {
             paused: *paused,
             stream_count: count(streams.len()),
             shards: *shards,
+            archive_interval_ms: self.archive_interval_ms(),
             pusher_count: count(self.pushers.len()),
             lag_records: Some(0),
             lag_ms: Some(0),
@@ -193,11 +210,15 @@ impl<'a> SubscriptionLag<'a> {
         };
         let mut worst = Vec::new();
         let mut entries = 0;
+        let mut divergences = Vec::new();
+        let mut divergence_count = 0;
         for name in streams {
             let stream = self.stream(name);
             let mut totals = StreamTotals::CAUGHT_UP;
+            let mut positions = Vec::new();
             for shard in self.subscription.shard_count().shards() {
                 let mut all = self.progress(name, stream, shard);
+                positions.extend(all.iter().filter_map(|it| it.accepted));
                 all.iter()
                     .filter(|it| !it.is_standby)
                     .for_each(|it| totals.include(it));
@@ -219,8 +240,16 @@ impl<'a> SubscriptionLag<'a> {
                 }
             }
             totals.add_to(&mut stats);
+            if let Some(stream) = stream {
+                let found = divergence::find(&self.snapshot.state, stream, &positions);
+                divergence_count += found.len();
+                divergences.extend(found);
+                divergences.truncate(streams_max);
+            }
         }
         keep_worst(&mut worst, streams_max);
+        stats.divergences_omitted = count(divergence_count - divergences.len());
+        stats.divergences = divergences;
         let mut bytes = stats.encoded_len() + 3 * FIELD_OVERHEAD_BYTES;
         let listed = worst.iter().map(Progress::message).take_while(|message| {
             bytes += message.encoded_len() + FIELD_OVERHEAD_BYTES;
@@ -229,6 +258,22 @@ impl<'a> SubscriptionLag<'a> {
         stats.streams = listed.collect();
         stats.streams_omitted = count(entries - stats.streams.len());
         stats
+    }
+
+    /// Returns the normal wait of a record, if only archived ones are delivered.
+    fn archive_interval_ms(&self) -> Option<u64> {
+        let interval_ms = self.snapshot.archive_interval_ms;
+        self.subscription.archived_only.then_some(interval_ms)
+    }
+
+    /// Returns whether a pusher gets no further record of the stream until the archive advances.
+    fn awaits_archive(&self, stream: Option<&Stream>, accepted: Option<pb::Position>) -> bool {
+        let ends = self.snapshot.archived_ends.as_ref();
+        self.subscription.archived_only
+            && stream.zip(accepted).is_some_and(|(stream, accepted)| {
+                let end = ends.and_then(|ends| ends.end_of(stream));
+                end.is_none_or(|end| end.get() <= accepted.offset)
+            })
     }
 
     fn append_error(&self) -> Option<String> {
@@ -256,6 +301,7 @@ impl<'a> SubscriptionLag<'a> {
             lag: None,
             is_standby: false,
             outdated_because: None,
+            archive_delay_ms: None,
             vanished_pod: None,
             furthest_offset: None,
         };
@@ -291,7 +337,7 @@ impl<'a> SubscriptionLag<'a> {
                 is_standby,
                 ..progress
             }
-            .check_report(pusher.is_silent(self.snapshot.now))
+            .check_report(self, pusher, stream)
         };
         let mut all: Vec<_> = self.pushers.iter().map(of_pusher).collect();
         all.retain(|it| it.report.is_some() || !it.is_standby);
@@ -546,15 +592,24 @@ fn keep_worst(all: &mut Vec<Progress<'_>>, len: usize) {
 }
 
 impl Progress<'_> {
-    /// Marks the report as outdated if its pusher is silent, or if the stream contradicts it.
-    fn check_report(mut self, is_silent: bool) -> Self {
+    /// Marks the report as outdated if its pusher is silent, or if the stream contradicts it. A pusher
+    /// cannot see records that are not archived, so this also detects that it waits for a late archive.
+    fn check_report(
+        mut self,
+        of: &SubscriptionLag<'_>,
+        pusher: &Pusher,
+        stream: Option<&Stream>,
+    ) -> Self {
         let is_waiting = self
             .report
             .is_some_and(|it| it.state() == PushState::Waiting);
         let age_ms = self.lag.and_then(|lag| lag.age_ms);
-        if is_silent {
+        let delay_ms = age_ms.map(|ms| ms.saturating_sub(of.archive_interval_ms().unwrap_or(0)));
+        if pusher.is_silent(of.snapshot.now) {
             self.outdated_because = Some("the pusher has stopped reporting; see its log");
-        } else if is_waiting && age_ms > Some(WAITING_LAG_MS_MAX) {
+        } else if is_waiting && of.awaits_archive(stream, self.accepted) {
+            self.archive_delay_ms = delay_ms.filter(|ms| *ms > ARCHIVE_DELAY_MS_MAX);
+        } else if is_waiting && delay_ms > Some(WAITING_LAG_MS_MAX) {
             self.outdated_because =
                 Some("the pusher is not receiving the stream's records; see its log");
         }
@@ -565,8 +620,10 @@ impl Progress<'_> {
     }
 
     fn is_retrying(&self) -> bool {
-        self.report
-            .is_some_and(|it| it.state() == PushState::Retrying)
+        self.archive_delay_ms.is_some()
+            || self
+                .report
+                .is_some_and(|it| it.state() == PushState::Retrying)
     }
 
     fn is_halted(&self) -> bool {
@@ -588,6 +645,11 @@ impl Progress<'_> {
         if let Some(cause) = self.outdated_because.filter(|_| !is_failure(&report)) {
             report.set_state(PushState::Unspecified);
             cause.clone_into(&mut report.message);
+        }
+        if let Some(delay_ms) = self.archive_delay_ms {
+            report.set_state(PushState::Retrying);
+            report.retrying_ms = delay_ms;
+            ARCHIVE_IS_LATE.clone_into(&mut report.message);
         }
         if report.state() == PushState::Standby
             && self

@@ -28,7 +28,7 @@ pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::Appe
 pub(crate) fn append_result(
     outcome: AppendOutcome,
     stream_id: StreamId,
-    epoch: u32,
+    epoch: u64,
 ) -> Result<pb::Appended, Refusal> {
     let (written, duplicate) = match outcome {
         AppendOutcome::Appended(appended) => (Some(appended), false),
@@ -68,8 +68,8 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         ),
         AppendRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
-            "unknown producer; it may have been removed, so read the end of the stream, then call \
-             InitProducer with allow_restart",
+            "unknown producer; it may have been removed or be from another history, so read the end \
+             of the stream, then call InitProducer with allow_restart",
         ),
         AppendRefusal::Fenced { instance } => Refusal::new(
             Reason::ProducerFenced,
@@ -91,7 +91,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             ),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
-        AppendRefusal::EpochAhead { epoch, expected } => epoch_ahead(epoch, expected),
+        AppendRefusal::EpochUnknown { epoch, expected } => epoch_unknown(epoch, expected),
         AppendRefusal::EpochChanged { safe } => Refusal::new(
             Reason::EpochChanged,
             format!(
@@ -170,15 +170,15 @@ pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &st
     )
 }
 
-/// Returns the refusal for a position from an epoch that the Writer has not reached. It is
-/// permanent, because a leader knows the Writer's epoch. Either the request is wrong, or a recovery
-/// has replaced this Writer, which never reaches the new epoch.
-pub(crate) fn epoch_ahead(epoch: u32, requested: u32) -> Refusal {
+/// Returns the refusal for a position from another history. It is permanent, because a leader knows
+/// all ancestors of its epoch.
+pub(crate) fn epoch_unknown(epoch: u64, requested: u64) -> Refusal {
     Refusal::new(
-        Reason::EpochAhead,
+        Reason::EpochUnknown,
         format!(
-            "the request has epoch {requested}, but this Writer is in epoch {epoch}; send the \
-             stream's epoch, or connect to the recovered Writer if this one was replaced"
+            "the request has epoch {requested}, but this Writer is in epoch {epoch}, which does not \
+             descend from it; send a position that was read from this Writer, or connect to the \
+             recovered Writer if this one was replaced"
         ),
     )
 }

@@ -1,15 +1,15 @@
 //! [`StreamIds`] chooses the ids of new streams.
 //!
-//! State refuses an id that its log has used. The epoch in the high bits keeps an id apart from
-//! those in a part of the log that a recovery has lost. The other bits count up without gaps, so that
-//! State can store the deleted ids as ranges. Each process starts them at random, because a position
-//! from another Writer, or from a copy of this one, must not match a stream.
+//! State refuses an id that its log has used. Ids count up without gaps, so that State can store the
+//! deleted ones as ranges. Each process starts them at 53 random bits, because a position from
+//! another Writer, from another history or from a lost part of the log must not match a stream.
 
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use pyramid_protocol::StreamId;
-use pyramid_state::{State, id_in_epoch};
+use pyramid_protocol::limits::ID_MAX;
+use pyramid_state::State;
 
 /// The source of one replica's stream ids.
 #[derive(Debug)]
@@ -40,9 +40,8 @@ impl StreamIds {
 
     /// Reserves the first id that is neither used nor reserved.
     pub(crate) fn reserve(&self, state: &State) -> ReservedId<'_> {
-        let unused = |number| {
-            StreamId::new(id_in_epoch(state.epoch(), number)).filter(|id| !state.is_id_used(*id))
-        };
+        let unused =
+            |number: u64| StreamId::new(number & ID_MAX).filter(|id| !state.is_id_used(*id));
         let mut counter = self.0.lock();
         while unused(counter.next).is_none() {
             counter.next = counter.next.wrapping_add(1);
@@ -86,19 +85,10 @@ mod tests {
     }
 
     #[test]
-    fn recovery_never_repeats_an_id_of_the_lost_log() {
-        let log = TestLog::bootstrapped();
-        let recovered = log.recovered(|image| image.epoch = 1);
-        let ids = StreamIds::new(100);
-        assert_eq!(ids.reserve(&log.state).id.get(), 100);
-        assert_eq!(ids.reserve(&recovered.state).id.get(), (1 << 41) + 100);
-    }
-
-    #[test]
-    fn counter_wraps_within_its_epoch() {
+    fn counter_wraps_within_53_bits() {
         let mut log = TestLog::bootstrapped();
         let ids = StreamIds::new(u64::MAX);
-        for expected in [(1 << 41) - 1, 1, 2] {
+        for expected in [ID_MAX, 1, 2] {
             let id = ids.reserve(&log.state).id.get();
             assert_eq!(id, expected);
             log.command(create(&format!("s{id}"), id));

@@ -4,7 +4,7 @@
 //! ```text
 //! content  = index section │ one section for each stream of the index, in its order
 //! index    = length (4, little endian) │ stored.v1.ArchiveIndex
-//! stream   = for each append, in log order: op (72, as in a BATCH entry) │ its cursor, if any │
+//! stream   = for each append, in log order: op (76, as in a BATCH entry) │ its cursor, if any │
 //!            its records or its frame, unless omitted
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! the outcome of its append depends on it. Objects may overlap, because each leader continues where
 //! its own listing ends.
 //!
-//! The index has the [`outcomes`] of each entry, which every replay compares with its own.
+//! The index has the [`outcomes`] of each entry, which the [`replay`] compares with its own.
 //!
 //! Several objects are uploaded at a time, so the archive may have a gap near its end. Only the part
 //! before the first gap counts.
@@ -22,7 +22,9 @@
 //! decides how long they are kept.
 
 pub(crate) mod log_listing;
+pub(super) mod offsets;
 pub(crate) mod outcomes;
+pub(crate) mod replay;
 pub(super) mod window;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,20 +32,22 @@ use std::ops::Range;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream, CursorMove};
-use pyramid_protocol::{LogId, StoredRecords, StreamId};
+use pyramid_protocol::{LogId, Offset, StoredBatch, StoredRecords, StreamId};
+use pyramid_runtime::Threads;
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
+use pyramid_state::live_index::LiveBatch;
 use pyramid_state::view::ChunkCommit;
-use pyramid_state::{ApplyResult, State};
-use pyramid_storage::archive_object::Sections;
+use pyramid_storage::DamagedError;
+use pyramid_storage::archive_object::{self, Sections};
+use pyramid_storage::key_object::{self, OpenError};
 use pyramid_storage::object_names::ArchiveName;
-use pyramid_storage::object_store;
 use pyramid_wal::LogEntry;
 use sha2::{Digest as _, Sha256};
 
-use self::outcomes::OutcomeMismatch;
+use self::offsets::NextOffsets;
 use crate::objects::store::ChunkStore;
-use crate::objects::store::retry::ListPaginator;
 
 /// The maximum size of an object, in bytes of memory before compression.
 pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
@@ -61,35 +65,8 @@ const MALFORMED: entry::Error = entry::Error::Malformed {
     what: "the archive object is invalid",
 };
 
-/// The epoch of an object, and the recovery that started it. Two copies of a bucket can each be
-/// recovered into the same epoch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct History {
-    pub(crate) epoch: u32,
-    pub(crate) id: u64,
-}
-
-impl History {
-    pub(crate) fn of(state: &State) -> Self {
-        let id = state
-            .epoch_starts()
-            .last()
-            .map_or(0, |start| start.history_id);
-        Self {
-            epoch: state.epoch(),
-            id,
-        }
-    }
-
-    /// Returns whether another recovery has started this epoch in `state`. An unknown epoch is no
-    /// contradiction, because the first objects of a survivor have entries from before its epoch.
-    pub(crate) fn contradicts(self, state: &State) -> bool {
-        state
-            .epoch_starts()
-            .iter()
-            .any(|it| it.epoch == self.epoch && it.history_id != self.id)
-    }
-}
+/// The zstd level of an [`Outline`].
+const OUTLINE_LEVEL: i32 = 1;
 
 /// Collects consecutive entries for one object.
 #[derive(Default)]
@@ -102,6 +79,9 @@ pub(crate) struct ArchiveBuilder {
 
 #[derive(Default)]
 struct StreamAppends {
+    first_offset: u64,
+    /// The number of records in the appends that took effect.
+    record_count: u64,
     omitted: Vec<AppendHead>,
     /// The later appends, each with its log index and its position within the entry.
     kept: VecDeque<((u64, u32), AppendHead, Bytes)>,
@@ -117,7 +97,7 @@ struct AppendHead {
 impl ArchiveBuilder {
     /// Adds the next entry, which this replica has applied. Returns `false` instead if the object would
     /// then exceed `bytes_max`. The first entry is always added. `without_effect` is as in
-    /// [`ApplyResult::without_effect`].
+    /// [`pyramid_state::ApplyResult::without_effect`].
     pub(crate) fn push(
         &mut self,
         LogEntry { id, payload }: &LogEntry,
@@ -142,13 +122,16 @@ impl ArchiveBuilder {
             return Ok(false);
         }
         let mut stream_ids = Vec::new();
-        for (position, (&op, cursor)) in (0..).zip(entry::with_cursors(&ops, &cursors)) {
+        for (position, (&op, cursor)) in (0_u32..).zip(entry::with_cursors(&ops, &cursors)) {
             // A slice keeps the whole entry in memory, even after its other appends are omitted.
             let mut records = op.records(&data)?.bytes().clone();
             if records.len() < SHARED_BYTES_MIN {
                 records = Bytes::copy_from_slice(&records);
             }
             let stream = self.streams.entry(op.stream_id).or_default();
+            if without_effect.binary_search(&(position as usize)).is_err() {
+                stream.record_count += u64::from(op.record_count);
+            }
             let cursor = cursor
                 .map(CursorMove::encode_to_vec)
                 .unwrap_or_default()
@@ -187,6 +170,14 @@ impl ArchiveBuilder {
         }
     }
 
+    /// Takes the first offset of each stream from `offsets`, and moves those past this object.
+    pub(super) fn assign_offsets(&mut self, offsets: &mut NextOffsets) {
+        for (id, stream) in &mut self.streams {
+            stream.first_offset = offsets.advance(*id, stream.record_count);
+        }
+        offsets.index += self.entries.len() as u64;
+    }
+
     pub(super) fn stream_ids(&self) -> Vec<StreamId> {
         self.streams.keys().copied().collect()
     }
@@ -213,6 +204,7 @@ impl ArchiveBuilder {
             stream_id: id.get(),
             append_count: count(it.omitted.len() + it.kept.len()),
             omitted_count: count(it.omitted.len()),
+            first_offset: it.first_offset,
         });
         let index = ArchiveIndex {
             entries: self.entries,
@@ -223,7 +215,7 @@ impl ArchiveBuilder {
         let index = index.encode_to_vec();
         sections.write(&count(index.len()).to_le_bytes());
         sections.write(&index);
-        for StreamAppends { omitted, kept } in self.streams.into_values() {
+        for StreamAppends { omitted, kept, .. } in self.streams.into_values() {
             sections.end_section();
             let omitted = omitted.into_iter().map(|head| (head, Bytes::new()));
             for (head, records) in omitted.chain(kept.into_iter().map(|it| (it.1, it.2))) {
@@ -256,10 +248,72 @@ pub(crate) fn digest(term: u64, payload: &Bytes) -> EntryDigest {
         .into()
 }
 
+/// Authenticates and decodes a stored object. All readers of the archive use this.
+///
+/// # Errors
+///
+/// An object that is [`OpenError::Unsupported`] is from a newer version, and must not be skipped.
+pub(crate) async fn open(
+    chunks: &ChunkStore,
+    name: ArchiveName,
+    bytes: Bytes,
+) -> Result<Archive, OpenError> {
+    let object = chunks.names.archive(&name).to_string();
+    let cluster_id = chunks.names.cluster_id();
+    let keks = chunks.keks.loaded();
+    let opening = chunks.threads.spawn_blocking(move || {
+        let content = archive_object::open(&object, &bytes, cluster_id, &name, &keks)?;
+        let kek_id = key_object::peek_kek_id(&bytes).unwrap_or_default();
+        match Archive::decode(&name, content) {
+            Ok(Some(archive)) => Ok(Archive { kek_id, ..archive }),
+            Err(error) if error.is_from_newer_version() => Err(OpenError::Unsupported {
+                object,
+                is_authentic: true,
+            }),
+            Ok(None) | Err(_) => Err(DamagedError { object }.into()),
+        }
+    });
+    opening.await.expect("opening an object does not panic")
+}
+
+/// The compressed content of an object without its records, which is all that a replay needs.
+#[derive(Clone)]
+pub(crate) struct Outline {
+    name: ArchiveName,
+    kek_id: String,
+    compressed: Bytes,
+}
+
+impl Outline {
+    pub(crate) fn len_bytes(&self) -> u64 {
+        self.compressed.len() as u64
+    }
+
+    /// Returns the object without any records.
+    pub(crate) async fn expand(self, threads: Threads) -> Archive {
+        let expanding = threads.spawn_blocking(move || {
+            let content = zstd::decode_all(&*self.compressed).ok()?;
+            let archive = Archive::decode_sections(&self.name, content.into(), None).ok()??;
+            Some(Archive {
+                kek_id: self.kek_id,
+                outline: self.compressed,
+                ..archive
+            })
+        });
+        let expanded = expanding.await.ok().flatten();
+        expanded.expect("an outline is made from a valid object")
+    }
+}
+
 /// The decoded content of an object.
 pub(crate) struct Archive {
-    pub(crate) history: History,
+    pub(crate) name: ArchiveName,
+    /// The KEK that has encrypted the object.
+    pub(crate) kek_id: String,
+    outline: Bytes,
     pub(crate) entries: Vec<ReplayEntry>,
+    /// The next offset before this object, by the id of each stream that has appends in it.
+    pub(crate) first_offsets: BTreeMap<u64, u64>,
     pub(crate) previous_digest: Option<EntryDigest>,
     pub(crate) interval_ms: u64,
     /// The first entry that was not known to be archived when the upload began.
@@ -272,38 +326,145 @@ pub(crate) struct ReplayEntry {
     pub(crate) head: Bytes,
     /// The entry for `State::apply`. A batch has no data.
     pub(crate) entry: Entry,
-    /// The records of each append in a batch, unless they are omitted.
+    /// The records of each append in a batch, unless they are omitted or this is an [`Outline`].
     pub(crate) records: Vec<Option<StoredRecords>>,
+    /// The positions of the appends whose records the stored object omits, in ascending order.
+    pub(crate) omitted: Vec<usize>,
     /// Whether each append, or the command, took effect when the Writer applied it.
     pub(crate) outcomes: Vec<bool>,
 }
 
 impl ReplayEntry {
-    /// Checks that applying this entry to `state` has had the archived outcomes. After an error,
-    /// `state` must not be used.
-    pub(crate) fn check_outcomes(
-        &self,
-        state: &State,
-        applied: &ApplyResult,
-    ) -> Result<(), OutcomeMismatch> {
-        outcomes::compare(
-            (&self.entry, self.outcomes.as_slice()),
-            (state, applied),
-            None,
-        )
+    /// Decodes an entry of the WAL, which has all records but no outcomes.
+    pub(crate) fn of_wal(LogEntry { id, payload }: &LogEntry) -> Result<Self, entry::Error> {
+        let entry = Entry::decode_up_to(payload, u32::MAX)?;
+        let mut records = Vec::new();
+        if let Entry::Batch { ops, data, .. } = &entry {
+            records.extend(ops.iter().map(|op| op.records(data).ok()));
+        }
+        Ok(Self {
+            id: *id,
+            head: payload.slice_ref(head(payload)),
+            entry,
+            records,
+            omitted: Vec::new(),
+            outcomes: Vec::new(),
+        })
+    }
+
+    /// Returns a copy of the records of `live`, if this entry has them.
+    pub(crate) fn batch(&self, live: LiveBatch) -> Option<StoredBatch> {
+        let Entry::Batch { ops, .. } = &self.entry else {
+            return None;
+        };
+        let position = (self.id.index == live.index).then_some(live.op as usize)?;
+        let op = ops.get(position)?;
+        let mut records = self.records.get(position)?.clone()?;
+        records.detach();
+        Some(StoredBatch {
+            base_offset: live.base,
+            append_time_ms: live.time_ms,
+            record_count: op.record_count,
+            records_crc32c: op.records_crc32c,
+            records,
+        })
+    }
+}
+
+/// An append that has written records.
+pub(crate) struct ArchivedBatch<'a> {
+    pub(crate) stream_id: StreamId,
+    pub(crate) entry: &'a ReplayEntry,
+    pub(crate) live: LiveBatch,
+    pub(crate) has_cursor: bool,
+    pub(crate) is_omitted: bool,
+}
+
+impl ArchivedBatch<'_> {
+    pub(crate) fn offsets(&self) -> Range<Offset> {
+        let base = self.live.base;
+        base..Offset::new(base.get().saturating_add(self.live.record_count.into()))
     }
 }
 
 impl Archive {
+    /// Returns the batches in log order. Their offsets need neither a State nor another object.
+    pub(crate) fn batches(&self) -> impl Iterator<Item = ArchivedBatch<'_>> + Send {
+        let mut offsets = self.first_offsets.clone();
+        let mut batches = Vec::new();
+        for entry in &self.entries {
+            let Entry::Batch { stamp, ops, .. } = &entry.entry else {
+                continue;
+            };
+            for ((position, op), took_effect) in (0_u32..).zip(ops).zip(&entry.outcomes) {
+                if !took_effect || op.record_count == 0 {
+                    continue;
+                }
+                let next = offsets.entry(op.stream_id.get()).or_default();
+                batches.push(ArchivedBatch {
+                    stream_id: op.stream_id,
+                    entry,
+                    live: LiveBatch {
+                        base: Offset::new(*next),
+                        record_count: op.record_count,
+                        index: entry.id.index,
+                        op: position,
+                        time_ms: stamp.time_ms,
+                        len_bytes: op.records_len,
+                    },
+                    has_cursor: op.cursor_len > 0,
+                    is_omitted: entry.omitted.binary_search(&(position as usize)).is_ok(),
+                });
+                *next = next.saturating_add(op.record_count.into());
+            }
+        }
+        batches.into_iter()
+    }
+
+    /// Returns the ids and names of the streams that these entries create.
+    pub(crate) fn created_streams(&self) -> impl Iterator<Item = (StreamId, &str)> {
+        self.entries.iter().filter_map(|it| {
+            let Entry::Control {
+                command: Command::CreateStream(create),
+                ..
+            } = &it.entry
+            else {
+                return None;
+            };
+            let id = StreamId::new(create.stream_id).filter(|_| it.outcomes == [true])?;
+            Some((id, create.name.as_str()))
+        })
+    }
+
+    pub(crate) fn into_outline(self) -> Outline {
+        Outline {
+            name: self.name,
+            kek_id: self.kek_id,
+            compressed: self.outline,
+        }
+    }
+
     /// Decodes authenticated content. Returns `None` if it belongs under another name.
     ///
     /// # Errors
     ///
     /// Fails if the content is invalid or from a newer version.
-    pub(crate) fn decode(
+    pub(crate) fn decode(name: &ArchiveName, content: Bytes) -> Result<Option<Self>, entry::Error> {
+        let mut outline = Vec::new();
+        let archive = Self::decode_sections(name, content, Some(&mut outline))?;
+        let outline = zstd::bulk::compress(&outline, OUTLINE_LEVEL).expect("the level is valid");
+        // The copy frees the spare capacity, which is as large as the input.
+        let outline = Bytes::copy_from_slice(&outline);
+        Ok(archive.map(|archive| Self { outline, ..archive }))
+    }
+
+    /// Copies all but the records to `outline`. Without that, `content` is itself such a copy.
+    fn decode_sections(
         name: &ArchiveName,
         mut content: Bytes,
+        mut outline: Option<&mut Vec<u8>>,
     ) -> Result<Option<Self>, entry::Error> {
+        let mut uncopied = content.clone();
         let len = content.try_get_u32_le().map_err(|_| MALFORMED)?;
         let index = take(&mut content, len as usize)?;
         let ArchiveIndex {
@@ -313,29 +474,41 @@ impl Archive {
             streams,
             interval_ms,
             unconfirmed_index,
-            history_id,
         } = entry::decode_part("stored.v1.ArchiveIndex", &index)?;
         if (epoch, entries.last().map(|it| it.term)) != (name.epoch, Some(name.term)) {
             return Ok(None);
         }
+        let mut first_offsets = BTreeMap::new();
         let mut appends = BTreeMap::<u64, VecDeque<_>>::new();
         for ArchivedStream {
             stream_id,
             append_count,
             omitted_count,
+            first_offset,
         } in streams
         {
+            first_offsets.insert(stream_id, first_offset);
             for number in 0..append_count {
                 let op = Op::decode(&take(&mut content, OP_LEN)?)?;
                 let cursor = op.take_cursor(&mut content)?;
-                let records =
-                    (number >= omitted_count).then(|| op.take_verified_records(&mut content));
-                let records = records.transpose().map_err(|_| MALFORMED)?;
+                let is_omitted = number < omitted_count;
+                let mut records = None;
+                if let Some(outline) = outline.as_mut().filter(|_| !is_omitted) {
+                    outline.extend_from_slice(&uncopied.slice(..uncopied.len() - content.len()));
+                    records = Some(
+                        op.take_verified_records(&mut content)
+                            .map_err(|_| MALFORMED)?,
+                    );
+                    uncopied = content.clone();
+                }
                 appends
                     .entry(stream_id)
                     .or_default()
-                    .push_back((op, cursor, records));
+                    .push_back((op, cursor, records, is_omitted));
             }
+        }
+        if let Some(outline) = outline {
+            outline.extend_from_slice(&uncopied);
         }
         if !content.is_empty()
             || entries.len() as u64 != name.last - name.first + 1
@@ -355,9 +528,11 @@ impl Archive {
                 let mut ops = Vec::new();
                 let mut cursors = Vec::new();
                 let mut records = Vec::new();
+                let mut omitted = Vec::new();
                 for id in &stream_ids {
                     let append = appends.get_mut(id).and_then(VecDeque::pop_front);
-                    let (op, cursor, kept) = append.ok_or(MALFORMED)?;
+                    let (op, cursor, kept, is_omitted) = append.ok_or(MALFORMED)?;
+                    omitted.extend(is_omitted.then_some(ops.len()));
                     ops.push(op);
                     cursors.extend(cursor);
                     records.push(kept);
@@ -379,18 +554,18 @@ impl Archive {
                     head,
                     entry,
                     records,
+                    omitted,
                     outcomes,
                 })
             });
         let entries = entries.collect::<Result<_, _>>()?;
         let previous_digest = previous_digest.as_ref().try_into().ok();
-        let history = History {
-            epoch,
-            id: history_id,
-        };
         Ok(Some(Self {
-            history,
+            name: *name,
+            kek_id: String::new(),
+            outline: Bytes::new(),
             entries,
+            first_offsets,
             previous_digest,
             interval_ms,
             unconfirmed_index,
@@ -413,28 +588,12 @@ pub(crate) struct ListedArchive {
     pub(crate) len: u64,
 }
 
-/// Lists all objects, by epoch and then by their first index.
-pub(crate) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, object_store::Error> {
-    let prefix = chunks.names.archive_prefix();
-    let mut found = Vec::new();
-    let mut pages = ListPaginator::new(&*chunks.store, &prefix);
-    while let Some(page) = pages.next().await? {
-        found.extend(page.into_iter().filter_map(|object| {
-            Some(ListedArchive {
-                name: chunks.names.parse_archive(&object.key)?,
-                len: object.len,
-            })
-        }));
-    }
-    Ok(found)
-}
-
 /// Returns the objects of these epochs that have an entry at `next` or later, in the order in which
 /// they are applied. An epoch ends where the first object of a later one starts, which excludes the
 /// late uploads of the replicas that a survivor has fenced.
 pub(crate) fn objects_to_replay(
     listed: &[ListedArchive],
-    epochs: Range<u32>,
+    epochs: Range<u64>,
     next: u64,
 ) -> Vec<ListedArchive> {
     let listed: Vec<_> = listed
@@ -457,7 +616,7 @@ pub(crate) fn objects_to_replay(
 }
 
 /// Returns the first index from `next` on that the objects of these epochs do not have.
-pub(crate) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: u64) -> u64 {
+pub(crate) fn first_missing(listed: &[ListedArchive], epochs: Range<u64>, next: u64) -> u64 {
     let names = objects_to_replay(listed, epochs, next)
         .into_iter()
         .map(|it| it.name);
@@ -475,11 +634,11 @@ mod tests {
     use pyramid_protocol::Records;
     use pyramid_runtime::SeededEntropy;
     use pyramid_state::entry::{Append, Stamp};
-    use pyramid_storage::{ClusterId, Keks, archive_object};
+    use pyramid_storage::{ClusterId, Keks};
 
     use super::*;
 
-    fn listed(ranges: &[(u32, u64, u64)]) -> Vec<ListedArchive> {
+    fn listed(ranges: &[(u64, u64, u64)]) -> Vec<ListedArchive> {
         let name = |&(epoch, first, last)| ArchiveName {
             epoch,
             first,

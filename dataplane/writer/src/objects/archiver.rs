@@ -10,7 +10,7 @@
 //! ```text
 //! first   ████████████░░
 //! parts               ███░░ ███░░         █ holds memory: it is built and uploaded
-//!                      ███░░ ███░░        ░ is read back, and cluster.json is read
+//!                      ███░░ ███░░        ░ is read back, and the owner file is read
 //!                       ███░░
 //! last                            ██░░
 //! ```
@@ -18,11 +18,11 @@
 //! The first object of a round may take all the memory. It is usually the only one, and a large object
 //! omits more records. The rest is cut into parts, which are uploaded concurrently.
 //!
-//! An object is *confirmed* once it and all earlier ones are stored, and a later read of `cluster.json`
+//! An object is *confirmed* once it and all earlier ones are stored, and a later read of the owner file
 //! has shown no other owner. Only confirmed objects count as progress. Each object records how far
 //! that had got, so a recovery can tell an unfinished upload from a missing object, and the late
-//! objects of a fenced Writer from a second history. The last object of a round waits for the others,
-//! and so confirms all of them.
+//! objects of a fenced Writer from those of a running one. The last object of a round waits for the
+//! others, and so confirms all of them.
 //!
 //! An idle leader archives a heartbeat, so that a stale copy of the bucket differs from a quiet one.
 
@@ -34,6 +34,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesOrdered, StreamExt as _};
+use parking_lot::Mutex;
 use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
@@ -51,8 +52,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
-use crate::objects::archive::window;
-use crate::objects::archive::{self, ArchiveBuilder, EntryDigest, History, ListedArchive};
+use crate::objects::archive::offsets::NextOffsets;
+use crate::objects::archive::{self, ArchiveBuilder, EntryDigest};
+use crate::objects::archive::{log_listing, window};
 use crate::objects::context::archive_progress::Positions;
 use crate::objects::context::error::{Error, within_timeout};
 use crate::objects::context::handle::ShipperHandle;
@@ -60,7 +62,7 @@ use crate::objects::context::period::LeaderPeriod;
 use crate::objects::ownership;
 use crate::objects::settings::ShipperSettings;
 use crate::objects::store::ChunkStore;
-use crate::objects::store::retry::{ListPaginator, LogLimiter, retry_delay};
+use crate::objects::store::retry::{LogLimiter, retry_delay};
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -260,9 +262,9 @@ impl<'a> Archiver<'a> {
         let view = &*self.handle.view;
         let progress = &self.period.archive;
         self.check_owner(false).await?;
-        let history = view.read(|state, _| History::of(state));
+        let epoch = view.read(|state, _| state.epoch());
         if lists {
-            let listed = self.uploader.first_missing(history.epoch).await?;
+            let listed = self.uploader.first_missing().await?;
             progress.record_listing(listed);
         }
         progress.skip_before(view.snapshot().map_or(0, |snapshot| snapshot.index + 1));
@@ -273,7 +275,7 @@ impl<'a> Archiver<'a> {
         // A later leader would take an object with entries of its own term for a rollback.
         let next = next.unwrap_or(0);
         let term = self.period.ownership.leadership.term;
-        let end = view.read(|state, _| state.next_index());
+        let end = progress.start_round(view);
         let own = self
             .handle
             .parts
@@ -284,12 +286,12 @@ impl<'a> Archiver<'a> {
             .rfind(|id| id.term <= term)
             .map_or(next, |id| id.index + 1);
         self.find_recovery_point().await;
-        Box::pin(self.upload_all(history, next..end)).await
+        Box::pin(self.upload_all(epoch, next..end)).await
     }
 
     /// Archives the entries of `range`, and records the progress in their order. An error cancels the
     /// later uploads, which may still arrive.
-    async fn upload_all(&self, history: History, range: Range<u64>) -> Result<(), Error> {
+    async fn upload_all(&self, epoch: u64, range: Range<u64>) -> Result<(), Error> {
         let uploader = &self.uploader;
         let end = range.end;
         let mut unconfirmed = range.start;
@@ -306,7 +308,7 @@ impl<'a> Archiver<'a> {
                 1
             };
             if let Some((object, carryover)) = collected.take_if(|_| uploads.len() < uploads_max) {
-                uploads.push_back(self.upload(history, object, unconfirmed));
+                uploads.push_back(self.upload(epoch, object, unconfirmed));
                 collecting.set(uploader.collect(unread..end, part_bytes_max, carryover));
             }
             tokio::select! {
@@ -330,7 +332,7 @@ impl<'a> Archiver<'a> {
     /// Stores an object, and checks that no recovery can have missed it. Returns the next log index.
     async fn upload(
         &self,
-        history: History,
+        epoch: u64,
         object: CollectedObject,
         unconfirmed_index: u64,
     ) -> Result<u64, Error> {
@@ -345,7 +347,7 @@ impl<'a> Archiver<'a> {
         let next = object.next_index();
         let len_bytes = self
             .uploader
-            .store(history, object, unconfirmed_index)
+            .store(epoch, object, unconfirmed_index)
             .await?;
         self.metrics.archive_objects.inc();
         self.metrics.archive_bytes.inc_by(len_bytes);
@@ -385,6 +387,8 @@ pub(crate) struct ArchiveUploader {
     memory: Arc<Semaphore>,
     /// The free threads. They have the priority of appends, so they get only half of the cores.
     threads: Arc<Semaphore>,
+    /// The offsets after the object that was collected last.
+    offsets: Arc<Mutex<Option<NextOffsets>>>,
     /// The number of uploads in a row that have timed out.
     timeouts: AtomicU32,
     slow_uploads: TaskTracker,
@@ -453,13 +457,14 @@ impl ArchiveUploader {
             settings,
             memory,
             threads,
+            offsets: Arc::default(),
             timeouts,
             slow_uploads,
         }
     }
 
-    /// Returns the first entry after the newest snapshot that the archive lacks in `epoch`.
-    pub(crate) async fn first_missing(&self, epoch: u32) -> Result<u64, Error> {
+    /// Returns the first entry after the newest snapshot that the archive of this history lacks.
+    pub(crate) async fn first_missing(&self) -> Result<u64, Error> {
         let snapshot = self.view.snapshot();
         let (oldest, next) = snapshot.map_or((0, 0), |it| (it.epoch, it.index + 1));
         // The object that reaches the snapshot may continue after it. It starts after the snapshot
@@ -469,29 +474,10 @@ impl ArchiveUploader {
             .iter()
             .rfind(|it| it.epoch == oldest && it.index + 1 < next);
         let first = earlier.map_or(0, |it| it.index);
-        let ChunkStore { store, names, .. } = &self.chunks;
-        let start = names.archive(&ArchiveName {
-            epoch: oldest,
-            first,
-            last: 0,
-            term: 0,
-            r: 0,
-        });
-        let prefix = names.archive_prefix();
-        let mut listed = Vec::new();
-        let mut pages = ListPaginator::new(&**store, &prefix).starting_after(Some(start));
-        while let Some(page) = within_timeout(0, pages.next())
-            .await?
-            .map_err(Error::Store)?
-        {
-            listed.extend(page.iter().filter_map(|object| {
-                Some(ListedArchive {
-                    name: names.parse_archive(&object.key)?,
-                    len: object.len,
-                })
-            }));
-        }
-        let next = archive::first_missing(&listed, oldest..epoch.saturating_add(1), next);
+        let lineage: Vec<_> = self.view.read(|state, _| state.lineage().collect());
+        let listing = log_listing::archive_of(&self.chunks, &lineage, (oldest, first));
+        let listed = within_timeout(0, listing).await?.map_err(Error::Store)?;
+        let next = archive::first_missing(&listed, 0..u64::MAX, next);
         Ok(next.min(self.view.read(|state, _| state.next_index())))
     }
 
@@ -501,7 +487,7 @@ impl ArchiveUploader {
     /// It uploads one object at a time, because a gap at the start of an epoch would stop a recovery.
     pub(crate) async fn start_epoch(
         &self,
-        history: History,
+        epoch: u64,
         mut range: Range<u64>,
         later: &[LogEntry],
     ) -> Result<(), Error> {
@@ -512,13 +498,13 @@ impl ArchiveUploader {
             let (object, rest) = self.collect(range.clone(), bytes_max, carryover).await?;
             range.start = object.next_index();
             carryover = rest;
-            self.store(history, object, first).await?;
+            self.store(epoch, object, first).await?;
         }
         let mut builder = ArchiveBuilder::default();
         self.push_unapplied(&mut builder, later)?;
         let memory = acquire(&self.memory, bytes_max).await;
         let object = CollectedObject::new(range.end, carryover.digest, builder, memory)?;
-        self.store(history, object, range.end).await.map(drop)
+        self.store(epoch, object, range.end).await.map(drop)
     }
 
     /// Adds entries with the outcomes that they will have.
@@ -552,10 +538,21 @@ impl ArchiveUploader {
         } = carryover;
         let wal = self.wal.clone();
         let view = Arc::clone(&self.view);
+        let offsets = Arc::clone(&self.offsets);
         let first = range.start;
         let memory = acquire(&self.memory, bytes_max).await;
         // The work continues if this call is cancelled, so it holds the memory.
-        let reading = move || (read_entries(&wal, &view, range, bytes_max, entries), memory);
+        let reading = move || {
+            let known = offsets.lock().take();
+            let read = offsets_before(&wal, &view, first, known).and_then(|mut next| {
+                let (mut builder, carryover) =
+                    read_entries(&wal, &view, range, bytes_max, entries)?;
+                builder.assign_offsets(&mut next);
+                *offsets.lock() = Some(next);
+                Ok((builder, carryover))
+            });
+            (read, memory)
+        };
         let (read, mut memory) = self.compute(reading).await;
         let (builder, carryover) = read?;
         // A single entry may be larger than a part.
@@ -570,10 +567,7 @@ impl ArchiveUploader {
     /// Encrypts and stores an object. Returns its length.
     async fn store(
         &self,
-        History {
-            epoch,
-            id: history_id,
-        }: History,
+        epoch: u64,
         CollectedObject {
             first,
             last,
@@ -615,7 +609,6 @@ impl ArchiveUploader {
                 previous_digest,
                 interval_ms,
                 unconfirmed_index,
-                history_id,
                 ..Default::default()
             };
             (
@@ -757,6 +750,42 @@ fn read_entries(
         entries,
     };
     Ok((builder, carryover))
+}
+
+/// Returns the offsets before the applied entry at `first`. It counts back from the `known` ones, or
+/// else from State. This call blocks.
+fn offsets_before(
+    wal: &Wal,
+    view: &View,
+    first: u64,
+    known: Option<NextOffsets>,
+) -> Result<NextOffsets, Error> {
+    let mut offsets = known
+        .filter(|it| it.index >= first && !it.is_oversized())
+        .unwrap_or_else(|| NextOffsets::of(&view.read(|state, _| state.clone())));
+    let mut index = first;
+    while index < offsets.index {
+        let entries = wal
+            .entries(index..offsets.index, Some(READ_BYTES_MAX))
+            .map_err(Error::Entries)?;
+        if entries.first().is_none_or(|it| it.id.index != index) {
+            return Err(Error::Entries(ReadError::Moved { index }));
+        }
+        for entry in entries {
+            let without_effect = view
+                .without_effect(index)
+                .ok_or(Error::OutcomesUnknown { index })?;
+            let decoded = Entry::decode_up_to(&entry.payload, u32::MAX).map_err(Error::Entry)?;
+            if let Entry::Batch { ops, .. } = decoded {
+                let ops = ops.iter().enumerate();
+                ops.filter(|(position, _)| without_effect.binary_search(position).is_err())
+                    .for_each(|(_, op)| offsets.rewind(op.stream_id, op.record_count.into()));
+            }
+            index += 1;
+        }
+    }
+    offsets.index = first;
+    Ok(offsets)
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ pub(crate) async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, tasks: &[T
             let mut running = spawn(&handle, &period, &metrics, tasks);
             tokio::select! {
                 biased;
-                () = period.ended().cancelled() => {}
+                () = period.ended().cancelled() => period.archive.drop_bookmarks(),
                 // The panic hook terminates the process, so only tests get here.
                 Some(_) = running.join_next() => return,
             }

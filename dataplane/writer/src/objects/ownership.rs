@@ -1,44 +1,48 @@
 //! Ensures that only one Writer owns the objects of a cluster, and that no object is newer than
 //! that Writer's volume.
 //!
-//! `cluster.json` records the incarnation of the log that owns the objects, and where its Writer
+//! The owner file records the incarnation of the log that owns the objects, and where its Writer
 //! runs. Every start generates a new incarnation. A Writer whose volume was copied before that
 //! start finds an incarnation that its log does not know, and refuses to start.
 //!
 //! A copy that was taken after that start has the same incarnation. Its Writer writes a challenge
-//! into `cluster.json`, and a running Writer removes the challenge within seconds unless it has
+//! into the owner file, and a running Writer removes the challenge within seconds unless it has
 //! lost its volume. The copy then logs an incarnation that it never writes to the file. Its log no
-//! longer matches `cluster.json`, so every later start is refused, even while the other Writer is
+//! longer matches the owner file, so every later start is refused, even while the other Writer is
 //! stopped. The new Writer takes over only if the challenge gets no response.
 //!
 //! A volume that was rolled back, for example from a backup, is detected by a snapshot or an archive
 //! object that is newer than the end of its log at startup. It serves nothing until that comparison
-//! has succeeded or timed out ([`startup`]). Without a current `cluster.json`, the entries in the
+//! has succeeded or timed out ([`startup`]). Without a current owner file, the entries in the
 //! archive are compared too ([`contents`]).
 //!
 //! No flag overrides these refusals. A history gets shorter only with a new epoch, which a recovery
-//! or a survivor starts.
+//! or a survivor starts. Each epoch has its own file, and ignores the objects of all other epochs,
+//! except for the file of a [`successor`].
 //!
 //! With several replicas, each new leader claims the objects with a new incarnation. It does not
 //! challenge a predecessor that it was in contact with, or that has restarted as its follower.
 //! To a deposed leader, its successor looks like another Writer. A leader therefore passes a read
 //! barrier before it stops the Writer, responds to a challenge or deletes an object.
-//! Followers read `cluster.json` too ([`follower`]),
+//! Followers read the owner file too ([`follower`]),
 //! and a leader uploads nothing until they confirm that it writes to the store that they read.
 //!
 //! A replica that finds a conflict stores a [`Fence`] and exits. No other replica takes its word for
 //! that, but it no longer leads or counts towards a majority. The fence ends when a later process
-//! finds a `cluster.json` that belongs to its log, and with which it did not find the conflict.
+//! finds an owner file that belongs to its log, and with which it did not find the conflict.
 //!
-//! A `cluster.json` of a newer version is such a conflict, because it may record a takeover. The file
-//! is not authenticated, but a client that can write it could also raise the epoch.
+//! An owner file of a newer version is such a conflict, because it may record a takeover. The file
+//! is not authenticated, but a client that can write it could also name a successor.
 
 pub(crate) mod claim;
 mod contents;
+mod error;
 mod follower;
 mod startup;
+pub(crate) mod successor;
 pub(crate) mod volume;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -46,16 +50,13 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, Fence};
-use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::Entropy;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::View;
-use pyramid_state::{ControlRefusal, INCARNATION_LEN, Incarnation, generation};
-use pyramid_storage::ObjectKey;
-use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
-use pyramid_storage::object_store::{self, Version};
+use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
+use pyramid_storage::object_store::Version;
+use pyramid_storage::owner_file::{self, Holder, OwnerFile};
 use pyramid_wal::Wal;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -64,25 +65,27 @@ use self::claim::{
     REFUSED_GENERATION, RandomId, UNKNOWN_HOLDER, is_recovery_challenge, is_running_elsewhere,
     new_incarnation,
 };
+pub use self::error::{Error, StopReason};
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::{Consensus, PeerStatus};
+use crate::objects::owners::{FileVersion, read_file, write_file};
 use crate::objects::store::ChunkStore;
 
-/// How often a running Writer reads `cluster.json`: several times per challenge timeout.
+/// How often a running Writer reads the owner file: several times per challenge timeout.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long an ownership check stays valid during a series of DELETEs. The next check usually comes
 /// sooner.
 pub(crate) const CHECK_TTL: Duration = Duration::from_secs(10);
 
-/// How often a challenger polls `cluster.json` for the response.
+/// How often a challenger polls the owner file for the response.
 pub(crate) const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The timeout for one read or write of `cluster.json`. It is half the challenge timeout, so that a
+/// The timeout for one read or write of the owner file. It is half the challenge timeout, so that a
 /// request that hung during an outage does not keep the holder from responding afterwards.
 const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a read of `cluster.json` before a commit keeps the next one from starting. One that hangs
+/// How long a read of the owner file before a commit keeps the next one from starting. One that hangs
 /// holds up the other chunks for only this long.
 const COMMIT_CHECK_TURN: Duration = Duration::from_millis(200);
 
@@ -99,14 +102,6 @@ const WITNESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long shutdown waits for the object store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The two ways in which a Writer with a refused volume can continue.
-const NEW_EPOCH_ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what \
-    the object store has, and `pyramid replica continue-from` keeps what a Writer with only one \
-    replica has, once that runs with --read-only";
-
-/// The contents and version of `cluster.json`, or `None` if the file does not exist.
-pub(crate) type FileVersion = Option<(ClusterFile, Version)>;
 
 /// The components with which a replica accesses the objects. They outlive its leadership.
 pub struct BucketParts {
@@ -131,8 +126,8 @@ pub struct BucketParts {
 /// What a replica has found in the object store, as the leader or as a follower.
 #[derive(Default)]
 pub struct StoreFindings {
-    /// The last `cluster.json` that it has read or written.
-    file: parking_lot::Mutex<Option<ClusterFile>>,
+    /// The last owner file that it has read or written.
+    file: parking_lot::Mutex<Option<OwnerFile>>,
     /// Whether `file` differs from the read before it, which named no other owner. A bit may have
     /// been flipped in transit.
     is_file_unconfirmed: AtomicBool,
@@ -143,8 +138,10 @@ pub struct StoreFindings {
     has_moved_on: AtomicBool,
     /// Whether the entries in the archive were compared with the log, and none differed.
     has_compared_contents: AtomicBool,
-    /// Whether the volume passed a comparison while `cluster.json` was unreadable.
+    /// Whether the volume passed a comparison while the owner file was unreadable.
     has_compared_without_file: AtomicBool,
+    /// Whether the owner files list a successor, other than an attempt to continue from this replica.
+    has_successor: AtomicBool,
     challenge: parking_lot::Mutex<ChallengeTimer>,
     startup: parking_lot::Mutex<StartupState>,
 }
@@ -186,6 +183,8 @@ pub struct Ownership {
     claim: Mutex<ClaimProgress>,
     /// The incarnation of the last completed claim.
     claimed: parking_lot::Mutex<Option<RandomId>>,
+    /// The predecessors in the file at the claim. A single later read may have a flipped bit.
+    predecessors: parking_lot::Mutex<BTreeSet<u64>>,
     /// When the last successful ownership check started.
     last_checked_at: watch::Sender<Option<Instant>>,
     /// The number of reads that [`Self::check_before_commit`] has started.
@@ -199,11 +198,11 @@ pub struct Ownership {
 /// The process that claims the objects.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
-    /// The hash that identifies this data directory and machine; see [`ClusterHolder::place`].
+    /// The hash that identifies this data directory and machine; see [`Holder::place`].
     pub place: [u8; 32],
     /// The id of the volume.
     pub disk_id: [u8; 16],
-    /// Whether the Writer was started with `--restore-cluster-file`.
+    /// Whether the Writer was started with `--restore-owner-file`.
     pub restores_file: bool,
     /// The last index at the first open since the last verification; see
     /// [`pyramid_wal::InitialState::opened_at`].
@@ -224,183 +223,6 @@ struct ClaimProgress {
     is_done: bool,
     /// Since when the followers have not found the incarnation that this leader has written.
     unwitnessed_since: Option<Instant>,
-}
-
-/// The reason why this Writer must not modify any more objects. It is then fenced.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StopReason {
-    /// Two Writers share a cluster id and an object store. An administrator must choose one.
-    #[error(
-        "another Writer uses these objects, according to {key}, or this volume was restored from a \
-         backup, so it is refused from now on; use that Writer if there is one, or stop it \
-         permanently and {NEW_EPOCH_ADVICE}"
-    )]
-    OtherWriter {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-    },
-    /// Another Writer has used the objects and has stopped. An administrator must choose one.
-    #[error(
-        "another Writer has used these objects since this volume did, according to {key}, so the \
-         volume lacks the newer data; restore the newer volume, or {NEW_EPOCH_ADVICE}"
-    )]
-    Superseded {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-    },
-    /// The volume lacks acknowledged records. The correct volume must be restored.
-    #[error(
-        "the volume was rolled back: the object store holds {key}, which is newer than the log on \
-         this volume was at startup ({log_end}); restore the newer volume, or {NEW_EPOCH_ADVICE}"
-    )]
-    RolledBack {
-        /// The key of a snapshot or an archive object.
-        key: ObjectKey,
-        /// A description of where the log ended.
-        log_end: String,
-    },
-    /// A copy of the volume has archived other entries. An administrator must choose one history.
-    #[error(
-        "another Writer has used these objects since this volume did: {key} holds other entries \
-         than the log on this volume; restore the volume of that Writer, or {NEW_EPOCH_ADVICE}"
-    )]
-    Forked {
-        /// The key of an archive object.
-        key: ObjectKey,
-    },
-    /// The volume is new, and the objects belong to another volume that must be restored.
-    #[error(
-        "the log on this volume has no record of {key}, which the object store holds for this \
-         cluster: the original volume is missing; restore it, or recover the Writer from the \
-         object store"
-    )]
-    OtherVolume {
-        /// The key of an object that the log does not know.
-        key: ObjectKey,
-    },
-    /// A recovery has assigned the objects to a new Writer and started a new epoch.
-    #[error(
-        "a recovery has assigned these objects to a new Writer with epoch {epoch}, according to \
-         {key}, and this volume can never reclaim them; use the new Writer instead; to read \
-         records that only this volume holds, start it with --read-only"
-    )]
-    Recovered {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-        /// The epoch of the new Writer.
-        epoch: u32,
-    },
-    /// This version cannot tell who owns the objects. A newer one decides that again.
-    #[error(
-        "{key} was written by a newer version, which may have assigned these objects to a new \
-         Writer; use that Writer if there is one, or start the newer version on this volume"
-    )]
-    NewerVersion {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-    },
-}
-
-/// The reason why the objects cannot be used right now. Callers retry on every variant.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// `cluster.json` could not be read.
-    #[error("read cluster.json")]
-    ClusterFile(#[source] cluster_file::Error),
-    /// `cluster.json` could not be written.
-    #[error("write cluster.json")]
-    WriteClusterFile(#[source] cluster_file::Error),
-    /// Listing or deleting objects failed while comparing them with the volume.
-    #[error("compare the volume with the object store")]
-    Compare(#[source] object_store::Error),
-    /// An archive object that has to be compared with the log has an unknown field or format.
-    #[error("{key} was written by a newer version; upgrade to that version")]
-    Unsupported { key: ObjectKey },
-    /// Two consecutive reads of `cluster.json` differed. This is transient.
-    #[error("two consecutive reads of cluster.json differed")]
-    InconsistentRead,
-    /// The object store timed out. This is transient.
-    #[error("the object store did not respond in time")]
-    Timeout,
-    /// A challenge is pending. It ends with a response or with a timeout.
-    #[error("wait for a response from the Writer that last used these objects")]
-    Challenged,
-    /// The store is the wrong one. An administrator must mount or configure the correct one.
-    #[error(
-        "the object store has no cluster.json, or outdated objects, so it is not the original \
-         store; check --object-store and --store-prefix; if the current cluster.json is lost, \
-         delete any older one and start every replica once with --restore-cluster-file"
-    )]
-    OtherStore,
-    /// The followers read another store than this leader writes to.
-    #[error(
-        "the other replicas do not see what this replica writes to the object store; give all \
-         replicas the same --object-store and --store-prefix"
-    )]
-    Unwitnessed,
-    /// The objects belong to another Writer.
-    #[error(transparent)]
-    Fenced(StopReason),
-    /// This replica has lost leadership or is shutting down.
-    #[error("commit a command to the log")]
-    Log(#[source] AppenderFailure),
-    /// The log stalled, so the volume may be attached to another machine.
-    #[error("the write-ahead log did not write an entry in time")]
-    LogTimeout,
-    /// A concurrent command has changed the incarnation.
-    #[error("the log refused the command to set the Writer's incarnation: {0:?}")]
-    Refused(ControlRefusal),
-}
-
-impl Error {
-    fn store(&self) -> Option<&object_store::Error> {
-        let (Self::Compare(error)
-        | Self::ClusterFile(cluster_file::Error::Store(error))
-        | Self::WriteClusterFile(cluster_file::Error::Store(error))) = self
-        else {
-            return None;
-        };
-        Some(error)
-    }
-
-    /// Returns the retry delay that the object store requested.
-    pub(super) fn retry_after(&self) -> Option<Duration> {
-        self.store()?.wait()
-    }
-
-    /// Returns the fault of a leader whose checks fail with this error. A follower can observe only
-    /// the first two kinds by itself.
-    pub(super) fn fault_kind(&self) -> FaultKind {
-        match self {
-            Self::OtherStore | Self::Unwitnessed | Self::Fenced(_) => FaultKind::OtherStore,
-            Self::ClusterFile(_) | Self::InconsistentRead | Self::Timeout => {
-                FaultKind::StoreUnreachable
-            }
-            Self::WriteClusterFile(_)
-            | Self::Compare(_)
-            | Self::Unsupported { .. }
-            | Self::Challenged
-            | Self::Log(_)
-            | Self::LogTimeout
-            | Self::Refused(_) => FaultKind::Upload,
-        }
-    }
-
-    fn is_unreadable_file(&self) -> bool {
-        self.fault_kind() == FaultKind::StoreUnreachable
-    }
-
-    /// Returns whether the error persists until an administrator fixes it.
-    pub(super) fn is_permanent(&self) -> bool {
-        matches!(
-            self,
-            Self::OtherStore
-                | Self::Unwitnessed
-                | Self::Fenced(_)
-                | Self::Unsupported { .. }
-                | Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
-        ) || matches!(self.store(), Some(object_store::Error::Refused { .. }))
-    }
 }
 
 impl BucketParts {
@@ -425,7 +247,7 @@ impl BucketParts {
         self.findings.conflict.lock().clone()
     }
 
-    /// Returns whether the last `cluster.json` belongs to another Writer according to State. Only
+    /// Returns whether the last owner file belongs to another Writer according to State. Only
     /// a leader's State is current enough to tell.
     pub(crate) fn has_seen_other_owner(&self) -> bool {
         let last = self.findings.file.lock();
@@ -434,21 +256,14 @@ impl BucketParts {
             return false;
         };
         drop(last);
-        let (epoch, own) = self
-            .view
-            .read(|state, _| (state.epoch(), state.incarnation()));
-        let found = own.map(|own| FileOwner::of(&file, epoch, own));
-        matches!(found, Some(FileOwner::Recovery | FileOwner::Other))
+        matches!(
+            self.owner_of(&file),
+            Some(FileOwner::Recovery(_) | FileOwner::Other)
+        )
     }
 
-    /// Returns whether the last `cluster.json` is from an attempt to continue from this replica.
-    pub(crate) fn has_fenced_itself(&self) -> bool {
-        let place = survivor_place(&self.claimant.disk_id);
-        self.findings
-            .file
-            .lock()
-            .as_ref()
-            .is_some_and(|file| file.holder.place == place)
+    fn epoch(&self) -> u64 {
+        self.view.read(|state, _| state.epoch())
     }
 
     /// Fences this replica, for the rest of this process at least.
@@ -473,9 +288,9 @@ impl BucketParts {
         *conflict = Some(why);
     }
 
-    /// Returns the conflict with the Writer that `cluster.json` names.
+    /// Returns the conflict with the Writer that the owner file names.
     fn ownership_conflict(&self, is_running: bool) -> StopReason {
-        let key = self.chunks.names.cluster_file();
+        let key = self.chunks.names.owner_file(self.epoch());
         if is_running {
             StopReason::OtherWriter { key }
         } else {
@@ -485,50 +300,64 @@ impl BucketParts {
 
     /// Ends a fence from before the start if `file` refutes it. One that this process has raised
     /// stays, because `file` may be from a read that started earlier.
-    fn end_refuted_fence(&self, file: &ClusterFile) {
+    async fn end_refuted_fence(&self, file: &OwnerFile) {
         let Some(fence) = self.consensus.fence() else {
             return;
         };
         let is_refuted = self.is_own(file) && fence.store_incarnation != file.incarnation[..];
+        // Replication may have overwritten the file that named a successor.
+        if !is_refuted || Box::pin(self.check_for_successor()).await.is_err() {
+            return;
+        }
         let conflict = self.findings.conflict.lock();
-        if is_refuted && conflict.is_none() {
+        if conflict.is_none() {
             self.consensus.set_fence(None);
         }
     }
 
     /// Returns whether this log has written `file`, according to State.
-    fn is_own(&self, file: &ClusterFile) -> bool {
-        let (epoch, own) = self
-            .view
-            .read(|state, _| (state.epoch(), state.incarnation()));
-        own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Own)
+    fn is_own(&self, file: &OwnerFile) -> bool {
+        self.owner_of(file) == Some(FileOwner::Own)
     }
 
-    /// Reads `cluster.json` once, and announces what it holds. Fences this replica if a newer version
+    /// Returns who has written `file` according to State, once that has an incarnation.
+    fn owner_of(&self, file: &OwnerFile) -> Option<FileOwner> {
+        self.view
+            .read(|state, _| Some(FileOwner::of(file, state.epoch(), state.incarnation()?)))
+    }
+
+    /// Reads the owner file once, and announces what it holds. Fences this replica if a newer version
     /// wrote it, which a second read must confirm.
     async fn read_once(&self) -> Result<FileVersion, Error> {
         let started = Instant::now();
+        // The State of a replica that is joining has not reached the leader's epoch yet.
+        let epoch = self
+            .expected()
+            .map_or_else(|| self.epoch(), |(epoch, _)| epoch);
         self.findings.challenge.lock().start_read(started);
-        let mut found = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
-        if matches!(found, Err(cluster_file::Error::Unsupported { .. })) {
-            let again = with_timeout(FILE_TIMEOUT, read_file(&self.chunks)).await?;
+        let mut found = with_timeout(FILE_TIMEOUT, read_file(&self.chunks, epoch)).await?;
+        if matches!(found, Err(owner_file::Error::Unsupported { .. })) {
+            let again = with_timeout(FILE_TIMEOUT, read_file(&self.chunks, epoch)).await?;
             if again == found {
                 // No read barrier is needed: no leader writes a format that one of its replicas lacks.
                 let why = StopReason::NewerVersion {
-                    key: self.chunks.names.cluster_file(),
+                    key: self.chunks.names.owner_file(epoch),
                 };
                 self.fence(why.clone());
                 return Err(Error::Fenced(why));
             }
             found = again;
         }
-        let found = found.map_err(Error::ClusterFile)?;
+        let found = found.map_err(Error::OwnerFile)?;
         self.findings.challenge.lock().finish_read(started);
         self.record(found.as_ref().map(|(file, _)| file));
+        if let Some((file, _)) = &found {
+            self.end_refuted_fence(file).await;
+        }
         Ok(found)
     }
 
-    /// Reads `cluster.json` twice, so that a bit flipped in transit neither stops this Writer nor
+    /// Reads the owner file twice, so that a bit flipped in transit neither stops this Writer nor
     /// is mistaken for another Writer.
     async fn read(&self) -> Result<FileVersion, Error> {
         let first = self.read_once().await?;
@@ -539,7 +368,7 @@ impl BucketParts {
         }
     }
 
-    fn record(&self, file: Option<&ClusterFile>) {
+    fn record(&self, file: Option<&OwnerFile>) {
         let found = file
             .map(|file| file.incarnation.to_vec().into())
             .unwrap_or_default();
@@ -550,9 +379,6 @@ impl BucketParts {
             .challenge
             .lock()
             .record(challenge, Instant::now());
-        if let Some(file) = file {
-            self.end_refuted_fence(file);
-        }
         let was_other = self.has_seen_other_owner();
         let mut last = self.findings.file.lock();
         let is_unconfirmed = !was_other && last.is_some() && last.as_ref() != file;
@@ -563,12 +389,6 @@ impl BucketParts {
     }
 }
 
-/// Returns the place with which a survivor marks its fence, so that it can repeat an interrupted
-/// attempt.
-pub(crate) fn survivor_place(disk_id: &[u8; 16]) -> [u8; 32] {
-    Sha256::digest([b"survivor".as_slice(), disk_id].concat()).into()
-}
-
 impl Ownership {
     /// Creates the tracker for a leader that has not claimed the objects yet.
     pub(super) fn new(parts: Arc<BucketParts>, leadership: Leadership) -> Self {
@@ -577,6 +397,7 @@ impl Ownership {
             leadership,
             claim: Mutex::default(),
             claimed: parking_lot::Mutex::default(),
+            predecessors: parking_lot::Mutex::default(),
             last_checked_at: watch::Sender::new(None),
             commit_checks: AtomicU64::new(0),
             passed_commit_check: watch::Sender::new(0),
@@ -618,7 +439,7 @@ impl Ownership {
         }
         let own = self.parts.view.read(|state, _| state.incarnation());
         let started = Instant::now();
-        let is_own = |file: &ClusterFile| own.is_some_and(|own| own.accepts(file.incarnation));
+        let is_own = |file: &OwnerFile| own.is_some_and(|own| own.accepts(file.incarnation));
         // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.parts.read_once().await?;
         if found.as_ref().is_none_or(|(file, _)| !is_own(file)) {
@@ -645,7 +466,7 @@ impl Ownership {
                  of this volume?"
             );
             found = self
-                .write(self.cluster_file_as_holder(file.incarnation), Some(version))
+                .write(self.owner_file_as_holder(file.incarnation), Some(version))
                 .await?;
         }
     }
@@ -708,7 +529,7 @@ impl Ownership {
 
     /// Checks, between the upload of a chunk and its commit, that no other Writer has taken over,
     /// because a recovery may have missed this chunk. Unlike [`Self::check`], an unreadable
-    /// `cluster.json` does not hold up the chunk.
+    /// owner file does not hold up the chunk.
     ///
     /// Concurrent callers share a read, but only one that started after their call.
     pub(super) async fn check_before_commit(&self) -> Result<(), Error> {
@@ -727,7 +548,7 @@ impl Ownership {
         }
     }
 
-    /// Waits for its turn, and reads `cluster.json` for all callers of [`Self::check_before_commit`].
+    /// Waits for its turn, and reads the owner file for all callers of [`Self::check_before_commit`].
     async fn run_commit_check(&self) -> Result<(), Error> {
         let turn = self.commit_check_turn.lock().await;
         let number = self.commit_checks.fetch_add(1, Ordering::SeqCst) + 1;
@@ -796,7 +617,7 @@ impl Ownership {
         }
     }
 
-    /// Records in `cluster.json` that this Writer has stopped, so the next one need not wait for a
+    /// Records in the owner file that this Writer has stopped, so the next one need not wait for a
     /// challenge to time out. Must be called after the last change to any object.
     ///
     /// A replica of a replicated Writer records nothing, because the Writer keeps running without
@@ -809,7 +630,7 @@ impl Ownership {
         if let Err(error) = released.unwrap_or(Err(Error::Timeout)) {
             tracing::info!(
                 error = error_chain(&error),
-                "could not record the shutdown in cluster.json; a start on another machine will \
+                "could not record the shutdown in the owner file; a start on another machine will \
                  wait for {} s",
                 CHALLENGE_TIMEOUT.as_secs()
             );
@@ -822,7 +643,7 @@ impl Ownership {
         }
         match self.parts.read_once().await? {
             Some((file, version)) if Some(file.incarnation) == self.logged_incarnation() => {
-                let mut stopped = self.cluster_file_as_holder(file.incarnation);
+                let mut stopped = self.owner_file_as_holder(file.incarnation);
                 stopped.holder.running = false;
                 // Leave the challenge pending: this Writer may be stopping because it has lost its
                 // volume.
@@ -846,42 +667,44 @@ impl Ownership {
         self.stop(self.parts.ownership_conflict(is_running)).await
     }
 
-    /// Refuses an outdated file, and fences the Writer if the epoch has risen, which only a recovery
-    /// does. Readers have learned where this history ended, so nothing that this log wrote after
+    /// Refuses an outdated file, and fences the Writer if its epoch has a successor.
+    /// Readers have learned where this history ended, so nothing that this log wrote after
     /// that point may reappear under the same epoch.
-    async fn check_lineage(&self, file: &ClusterFile) -> Result<(), Error> {
-        let (epoch, own) = self
-            .parts
-            .view
-            .read(|state, _| (state.epoch(), state.incarnation()));
-        let is_outdated =
-            own.is_some_and(|own| FileOwner::of(file, epoch, own) == FileOwner::Outdated);
-        if is_outdated {
-            return Err(Error::OtherStore);
-        }
-        if file.epoch > epoch {
-            let key = self.parts.chunks.names.cluster_file();
+    async fn check_lineage(&self, file: &OwnerFile) -> Result<(), Error> {
+        if let Some(successor) = file.successor {
+            // This volume may be a backup from before an attempt that has succeeded.
+            if self.parts.has_fenced_itself() {
+                drop(timeout(FILE_TIMEOUT, self.parts.check_for_successor()).await);
+            }
             return self
                 .stop(StopReason::Recovered {
-                    key,
-                    epoch: file.epoch,
+                    epoch: successor.epoch,
                 })
                 .await;
+        }
+        if self.parts.owner_of(file) == Some(FileOwner::Outdated) {
+            return Err(Error::OtherStore);
         }
         Ok(())
     }
 
-    /// Runs claim steps until `cluster.json` holds an incarnation that this leader generated.
+    /// Runs claim steps until the owner file holds an incarnation that this leader generated.
     async fn advance(&self, claim: &mut ClaimProgress) -> Result<(), Error> {
         let started = Instant::now();
         let mut found = self.parts.read().await?;
         loop {
             let file = found.as_ref().map(|(file, _)| file);
+            if let Some(file) = file {
+                self.predecessors.lock().clone_from(&file.predecessors);
+            }
             let step = self.next_step(claim, file, started).await;
             // A Writer serves with a missing or outdated file, so that must not hide a rollback.
             // The store may be the wrong one, and therefore cannot verify the volume.
             if matches!(step, Err(Error::OtherStore)) && !claim.is_compared {
                 self.check_for_rollback().await?;
+                if file.is_none() {
+                    self.check_for_unrecorded_successor().await?;
+                }
             }
             let step = step?;
             if self.logged_incarnation().is_none() {
@@ -914,7 +737,7 @@ impl Ownership {
                         .await?;
                 }
                 ClaimStep::Write(incarnation) => {
-                    let mut own = self.cluster_file_as_holder(incarnation);
+                    let mut own = self.owner_file_as_holder(incarnation);
                     if claim.generated != Some(incarnation) {
                         // A copy of the volume may know this incarnation and be in contact with a
                         // leader of the same term. The recorded term must therefore not exceed the
@@ -924,18 +747,12 @@ impl Ownership {
                     found = self.write(own, found.map(|(_, version)| version)).await?;
                 }
                 ClaimStep::Restore(incarnation) => {
+                    self.check_for_unrecorded_successor().await?;
                     // A challenge that was lost with the file has had no response.
                     claim.challenge = None;
-                    let own = self.cluster_file_as_holder(incarnation);
-                    found = self
-                        .write(
-                            ClusterFile {
-                                holder: UNKNOWN_HOLDER,
-                                ..own
-                            },
-                            None,
-                        )
-                        .await?;
+                    let mut own = self.owner_file_as_holder(incarnation);
+                    own.holder = UNKNOWN_HOLDER;
+                    found = self.write(own, None).await?;
                 }
                 ClaimStep::Confirm(incarnation) => {
                     self.wait_for_witnesses(claim).await?;
@@ -994,7 +811,7 @@ impl Ownership {
     async fn next_step(
         &self,
         claim: &mut ClaimProgress,
-        file: Option<&ClusterFile>,
+        file: Option<&OwnerFile>,
         read_at: Instant,
     ) -> Result<ClaimStep, Error> {
         self.read_barrier().await?;
@@ -1054,7 +871,7 @@ impl Ownership {
             Err(ClaimConflict::InUse) => self.stop_for_other_writer(true).await,
             Err(ClaimConflict::Superseded) => self.stop_for_other_writer(false).await,
             Err(ClaimConflict::HolderResponded) => {
-                // This incarnation is never written to cluster.json, so from now on the log does
+                // This incarnation is never written to the owner file, so from now on the log does
                 // not match the file.
                 let current = new_incarnation(REFUSED_GENERATION, &*self.parts.entropy);
                 self.log_incarnation(
@@ -1088,7 +905,7 @@ impl Ownership {
         let id = self.generate();
         claim.written_challenge = Some((id, file.incarnation));
         self.write(
-            ClusterFile {
+            OwnerFile {
                 challenger: Some(id),
                 ..file
             },
@@ -1110,18 +927,27 @@ impl Ownership {
         id
     }
 
-    /// Returns the contents of `cluster.json` that name this process as the owner.
-    fn cluster_file_as_holder(&self, incarnation: RandomId) -> ClusterFile {
-        ClusterFile {
+    /// Returns the contents of the owner file that name this process as the owner.
+    fn owner_file_as_holder(&self, incarnation: RandomId) -> OwnerFile {
+        let epoch = self.parts.epoch();
+        let mut predecessors = self.predecessors.lock().clone();
+        // If the file was lost, only State knows them.
+        self.parts
+            .view
+            .read(|state, _| predecessors.extend(state.lineage()));
+        predecessors.remove(&epoch);
+        OwnerFile {
             cluster_id: self.parts.chunks.names.cluster_id(),
-            epoch: self.parts.view.read(|state, _| state.epoch()),
+            epoch,
+            predecessors,
             incarnation,
-            holder: ClusterHolder {
+            holder: Holder {
                 place: self.parts.claimant.place,
                 running: true,
                 term: Some(self.leadership.term),
             },
             challenger: None,
+            successor: None,
         }
     }
 
@@ -1145,45 +971,20 @@ impl Ownership {
 
     /// Replaces the version that was read, and returns the resulting file. If two Writers race, one
     /// succeeds and the other reads the winner's file.
-    async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<FileVersion, Error> {
+    async fn write(&self, file: OwnerFile, read: Option<Version>) -> Result<FileVersion, Error> {
         let writing = write_file(&self.parts.chunks, &file, read.as_ref());
         match with_timeout(FILE_TIMEOUT, writing)
             .await?
-            .map_err(Error::WriteClusterFile)?
+            .map_err(Error::WriteOwnerFile)?
         {
             Some(version) => {
                 self.parts.record(Some(&file));
+                self.parts.end_refuted_fence(&file).await;
                 Ok(Some((file, version)))
             }
             // The conflict may be with this Writer's own put, whose response was lost.
             None => self.parts.read().await,
         }
-    }
-}
-
-/// Reads `cluster.json` once.
-pub(crate) async fn read_file(chunks: &ChunkStore) -> Result<FileVersion, cluster_file::Error> {
-    match cluster_file::read(&*chunks.store, &chunks.names).await {
-        Err(cluster_file::Error::Store(object_store::Error::NotFound { .. })) => Ok(None),
-        found => found.map(Some),
-    }
-}
-
-/// Replaces the version of `cluster.json` that was read, or creates the file if there was none.
-/// Returns the new version, or `None` if the file has changed since the read.
-pub(crate) async fn write_file(
-    chunks: &ChunkStore,
-    file: &ClusterFile,
-    read: Option<&Version>,
-) -> Result<Option<Version>, cluster_file::Error> {
-    let ChunkStore { store, names, .. } = chunks;
-    let written = match read {
-        Some(version) => cluster_file::replace(&**store, names, file, version).await,
-        None => cluster_file::create(&**store, names, file).await,
-    };
-    match written {
-        Err(cluster_file::Error::Store(object_store::Error::ConditionFailed { .. })) => Ok(None),
-        written => written.map(Some),
     }
 }
 

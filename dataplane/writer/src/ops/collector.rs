@@ -259,13 +259,14 @@ fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Res
             ("orphan", it.orphans),
             ("archive", u64::from(it.archive)),
             ("key", u64::from(it.key)),
+            ("abandoned", u64::from(it.abandoned)),
         ]
     });
     scrape.gauges(
         "deletions_overdue",
         None,
         "Number of deletions that are later than promised, by kind: retention, garbage, stream, \
-         orphan, archive or key; reported by the leader only. Labels: kind. Stable",
+         orphan, archive, key or abandoned; reported by the leader only. Labels: kind. Stable",
         kinds.map(|(kind, count)| ([("kind", kind)], count)),
     )
 }

@@ -3,6 +3,7 @@
 //! The recent chunks must exist, which is checked section by section. The heads of those that are
 //! newer than the snapshot are read, and the lengths of the others are taken from a listing. Older
 //! history is left to the sweep and to `verify`, so that a recovery does not take longer as it grows.
+//! A planned move checks all of it.
 //!
 //! Chunks that the State does not know are normal just after the end of the archive, because both are
 //! uploaded independently.
@@ -20,8 +21,9 @@ use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::{ObjectKey, ObjectNames, chunk};
 
 use super::archived::ChunkId;
+use super::history::History;
 use super::listing::BucketListing;
-use super::replay::{Repair, Replay};
+use super::replay::{RecoveredLog, Repair};
 use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, SkippedObject};
 use super::scan::{BucketScanner, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
@@ -150,7 +152,8 @@ struct StreamAudit {
     /// The name in the key object, if one was read.
     name: Option<String>,
     ignored: Vec<SkippedObject>,
-    late_objects: usize,
+    /// The names of the later chunks, and of those from other epochs.
+    unused: Vec<ChunkName>,
     /// The highest log index in the name of a chunk.
     intent_max: u64,
 }
@@ -163,15 +166,15 @@ fn streams<'a>(state: &'a State, only: Option<&str>) -> Vec<&'a Arc<Stream>> {
         .collect()
 }
 
-/// Reports the chunks after the end of a replay. Returns the offset at which they end in each stream.
+/// Reports the chunks after the end of a replay.
 pub(super) async fn look_beyond(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
-    replay: &Replay,
+    replay: &RecoveredLog,
     only: Option<&str>,
     report: &mut RecoveryReport,
-) -> Result<BTreeMap<StreamId, Offset>, Error> {
-    let state = &replay.state;
+) -> Result<(), Error> {
+    let state = replay.state();
     let mut ids: BTreeSet<_> = streams(state, only)
         .iter()
         .map(|stream| stream.id)
@@ -180,40 +183,39 @@ pub(super) async fn look_beyond(
         ids.extend(unknown_streams(scanner, state).await?);
     }
     scanner.start(RecoveryPhase::Listing, ids.len());
-    let audits = ids.into_iter().map(|id| audit_stream(scanner, state, id));
+    let history = &listing.history;
+    let audits = ids
+        .into_iter()
+        .map(|id| audit_stream(scanner, history, state, id));
     let audits: BTreeMap<StreamId, StreamAudit> = stream::iter(audits)
         .buffer_unordered(LISTINGS_MAX)
         .try_collect()
         .await?;
 
-    let seems_early = ends_early(replay, listing, audits.values().flat_map(|it| &it.later));
-    // A running Writer may have shipped these chunks since its archive was listed.
-    let ends_early = seems_early && !listing.has_archive_grown(&scanner.chunks).await?;
+    let has_later = audits.values().any(|it| !it.later.is_empty());
+    // A running Writer may have shipped these chunks since its archive was listed. They then show
+    // how long the recovery has taken, and not what it lacks.
+    let is_final = has_later && !listing.has_archive_grown(&scanner.chunks).await?;
+    let ends_early =
+        is_final && ends_early(replay, listing, audits.values().flat_map(|it| &it.later));
     report
         .losses
         .extend(ends_early.then_some(Loss::ArchiveEndsEarly));
-    let mut ends = BTreeMap::new();
     for (id, audit) in audits {
         if ends_early && !audit.later.is_empty() {
             let known = state.stream(id).map(|it| (it.name.to_string(), it.next));
             let (stream, from) = known.unwrap_or((audit.name.unwrap_or_default(), Offset::START));
             report.losses.push(Loss::LeftOut { stream, from });
         }
-        ends.extend(
-            audit
-                .later
-                .iter()
-                .map(|it| (id, Offset::new(it.next_offset)))
-                .max(),
-        );
-        let times = audit.later.iter().map(|chunk| chunk.last_time_ms);
-        report.newest_ms = times.fold(report.newest_ms, u64::max);
-        report.later_chunks += audit.later.len();
-        report.late_objects += audit.late_objects;
+        if is_final {
+            let times = audit.later.iter().map(|chunk| chunk.last_time_ms);
+            report.newest_ms = times.fold(report.newest_ms, u64::max);
+        }
+        listing.unused_chunks.extend(audit.unused);
         report.ignored_objects.extend(audit.ignored);
         listing.intent_max = listing.intent_max.max(audit.intent_max);
     }
-    Ok(ends)
+    Ok(())
 }
 
 /// Returns streams that have a key object, although `state` has never had them.
@@ -238,11 +240,11 @@ async fn unknown_streams(
 /// A Writer does not start with a stream key that it cannot unwrap.
 pub(super) fn remove_undecryptable(
     scanner: &BucketScanner,
-    replay: &mut Replay,
+    replay: &mut RecoveredLog,
     report: &mut RecoveryReport,
 ) -> Result<(), Error> {
     let mut lost = Vec::new();
-    for stream in replay.state.streams_by_name("", None) {
+    for stream in replay.state().streams_by_name("", None) {
         if let Err(error) = scanner.chunks.stream_key(stream) {
             lost.push(stream.id.get());
             let stream = stream.name.to_string();
@@ -252,22 +254,22 @@ pub(super) fn remove_undecryptable(
     }
     if !lost.is_empty() {
         lost.sort_unstable();
-        let mut image = replay.state.to_image();
+        let mut image = replay.state().to_image();
         image
             .streams
             .retain(|stream| lost.binary_search(&stream.id).is_err());
-        replay.state = State::from_image(image).map_err(Error::Image)?;
+        *replay.state_mut() = State::from_image(image).map_err(Error::Image)?;
     }
     Ok(())
 }
 
 /// Returns whether the `later` chunks show that the end of the archive is missing.
 fn ends_early<'a>(
-    replay: &Replay,
+    replay: &RecoveredLog,
     listing: &BucketListing,
     later: impl Iterator<Item = &'a ChunkRef> + Clone,
 ) -> bool {
-    let state = &replay.state;
+    let state = replay.state();
     let Some(first_ms) = later.clone().map(|chunk| chunk.first_time_ms).min() else {
         return false;
     };
@@ -295,23 +297,24 @@ fn ends_early<'a>(
 pub(super) async fn check_chunks(
     scanner: &BucketScanner,
     listing: &BucketListing,
-    replay: &Replay,
+    replay: &RecoveredLog,
     only: Option<&str>,
     entropy: &dyn Entropy,
 ) -> Result<CheckedChunks, Error> {
     let BucketScanner { chunks, gets, .. } = scanner;
     let first_index = replay.first_index;
-    let window = Window::new(listing, &replay.state);
+    let window = Window::new(listing, replay.state());
     let mut result = CheckedChunks::default();
     let mut recent = Vec::new();
-    for stream in streams(&replay.state, only)
+    for stream in streams(replay.state(), only)
         .into_iter()
         .filter(|it| chunks.stream_key(it).is_ok())
     {
         for section in sections(stream, 0..u64::MAX) {
             let has_gap =
                 matches!(&section, Section::Chunks(it) if it.iter().any(chunk::is_placeholder));
-            if has_gap || stream.has_loss(&section.offsets()) || window.has_part_of(&section) {
+            let is_wanted = scanner.checks_all_chunks || window.has_part_of(&section);
+            if is_wanted || has_gap || stream.has_loss(&section.offsets()) {
                 recent.push((Arc::clone(stream), section));
             } else {
                 result.unchecked_count += chunk_count(&section);
@@ -359,6 +362,7 @@ pub(super) async fn check_chunks(
 /// Lists one page of a stream's chunks, starting with the last one that `state` has.
 async fn audit_stream(
     scanner: &BucketScanner,
+    history: &History,
     state: &State,
     id: StreamId,
 ) -> Result<(StreamId, StreamAudit), Error> {
@@ -384,7 +388,9 @@ async fn audit_stream(
         .filter_map(|it| names.parse_chunk(&it.key))
         .collect();
     audit.intent_max = listed.iter().map(|name| name.intent).max().unwrap_or(0);
-    audit.check_unknown(scanner, state, id, &listed).await?;
+    audit
+        .check_unknown(scanner, history, state, id, &listed)
+        .await?;
     scanner.count_step();
     Ok((id, audit))
 }
@@ -405,6 +411,7 @@ impl StreamAudit {
     async fn check_unknown(
         &mut self,
         scanner: &BucketScanner,
+        history: &History,
         state: &State,
         id: StreamId,
         listed: &[ChunkName],
@@ -422,10 +429,7 @@ impl StreamAudit {
                 continue;
             }
             match start.filter(|start| *intent < start.index) {
-                Some(start) => {
-                    self.late_objects +=
-                        usize::from(stream.is_none() || *intent > start.previous_index);
-                }
+                Some(_) => self.unused.push(*name),
                 None if stream.is_none_or(|it| *base_offset >= it.shipped) => unknown.push(*name),
                 None => {}
             }
@@ -436,18 +440,7 @@ impl StreamAudit {
         // A key object has the generations that were added after the end of the archive.
         let own = stream.and_then(|stream| scanner.chunks.stream_key(stream).ok());
         let names = &scanner.chunks.names;
-        let prefix = scanner.chunks.names.key_objects_prefix(id);
-        let page = scanner
-            .chunks
-            .store
-            .list(&prefix, None)
-            .await
-            .map_err(Error::Store)?;
-        let key_objects: Vec<u64> = page
-            .objects
-            .iter()
-            .filter_map(|it| Some(names.parse_key_object_name(&it.key)?.1))
-            .collect();
+        let key_objects = scanner.key_objects(id).await?;
         let found = scanner.stream_key(id, &key_objects).await?.ok();
         let found = found
             .filter(|it| !state.is_kek_retired(&it.kek_id))
@@ -466,28 +459,31 @@ impl StreamAudit {
             return Ok(());
         };
         let key = &key;
-        let heads = unknown.into_iter().map(|name| async move {
-            Ok::<_, Error>((
-                scanner.chunks.names.chunk(&name),
-                scanner.head(&name, key).await?,
-            ))
-        });
+        let heads = unknown
+            .into_iter()
+            .map(|name| async move { Ok::<_, Error>((name, scanner.head(&name, key).await?)) });
         let heads: Vec<_> = stream::iter(heads).buffered(GETS_MAX).try_collect().await?;
         let (next, generation) = stream.map_or((0, 0), |it| (it.next.get(), it.key_generation()));
-        for (key, head) in heads {
+        for (name, head) in heads {
+            let key = names.chunk(&name);
             match head.map(|link| link.chunk) {
                 Err(error) => self.ignored.push(SkippedObject {
                     key,
                     reason: error.to_string(),
                 }),
-                Ok(chunk) if chunk.epoch < state.epoch() => self.late_objects += 1,
+                Ok(chunk) if chunk.epoch < state.epoch() || history.is_foreign(chunk.epoch) => {
+                    self.unused.push(name);
+                }
                 Ok(chunk) if chunk.next_offset <= next => {}
                 // The log accepts no older generation, but a leaked one can forge a chunk.
                 Ok(chunk) if chunk.key_generation < generation => {
                     let reason = "a rotation had already replaced its key".to_owned();
                     self.ignored.push(SkippedObject { key, reason });
                 }
-                Ok(chunk) => self.later.push(chunk),
+                Ok(chunk) => {
+                    self.later.push(chunk);
+                    self.unused.push(name);
+                }
             }
         }
         Ok(())

@@ -26,7 +26,7 @@ pub(super) struct ChainEnd {
     pub(super) next: u64,
     pub(super) digest: Digest,
     pub(super) time_ms: u64,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
     pub(super) key_generation: u32,
 }
 
@@ -51,7 +51,7 @@ impl ChainEnd {
 
 /// The key generation, epoch, log time and offset at which a path ends. The highest score wins. The
 /// generation counts first, because a leaked one can forge all other values.
-type PathScore = (u32, u32, u64, u64);
+type PathScore = (u32, u64, u64, u64);
 
 struct ChainPaths {
     /// The chunks by base offset, each with the score of the path that starts with it.
@@ -161,7 +161,7 @@ mod tests {
         }
     }
 
-    fn in_epoch(epoch: u32, link: ChainLink) -> ChainLink {
+    fn in_epoch(epoch: u64, link: ChainLink) -> ChainLink {
         ChainLink {
             chunk: ChunkRef {
                 epoch,

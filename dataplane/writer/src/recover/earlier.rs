@@ -8,14 +8,13 @@ use std::sync::Arc;
 use pyramid_protocol::Offset;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_state::{Extent as _, Stream};
-use pyramid_storage::object_names::{ArchiveName, SnapshotName};
+use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::{ObjectKey, chunk};
 
-use super::replay::Replay;
 use super::scan::BucketScanner;
 use super::types::Error;
 use crate::objects::archive::Archive;
-use crate::objects::archive::outcomes::OutcomeMismatch;
+use crate::objects::archive::replay::{Divergence, Replay};
 use crate::objects::store::ChunkStore;
 use crate::objects::store::index::{self, Section, chunk_at, sections};
 
@@ -29,7 +28,7 @@ pub(super) struct WindowReplay<'a> {
     /// The log time of the first state at which a recovery can end.
     pub(super) earliest_ms: Option<u64>,
     /// The archive objects whose outcomes differ from those of this version.
-    pub(super) mismatches: Vec<(ObjectKey, OutcomeMismatch)>,
+    pub(super) mismatches: Vec<(ObjectKey, Divergence)>,
 }
 
 impl<'a> WindowReplay<'a> {
@@ -46,11 +45,8 @@ impl<'a> WindowReplay<'a> {
     }
 
     /// Applies the next archive object, and returns the streams from which it may remove chunks.
-    pub(super) async fn apply(
-        &mut self,
-        name: &ArchiveName,
-        (archive, kek_id): &(Archive, String),
-    ) -> Result<Vec<Removal>, Error> {
+    pub(super) async fn apply(&mut self, archive: &Archive) -> Result<Vec<Removal>, Error> {
+        let name = &archive.name;
         let scanner = self.scanner;
         while self.replay.state.next_index() < name.first {
             let Some((snapshot, len)) = self.snapshots.pop() else {
@@ -59,12 +55,15 @@ impl<'a> WindowReplay<'a> {
             if snapshot.index.saturating_add(1) >= name.first
                 && let Ok(state) = scanner.snapshot(&snapshot, len).await?
             {
-                self.replay = Replay::of(state);
+                self.replay = Replay::new(state);
                 self.record_time();
             }
         }
+        let Ok(entries) = self.replay.check(archive) else {
+            return Ok(Vec::new());
+        };
         let earlier = self.replay.state.clone();
-        if let Err(mismatch) = self.replay.apply_unless_foreign(archive, kek_id) {
+        if let Err(mismatch) = self.replay.apply(entries) {
             self.mismatches
                 .push((scanner.chunks.names.archive(name), mismatch));
             self.replay = Replay::default();

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, StreamPermissions};
-use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::State;
 use pyramid_storage::ObjectKey;
@@ -18,7 +18,7 @@ use super::archived::{self, ArchivedChunk, ChunkId};
 use super::audit::{self, CheckedChunks, LostObject};
 use super::limit::Limit;
 use super::listing::BucketListing;
-use super::replay::{self, Replay};
+use super::replay::{self, RecoveredLog};
 use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, UndoneChange};
 use super::scan::BucketScanner;
 use super::types::Error;
@@ -43,16 +43,15 @@ struct LateObject {
 pub(super) async fn choose(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
-    (mut replay, mut report): (Replay, RecoveryReport),
+    (mut replay, mut report): (RecoveredLog, RecoveryReport),
     until_ms: Option<u64>,
     only: Option<&str>,
     entropy: &dyn Entropy,
-) -> Result<(Replay, RecoveryReport), Error> {
-    let newest = replay.state.clone();
+) -> Result<(RecoveredLog, RecoveryReport), Error> {
+    let newest = replay.state().clone();
     let mut limit = Limit::NONE;
     // The log time from which changes are left out because objects are missing.
     let mut missing_from_ms = (!report.tail.is_empty()).then(|| newest.time_ms());
-    let mut known = BTreeMap::new();
     // A mismatch counts only if the replay to the requested time meets it.
     let has_mismatch = report.losses.iter().any(Loss::is_mismatch);
     if let Some(time_ms) = until_ms.filter(|time_ms| has_mismatch || *time_ms < newest.time_ms()) {
@@ -74,26 +73,26 @@ pub(super) async fn choose(
             .next_object_ms
             .as_ref()
             .is_some_and(|it| *it.end() > time_ms);
-        missing_from_ms = (!is_reached).then(|| replay.state.time_ms());
+        missing_from_ms = (!is_reached).then(|| replay.state().time_ms());
     } else {
-        known = audit::look_beyond(scanner, listing, &replay, only, &mut report).await?;
+        audit::look_beyond(scanner, listing, &replay, only, &mut report).await?;
     }
     let (checked, found) = loop {
         let checked = audit::check_chunks(scanner, listing, &replay, only, entropy).await?;
         let found = archived::find(
             scanner,
             listing,
-            &replay.state,
+            replay.state(),
             &lost_unmerged_chunks(&checked),
         )
         .await?;
-        let late = late_objects(&checked.lost, &found, &replay.state, &newest);
+        let late = late_objects(&checked.lost, &found, replay.state(), &newest);
         let earlier = before_first(
             scanner,
             listing,
             &mut limit,
             &late,
-            (&replay.state, &newest),
+            (replay.state(), &newest),
         );
         let Some((earlier, key)) = Box::pin(earlier).await? else {
             break (checked, found);
@@ -104,9 +103,9 @@ pub(super) async fn choose(
     };
     audit::remove_undecryptable(scanner, &mut replay, &mut report)?;
     report.snapshot.clone_from(&replay.snapshot);
-    report.describe(&replay.state);
+    report.describe(replay.state());
     add_missing(checked, found, &mut replay, &mut report);
-    add_left_out(&replay.state, &newest, &known, &mut report);
+    add_left_out(replay.state(), &newest, &mut report);
     let goal_ms = report.newest_ms.min(until_ms.unwrap_or(u64::MAX));
     let span_ms = missing_from_ms.map_or(0, |from_ms| goal_ms.saturating_sub(from_ms));
     let span_ms_max = LEFT_OUT_MS_MAX + replay.interval_ms;
@@ -185,7 +184,7 @@ fn late_objects(
             None => old_snapshot.is_none_or(|it| it.index <= intent),
         };
         let archived = object.chunk_id().and_then(|id| found.get(&id));
-        let index = archived.map_or(intent.saturating_add(1), |it| it.commit_index);
+        let index = archived.map_or(intent.saturating_add(1), |it| it.logged.commit_index);
         let is_late = may_be_recent
             && !archived.is_some_and(ArchivedChunk::is_complete)
             && !newest
@@ -212,7 +211,7 @@ async fn before_first(
     limit: &mut Limit,
     mut late: &[LateObject],
     (state, newest): (&State, &State),
-) -> Result<Option<(Replay, ObjectKey)>, Error> {
+) -> Result<Option<(RecoveredLog, ObjectKey)>, Error> {
     // Usually it is the first of all.
     let mut first = None;
     let mut at = 0;
@@ -220,7 +219,7 @@ async fn before_first(
         limit.next_index = object.index;
         let earlier = replay::up_to(scanner, listing, limit).await?.filter(|it| {
             let age_ms = newest.time_ms().saturating_sub(left_out_from_ms(it));
-            it.state.epoch() == state.epoch() && (object.is_recent || age_ms <= LATE_MS_MAX)
+            it.state().epoch() == state.epoch() && (object.is_recent || age_ms <= LATE_MS_MAX)
         });
         late = if earlier.is_some() { before } else { after };
         first = earlier.map(|it| (it, object.key.clone())).or(first);
@@ -230,11 +229,11 @@ async fn before_first(
 }
 
 /// Returns the log time of the first change that a limit has kept out of `replay`.
-fn left_out_from_ms(replay: &Replay) -> u64 {
+fn left_out_from_ms(replay: &RecoveredLog) -> u64 {
     replay
         .next_object_ms
         .as_ref()
-        .map_or(replay.state.time_ms(), |it| *it.start())
+        .map_or(replay.state().time_ms(), |it| *it.start())
 }
 
 /// Records what the recovery rebuilds, and reports what stays missing.
@@ -247,7 +246,7 @@ fn add_missing(
         unchecked_count,
     }: CheckedChunks,
     mut found: BTreeMap<ChunkId, ArchivedChunk>,
-    replay: &mut Replay,
+    replay: &mut RecoveredLog,
     report: &mut RecoveryReport,
 ) {
     found.retain(|_, chunk| chunk.is_complete());
@@ -289,20 +288,8 @@ fn add_missing(
         .collect();
 }
 
-/// Reports what the `newest` State and the chunks after it, which end at `known`, have beyond `state`.
-fn add_left_out(
-    state: &State,
-    newest: &State,
-    known: &BTreeMap<StreamId, Offset>,
-    report: &mut RecoveryReport,
-) {
-    for stream in &mut report.streams {
-        let archived = newest.stream(stream.stream_id).map(|it| it.next);
-        let ends = archived
-            .into_iter()
-            .chain(known.get(&stream.stream_id).copied());
-        stream.known_offset = ends.fold(stream.next_offset, Offset::max);
-    }
+/// Reports what the `newest` State has beyond `state`.
+fn add_left_out(state: &State, newest: &State, report: &mut RecoveryReport) {
     if state.applied() != newest.applied() {
         let created = newest
             .streams_by_name("", None)

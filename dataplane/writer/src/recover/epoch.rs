@@ -10,13 +10,12 @@ use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, StreamId};
 use pyramid_runtime::Entropy;
-use pyramid_state::{DIGEST_LEN, NODE_IDS_PER_EPOCH, State, history_id};
+use pyramid_state::{DIGEST_LEN, State, first_node_id};
 use pyramid_wal::WalIdentity;
 use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;
 use super::listing::BucketListing;
-use super::report::{Loss, RecoveryReport};
 use super::types::Error;
 use crate::objects::store::ChunkStore;
 
@@ -63,10 +62,8 @@ impl NewEpoch {
             .intent_max
             .max(previous_index)
             .saturating_add(INDEX_GAP);
-        // No earlier log can have had this node id, because no other recovery has this epoch.
-        let node_id = lost
-            .next_node_id()
-            .max(u64::from(fence.epoch) * NODE_IDS_PER_EPOCH + 1);
+        // No earlier log can have had this node id, because its epoch had a lower number.
+        let node_id = lost.next_node_id().max(first_node_id(fence.epoch));
         let identity =
             WalIdentity::generate(*chunks.names.cluster_id().as_bytes(), node_id, entropy);
         Self {
@@ -86,7 +83,6 @@ impl NewEpoch {
         lost: &State,
         mut shipped: BTreeMap<StreamId, ShippedStream>,
         chunks: &ChunkStore,
-        report: &RecoveryReport,
         release_streams: bool,
     ) -> Result<State, Error> {
         let mut image = lost.to_image();
@@ -125,11 +121,7 @@ impl NewEpoch {
             previous_index,
             index: index.saturating_add(1),
             running_ms,
-            history_id: history_id(self.fence.incarnation),
-            dropped_streams: report
-                .losses
-                .iter()
-                .any(|it| matches!(it, Loss::LostStream { .. })),
+            abandoned_index: lost.next_index(),
         });
         image.entry_term = term;
         image.entry_number = 0;
@@ -141,6 +133,7 @@ impl NewEpoch {
         // The snapshot descriptor belongs to the lost log.
         image.snapshot = None;
         image.drained_index = None;
+        image.drained_since_index = None;
         image.wal_budgets.clear();
         // A copy may still have the objects that an end of the window has deleted, which would repeat it.
         if let Some(window) = &mut image.recovery_window {

@@ -1,4 +1,6 @@
 //! Reads one stream as a recovery would restore it. This only reads, so it is safe beside the Writer.
+//!
+//! Unlike a recovery, an export continues after a gap in the archive, which may not concern its stream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,12 +9,13 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, Offset};
 use pyramid_state::Stream;
 use pyramid_state::live_index::LiveBatch;
-use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition, is_placeholder};
+use pyramid_storage::chunk::{ChunkReader, StartPosition, is_placeholder};
 
 use super::report::Loss;
+use super::salvage::{SalvageSearch, StreamHints, read_error, to_plain, visit_within};
 use super::scan::ArchiveReader;
 use super::types::Error;
-use super::{Recovery, archived};
+use super::{BucketSurvey, Recovery};
 use crate::objects::archive::ListedArchive;
 use crate::objects::store::index::{self, Section, sections};
 
@@ -20,6 +23,80 @@ use crate::objects::store::index::{self, Section, sections};
 const READERS_MAX: usize = 16;
 
 impl Recovery {
+    /// Looks for the records of a stream after the object at which the replay has ended. That object is
+    /// no loss for the stream if later ones show all of its offsets.
+    pub(super) async fn continue_after_gap(&mut self, name: &str) -> Result<(), Error> {
+        let BucketSurvey {
+            listing,
+            replay,
+            report,
+            ..
+        } = &mut self.survey;
+        let state = replay.state();
+        let epoch = state.epoch();
+        let names = &self.scanner.chunks.names;
+        let is_gap = |loss: &Loss| {
+            matches!(loss, Loss::ArchiveGap { .. })
+                || matches!(loss, Loss::Unusable(it) if names.parse_archive(&it.key).is_some())
+        };
+        // A later epoch may have abandoned what follows.
+        let continues = report
+            .losses
+            .iter()
+            .any(|it| is_gap(it) || matches!(it, Loss::MissingObject { .. }))
+            && !report.losses.iter().any(Loss::is_mismatch)
+            && listing.epoch_max() == epoch;
+        let described = report
+            .streams
+            .iter_mut()
+            .find(|it| continues && it.name == name);
+        let Some((stream, described)) =
+            described.and_then(|it| Some((state.stream(it.stream_id)?, it)))
+        else {
+            return Ok(());
+        };
+        let mut objects = listing.archive.clone();
+        objects.retain(|it| it.name.epoch == epoch && it.name.last >= state.next_index());
+        let archive_end = objects.iter().map(|it| it.name.last).max();
+        let until_ms = self.options.until_ms;
+        let search = SalvageSearch {
+            scanner: &self.scanner,
+            epoch,
+            id: stream.id,
+            from: stream.next,
+            base: Some(state),
+            until_ms,
+        };
+        let hints = StreamHints {
+            keys: self.scanner.chunks.stream_key(stream).into_iter().collect(),
+            end: Some((state.next_index(), stream.next)),
+        };
+        let plan = search.plan(objects, hints).await?;
+        // A later snapshot shows that the end of the archive is missing too.
+        if archive_end >= Some(listing.snapshots.last().map_or(0, |(it, _)| it.index)) {
+            report.losses.retain(|it| {
+                !is_gap(it) && !matches!(it, Loss::EndsEarly { .. } | Loss::ArchiveEndsEarly)
+            });
+            report.losses.extend(plan.open_end.clone());
+        }
+        if plan.offsets.is_empty() {
+            return Ok(());
+        }
+        described.next_offset = plan.offsets.end;
+        report.time_ms = report.newest_ms.min(until_ms.unwrap_or(u64::MAX));
+        report
+            .losses
+            .retain(|it| !matches!(it, Loss::LeftOut { .. }));
+        report.losses.extend(plan.missing(name));
+        if plan.has_cursors || stream.cursors.after("").next().is_some() {
+            report.losses.push(Loss::UnknownCursors {
+                stream: name.to_owned(),
+            });
+        }
+        self.after_gap = Some(plan);
+        Ok(())
+    }
+
     /// Passes the retained batches of a stream to `visit`, in order; see [`Self::open_stream`]. With
     /// [`allow_loss`](super::Options::allow_loss), the offsets that the report calls missing are
     /// skipped. Accepted losses are always skipped, and those of other streams do not matter.
@@ -39,20 +116,12 @@ impl Recovery {
             return Err(Error::IncompleteExport(Box::new(report.clone())).into());
         }
         let found = report.streams.iter().find(|stream| stream.name == name);
-        let stream = found.and_then(|it| replay.state.stream(it.stream_id));
+        let stream = found.and_then(|it| replay.state().stream(it.stream_id));
         let stream = stream.ok_or_else(|| Error::NoStream {
             name: name.to_owned(),
         })?;
-        let mut visit_retained = |batch: &Batch| -> Result<(), E> {
-            if batch.base_offset >= stream.first {
-                visit(batch)
-            } else if batch.next_offset() > stream.first {
-                let rest = batch.skip_to(stream.first);
-                visit(&rest.map_err(|error| Error::Changed(error.to_string()))?)
-            } else {
-                Ok(())
-            }
-        };
+        let retained = stream.first..stream.next;
+        let mut visit_retained = |batch: &Batch| visit_within(batch, &retained, &mut visit);
         for section in sections(stream, 0..u64::MAX) {
             let chunks = self
                 .chunks_of(stream, &section)
@@ -61,9 +130,13 @@ impl Recovery {
             self.read_chunks(stream, chunks, &mut visit_retained)
                 .await?;
         }
-        let live = replay.live.batches(stream.id, stream.shipped);
+        let live = replay.live().batches(stream.id, stream.shipped);
         self.read_archived(replay.live_objects(), live, &mut visit_retained)
-            .await
+            .await?;
+        match &self.after_gap {
+            Some(plan) => Box::pin(plan.read(&self.scanner, &mut visit)).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns the chunks of a section with the repairs that a recovery would make. A repair may
@@ -123,7 +196,7 @@ impl Recovery {
                     batches.iter().try_for_each(&mut *visit)?;
                 }
             } else if let Some(found) = replay.rebuilt.get(&id) {
-                let batches = found.batches.iter().copied();
+                let batches = found.logged.batches.iter().copied();
                 self.read_archived(found.objects.clone(), batches, &mut *visit)
                     .await?;
             }
@@ -144,24 +217,16 @@ impl Recovery {
         while wanted.is_some() {
             let lacking = || Error::Changed("the archive lacks records of the stream".to_owned());
             let read = reader.next().await?.ok_or_else(lacking)?;
-            let (archive, _) = read
+            let archive = read
                 .opened
                 .map_err(|error| Error::Changed(error.to_string()))?;
             for entry in &archive.entries {
-                while let Some(batch) = wanted.and_then(|live| archived::batch(entry, live)) {
-                    let plain = batch.to_plain().and_then(|it| it.verify().map(|()| it));
-                    visit(&plain.map_err(|error| Error::Changed(error.to_string()))?)?;
+                while let Some(batch) = wanted.and_then(|live| entry.batch(live)) {
+                    visit(&to_plain(&batch)?)?;
                     wanted = batches.next();
                 }
             }
         }
         Ok(())
-    }
-}
-
-fn read_error(error: ReadError) -> Error {
-    match error {
-        ReadError::Store(error) => Error::Store(error),
-        ReadError::Damaged(error) => Error::Damaged(error),
     }
 }

@@ -1,106 +1,248 @@
-//! Fences the previous Writer through `cluster.json`. That Writer reads the file every few seconds
-//! and after each upload, and stops when it finds a later epoch.
+//! Fences the previous Writer, and starts a new epoch, with two conditional writes.
+//!
+//! 1. The owner file of the previous epoch gets a successor. Its Writer reads that file every few
+//!    seconds and after each upload, and only one of two recoveries can make this write.
+//! 2. The file of the new epoch is created. From then on only this file counts, so replication may
+//!    overwrite the other one.
+//!
+//! The next recovery succeeds an interrupted one like any other epoch. If the second write is missing,
+//! it creates that file with itself as the successor, so the write fails if it was merely slow.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::try_join_all;
+use pyramid_protocol::epoch;
 use pyramid_runtime::Entropy;
-use pyramid_state::generation;
-use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::Version;
+use pyramid_storage::owner_file::{self, Holder, OwnerFile, Successor};
 use tokio::time::{Instant, sleep};
 
+use crate::objects::owners::{self, FileVersion, Owners};
 use crate::objects::ownership::claim::{
     ClaimState, ClaimStep, RandomId, new_incarnation, recovery_challenge,
 };
-use crate::objects::ownership::{
-    self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL, FileVersion,
-};
+use crate::objects::ownership::{CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL};
 use crate::objects::store::ChunkStore;
 use crate::recover::types::Error;
 
-/// The maximum number of reads to get two identical results in a row.
-const READS_MAX: u32 = 10;
+/// How many challenges a recovery writes before it concludes that the holder runs. On a copy, each
+/// version of the file that replication delivers looks like a response, and a Writer that restarts
+/// in the old region writes two.
+const CHALLENGES_MAX: u32 = 3;
 
 /// The new owner of the objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecoveryFence {
     pub(super) incarnation: RandomId,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
 }
 
-/// Reads and replaces `cluster.json` for a new epoch.
+/// Reads and replaces the owner files for a new epoch.
 pub(super) struct Fencer {
     pub(super) chunks: ChunkStore,
     pub(super) entropy: Arc<dyn Entropy>,
+    /// An epoch that the new one must exceed, although the bucket may not know it.
+    pub(super) epoch_floor: u64,
+}
+
+/// What a recovery or a survivor takes over.
+struct Takeover<'a> {
+    /// The owner files on which the decision rests.
+    owners: &'a Owners,
+    /// The epoch that the new one continues.
+    parent: u64,
+    /// The parent, and the histories that are abandoned.
+    ended: BTreeSet<u64>,
+    place: [u8; 32],
+    /// How many challenges a holder must remove to keep the objects. With 0, it gets none.
+    challenges_max: u32,
+}
+
+/// The progress of the challenges to the holder of one epoch.
+#[derive(Default)]
+struct Challenge {
+    epoch: u64,
+    /// The pending challenge, and when it was first read.
+    pending: Option<(RandomId, Instant)>,
+    responses: u32,
 }
 
 impl Fencer {
-    /// Returns an owner that follows `file` and `epoch_max`. Its generation exceeds those of all
-    /// earlier epochs even if the file is lost.
-    pub(super) fn successor(&self, file: Option<&ClusterFile>, epoch_max: u32) -> RecoveryFence {
-        let epoch = file
-            .map_or(0, |file| file.epoch)
-            .max(epoch_max)
-            .saturating_add(1);
-        let next = file.map_or(0, |file| generation(file.incarnation).saturating_add(1));
-        let incarnation = new_incarnation(next.max(u64::from(epoch) << 32), &*self.entropy);
-        RecoveryFence { incarnation, epoch }
-    }
-
-    /// Claims the objects for `place` with an epoch after `epoch_max`. A Writer that may still be
-    /// running is challenged first, unless the administrator passed `--take-over`.
+    /// Starts the epoch of a recovery, which continues `parent`. All other histories are abandoned,
+    /// because two Writers in one bucket would delete the chunks that they share. A Writer that may
+    /// still be running is challenged first, unless the administrator passed `--take-over`.
     pub(super) async fn fence(
         &self,
-        place: [u8; 32],
-        epoch_max: u32,
+        owners: &Owners,
+        parent: u64,
         take_over: bool,
     ) -> Result<RecoveryFence, Error> {
-        let mut first = None;
-        let mut challenge = None::<(RandomId, Instant)>;
-        let mut may_run = false;
-        let mut own: Option<RecoveryFence> = None;
+        let takeover = Takeover {
+            owners,
+            parent,
+            ended: owners.open_epochs().into_iter().chain([parent]).collect(),
+            place: self.generate(),
+            challenges_max: if take_over { 0 } else { CHALLENGES_MAX },
+        };
+        Box::pin(self.start_epoch(&takeover)).await
+    }
+
+    /// Starts the epoch of the survivor at `place`, which continues `parent`. It stays in its own
+    /// bucket, so a response is real, and other histories have no Writer there.
+    pub(super) async fn fence_replicas(
+        &self,
+        owners: &Owners,
+        parent: u64,
+        place: [u8; 32],
+    ) -> Result<RecoveryFence, Error> {
+        let takeover = Takeover {
+            owners,
+            parent,
+            ended: BTreeSet::from([parent]),
+            place,
+            challenges_max: 1,
+        };
+        Box::pin(self.start_epoch(&takeover)).await
+    }
+
+    async fn start_epoch(&self, takeover: &Takeover<'_>) -> Result<RecoveryFence, Error> {
+        let known = takeover.owners.epochs();
+        let highest = known.last().copied().unwrap_or(0).max(self.epoch_floor);
+        let epoch = epoch::successor(highest, self.entropy.u64())
+            .ok_or(Error::EpochsExhausted { epoch: highest })?;
+        // The generation exceeds those of all predecessors even if their files are lost.
+        let incarnation = new_incarnation(epoch::number(epoch) << 32, &*self.entropy);
+        let fence = RecoveryFence { incarnation, epoch };
+        let own = OwnerFile {
+            cluster_id: self.chunks.names.cluster_id(),
+            epoch,
+            predecessors: takeover.owners.line(takeover.parent),
+            incarnation,
+            // The holder counts as stopped, so the new Writer need not challenge it.
+            holder: Holder {
+                place: takeover.place,
+                running: false,
+                term: None,
+            },
+            challenger: None,
+            successor: None,
+        };
+
+        // No epoch ends unless all holders are silent.
+        let mut challenges = Vec::new();
+        for &epoch in &takeover.ended {
+            challenges.push(async move {
+                let mut challenge = Challenge {
+                    epoch,
+                    ..Challenge::default()
+                };
+                self.wait_for_silence(takeover, fence.epoch, &mut challenge)
+                    .await?;
+                Ok::<_, Error>(challenge)
+            });
+        }
+        let mut was_running = false;
+        // The order is fixed, so that two recoveries cannot each win one file.
+        for challenge in try_join_all(challenges).await? {
+            was_running |= self.end_epoch(takeover, &own, challenge).await?;
+        }
+        self.write(&own, None).await?;
+        self.check(&fence).await?;
+
+        // If replication has undone the first write of another recovery, both get this far.
+        let listed = owner_file::list(&*self.chunks.store, &self.chunks.names).await;
+        let mut listed = listed.map_err(Error::Store)?.into_iter();
+        if let Some(other) = listed.find(|it| *it != epoch && !known.contains(it)) {
+            return Err(self.superseded_error(other));
+        }
+        if (was_running && takeover.challenges_max == 0) || takeover.follows_interruption() {
+            // The other Writer may delete objects until its last check expires.
+            sleep(CHECK_TTL).await;
+        }
+        Ok(fence)
+    }
+
+    /// Names `own` as the successor in the file of an epoch. Returns whether its holder was marked as
+    /// running.
+    async fn end_epoch(
+        &self,
+        takeover: &Takeover<'_>,
+        own: &OwnerFile,
+        mut challenge: Challenge,
+    ) -> Result<bool, Error> {
+        let mut ended = OwnerFile {
+            epoch: challenge.epoch,
+            predecessors: takeover.owners.line(challenge.epoch),
+            successor: Some(Successor {
+                epoch: own.epoch,
+                continues: challenge.epoch == takeover.parent,
+            }),
+            ..own.clone()
+        };
+        ended.predecessors.remove(&challenge.epoch);
+        let mut was_running = false;
+        loop {
+            let found = self
+                .wait_for_silence(takeover, own.epoch, &mut challenge)
+                .await?;
+            let (file, version) = found.unzip();
+            if let Some(file) = &file {
+                was_running |= file.holder.running;
+                // The term still shows that a Writer has run in the epoch.
+                ended.holder.term = file.holder.term;
+                ended.predecessors.clone_from(&file.predecessors);
+            }
+            // The response to the last write may have been lost.
+            if file.as_ref() == Some(&ended) || self.write(&ended, version.as_ref()).await? {
+                return Ok(was_running);
+            }
+        }
+    }
+
+    /// Returns the file of an epoch once its holder has stopped, or has not responded in time.
+    async fn wait_for_silence(
+        &self,
+        takeover: &Takeover<'_>,
+        own_epoch: u64,
+        challenge: &mut Challenge,
+    ) -> Result<FileVersion, Error> {
+        let epoch = challenge.epoch;
+        let known_successor = takeover.owners.file(epoch).and_then(|file| file.successor);
         loop {
             let started = Instant::now();
-            let found = self.read_file().await?;
+            let Some((file, version)) = self.read(epoch).await? else {
+                return Ok(None);
+            };
+            let is_rival = |it: Successor| it.epoch != own_epoch && Some(it) != known_successor;
+            if file.successor.is_some_and(is_rival) {
+                return Err(self.superseded_error(epoch));
+            }
+            if takeover.challenges_max == 0 {
+                return Ok(Some((file, version)));
+            }
             // During a slow read, the holder may have been unable to respond.
             if started.elapsed() > CHECK_INTERVAL {
-                challenge = None;
+                challenge.pending = None;
             }
-            let file = found.as_ref().map(|(file, _)| file);
-            let held_by = file.map(|file| file.incarnation);
-            if let Some(own) = own.filter(|own| held_by == Some(own.incarnation)) {
-                if may_run {
-                    // The other Writer may delete objects until its last check expires.
-                    sleep(CHECK_TTL).await;
-                }
-                return Ok(own);
-            }
-            if *first.get_or_insert(held_by) != held_by {
-                return Err(self.superseded_error());
-            }
-            let claim_state = ClaimState {
-                place,
-                restores_file: false,
-                is_recovery: true,
-                own: None,
-                has_objects: false,
-                generated: None,
-                live_terms: None,
-                follower_place: None,
-                challenge: challenge
-                    .map(|(id, since)| (id, started.saturating_duration_since(since))),
-            };
-            // With --take-over, there is no holder to challenge.
-            match claim_state.next_step(file.filter(|_| !take_over)) {
+            match challenge
+                .claim_state(takeover.place, started)
+                .next_step(Some(&file))
+            {
                 Ok(ClaimStep::Challenge) => {
-                    if let Some((file, version)) = found {
-                        let challenger = Some(recovery_challenge(self.generate()));
-                        self.write(&ClusterFile { challenger, ..file }, Some(&version))
-                            .await?;
+                    let id = recovery_challenge(self.generate());
+                    let challenged = OwnerFile {
+                        challenger: Some(id),
+                        ..file
+                    };
+                    if self.write(&challenged, Some(&version)).await? {
+                        challenge.pending = Some((id, Instant::now()));
                     }
                 }
                 Ok(ClaimStep::Wait(open)) => {
-                    challenge.get_or_insert_with(|| (open, Instant::now()));
+                    challenge
+                        .pending
+                        .get_or_insert_with(|| (open, Instant::now()));
                     sleep(CHALLENGE_POLL_INTERVAL).await;
                 }
                 Ok(
@@ -109,79 +251,82 @@ impl Fencer {
                     | ClaimStep::Restore(_)
                     | ClaimStep::Confirm(_)
                     | ClaimStep::Done,
-                ) => {
-                    may_run = take_over && file.is_some_and(|file| file.holder.running);
-                    let RecoveryFence { incarnation, epoch } =
-                        *own.get_or_insert_with(|| self.successor(file, epoch_max));
-                    // Mark the holder as stopped, so the new Writer need not challenge it.
-                    let holder = ClusterHolder {
-                        place,
-                        running: false,
-                        term: None,
-                    };
-                    let cluster_id = self.chunks.names.cluster_id();
-                    let challenger = None;
-                    let own = ClusterFile {
-                        cluster_id,
-                        epoch,
-                        incarnation,
-                        holder,
-                        challenger,
-                    };
-                    self.write(&own, found.as_ref().map(|(_, version)| version))
-                        .await?;
-                }
+                ) => return Ok(Some((file, version))),
                 Err(_) => {
-                    return Err(Error::InUse {
-                        key: self.chunks.names.cluster_file(),
-                    });
+                    challenge.pending = None;
+                    challenge.responses += 1;
+                    if challenge.responses == takeover.challenges_max {
+                        return Err(Error::InUse {
+                            key: self.chunks.names.owner_file(epoch),
+                        });
+                    }
                 }
             }
         }
     }
 
-    /// Checks that no other recovery or Writer has taken over since the claim.
+    /// Checks that no other recovery has taken over since the claim.
     pub(super) async fn check(&self, fence: &RecoveryFence) -> Result<(), Error> {
-        match self.read_file().await? {
+        match self.read(fence.epoch).await? {
             Some((file, _)) if file.incarnation == fence.incarnation => Ok(()),
-            Some(_) | None => Err(self.superseded_error()),
+            Some(_) | None => Err(self.superseded_error(fence.epoch)),
         }
     }
 
-    fn superseded_error(&self) -> Error {
+    fn superseded_error(&self, epoch: u64) -> Error {
         Error::Superseded {
-            key: self.chunks.names.cluster_file(),
+            key: self.chunks.names.owner_file(epoch),
         }
     }
 
-    /// Reads the file until two reads agree, because a bit may be flipped in transit.
-    pub(super) async fn read_file(&self) -> Result<FileVersion, Error> {
-        let mut before = ownership::read_file(&self.chunks).await;
-        for _ in 1..READS_MAX {
-            let found = ownership::read_file(&self.chunks).await;
-            // Two reads with different damage give the same error.
-            let is_invalid = matches!(found, Err(cluster_file::Error::InvalidFile { .. }));
-            if found == before && !is_invalid {
-                break;
-            }
-            before = found;
-        }
-        before.map_err(Error::ClusterFile)
-    }
-
-    /// Replaces the version that was read. The caller must read the file again, because another
-    /// process may have won the race.
-    async fn write(&self, file: &ClusterFile, read: Option<&Version>) -> Result<(), Error> {
-        ownership::write_file(&self.chunks, file, read)
+    async fn read(&self, epoch: u64) -> Result<FileVersion, Error> {
+        owners::read_confirmed(&self.chunks, epoch)
             .await
-            .map(drop)
-            .map_err(Error::WriteClusterFile)
+            .map_err(Error::OwnerFile)
     }
 
-    pub(super) fn generate<const N: usize>(&self) -> [u8; N] {
+    /// Replaces the version that was read. Returns `false` if the file has changed since then.
+    async fn write(&self, file: &OwnerFile, read: Option<&Version>) -> Result<bool, Error> {
+        let written = owners::write_file(&self.chunks, file, read).await;
+        Ok(written.map_err(Error::WriteOwnerFile)?.is_some())
+    }
+
+    fn generate<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         self.entropy.fill(&mut bytes);
         bytes
+    }
+}
+
+impl Takeover<'_> {
+    /// Returns whether an earlier recovery may have fenced a running Writer, and stopped before that
+    /// Writer's last check expired. A recovery stores objects only after that wait.
+    fn follows_interruption(&self) -> bool {
+        let owners = self.owners;
+        let known = owners.epochs();
+        let is_unused =
+            |it: u64| it > 0 && !owners.has_objects(it) && owners.last_run(it) != Some(it);
+        // One that has only abandoned a history has no other trace.
+        let mut successors = known.iter().filter_map(|it| owners.file(*it)?.successor);
+        self.ended.iter().copied().any(is_unused) || successors.any(|it| !known.contains(&it.epoch))
+    }
+}
+
+impl Challenge {
+    /// Returns the inputs of the next step after a read that started at `read_at`.
+    fn claim_state(&self, place: [u8; 32], read_at: Instant) -> ClaimState {
+        let waited = |(id, since)| (id, read_at.saturating_duration_since(since));
+        ClaimState {
+            place,
+            restores_file: false,
+            is_recovery: true,
+            own: None,
+            has_objects: false,
+            generated: None,
+            live_terms: None,
+            follower_place: None,
+            challenge: self.pending.map(waited),
+        }
     }
 }
 
@@ -197,23 +342,42 @@ mod tests {
     use crate::objects::store::keks::SharedKeks;
     use crate::objects::store::page_cache::PageCache;
 
-    #[tokio::test(start_paused = true)]
-    async fn two_damaged_reads_do_not_agree() {
-        let store = Arc::new(MemoryStore::new());
+    fn fencer(store: &Arc<MemoryStore>) -> Fencer {
         let entropy = SeededEntropy::new(1);
         let chunks = ChunkStore {
-            store: Arc::<MemoryStore>::clone(&store),
+            store: Arc::<MemoryStore>::clone(store),
             names: ObjectNames::new("", ClusterId::new([1; 16])).unwrap(),
             keks: SharedKeks::new(Keks::parse(&Keks::generate("kek", &entropy)).unwrap()),
             url_lifetime: Duration::ZERO,
             threads: Threads::Inline,
             pages: Arc::new(PageCache::new(0)),
         };
-        let fencer = Fencer {
+        Fencer {
             chunks,
             entropy: Arc::new(entropy),
-        };
-        let fence = fencer.fence([2; 32], 0, false).await.unwrap();
+            epoch_floor: 0,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rerun_waits_until_the_last_check_has_expired() {
+        for take_over in [false, true] {
+            let fencer = fencer(&Arc::new(MemoryStore::new()));
+            let started = Instant::now();
+            let first = fencer.fence(&Owners::default(), 0, true).await.unwrap();
+            assert!(started.elapsed() < CHECK_TTL);
+            // These files do not show whether a Writer was running.
+            let owners = Owners::read(&fencer.chunks).await.unwrap();
+            fencer.fence(&owners, first.epoch, take_over).await.unwrap();
+            assert!(started.elapsed() >= CHECK_TTL);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn two_damaged_reads_do_not_agree() {
+        let store = Arc::new(MemoryStore::new());
+        let fencer = fencer(&store);
+        let fence = fencer.fence(&Owners::default(), 0, false).await.unwrap();
         for bit in [0, 1] {
             store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
         }

@@ -19,9 +19,8 @@ use tokio::sync::watch;
 
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{self, RecoveryProgress};
-use crate::objects::archive::{self, EntryDigest};
+use crate::objects::archive::{self, EntryDigest, log_listing};
 use crate::objects::store::ChunkStore;
-use crate::objects::store::retry::ListPaginator;
 
 /// The maximum bytes of entries that are read at a time.
 pub(super) const READ_BYTES_MAX: u64 = 8 << 20;
@@ -54,11 +53,13 @@ impl Fork {
     pub(super) async fn find(
         chunks: &ChunkStore,
         wal: &Wal,
-        epochs: Range<u32>,
+        epochs: &[u64],
         indexes: Range<u64>,
     ) -> Result<Self, Error> {
-        let listed = archive::list(chunks).await.map_err(types::Error::Store)?;
-        let objects = archive::objects_to_replay(&listed, epochs.clone(), indexes.start);
+        let listed = log_listing::archive_of(chunks, epochs, log_listing::START)
+            .await
+            .map_err(types::Error::Store)?;
+        let objects = archive::objects_to_replay(&listed, 0..u64::MAX, indexes.start);
         let progress = watch::Sender::new(RecoveryProgress::default());
         let scanner = BucketScanner::new(chunks.clone(), progress);
         let mut reader = ArchiveReader::new(&scanner, objects);
@@ -77,9 +78,7 @@ impl Fork {
             // after it shows that the entries in between are shared too.
             let is_after_gap = first > shared_end;
             gap = gap.or(is_after_gap.then_some(shared_end));
-            let entries = opened
-                .map(|(archive, _)| archive.entries)
-                .unwrap_or_default();
+            let entries = opened.map(|archive| archive.entries).unwrap_or_default();
             let archived: Vec<_> = entries
                 .into_iter()
                 .filter(|entry| entry.id.index >= first)
@@ -113,7 +112,13 @@ impl Fork {
             .threads
             .spawn_blocking(move || count_records(&wal, range));
         let later_records = counting.await.map_err(io::Error::other)??;
-        let other_snapshots = snapshots_from(chunks, epochs.end - 1, archive_from).await?;
+        let epoch = epochs.last().copied().unwrap_or(0);
+        let later = log_listing::snapshots_in(chunks, (epoch, archive_from)..(epoch, u64::MAX));
+        let later = later.await.map_err(types::Error::Store)?;
+        let other_snapshots = later
+            .iter()
+            .map(|(name, _)| scanner.snapshot_key(name))
+            .collect();
         Ok(Self {
             archive_from,
             later_records,
@@ -121,26 +126,6 @@ impl Fork {
             other_snapshots,
         })
     }
-}
-
-/// Lists the snapshots of `epoch` that include the entry at `index`.
-async fn snapshots_from(
-    chunks: &ChunkStore,
-    epoch: u32,
-    index: u64,
-) -> Result<Vec<ObjectKey>, types::Error> {
-    let prefix = chunks.names.snapshots_prefix();
-    let mut found = Vec::new();
-    let mut pages = ListPaginator::new(&*chunks.store, &prefix);
-    while let Some(page) = pages.next().await.map_err(types::Error::Store)? {
-        found.extend(page.into_iter().map(|object| object.key).filter(|key| {
-            chunks
-                .names
-                .parse_snapshot(key)
-                .is_some_and(|it| it.epoch == epoch && it.index >= index)
-        }));
-    }
-    Ok(found)
 }
 
 fn digests(wal: &Wal, range: Range<u64>) -> io::Result<Vec<EntryDigest>> {
@@ -167,7 +152,7 @@ fn count_records(wal: &Wal, range: Range<u64>) -> io::Result<BTreeMap<StreamId, 
 }
 
 /// Passes each entry of `range` to `visitor`. This call blocks.
-fn visit(
+pub(super) fn visit(
     wal: &Wal,
     mut range: Range<u64>,
     mut visitor: impl FnMut(&LogEntry) -> io::Result<()>,

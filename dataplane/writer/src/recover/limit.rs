@@ -37,7 +37,7 @@ impl Limit {
         }
     }
 
-    pub(super) fn allows(&self, (epoch, index): (u32, u64), time_ms: u64, running_ms: u64) -> bool {
+    pub(super) fn allows(&self, (epoch, index): (u64, u64), time_ms: u64, running_ms: u64) -> bool {
         let recovery = self.recoveries.iter().find(|start| start.epoch > epoch);
         index < self.next_index
             && time_ms <= self.time_ms

@@ -1,19 +1,24 @@
 //! The newest snapshots and archive objects, which are listed further back only when needed.
 
-use pyramid_storage::object_names::SnapshotName;
+use pyramid_state::State;
+use pyramid_storage::object_names::{ChunkName, SnapshotName};
 
+use super::history::History;
 use super::types::Error;
 use crate::objects::archive::ListedArchive;
-use crate::objects::archive::log_listing::{self, END, LOOKBACK_OBJECTS_MIN, LogPosition, START};
+use crate::objects::archive::log_listing::{self, LOOKBACK_OBJECTS_MIN, LogPosition, START};
 use crate::objects::store::ChunkStore;
 
-/// The names of the newest snapshots and archive objects.
+/// The names of the newest snapshots and archive objects of one history.
 pub(super) struct BucketListing {
+    pub(super) history: History,
     /// The snapshots and their lengths, oldest first.
     pub(super) snapshots: Vec<(SnapshotName, u64)>,
     pub(super) archive: Vec<ListedArchive>,
     /// The highest log index in the name of a chunk that was listed.
     pub(super) intent_max: u64,
+    /// The chunks near the ends of the streams that may have records which the replay lacks.
+    pub(super) unused_chunks: Vec<ChunkName>,
     /// The positions from which the two lists are complete.
     snapshots_from: LogPosition,
     archive_from: LogPosition,
@@ -21,15 +26,20 @@ pub(super) struct BucketListing {
 
 impl BucketListing {
     /// Lists the archive last, so that a running Writer has archived what the snapshots need.
-    pub(super) async fn new(chunks: &ChunkStore) -> Result<Self, Error> {
+    pub(super) async fn new(chunks: &ChunkStore, history: &History) -> Result<Self, Error> {
+        let end = (history.epoch, u64::MAX);
         let mut listing = Self {
+            history: history.clone(),
             snapshots: Vec::new(),
             archive: Vec::new(),
             intent_max: 0,
-            snapshots_from: END,
-            archive_from: END,
+            unused_chunks: Vec::new(),
+            snapshots_from: end,
+            archive_from: end,
         };
-        listing.add_older_snapshots(chunks).await?;
+        while listing.snapshots.is_empty() && !listing.has_all_snapshots() {
+            listing.add_older_snapshots(chunks).await?;
+        }
         let newest = listing
             .snapshots
             .last()
@@ -43,11 +53,34 @@ impl BucketListing {
                 .list(&prefix, None)
                 .await
                 .map_err(Error::Store)?;
-            if page.objects.iter().all(|it| it.key == names.cluster_file()) {
+            if page
+                .objects
+                .iter()
+                .all(|it| names.parse_owner_file(&it.key).is_some())
+            {
                 return Err(Error::Empty { prefix });
             }
         }
         Ok(listing)
+    }
+
+    /// Drops the earlier epochs from which `newest` does not descend.
+    pub(super) fn narrow_to(&mut self, newest: &State) {
+        self.history.narrow_to(newest);
+        self.drop_foreign();
+    }
+
+    fn drop_foreign(&mut self) {
+        let history = &self.history;
+        self.snapshots.retain(|(it, _)| history.includes(it.epoch));
+        self.archive.retain(|it| history.includes(it.name.epoch));
+    }
+
+    /// Returns the snapshots at which a replay can start, oldest first. `None` is the empty log.
+    pub(super) fn starts(&self) -> Vec<Option<(SnapshotName, u64)>> {
+        let snapshots = self.snapshots.iter().copied().map(Some);
+        let empty = self.has_all_snapshots().then_some(None);
+        empty.into_iter().chain(snapshots).collect()
     }
 
     pub(super) fn has_all_snapshots(&self) -> bool {
@@ -64,6 +97,7 @@ impl BucketListing {
         let (older, from) = listed.map_err(Error::Store)?;
         self.snapshots.splice(..0, older);
         self.snapshots_from = from;
+        self.drop_foreign();
         Ok(())
     }
 
@@ -84,6 +118,7 @@ impl BucketListing {
             let older = log_listing::archive_in(chunks, from..self.archive_from).await;
             self.archive.splice(..0, older.map_err(Error::Store)?);
             self.archive_from = from;
+            self.drop_foreign();
         }
         Ok(())
     }
@@ -101,11 +136,12 @@ impl BucketListing {
         Ok(page
             .objects
             .iter()
-            .any(|it| names.parse_archive(&it.key).is_some()))
+            .filter_map(|it| names.parse_archive(&it.key))
+            .any(|it| self.history.includes(it.epoch)))
     }
 
     /// Returns the newest epoch in the names.
-    pub(super) fn epoch_max(&self) -> u32 {
+    pub(super) fn epoch_max(&self) -> u64 {
         let snapshots = self.snapshots.iter().map(|(name, _)| name.epoch);
         snapshots
             .chain(self.archive.iter().map(|it| it.name.epoch))

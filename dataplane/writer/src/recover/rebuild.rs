@@ -2,7 +2,8 @@
 //!
 //! Those objects do not record trims, deletions, permissions, subscriptions, producers or cursors,
 //! and the settings in them may be years old. Nothing is guessed: a stream starts at offset 0, has
-//! no retention limit, and belongs to no one.
+//! no retention limit, and belongs to no one. Nor do they show where a later epoch left its
+//! predecessor, so only the positions of epoch 0 stay valid.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,8 +19,9 @@ use pyramid_storage::chunk;
 use pyramid_storage::key_object::OpenError;
 
 use super::chain::{self, ChainEnd, ChainLink};
+use super::history::History;
 use super::listing::BucketListing;
-use super::replay::{self, Replay};
+use super::replay::{self, RecoveredLog};
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{BucketScanner, FoundKey, GETS_MAX, RejectedChunk, StreamObjects};
 use super::types::{Error, RecoveryPhase};
@@ -28,7 +30,7 @@ use super::types::{Error, RecoveryPhase};
 struct FoundStream {
     stream: stored::Stream,
     /// The latest epoch in which the stream is known to have existed.
-    last_epoch: u32,
+    last_epoch: u64,
     former_name: Option<String>,
     /// Whether an authentic chunk of another history reaches beyond the chosen one.
     has_other_history: bool,
@@ -40,20 +42,22 @@ pub(super) async fn run(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     entropy: &dyn Entropy,
-) -> Result<(Replay, RecoveryReport), Error> {
+) -> Result<(RecoveredLog, RecoveryReport), Error> {
     let (streams, intent_max) = scanner.list_streams().await?;
     listing.intent_max = intent_max;
     scanner.start(RecoveryPhase::Checking, streams.len());
     let ids: Vec<StreamId> = streams.keys().copied().collect();
+    let history = &listing.history;
     let reads = ids
         .into_iter()
-        .map(|id| read_stream(scanner, id, &streams, entropy));
+        .map(|id| read_stream(scanner, history, id, &streams, entropy));
     let read: Vec<_> = stream::iter(reads).buffered(GETS_MAX).try_collect().await?;
     let mut report = RecoveryReport::default();
     let mut found = Vec::new();
     let mut key_error = None;
     for (id, read) in streams.keys().zip(read) {
         match read {
+            Ok(it) if history.is_foreign(it.stream.created_epoch) => {}
             Ok(stream) => found.push(stream),
             Err(error) => {
                 let reason = error
@@ -120,11 +124,12 @@ pub(super) async fn run(
             report.losses.push(loss);
         }
     }
-    Ok((Replay::of(state), report))
+    Ok((RecoveredLog::of(state), report))
 }
 
 async fn read_stream(
     scanner: &BucketScanner,
+    history: &History,
     id: StreamId,
     streams: &BTreeMap<StreamId, StreamObjects>,
     entropy: &dyn Entropy,
@@ -145,6 +150,7 @@ async fn read_stream(
     let mut rejected = Vec::new();
     for (name, head) in heads {
         match head {
+            Ok(link) if history.is_foreign(link.chunk.epoch) => {}
             Ok(link) => links.push(link),
             // No feature level protects this recovery, which would leave out the chunk's records.
             Err(error @ RejectedChunk::NewerVersion(_)) => {
@@ -168,7 +174,7 @@ async fn read_stream(
     }
     scanner.count_step();
     let epochs = links.iter().map(|link| link.chunk.epoch);
-    let last_epoch = epochs.fold(key.object.origin.stored_epoch, u32::max);
+    let last_epoch = epochs.fold(key.object.origin.stored_epoch, u64::max);
     let next_max = links
         .iter()
         .map(|link| link.chunk.next_offset)
@@ -267,19 +273,13 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
 /// Of the streams with one name, closes all but the newest under a name that no Kubernetes object can
 /// have. They were deleted or abandoned, but their records may be the only copy.
 fn rename_duplicates(found: &mut [FoundStream]) {
-    // A fenced Writer may have created a stream late, so the order of creation counts last.
-    found.sort_by_key(
-        |FoundStream {
-             stream, last_epoch, ..
-         }| {
-            (
-                stream.name.clone(),
-                *last_epoch,
-                stream.created_epoch,
-                stream.created_index,
-            )
-        },
-    );
+    // A fenced Writer may have created a stream late, so the last sign of life counts. The chunks
+    // that a recovery ships have the old epoch, but a log index of the new one.
+    found.sort_by_cached_key(|it| {
+        let intents = it.stream.chunks.iter().map(|chunk| chunk.intent);
+        let last_index = intents.fold(it.stream.created_index, u64::max);
+        (it.stream.name.clone(), it.last_epoch, last_index)
+    });
     for same_name in found.chunk_by_mut(|a, b| a.stream.name == b.stream.name) {
         for FoundStream {
             stream,

@@ -1,4 +1,4 @@
-//! Loads a snapshot and applies the archive with [`State::apply`].
+//! Chooses a snapshot, feeds the archive to a [`Replay`], and reports what that could not apply.
 //!
 //! Whole objects are applied, so the result is a complete prefix of the lost log. Every object that
 //! reaches beyond that prefix, or contradicts it, is reported. The exceptions are the late uploads of a
@@ -15,35 +15,29 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_state::State;
-use pyramid_state::entry::{self, Entry, is_known_feature_level};
+use pyramid_state::entry::{self, Entry};
 use pyramid_state::live_index::LiveIndex;
 use pyramid_storage::ObjectKey;
-use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::key_object::OpenError;
 
+use super::abandoned;
 use super::archived::{ArchivedChunk, ChunkId};
 use super::limit::Limit;
 use super::listing::BucketListing;
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
-use crate::objects::archive::log_listing::{self, LogPosition};
-use crate::objects::archive::outcomes::OutcomeMismatch;
-use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
+use crate::objects::archive::log_listing::{self, Directory, LogPosition};
+use crate::objects::archive::replay::{Divergence, RejectedObject, Replay};
+use crate::objects::archive::{self, Archive, ListedArchive, ReplayEntry};
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
 
-/// The number of the oldest snapshots of an epoch, and of the newest, that are read to find another
-/// history. Both histories start at about the same index, and the longer one ends the listing.
-const COMPARED_SNAPSHOTS: usize = 2;
-
 /// The lost log, as far as it has been applied.
 #[derive(Clone, Default)]
-pub(super) struct Replay {
-    pub(super) state: State,
-    /// The batches that only the archive holds.
-    pub(super) live: LiveIndex,
+pub(super) struct RecoveredLog {
+    replay: Replay,
     pub(super) snapshot: Option<ObjectKey>,
     /// The index of the first entry after the snapshot.
     pub(super) first_index: u64,
@@ -62,9 +56,7 @@ pub(super) struct Replay {
     /// The newest log time that a replay from a newer snapshot has reached.
     newest_ms: u64,
     /// The newer snapshots that cannot be opened.
-    unreadable: Vec<((u32, u64), SkippedObject)>,
-    /// The digests of the applied entries at which a listed object ends, or after which one starts.
-    digests: BTreeMap<u64, EntryDigest>,
+    unreadable: Vec<(LogPosition, SkippedObject)>,
 }
 
 /// The chunks that replace a section of an index.
@@ -81,7 +73,7 @@ pub(super) struct Repair {
 #[derive(Default)]
 struct UnappliedObjects {
     /// The objects that cannot be opened, each with the epoch and the index at which it ends.
-    unreadable: Vec<((u32, u64), ObjectKey, OpenError)>,
+    unreadable: Vec<(LogPosition, ObjectKey, OpenError)>,
     /// The objects that only a leaked key can have encrypted.
     forged: Vec<ObjectKey>,
     /// The objects of another history.
@@ -97,14 +89,13 @@ struct UnappliedObjects {
 pub(super) async fn run(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
-    file: Option<&ClusterFile>,
-    earlier: Option<Replay>,
-) -> Result<(Replay, RecoveryReport), Error> {
+    earlier: Option<RecoveredLog>,
+) -> Result<(RecoveredLog, RecoveryReport), Error> {
     let mut continued = None;
     let limit = Limit::NONE;
     if let Some(mut replay) = earlier {
         let rest = replay.extend(scanner, listing, &limit).await?;
-        let next = (replay.state.epoch(), replay.state.next_index());
+        let next = (replay.state().epoch(), replay.state().next_index());
         let is_newest = listing
             .snapshots
             .last()
@@ -115,27 +106,16 @@ pub(super) async fn run(
         Some(continued) => continued,
         None => start(scanner, listing, &limit).await?,
     };
+    listing.narrow_to(replay.state());
     let mut report = RecoveryReport {
-        newest_ms: replay.newest_ms.max(replay.state.time_ms()),
+        newest_ms: replay.newest_ms.max(replay.state().time_ms()),
         ..RecoveryReport::default()
     };
     replay
         .report_rest(scanner, listing, rest, &mut report)
         .await?;
-    if let Some(key) = replay.find_twin(scanner, listing).await? {
-        report.losses.push(Loss::OtherHistory {
-            key,
-            epoch: replay.state.epoch(),
-        });
-    }
-    replay
-        .report_earlier_epochs(scanner, file, &mut report)
-        .await?;
-    // Only a Writer records its term. A recovery that was interrupted has used no epoch.
-    let used = file
-        .filter(|file| file.holder.term.is_some())
-        .map(|file| file.epoch);
-    let missing = used.filter(|epoch| *epoch > replay.state.epoch());
+    let used = listing.history.owners.last_run(listing.history.epoch);
+    let missing = used.filter(|epoch| *epoch > replay.state().epoch());
     report
         .losses
         .extend(missing.map(|epoch| Loss::MissingEpoch { epoch }));
@@ -148,7 +128,7 @@ pub(super) async fn up_to(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
-) -> Result<Option<Replay>, Error> {
+) -> Result<Option<RecoveredLog>, Error> {
     match try_start(scanner, listing, limit).await {
         Ok(Some((replay, UnappliedObjects { mismatch: None, .. }))) => Ok(Some(replay)),
         Ok(_) | Err(Error::OutcomeMismatch(_)) => Ok(None),
@@ -160,7 +140,7 @@ async fn try_start(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
-) -> Result<Option<(Replay, UnappliedObjects)>, Error> {
+) -> Result<Option<(RecoveredLog, UnappliedObjects)>, Error> {
     match start(scanner, listing, limit).await {
         Ok(started) => Ok(Some(started)),
         Err(Error::NoLog { .. } | Error::Key(_)) => Ok(None),
@@ -174,7 +154,7 @@ pub(super) async fn until(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
-) -> Result<Option<(Replay, Vec<Loss>)>, Error> {
+) -> Result<Option<(RecoveredLog, Vec<Loss>)>, Error> {
     let Some((replay, rest)) = try_start(scanner, listing, limit).await? else {
         return Ok(None);
     };
@@ -197,25 +177,18 @@ pub(super) async fn earliest_ms(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
 ) -> Result<Option<u64>, Error> {
-    let mut starts = Vec::from_iter(listing.has_all_snapshots().then_some(None));
-    starts.extend(listing.snapshots.iter().copied().map(Some));
     let limit = Limit {
         ends_when_complete: true,
         ..Limit::NONE
     };
-    for snapshot in starts {
-        let state = match snapshot {
-            Some((name, len)) => scanner.snapshot(&name, len).await?.ok(),
-            None => Some(State::default()),
+    for snapshot in listing.starts() {
+        let Some(state) = scanner.start_state(snapshot).await? else {
+            continue;
         };
-        let Some(state) = state else { continue };
-        let mut replay = Replay {
-            state,
-            ..Replay::default()
-        };
+        let mut replay = RecoveredLog::of(state);
         replay.extend(scanner, listing, &limit).await?;
         if replay.is_complete() {
-            return Ok(Some(replay.state.time_ms()));
+            return Ok(Some(replay.state().time_ms()));
         }
     }
     Ok(None)
@@ -228,7 +201,7 @@ pub(super) async fn records_beyond(
     rebuilt: &State,
 ) -> Result<Vec<Loss>, Error> {
     let (archived, mismatch) = match start(scanner, listing, &Limit::NONE).await {
-        Ok((replay, rest)) => (replay.state, rest.mismatch),
+        Ok((replay, rest)) => (replay.state().clone(), rest.mismatch),
         Err(error) if error.is_store_failure() => return Err(error),
         Err(Error::OutcomeMismatch(loss)) => return Ok(vec![loss]),
         Err(_) => return Ok(Vec::new()),
@@ -289,30 +262,21 @@ async fn start(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     limit: &Limit,
-) -> Result<(Replay, UnappliedObjects), Error> {
+) -> Result<(RecoveredLog, UnappliedObjects), Error> {
     let mut count = snapshots_within(scanner, listing, limit).await?;
     while count == 0 && !listing.has_all_snapshots() {
         listing.add_older_snapshots(&scanner.chunks).await?;
         count = snapshots_within(scanner, listing, limit).await?;
     }
-    let mut starts: Vec<_> = listing
-        .snapshots
-        .iter()
-        .take(count)
-        .rev()
-        .copied()
-        .map(Some)
-        .collect();
-    // Before the first snapshot, the archive starts with the first entry.
-    starts.extend(listing.has_all_snapshots().then_some(None));
+    let later = listing.snapshots.len() - count;
     let mut unreadable = Vec::new();
     let mut has_opened = false;
     let mut newest_ms = 0;
     let mut mismatch: Option<(ListedArchive, Loss)> = None;
-    for snapshot in starts {
-        let mut replay = Replay {
+    for snapshot in listing.starts().into_iter().rev().skip(later) {
+        let mut replay = RecoveredLog {
             newest_ms,
-            ..Replay::default()
+            ..RecoveredLog::default()
         };
         if let Some((name, len)) = snapshot {
             let key = scanner.snapshot_key(&name);
@@ -321,7 +285,7 @@ async fn start(
                 Ok(state) => {
                     replay.first_index = state.next_index();
                     replay.snapshot = Some(key);
-                    replay.state = state;
+                    *replay.state_mut() = state;
                 }
                 Err(error) => {
                     unreadable.push(((name.epoch, name.index), key, error));
@@ -331,14 +295,14 @@ async fn start(
         }
         let mut rest = replay.extend(scanner, listing, limit).await?;
         // The mismatch that left a newer snapshot incomplete counts until a replay gets past it.
-        mismatch.take_if(|(it, _)| it.name.last < replay.state.next_index());
+        mismatch.take_if(|(it, _)| it.name.last < replay.state().next_index());
         mismatch = rest.mismatch.take().or(mismatch);
         if replay.is_complete() {
             replay.unreadable = unreadable.into_iter().map(skip).collect();
             return Ok((replay, UnappliedObjects { mismatch, ..rest }));
         }
-        newest_ms = replay.state.time_ms().max(newest_ms);
-        has_opened |= replay.state.applied().is_some();
+        newest_ms = replay.state().time_ms().max(newest_ms);
+        has_opened |= replay.state().applied().is_some();
         unreadable.extend(rest.unreadable.into_iter().filter(|_| snapshot.is_none()));
     }
     if let Some((_, loss)) = mismatch {
@@ -371,18 +335,31 @@ fn skip<End>((end, key, error): (End, ObjectKey, OpenError)) -> (End, SkippedObj
     )
 }
 
-impl Replay {
-    /// Wraps a State whose records are all in committed chunks.
+impl RecoveredLog {
+    /// Wraps a State to which no object has been applied.
     pub(super) fn of(state: State) -> Self {
         Self {
-            state,
+            replay: Replay::new(state),
             ..Self::default()
         }
     }
 
+    pub(super) fn state(&self) -> &State {
+        &self.replay.state
+    }
+
+    pub(super) fn state_mut(&mut self) -> &mut State {
+        &mut self.replay.state
+    }
+
+    /// Returns the batches that only the archive holds.
+    pub(super) fn live(&self) -> &LiveIndex {
+        &self.replay.live
+    }
+
     /// Returns the applied objects that may hold live batches.
     pub(super) fn live_objects(&self) -> Vec<ListedArchive> {
-        let oldest = self.live.oldest_index().unwrap_or(u64::MAX);
+        let oldest = self.live().oldest_index().unwrap_or(u64::MAX);
         self.applied
             .iter()
             .filter(|it| it.name.last >= oldest)
@@ -390,13 +367,8 @@ impl Replay {
             .collect()
     }
 
-    /// Returns whether every record is in a committed chunk or in an applied object. A snapshot by
-    /// itself may lack records that later entries commit.
-    pub(super) fn is_complete(&self) -> bool {
-        self.state.cluster_id().is_some()
-            && self.state.streams().all(|stream| {
-                self.live.live_from(stream.id).unwrap_or(stream.next) == stream.shipped
-            })
+    fn is_complete(&self) -> bool {
+        self.replay.is_complete()
     }
 
     /// Applies the objects that continue the log within `limit`, up to the first with a mismatch.
@@ -409,19 +381,19 @@ impl Replay {
         listing: &mut BucketListing,
         limit: &Limit,
     ) -> Result<UnappliedObjects, Error> {
-        let epoch = self.state.epoch();
-        let next = self.state.next_index();
+        let epoch = self.state().epoch();
+        let next = self.state().next_index();
         listing
             .add_archive_from(&scanner.chunks, (epoch, next))
             .await?;
-        let mut objects = archive::objects_to_replay(&listing.archive, epoch..u32::MAX, next);
+        let mut objects = archive::objects_to_replay(&listing.archive, epoch..u64::MAX, next);
         let start = self.clone();
         let mut unused = Vec::new();
         let mut mismatch = None;
         loop {
             let mut rest = Box::pin(self.apply_objects(scanner, &objects, limit)).await?;
             let Some((listed, loss)) = rest.mismatch.take() else {
-                objects.retain(|it| it.name.first > self.state.next_index());
+                objects.retain(|it| it.name.first > self.state().next_index());
                 objects.append(&mut unused);
                 return Ok(UnappliedObjects {
                     unreached: objects,
@@ -443,16 +415,12 @@ impl Replay {
         objects: &[ListedArchive],
         limit: &Limit,
     ) -> Result<UnappliedObjects, Error> {
-        let ends = objects
-            .iter()
-            .flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
-        let ends: BTreeSet<u64> = ends.collect();
         let mut rest = UnappliedObjects::default();
         scanner.start(RecoveryPhase::Replaying, objects.len());
-        let mut reader = ArchiveReader::new(scanner, objects.to_vec());
+        let mut reader = ArchiveReader::outlines(scanner, objects.to_vec());
         while reader
             .peek()
-            .is_some_and(|it| it.name.first <= self.state.next_index())
+            .is_some_and(|it| it.name.first <= self.state().next_index())
             && !(limit.ends_when_complete && self.is_complete())
             && let Some(ReadArchive {
                 listed,
@@ -460,33 +428,33 @@ impl Replay {
                 opened,
             }) = reader.next().await?
         {
-            let is_new = listed.name.last >= self.state.next_index();
-            match opened {
+            let is_new = listed.name.last >= self.state().next_index();
+            let archive = match opened {
+                Ok(archive) => archive,
                 Err(error) => {
-                    rest.unreadable
-                        .push(((listed.name.epoch, listed.name.last), key, error));
+                    let end = (listed.name.epoch, listed.name.last);
+                    rest.unreadable.push((end, key, error));
+                    continue;
                 }
-                Ok((_, kek_id)) if self.state.is_kek_retired(&kek_id) => {
-                    rest.forged.extend(is_new.then_some(key));
-                }
-                Ok((archive, _)) if !self.agrees_with(&archive) => rest.conflicting.push(listed),
-                Ok((archive, _)) if is_new => {
-                    if let Some(times) = self.times_beyond(limit, listed, &archive) {
+            };
+            match self.replay.check(&archive) {
+                Err(RejectedObject::AfterGap) => break,
+                Err(RejectedObject::Forged) => rest.forged.extend(is_new.then_some(key)),
+                Err(RejectedObject::OtherHistory) => rest.conflicting.push(listed),
+                Ok(entries) if is_new => {
+                    if let Some(times) = self.times_beyond(limit, &archive) {
                         self.next_object_ms = Some(times);
                         break;
                     }
-                    let compared = self.apply(&archive, &ends);
-                    // An unknown level has other rules, and so explains a mismatch.
-                    let level = self.state.feature_level();
-                    if !is_known_feature_level(level) {
-                        let reason = format!("it has feature level {level}");
-                        return Err(Error::UnsupportedVersion { key, reason });
-                    }
-                    if let Err(mismatch) = compared {
-                        let reason = mismatch.to_string();
+                    if let Err(divergence) = self.replay.apply(entries) {
+                        let reason = divergence.to_string();
+                        if matches!(divergence, Divergence::UnknownLevel(_)) {
+                            return Err(Error::UnsupportedVersion { key, reason });
+                        }
                         rest.mismatch = Some((listed, Loss::OutcomeMismatch { key, reason }));
                         break;
                     }
+                    self.interval_ms = archive.interval_ms;
                     self.applied.push(listed);
                 }
                 Ok(_) => {}
@@ -496,85 +464,20 @@ impl Replay {
     }
 
     /// Returns the log times of the first and the last entry of an object, if it exceeds `limit`.
-    fn times_beyond(
-        &self,
-        limit: &Limit,
-        ListedArchive { name, .. }: ListedArchive,
-        archive: &Archive,
-    ) -> Option<RangeInclusive<u64>> {
+    fn times_beyond(&self, limit: &Limit, archive: &Archive) -> Option<RangeInclusive<u64>> {
         let stamps = || {
             archive
                 .entries
                 .iter()
                 .filter_map(|it| entry::stamp_of(&it.head))
         };
-        let now = (self.state.time_ms(), self.state.running_ms());
+        let now = (self.state().time_ms(), self.state().running_ms());
         let (last_ms, running_ms) = stamps()
             .next_back()
             .map_or(now, |it| (it.time_ms, it.running_ms));
         let first_ms = stamps().next().map_or(last_ms, |it| it.time_ms);
-        let is_allowed = limit.allows((name.epoch, name.last), last_ms, running_ms);
+        let is_allowed = limit.allows((archive.name.epoch, archive.name.last), last_ms, running_ms);
         (!is_allowed).then_some(first_ms..=last_ms)
-    }
-
-    /// Returns whether an object and the applied entries are from one history where they meet.
-    fn agrees_with(&self, archive: &Archive) -> bool {
-        if archive.history.contradicts(&self.state) {
-            return false;
-        }
-        let (Some(applied), Some(first)) = (self.state.applied(), archive.entries.first()) else {
-            return true;
-        };
-        let agrees = |index, digest| self.digests.get(&index).is_none_or(|own| *own == digest);
-        match archive
-            .entries
-            .iter()
-            .rfind(|entry| entry.id.index <= applied.index)
-        {
-            Some(ReplayEntry { id, head, .. }) => {
-                (id.index < applied.index || *id == applied)
-                    && agrees(id.index, archive::digest(id.term, head))
-            }
-            None => {
-                first.id.term >= applied.term
-                    && archive
-                        .previous_digest
-                        .is_none_or(|digest| agrees(applied.index, digest))
-            }
-        }
-    }
-
-    /// Applies the new entries of an object that leaves no gap, unless it is forged or from another
-    /// history. After an error, the replay must be dropped.
-    pub(super) fn apply_unless_foreign(
-        &mut self,
-        archive: &Archive,
-        kek_id: &str,
-    ) -> Result<(), OutcomeMismatch> {
-        if self.state.is_kek_retired(kek_id) || !self.agrees_with(archive) {
-            return Ok(());
-        }
-        self.apply(archive, &BTreeSet::new())
-    }
-
-    fn apply(&mut self, archive: &Archive, ends: &BTreeSet<u64>) -> Result<(), OutcomeMismatch> {
-        let next = self.state.next_index();
-        for archived in &archive.entries {
-            let ReplayEntry {
-                id, head, entry, ..
-            } = archived;
-            if id.index >= next {
-                let applied = self.state.apply(*id, entry);
-                archived.check_outcomes(&self.state, &applied)?;
-                self.live.apply(&applied);
-                if ends.contains(&id.index) {
-                    self.digests
-                        .insert(id.index, archive::digest(id.term, head));
-                }
-            }
-        }
-        self.interval_ms = archive.interval_ms;
-        Ok(())
     }
 
     async fn report_rest(
@@ -591,8 +494,8 @@ impl Replay {
         report: &mut RecoveryReport,
     ) -> Result<(), Error> {
         let names = &scanner.chunks.names;
-        let next = self.state.next_index();
-        let epoch = self.state.epoch();
+        let next = self.state().next_index();
+        let epoch = self.state().epoch();
         report.losses.extend(mismatch.map(|(_, loss)| loss));
         let newest = listing
             .snapshots
@@ -672,91 +575,11 @@ impl Replay {
         Ok(())
     }
 
-    /// Looks for a snapshot of another recovery, which has started the same epoch in a copy of the
-    /// bucket. Its log may be shorter than this one, so that its archive was never compared.
-    async fn find_twin(
-        &self,
-        scanner: &BucketScanner,
-        listing: &BucketListing,
-    ) -> Result<Option<ObjectKey>, Error> {
-        let epoch = self.state.epoch();
-        let own = self.state.epoch_starts().last();
-        let mut others = listing.snapshots.clone();
-        others.retain(|(it, _)| {
-            epoch > 0 && it.epoch == epoch && self.snapshot != Some(scanner.snapshot_key(it))
-        });
-        if others.len() > 2 * COMPARED_SNAPSHOTS {
-            others.drain(COMPARED_SNAPSHOTS..others.len() - COMPARED_SNAPSHOTS);
-        }
-        for (name, len) in others {
-            let key = scanner.snapshot_key(&name);
-            if let Ok(other) = scanner.snapshot(&name, len).await?
-                && other.epoch_starts().last() != own
-            {
-                return Ok(Some(key));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Looks at the objects that earlier epochs have stored after their recovery.
-    ///
-    /// A fenced Writer confirms none of them, and cannot replace `cluster.json`. Confirmed ones arrive
-    /// from another bucket: either a backlog that is older than this history, or the objects of a
-    /// Writer that has continued there, for example after a trial recovery from a backup.
-    async fn report_earlier_epochs(
-        &self,
-        scanner: &BucketScanner,
-        file: Option<&ClusterFile>,
-        report: &mut RecoveryReport,
-    ) -> Result<(), Error> {
-        let mut late = Vec::new();
-        let mut previous_epoch = 0;
-        for start in self.state.epoch_starts() {
-            let range = (previous_epoch, start.previous_index.saturating_add(1))..(start.epoch, 0);
-            let listed = log_listing::archive_in(&scanner.chunks, range)
-                .await
-                .map_err(Error::Store)?;
-            late.extend(
-                listed
-                    .into_iter()
-                    .filter(|it| it.name.last > start.previous_index),
-            );
-            previous_epoch = start.epoch;
-        }
-        for late in late.chunk_by(|a, b| a.name.epoch == b.name.epoch) {
-            let Some((first, last)) = late.first().zip(late.last()) else {
-                continue;
-            };
-            let has_cluster_file = file.is_some_and(|file| file.epoch == last.name.epoch);
-            let may_have_continued = has_cluster_file || last.name.first > first.name.last;
-            let inspected = if may_have_continued { late } else { &[] };
-            let ArchiveSummary {
-                streams,
-                newest_ms,
-                unconfirmed_index,
-                ..
-            } = inspect(scanner, inspected).await?;
-            let has_continued = unconfirmed_index > first.name.last;
-            if has_cluster_file || (has_continued && newest_ms > self.state.time_ms()) {
-                let key = scanner.chunks.names.archive(&last.name);
-                let epoch = self.state.epoch();
-                report.losses.push(Loss::OtherHistory { key, epoch });
-                report
-                    .losses
-                    .extend(self.left_out(&streams, last.name.epoch));
-            } else {
-                report.late_objects += late.len();
-            }
-        }
-        Ok(())
-    }
-
     /// Returns where these streams, as they were in `epoch`, have records that this history lacks.
-    fn left_out(&self, streams: &BTreeMap<StreamId, String>, epoch: u32) -> Vec<Loss> {
+    fn left_out(&self, streams: &BTreeMap<StreamId, String>, epoch: u64) -> Vec<Loss> {
         let losses = streams
             .iter()
-            .map(|(id, name)| match self.state.stream(*id) {
+            .map(|(id, name)| match self.state().stream(*id) {
                 Some(stream) => Loss::LeftOut {
                     stream: stream.name.to_string(),
                     from: stream.safe_since(epoch).unwrap_or(stream.next),
@@ -768,6 +591,42 @@ impl Replay {
             });
         losses.collect()
     }
+}
+
+/// Returns an ancestor of `state` with abandoned records whose Writer was still running after
+/// `end_ms`. The clocks may be wrong, so they only raise the question of which history to follow.
+pub(super) async fn continued_ancestor(
+    scanner: &BucketScanner,
+    state: &State,
+    end_ms: u64,
+) -> Result<Option<u64>, Error> {
+    let chunks = &scanner.chunks;
+    let mut ancestors: Vec<_> = state.lineage().zip(state.epoch_starts()).collect();
+    ancestors.retain(|(epoch, _)| !state.is_discarded(*epoch));
+    for (epoch, successor) in ancestors {
+        let from = (epoch, successor.previous_index.saturating_add(1));
+        let listed = log_listing::newest(chunks, Directory::Archive, from).await;
+        let mut late = Vec::new();
+        for object in listed.map_err(Error::Store)? {
+            let name = chunks.names.parse_archive(&object.key);
+            late.extend(name.map(|name| ListedArchive {
+                name,
+                len: object.len,
+            }));
+        }
+        let Some((first, later)) = late.split_first() else {
+            continue;
+        };
+        // A fenced Writer confirms none of its late uploads.
+        let summary = inspect(scanner, later).await?;
+        if summary.unconfirmed_index > first.name.last && summary.newest_ms > end_ms {
+            let found = Box::pin(abandoned::find(scanner, state, Vec::new())).await?;
+            if found.iter().any(|it| it.epoch == epoch) {
+                return Ok(Some(epoch));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Returns whether an archive object that `listing` lacks now has the entry at this position. A listing
@@ -807,7 +666,7 @@ async fn inspect(
     let last = objects
         .iter()
         .skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
-    let mut reader = ArchiveReader::new(scanner, last.copied().collect());
+    let mut reader = ArchiveReader::outlines(scanner, last.copied().collect());
     let mut names = BTreeMap::new();
     let mut ids = BTreeSet::new();
     let mut newest_ms = 0;
@@ -815,7 +674,7 @@ async fn inspect(
     let mut unreadable = None;
     while let Some(ReadArchive { key, opened, .. }) = reader.next().await? {
         let archive = match opened {
-            Ok((archive, _)) => archive,
+            Ok(archive) => archive,
             Err(error) => {
                 unreadable = Some(SkippedObject {
                     key,

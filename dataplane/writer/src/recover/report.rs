@@ -17,8 +17,8 @@ pub(super) const LEFT_OUT_MS_MAX: u64 = 60_000;
 /// bucket does not show how many there were.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// The epoch of the recovered Writer. It signals to readers that records may have been lost.
-    pub epoch: u32,
+    /// The epoch in which the recovered log ends. Once the recovery has run, that is the new one.
+    pub epoch: u64,
     /// The snapshot that the recovery started from, if any.
     pub snapshot: Option<ObjectKey>,
     /// The log index of the last recovered entry, or `None` after a rebuild from chunks.
@@ -27,6 +27,8 @@ pub struct RecoveryReport {
     pub time_ms: u64,
     /// The log time of the newest change that the bucket shows, which may be left out.
     pub newest_ms: u64,
+    /// Whether the Writer was drained at the end, and the bucket shows no later record.
+    pub ends_at_drain: bool,
     /// The recovered streams, sorted by name.
     pub streams: Vec<RecoveredStream>,
     /// What the recovery gives up. Each of these needs [`super::Options::allow_loss`].
@@ -42,16 +44,14 @@ pub struct RecoveryReport {
     pub unchecked_chunks: u64,
     /// The objects that failed a check, and that the recovery can do without.
     pub ignored_objects: Vec<SkippedObject>,
-    /// The number of chunks that were uploaded after the end of the archive.
-    pub later_chunks: usize,
-    /// The number of objects that a fenced Writer or an interrupted recovery has left.
-    pub late_objects: usize,
+    /// The records in the bucket that the recovered Writer lacks, by the epoch that wrote them.
+    pub abandoned: Vec<AbandonedEpoch>,
 }
 
 impl RecoveryReport {
     /// Returns whether nothing is known to be lost, except for the last moments.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
+    pub fn has_no_known_loss(&self) -> bool {
         self.losses.is_empty()
     }
 
@@ -79,6 +79,9 @@ impl RecoveryReport {
             .any(|it| matches!(it, Loss::GoesBack { .. }))
         {
             "--until takes all streams back, whereas `pyramid export` only reads one"
+        } else if self.losses.iter().any(Loss::questions_history) {
+            "choose the epoch that the applications have used with --epoch N (on Kubernetes, append \
+             ,epoch=N to a new token)"
         } else if self.losses.iter().any(Loss::is_mismatch) {
             "use the version that wrote the archive"
         } else if self.has_unfinished_upload()
@@ -95,15 +98,18 @@ impl RecoveryReport {
         }
     }
 
-    /// Returns whether the [notes](RecoveredStream::notes) of a stream already state this loss.
+    /// Returns whether the notes of [`Self::abandoned`] already state this loss.
     #[must_use]
     pub fn is_in_notes(&self, loss: &Loss) -> bool {
         let Loss::LeftOut { stream, from } = loss else {
             return false;
         };
-        let at = self.streams.binary_search_by(|it| it.name.cmp(stream)).ok();
-        let found = at.and_then(|at| self.streams.get(at));
-        found.is_some_and(|it| it.next_offset == *from && it.known_offset > *from)
+        self.abandoned.iter().any(|AbandonedEpoch { streams, .. }| {
+            let at = streams.partition_point(|it| it.name < *stream);
+            streams
+                .get(at)
+                .is_some_and(|it| it.name == *stream && it.offsets.start == *from)
+        })
     }
 
     /// Describes the first few losses in one line.
@@ -134,7 +140,7 @@ impl RecoveryReport {
 pub enum Loss {
     /// Committed chunks are missing or damaged. Reading these offsets fails until they are restored.
     #[error(
-        "{stream}: offsets {} to {} (exclusive) are missing: restore their chunks from a copy of \
+        "{stream}: offsets {} to {} (exclusive) are missing: restore their objects from a copy of \
          the bucket",
         offsets.start,
         offsets.end
@@ -146,6 +152,12 @@ pub enum Loss {
     /// The bucket has intact records of a stream that the recovery cannot use.
     #[error("{stream}: intact records from offset {from} on are left out")]
     LeftOut { stream: String, from: Offset },
+    /// An export continues after a gap, in which cursors may have moved.
+    #[error(
+        "{stream}: its cursors are unknown after the gap in the archive, and are left out; an export \
+         with --until before the gap has them"
+    )]
+    UnknownCursors { stream: String },
     /// No key opens a stream. Its objects are left in place.
     #[error("{stream}: the stream is left out: {reason}")]
     LostStream { stream: String, reason: String },
@@ -170,7 +182,7 @@ pub enum Loss {
     /// A chunk or a page of the newest minutes is missing, and cannot be rebuilt.
     #[error("{key} is missing or damaged, so the recovery ends before it")]
     MissingObject { key: ObjectKey },
-    /// The newest complete point is well before the newest object, or before the requested time.
+    /// The newest consistent point is well before the newest object, or before the requested time.
     #[error(
         "the recovery ends {} s early, because objects are missing or unusable",
         span_ms / 1_000
@@ -195,18 +207,27 @@ pub enum Loss {
          the archive, and if this is that version, check whether the store holds two histories"
     )]
     OutcomeMismatch { key: ObjectKey, reason: String },
-    /// Another log has stored objects here too.
+    /// A copy of the Writer's volume has stored objects in the same epoch.
     #[error(
         "the store holds two histories: {key} is not part of the one in epoch {epoch}; move the \
          snapshots and archive objects of the unwanted history away"
     )]
-    OtherHistory { key: ObjectKey, epoch: u32 },
+    OtherHistory { key: ObjectKey, epoch: u64 },
     /// A Writer has run in a later epoch than the objects reach.
     #[error(
-        "a Writer has run in epoch {epoch}, according to cluster.json, but its snapshots and \
+        "a Writer has run in epoch {epoch}, according to the owner file, but its snapshots and \
          archive objects are missing: restore them"
     )]
-    MissingEpoch { epoch: u32 },
+    MissingEpoch { epoch: u64 },
+    /// A succeeded Writer has run for longer than its successor, which may have been only a trial.
+    #[error(
+        "the Writer of epoch {ancestor} has stored records and run for longer than its successor in \
+         epoch {epoch}, which may have been a trial in this copy of the bucket"
+    )]
+    ContinuedAncestor { ancestor: u64, epoch: u64 },
+    /// The requested epoch was recovered before, and a Writer has run since.
+    #[error("--epoch leaves out epoch {successor}, in which a Writer has continued that history")]
+    AbandonedSuccessor { successor: u64 },
 }
 
 impl Loss {
@@ -216,6 +237,7 @@ impl Loss {
         match self {
             Self::MissingRecords { stream, .. }
             | Self::LeftOut { stream, .. }
+            | Self::UnknownCursors { stream }
             | Self::LostStream { stream, .. } => Some(stream),
             Self::UnfinishedUpload { .. }
             | Self::ArchiveGap { .. }
@@ -226,12 +248,78 @@ impl Loss {
             | Self::Unusable(_)
             | Self::OutcomeMismatch { .. }
             | Self::OtherHistory { .. }
+            | Self::ContinuedAncestor { .. }
+            | Self::AbandonedSuccessor { .. }
             | Self::MissingEpoch { .. } => None,
         }
     }
 
+    fn questions_history(&self) -> bool {
+        matches!(
+            self,
+            Self::ContinuedAncestor { .. } | Self::AbandonedSuccessor { .. }
+        )
+    }
+
     pub(super) fn is_mismatch(&self) -> bool {
         matches!(self, Self::OutcomeMismatch { .. })
+    }
+}
+
+/// What an epoch has stored beyond the recovered history. The Writer keeps it until it is discarded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AbandonedEpoch {
+    /// The epoch that wrote the records.
+    pub epoch: u64,
+    /// Whether the Writer is about to delete the objects.
+    pub is_discarded: bool,
+    /// The streams with such records, sorted by name.
+    pub streams: Vec<AbandonedRecords>,
+    /// Why an object cannot be read, so that `streams` may be incomplete.
+    pub error: Option<String>,
+}
+
+impl AbandonedEpoch {
+    /// Describes what happens to the objects.
+    #[must_use]
+    pub fn note(&self) -> String {
+        let epoch = self.epoch;
+        let note = if self.is_discarded {
+            format!("epoch {epoch} is discarded, and its abandoned objects are not deleted yet")
+        } else {
+            format!(
+                "the abandoned objects of epoch {epoch} are kept until `pyramid discard {epoch}`"
+            )
+        };
+        match &self.error {
+            Some(error) => format!("{note}; they may hold more records: {error}"),
+            None => note,
+        }
+    }
+}
+
+/// The records of one stream in an [`AbandonedEpoch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AbandonedRecords {
+    /// The id of the stream.
+    pub stream_id: StreamId,
+    /// The name of the stream, or `#` and its id if no object has the name.
+    pub name: String,
+    /// The offsets in that epoch. The bucket may lack some of them, which an export shows.
+    pub offsets: Range<Offset>,
+    /// The command that exports them, without the flags for the bucket and the key.
+    pub command: String,
+}
+
+impl AbandonedRecords {
+    /// Describes the records, and how to salvage them.
+    #[must_use]
+    pub fn note(&self) -> String {
+        let Range { start, end } = self.offsets;
+        format!(
+            "offsets {start} to {end} (exclusive) are left out: `{}`",
+            self.command
+        )
     }
 }
 
@@ -275,8 +363,6 @@ pub struct RecoveredStream {
     pub missing_objects: Vec<(Range<Offset>, Option<ObjectKey>)>,
     /// The sorted offset ranges whose loss an administrator has accepted.
     pub accepted: Vec<Range<Offset>>,
-    /// The stream reached at least this offset, according to the objects that are left out.
-    pub known_offset: Offset,
 }
 
 impl RecoveredStream {
@@ -293,7 +379,6 @@ impl RecoveredStream {
             missing: Vec::new(),
             missing_objects: Vec::new(),
             accepted: accepted.collect(),
-            known_offset: stream.next,
         }
     }
 
@@ -330,17 +415,6 @@ impl RecoveredStream {
 
     /// Describes what is worth knowing, but needs no decision.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        let Self {
-            next_offset,
-            known_offset,
-            ..
-        } = self;
-        let later = (known_offset > next_offset).then(|| {
-            format!(
-                "the records from offset {next_offset} on are left out; the stream had reached at \
-                 least offset {known_offset}"
-            )
-        });
         let renamed = self.former_name.iter().map(move |former| {
             format!(
                 "it was renamed from {former:?} and closed, because a newer stream has that \
@@ -356,9 +430,6 @@ impl RecoveredStream {
                     key.as_ref()?
                 ))
             });
-        renamed
-            .chain(later)
-            .chain(objects)
-            .chain(self.accepted_notes())
+        renamed.chain(objects).chain(self.accepted_notes())
     }
 }

@@ -1,24 +1,37 @@
 //! Reads and authenticates the objects that a recovery needs. It never writes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use pyramid_protocol::StreamId;
 use pyramid_state::State;
 use pyramid_storage::chunk::{self, Chunk, Digests};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
-use pyramid_storage::object_store::{self, ListedObject, Object};
+use pyramid_storage::object_store::{self, ListedObject, Object, RetryingStore};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{DamagedError, ObjectKey, StreamKey, archive_object};
 use tokio::sync::{Semaphore, watch};
 
 use super::chain::ChainLink;
-use super::types::{Error, RecoveryPhase, RecoveryProgress};
-use crate::objects::archive::{Archive, ListedArchive};
+use super::outlines::{CachedOutline, OutlineCache};
+use super::types::{Error, RecoveryPhase, RecoveryProgress, RecoverySource};
+use crate::objects::archive::{self, Archive, ListedArchive, log_listing};
 use crate::objects::store::ChunkStore;
+use crate::objects::store::keks::SharedKeks;
+use crate::objects::store::page_cache::PageCache;
 use crate::objects::store::retry::ListPaginator;
+
+/// The number of attempts for each object store request, which spans about a minute.
+pub(super) const TRIES_MAX: u32 = 12;
+
+/// The least memory for `outlines`, in bytes. They use the buffer until the records are shipped.
+const OUTLINE_BYTES_MIN: u64 = 16 << 20;
 
 /// The maximum number of concurrent reads.
 pub(super) const GETS_MAX: usize = 64;
@@ -67,6 +80,9 @@ pub(super) struct BucketScanner {
     progress: watch::Sender<RecoveryProgress>,
     /// Limits the number of concurrent reads.
     pub(super) gets: Semaphore,
+    /// Whether the chunks before the recovery window are checked too.
+    pub(super) checks_all_chunks: bool,
+    pub(super) outlines: Mutex<OutlineCache>,
 }
 
 impl BucketScanner {
@@ -75,15 +91,46 @@ impl BucketScanner {
             chunks,
             progress,
             gets: Semaphore::new(GETS_MAX),
+            checks_all_chunks: false,
+            outlines: Mutex::default(),
         }
+    }
+
+    /// Returns a scanner that retries its requests and caches outlines.
+    pub(super) fn of_source(
+        source: RecoverySource,
+        progress: watch::Sender<RecoveryProgress>,
+    ) -> Self {
+        let RecoverySource {
+            store,
+            names,
+            keks,
+            threads,
+            buffer_bytes,
+            ..
+        } = source;
+        let chunks = ChunkStore {
+            store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
+            names,
+            keks: SharedKeks::new(keks),
+            url_lifetime: Duration::ZERO,
+            pages: Arc::new(PageCache::new(0)),
+            threads,
+        };
+        let scanner = Self::new(chunks, progress);
+        scanner
+            .outlines
+            .lock()
+            .resize(buffer_bytes.max(OUTLINE_BYTES_MIN));
+        scanner
     }
 
     /// Reports the start of a phase with `total` steps, or 0 if their number is unknown.
     pub(super) fn start(&self, phase: RecoveryPhase, total: usize) {
-        self.progress.send_replace(RecoveryProgress {
-            phase,
-            done: 0,
-            total,
+        self.progress.send_modify(|progress| {
+            progress.phase = phase;
+            progress.done = 0;
+            progress.total = total;
         });
     }
 
@@ -155,6 +202,62 @@ impl BucketScanner {
                 reason: error.to_string(),
             }),
         }
+    }
+
+    /// Returns the State of a readable snapshot, or without one, the State before the first entry.
+    pub(super) async fn start_state(
+        &self,
+        snapshot: Option<(SnapshotName, u64)>,
+    ) -> Result<Option<State>, Error> {
+        match snapshot {
+            Some((name, len)) => Ok(self.snapshot(&name, len).await?.ok()),
+            None => Ok(Some(State::default())),
+        }
+    }
+
+    /// Returns the random suffix (`r`) of each key object of a stream.
+    pub(super) async fn key_objects(&self, id: StreamId) -> Result<Vec<u64>, Error> {
+        let ChunkStore { store, names, .. } = &self.chunks;
+        let page = store.list(&names.key_objects_prefix(id), None).await;
+        let listed = page.map_err(Error::Store)?.objects.into_iter();
+        Ok(listed
+            .filter_map(|it| Some(names.parse_key_object_name(&it.key)?.1))
+            .collect())
+    }
+
+    /// Returns the name in the key objects of a stream.
+    pub(super) async fn stream_name(&self, id: StreamId) -> Result<Option<String>, Error> {
+        let found = self.stream_key(id, &self.key_objects(id).await?).await?;
+        Ok(found.ok().map(|it| it.object.name))
+    }
+
+    /// Returns the newest snapshot of `epoch` from `index` on, if it can be opened.
+    pub(super) async fn newest_snapshot(
+        &self,
+        epoch: u64,
+        index: u64,
+    ) -> Result<Option<State>, Error> {
+        let listed = log_listing::snapshots_before(&self.chunks, (epoch, u64::MAX)).await;
+        match listed.map_err(Error::Store)?.0.pop() {
+            Some((name, len)) if name.epoch == epoch && name.index >= index => {
+                Ok(self.snapshot(&name, len).await?.ok())
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Reads the headers of chunks without authenticating them, and leaves out the invalid ones.
+    pub(super) async fn headers(
+        &self,
+        names: Vec<ChunkName>,
+    ) -> Result<Vec<(ChunkName, chunk::ChunkHeader)>, Error> {
+        let reads = stream::iter(names).map(|name| async move {
+            let key = self.chunks.names.chunk(&name);
+            let bytes = self.bytes(&key, chunk::HEADER_LEN as u64).await?;
+            Ok::<_, Error>(chunk::ChunkHeader::peek(&bytes).map(|header| (name, header)))
+        });
+        let headers: Vec<_> = reads.buffered(GETS_MAX).try_collect().await?;
+        Ok(headers.into_iter().flatten().collect())
     }
 
     /// Returns the key with the newest epoch and then the most generations, because a fenced Writer
@@ -285,23 +388,39 @@ impl BucketScanner {
 pub(super) struct ReadArchive {
     pub(super) listed: ListedArchive,
     pub(super) key: ObjectKey,
-    /// The content, and the KEK that has encrypted it.
-    pub(super) opened: Result<(Archive, String), OpenError>,
+    pub(super) opened: Result<Archive, OpenError>,
+}
+
+/// An archive object that was read ahead.
+enum FetchedArchive {
+    Encrypted(Bytes),
+    Outline(CachedOutline),
 }
 
 /// Reads archive objects in order. Only one is decrypted at a time.
 pub(super) struct ArchiveReader<'a> {
     scanner: &'a BucketScanner,
+    needs_records: bool,
     unread: VecDeque<ListedArchive>,
-    fetched: VecDeque<Bytes>,
+    fetched: VecDeque<FetchedArchive>,
 }
 
 impl<'a> ArchiveReader<'a> {
+    /// Returns a reader that downloads every object.
     pub(super) fn new(scanner: &'a BucketScanner, objects: Vec<ListedArchive>) -> Self {
         Self {
             scanner,
+            needs_records: true,
             unread: objects.into(),
             fetched: VecDeque::new(),
+        }
+    }
+
+    /// Returns a reader that leaves out the records, and downloads only what is not cached.
+    pub(super) fn outlines(scanner: &'a BucketScanner, objects: Vec<ListedArchive>) -> Self {
+        Self {
+            needs_records: false,
+            ..Self::new(scanner, objects)
         }
     }
 
@@ -311,83 +430,94 @@ impl<'a> ArchiveReader<'a> {
 
     pub(super) async fn next(&mut self) -> Result<Option<ReadArchive>, Error> {
         if self.fetched.is_empty() {
-            let mut total = 0_u64;
-            let mut gets = Vec::new();
-            for listed in self.unread.iter().take(GETS_MAX) {
-                total = total.saturating_add(listed.len);
-                if total > PREFETCH_BYTES && !gets.is_empty() {
-                    break;
-                }
-                gets.push(self.fetch(*listed));
-            }
-            self.fetched = try_join_all(gets).await?.into();
+            self.fetched = Box::pin(self.prefetch()).await?.into();
         }
-        let Some((listed, mut bytes)) = self.unread.pop_front().zip(self.fetched.pop_front())
-        else {
+        let Some((listed, fetched)) = self.unread.pop_front().zip(self.fetched.pop_front()) else {
             return Ok(None);
         };
-        let key = self.scanner.chunks.names.archive(&listed.name);
-        let mut reads = 1;
-        loop {
-            let opened = self.open(listed, key.clone(), bytes).await?;
-            if opened.is_ok() || reads == READS_MAX {
-                if let Err(OpenError::Unsupported { is_authentic, .. }) = opened {
-                    return Err(Error::unknown_format(key, is_authentic));
-                }
-                self.scanner.count_step();
-                return Ok(Some(ReadArchive {
-                    listed,
-                    key,
-                    opened,
-                }));
+        let chunks = &self.scanner.chunks;
+        let key = chunks.names.archive(&listed.name);
+        let opened = match fetched {
+            FetchedArchive::Encrypted(bytes) => Box::pin(self.open(listed, bytes)).await?,
+            FetchedArchive::Outline(Ok(outline)) => Ok(outline.expand(chunks.threads).await),
+            FetchedArchive::Outline(Err(error)) => Err(error),
+        };
+        if let Err(OpenError::Unsupported { is_authentic, .. }) = opened {
+            return Err(Error::unknown_format(key, is_authentic));
+        }
+        self.scanner.count_step();
+        Ok(Some(ReadArchive {
+            listed,
+            key,
+            opened,
+        }))
+    }
+
+    async fn prefetch(&self) -> Result<Vec<FetchedArchive>, Error> {
+        let mut total = 0_u64;
+        let mut gets = Vec::new();
+        for listed in self.unread.iter().take(GETS_MAX) {
+            total = total.saturating_add(listed.len);
+            if total > PREFETCH_BYTES && !gets.is_empty() {
+                break;
             }
-            bytes = self.fetch(listed).await?;
-            reads += 1;
+            gets.push(self.fetch(*listed));
+        }
+        let mut fetched = try_join_all(gets).await?;
+        // The caller may stop early, so every download is cached at once.
+        for (listed, fetched) in self.unread.iter().zip(&mut fetched) {
+            if !self.needs_records
+                && let FetchedArchive::Encrypted(bytes) = fetched
+            {
+                let opened = self.open(*listed, std::mem::take(bytes)).await?;
+                let outline = opened.map(Archive::into_outline);
+                if outline.is_ok() {
+                    self.cache(*listed, outline.clone());
+                }
+                *fetched = FetchedArchive::Outline(outline);
+            }
+        }
+        Ok(fetched)
+    }
+
+    async fn fetch(&self, listed: ListedArchive) -> Result<FetchedArchive, Error> {
+        let cached = self.scanner.outlines.lock().get(&listed.name);
+        match cached.filter(|_| !self.needs_records) {
+            Some(outline) => Ok(FetchedArchive::Outline(outline)),
+            None => self.download(listed).await.map(FetchedArchive::Encrypted),
         }
     }
 
-    async fn fetch(&self, listed: ListedArchive) -> Result<Bytes, Error> {
-        let key = self.scanner.chunks.names.archive(&listed.name);
-        self.scanner
-            .bytes(&key, listed.len.min(archive_object::OBJECT_BYTES_MAX))
-            .await
-    }
-
+    /// Opens an object, and downloads it again after a failure. The failure is final once two whole
+    /// downloads are the same.
     async fn open(
         &self,
-        ListedArchive { name, .. }: ListedArchive,
-        key: ObjectKey,
-        bytes: Bytes,
-    ) -> Result<Result<(Archive, String), OpenError>, Error> {
-        let ChunkStore {
-            names,
-            keks,
-            threads,
-            ..
-        } = &self.scanner.chunks;
-        let cluster_id = names.cluster_id();
-        let keks = keks.loaded();
-        let opening = threads.spawn_blocking(move || {
-            let content = match archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks)
-            {
-                Ok(content) => content,
-                Err(error) => return Ok(Err(error)),
+        listed: ListedArchive,
+        mut bytes: Bytes,
+    ) -> Result<Result<Archive, OpenError>, Error> {
+        let chunks = &self.scanner.chunks;
+        for _ in 1..READS_MAX {
+            let error = match archive::open(chunks, listed.name, bytes.clone()).await {
+                Ok(archive) => return Ok(Ok(archive)),
+                Err(error) => error,
             };
-            let kek_id = key_object::peek_kek_id(&bytes).unwrap_or_default();
-            match Archive::decode(&name, content) {
-                Ok(Some(archive)) => Ok(Ok((archive, kek_id))),
-                Ok(None) => Ok(Err(DamagedError {
-                    object: key.to_string(),
-                }
-                .into())),
-                Err(error) => Err(Error::UnsupportedVersion {
-                    key,
-                    reason: error.to_string(),
-                }),
+            let again = self.download(listed).await?;
+            if again == bytes && again.len() as u64 == listed.len {
+                self.cache(listed, Err(error.clone()));
+                return Ok(Err(error));
             }
-        });
-        opening
-            .await
-            .expect("opening an archive object does not panic")
+            bytes = again;
+        }
+        Ok(archive::open(chunks, listed.name, bytes).await)
+    }
+
+    fn cache(&self, listed: ListedArchive, outline: CachedOutline) {
+        self.scanner.outlines.lock().insert(listed.name, outline);
+    }
+
+    async fn download(&self, listed: ListedArchive) -> Result<Bytes, Error> {
+        let key = self.scanner.chunks.names.archive(&listed.name);
+        let len = listed.len.min(archive_object::OBJECT_BYTES_MAX);
+        self.scanner.bytes(&key, len).await
     }
 }

@@ -11,18 +11,18 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Offset, StoredBatch, StreamId};
-use pyramid_runtime::{Entropy, Priority};
+use pyramid_runtime::Entropy;
 use pyramid_state::Stream;
 use pyramid_state::live_index::{LiveBatch, LiveIndex};
-use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 
-use super::archived::{self, ArchivedChunk, ChunkId};
+use super::archived::{ArchivedChunk, ChunkId};
 use super::epoch::{NewEpoch, ShippedStream};
-use super::replay::Replay;
+use super::replay::RecoveredLog;
 use super::retry;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::{Error, RecoveryPhase};
+use crate::objects::cleanup::lost_chunks::{self, ChunkPlace};
 use crate::objects::context::error::Error as UploadError;
 use crate::objects::keys::key_objects;
 use crate::objects::store::ChunkStore;
@@ -59,7 +59,7 @@ impl PendingRange {
     fn new(stream: &Arc<Stream>, replaces: Option<Arc<ArchivedChunk>>) -> Self {
         let digest = replaces
             .as_ref()
-            .map_or(stream.last_digest, |it| it.digests[0]);
+            .map_or(stream.last_digest, |it| it.logged.place().digest_before);
         let shipped = ShippedStream {
             chunks: Vec::new(),
             digest,
@@ -77,10 +77,11 @@ impl PendingRange {
     /// Returns the first batch of the range that starts at or after `offset`.
     fn batch_from(&self, live: &LiveIndex, offset: Offset) -> Option<LiveBatch> {
         match &self.replaces {
-            Some(it) => it
-                .batches
-                .get(it.batches.partition_point(|it| it.base < offset))
-                .copied(),
+            Some(missing) => {
+                let batches = &missing.logged.batches;
+                let at = batches.partition_point(|it| it.base < offset);
+                batches.get(at).copied()
+            }
             None => live.batch_at(self.stream.id, offset.max(self.stream.shipped)),
         }
     }
@@ -91,6 +92,9 @@ struct Uploader<'a> {
     chunks: &'a ChunkStore,
     entropy: &'a Arc<dyn Entropy>,
     epoch: &'a NewEpoch,
+    /// The epoch that wrote the records. Their chunks have it too, so that any other history can tell
+    /// from its safe offsets whether it has the same records.
+    lost_epoch: u64,
 }
 
 /// Ships the live batches and the missing chunks of `replay`, and buffers about `buffer_bytes` of
@@ -98,7 +102,7 @@ struct Uploader<'a> {
 pub(super) async fn run(
     scanner: &BucketScanner,
     entropy: &Arc<dyn Entropy>,
-    replay: &Replay,
+    replay: &RecoveredLog,
     epoch: &NewEpoch,
     buffer_bytes: u64,
 ) -> Result<ShippedChunks, Error> {
@@ -106,18 +110,19 @@ pub(super) async fn run(
         chunks: &scanner.chunks,
         entropy,
         epoch,
+        lost_epoch: replay.state().epoch(),
     };
     let mut pending = Vec::new();
     let mut objects = replay.live_objects();
     for stream in replay
-        .state
+        .state()
         .streams()
         .filter(|stream| stream.shipped < stream.next)
     {
         pending.push(PendingRange::new(stream, None));
     }
     for ((id, _), chunk) in &replay.rebuilt {
-        let stream = replay.state.stream(*id);
+        let stream = replay.state().stream(*id);
         pending.extend(stream.map(|it| PendingRange::new(it, Some(Arc::clone(chunk)))));
         objects.extend_from_slice(&chunk.objects);
     }
@@ -126,14 +131,14 @@ pub(super) async fn run(
     // The next batch of each range, by its place in the log.
     let mut wanted: BTreeMap<(u64, u32), (usize, LiveBatch)> = BTreeMap::new();
     for (at, range) in pending.iter().enumerate() {
-        let first = range.batch_from(&replay.live, Offset::START);
+        let first = range.batch_from(replay.live(), Offset::START);
         wanted.extend(first.map(|it| ((it.index, it.op), (at, it))));
     }
     scanner.start(RecoveryPhase::Shipping, objects.len());
     let mut reader = ArchiveReader::new(scanner, objects);
     let mut buffered = 0;
     while let Some(read) = reader.next().await? {
-        let (archive, _) = read
+        let archive = read
             .opened
             .map_err(|error| Error::Changed(error.to_string()))?;
         for entry in archive.entries {
@@ -141,10 +146,10 @@ pub(super) async fn run(
             for op in (0_u32..).take(entry.records.len()) {
                 if let Some((at, live)) = wanted.get(&(entry.id.index, op)).copied()
                     && let Some(range) = pending.get_mut(at)
-                    && let Some(batch) = archived::batch(&entry, live)
+                    && let Some(batch) = entry.batch(live)
                 {
                     wanted.remove(&(live.index, op));
-                    let next = range.batch_from(&replay.live, live.next());
+                    let next = range.batch_from(replay.live(), live.next());
                     wanted.extend(next.map(|it| ((it.index, it.op), (at, it))));
                     range.batches.push(batch);
                     let len_bytes = u64::from(live.len_bytes) + BATCH_BYTES;
@@ -188,7 +193,7 @@ fn finish(ranges: Vec<PendingRange>) -> Result<ShippedChunks, Error> {
             all.streams.insert(stream.id, shipped);
             continue;
         };
-        if shipped.digest != missing.digests[1] {
+        if !missing.logged.ends_with(&shipped.digest) {
             return Err(Error::Changed(format!(
                 "the archive has other records of {}",
                 stream.name
@@ -198,7 +203,7 @@ fn finish(ranges: Vec<PendingRange>) -> Result<ShippedChunks, Error> {
             base_offset,
             sealed_running_ms,
             ..
-        } = missing.chunk;
+        } = missing.logged.chunk;
         let chunks = shipped.chunks.into_iter().map(|it| ChunkRef {
             sealed_running_ms,
             ..it
@@ -251,37 +256,15 @@ impl Uploader<'_> {
             retry(|| key_objects::put(chunks, entropy, epoch, stream, r, Condition::None)).await?;
             shipped.key_object_r = Some(r);
         }
-        let key = chunks.stream_key(stream).map_err(UploadError::Key)?;
-        // Epochs and key generations never decrease along a stream.
-        let (epoch, generation) = replaces.as_ref().map_or((epoch, key.generation()), |it| {
-            (it.chunk.epoch, it.chunk.key_generation)
-        });
-        let key = key.at_generation(generation).unwrap_or(key);
-        let names = chunks.names.clone();
-        let entropy = Arc::clone(self.entropy);
-        let stream_id = stream.id;
-        let digest_before = shipped.digest;
+        let original = replaces.as_ref().map(|it| it.logged.place());
+        let place = ChunkPlace {
+            epoch: original.map_or(self.lost_epoch, |it| it.epoch),
+            intent,
+            key_generation: original.map_or(stream.key_generation(), |it| it.key_generation),
+            digest_before: shipped.digest,
+        };
         let batches = std::mem::take(batches);
-        let encrypting = chunks.threads.spawn_background(Priority::Normal, move || {
-            let names = &names;
-            let stream_key = &key;
-            let identity = ChunkIdentity {
-                names,
-                epoch,
-                stream_id,
-                intent,
-                generation: 0,
-                stream_key,
-                digest_before,
-            };
-            let encrypted =
-                chunk::encrypt(&identity, batches, &*entropy).map_err(UploadError::Encrypt)?;
-            encrypted
-                .verify(&identity)
-                .map_err(UploadError::Damaged)
-                .map(|()| encrypted)
-        });
-        let encrypted = encrypting.await.expect("encrypting does not panic")?;
+        let encrypted = lost_chunks::encrypt(chunks, self.entropy, stream, place, batches).await?;
         retry(|| async {
             let put = chunks
                 .store

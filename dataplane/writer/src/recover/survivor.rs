@@ -15,35 +15,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, UncertainStream};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use pyramid_runtime::Entropy;
+use pyramid_state::State;
 use pyramid_state::entry::{Entry, Stamp};
 use pyramid_state::view::View;
-use pyramid_state::{State, history_id};
-use pyramid_storage::ObjectKey;
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_names::ChunkName;
-use pyramid_storage::object_store::RetryingStore;
+use pyramid_storage::object_store::{ListedObject, RetryingStore};
+use pyramid_storage::{ObjectKey, ObjectNames, chunk};
 use pyramid_wal::{LogEntry, Vote, Wal, WalIdentity};
 use tokio::sync::oneshot;
 
 use crate::log::raft::Members;
-use crate::objects::archive::History;
+use crate::objects::archive::log_listing;
 use crate::objects::archiver::ArchiveUploader;
-use crate::objects::context::error::Error as UploadError;
+use crate::objects::owners::Owners;
 use crate::objects::ownership::claim::FileOwner;
-use crate::objects::ownership::survivor_place;
+use crate::objects::ownership::successor::survivor_place;
 use crate::objects::ownership::volume::{Comparison, compare, term_at};
 use crate::objects::settings::ShipperSettings;
 use crate::objects::store::ChunkStore;
 use crate::objects::store::keks::check_keys_in_use;
 use crate::objects::store::retry::ListPaginator;
+use crate::recover;
 use crate::recover::fence::{Fencer, RecoveryFence};
 use crate::recover::fork::{self, Fork, READ_BYTES_MAX};
-use crate::recover::{self, TRIES_MAX};
+use crate::recover::scan::GETS_MAX;
+use crate::recover::scan::TRIES_MAX;
 
 /// The reason why a survivor cannot continue. It is then still a member of the old epoch.
 #[derive(Debug, thiserror::Error)]
@@ -151,6 +154,7 @@ impl Survivor {
         let fencer = Fencer {
             chunks,
             entropy: Arc::clone(&self.entropy),
+            epoch_floor: self.view.read(|state, _| state.epoch()),
         };
         let wal = self.wal.clone();
         let view = Arc::clone(&self.view);
@@ -171,12 +175,26 @@ impl Survivor {
 
         set_step("comparing the log with the object store");
         let place = survivor_place(&self.identity.disk_id);
-        check_owner(&fencer, &log.whole, place).await?;
-        self.compare(&fencer.chunks, &log).await?;
+        let owners = Owners::read(&fencer.chunks)
+            .await
+            .map_err(recover::Error::OwnerFile)?;
+        let attempts = earlier_attempts(&owners, &self.chunks.names, &log.whole, place)?;
+        let parent = attempts.last().copied().unwrap_or(log.whole.epoch());
+        self.compare(&fencer.chunks, &owners, &log).await?;
         set_step("fencing the other replicas; waiting 20 seconds for them to respond");
-        let fence = fencer.fence(place, log.whole.epoch(), false).await?;
+        let fence = fencer.fence_replicas(&owners, parent, place).await?;
         set_step("starting the new epoch");
-        let fork = self.compare(&fencer.chunks, &log).await?;
+        let uploader = ArchiveUploader::new(
+            self.wal.clone(),
+            Arc::clone(&self.view),
+            fencer.chunks.clone(),
+            Arc::clone(&self.entropy),
+            self.settings,
+        );
+        // This precedes the comparison, so that no late upload counts without having passed it.
+        let listed_end = uploader.first_missing().await;
+        let listed_end = listed_end.map_err(recover::Error::Upload)?;
+        let fork = self.compare(&fencer.chunks, &owners, &log).await?;
         fencer.check(&fence).await?;
         let archive_from = fork.as_ref().map(|fork| fork.archive_from);
         if let Some(Fork {
@@ -201,12 +219,18 @@ impl Survivor {
                     .map_err(recover::Error::Store)?;
             }
         }
-        let entries = self.epoch_entries(&log, fence);
-        let history = History {
-            epoch: fence.epoch,
-            id: history_id(fence.incarnation),
-        };
-        self.archive(&fencer.chunks, history, archive_from, &entries)
+        let archive_end = archive_from.unwrap_or(listed_end);
+        log.known = self.advance(log.known, archive_end).await?;
+        // A recovery ends the old epoch where an earlier attempt starts, so this one must cover it.
+        let attempted = log_listing::archive_of(&fencer.chunks, &attempts, log_listing::START);
+        let attempted = attempted.await.map_err(recover::Error::Store)?;
+        let from = attempted
+            .iter()
+            .map(|it| it.name.first)
+            .fold(archive_end, u64::min);
+        let entries = self.epoch_entries(&log, fence, archive_from);
+        uploader
+            .start_epoch(fence.epoch, from..log.whole.next_index(), &entries)
             .await
             .map_err(recover::Error::Upload)?;
         self.append(entries).await?;
@@ -218,9 +242,10 @@ impl Survivor {
     async fn compare(
         &self,
         chunks: &ChunkStore,
+        owners: &Owners,
         log: &SurvivingLog,
     ) -> Result<Option<Fork>, Error> {
-        self.check_objects(chunks, log).await?;
+        self.check_objects(chunks, owners, log).await?;
         if !log.is_single() {
             return Ok(None);
         }
@@ -228,11 +253,11 @@ impl Survivor {
             .view
             .snapshot()
             .map_or((0, 0), |it| (it.epoch, it.index + 1));
-        let epochs = oldest..log.whole.epoch().saturating_add(1);
+        let epochs: Vec<_> = log.whole.lineage().filter(|it| *it >= oldest).collect();
         let fork = Box::pin(Fork::find(
             chunks,
             &self.wal,
-            epochs,
+            &epochs,
             next..log.whole.next_index(),
         ))
         .await?;
@@ -247,29 +272,36 @@ impl Survivor {
         }
     }
 
-    /// Checks that the log can have produced every object, and that its chunks and its
+    /// Checks that the log can have produced every object of its epoch, and that its chunks and its
     /// newest snapshot exist. A copy of the store lacks some, and a fence there would stop no replica.
-    async fn check_objects(&self, chunks: &ChunkStore, log: &SurvivingLog) -> Result<(), Error> {
+    async fn check_objects(
+        &self,
+        chunks: &ChunkStore,
+        owners: &Owners,
+        log: &SurvivingLog,
+    ) -> Result<(), Error> {
         let ChunkStore { store, names, .. } = chunks;
-        let has_entry = |(epoch, index, term): (u32, u64, u64)| {
+        let lacks_entry = |(epoch, index, term): (u64, u64, u64)| {
             let entry = LogId { term, index };
-            let end = (log.whole.epoch(), Some(log.last));
-            compare((epoch, entry), term_at(&self.wal, index), end) == Comparison::Contained
+            epoch == log.whole.epoch()
+                && compare(entry, term_at(&self.wal, index), Some(log.last))
+                    != Comparison::Contained
         };
-        let is_foreign = |key: &ObjectKey| {
+        let is_unknown = |key: &ObjectKey| {
             let snapshot = names
                 .parse_snapshot(key)
                 .map(|it| (it.epoch, it.index, it.term));
-            // An archive object of a later epoch is from an earlier attempt of this replica.
             let archived = names
                 .parse_archive(key)
-                .filter(|it| it.epoch <= log.whole.epoch());
-            let last = snapshot.or(archived.map(|it| (it.epoch, it.last, it.term)));
-            last.is_some_and(|last| !has_entry(last))
+                .map(|it| (it.epoch, it.last, it.term));
+            snapshot.or(archived).is_some_and(lacks_entry)
                 || names
                     .parse_chunk(key)
                     .is_some_and(|name| !log.has_chunk(&name))
         };
+        let mut other_epochs = owners.epochs();
+        other_epochs.remove(&log.whole.epoch());
+        let accepts_loss = log.is_single() && self.allow_loss;
         // The pages stand for their chunks, which the sweep checks later.
         let committed = log.whole.streams().flat_map(|stream| {
             let pages = stream
@@ -291,18 +323,17 @@ impl Survivor {
         let prefix = names.root_prefix();
         let mut pages = ListPaginator::new(&**store, &prefix);
         while let Some(page) = pages.next().await.map_err(recover::Error::Store)? {
-            for key in page.into_iter().map(|object| object.key) {
-                if is_foreign(&key) {
-                    let snapshot = names.parse_snapshot(&key);
-                    if !log.is_single() || snapshot.is_some_and(|it| it.epoch > log.whole.epoch()) {
-                        return Err(Error::OtherHistory { key });
-                    }
-                    if !self.allow_loss {
-                        return Err(Error::Loss { key });
-                    }
-                }
+            let mut checks = Vec::new();
+            for ListedObject { key, .. } in page {
                 missing.remove(&key);
+                if !accepts_loss && is_unknown(&key) {
+                    checks.push(log.check_unknown_object(chunks, &other_epochs, key));
+                }
             }
+            stream::iter(checks)
+                .buffered(GETS_MAX)
+                .try_collect::<()>()
+                .await?;
         }
         missing
             .pop_first()
@@ -310,7 +341,12 @@ impl Survivor {
     }
 
     /// Returns the entries that start the epoch, in a term of their own.
-    fn epoch_entries(&self, log: &SurvivingLog, fence: RecoveryFence) -> Vec<LogEntry> {
+    fn epoch_entries(
+        &self,
+        log: &SurvivingLog,
+        fence: RecoveryFence,
+        fork_index: Option<u64>,
+    ) -> Vec<LogEntry> {
         let wal = &self.wal;
         let node_id = self.identity.node_id;
         let term = wal
@@ -325,6 +361,7 @@ impl Survivor {
             epoch: fence.epoch,
             incarnation: fence.incarnation.to_vec().into(),
             streams: log.uncertain_streams(),
+            fork_index,
         });
         let mut nodes = log
             .whole
@@ -356,28 +393,20 @@ impl Survivor {
             .collect()
     }
 
-    /// Archives the log from the index `from` or else from the end of the archive, and then the
-    /// `entries` that follow it.
-    async fn archive(
-        &self,
-        chunks: &ChunkStore,
-        history: History,
-        from: Option<u64>,
-        entries: &[LogEntry],
-    ) -> Result<(), UploadError> {
-        let uploader = ArchiveUploader::new(
-            self.wal.clone(),
-            Arc::clone(&self.view),
-            chunks.clone(),
-            Arc::clone(&self.entropy),
-            self.settings,
-        );
-        let end = self.view.read(|state, _| state.next_index());
-        let next = match from {
-            Some(from) => from,
-            None => uploader.first_missing(history.epoch).await?,
-        };
-        uploader.start_epoch(history, next..end, entries).await
+    /// Applies the entries before `archive_end` to `known`. Only committed entries are archived, and the
+    /// log may not have recorded that yet.
+    async fn advance(&self, mut known: State, archive_end: u64) -> io::Result<State> {
+        let wal = self.wal.clone();
+        let level_max = self.feature_level_max;
+        let applying = self.chunks.threads.spawn_blocking(move || {
+            fork::visit(&wal, known.next_index()..archive_end, |entry| {
+                let decoded = Entry::decode_up_to(&entry.payload, level_max);
+                known.apply(entry.id, &decoded.map_err(io::Error::other)?);
+                Ok(())
+            })?;
+            Ok(known)
+        });
+        applying.await.map_err(io::Error::other)?
     }
 
     /// Appends and commits the entries that start the epoch.
@@ -411,21 +440,41 @@ impl Survivor {
     }
 }
 
-/// Checks that `cluster.json` belongs to the log's epoch, or to an earlier attempt from `place`. Its
-/// incarnation may be that of a leader which this replica has missed.
-async fn check_owner(fencer: &Fencer, state: &State, place: [u8; 32]) -> Result<(), Error> {
-    let key = fencer.chunks.names.cluster_file();
-    let Some((file, _)) = fencer.read_file().await? else {
+/// Returns the epochs of the interrupted attempts from `place`, oldest first. Fails if any other epoch
+/// has succeeded the log's. The incarnation in the owner file may be that of a leader which this
+/// replica has missed.
+fn earlier_attempts(
+    owners: &Owners,
+    names: &ObjectNames,
+    state: &State,
+    place: [u8; 32],
+) -> Result<Vec<u64>, Error> {
+    let own = state.epoch();
+    let key = names.owner_file(own);
+    let Some(file) = owners.file(own) else {
         return Err(Error::OtherStore { key });
     };
-    match state
-        .incarnation()
-        .map(|own| FileOwner::of(&file, state.epoch(), own))
-    {
-        _ if file.holder.place == place => Ok(()),
-        Some(FileOwner::Own | FileOwner::Other) => Ok(()),
-        Some(FileOwner::Outdated) => Err(Error::OtherStore { key }),
-        Some(FileOwner::Recovery) | None => Err(Error::OtherHistory { key }),
+    match state.incarnation().map(|it| FileOwner::of(file, own, it)) {
+        _ if file.holder.place == place => {}
+        Some(FileOwner::Own | FileOwner::Other) => {}
+        Some(FileOwner::Outdated) => return Err(Error::OtherStore { key }),
+        Some(FileOwner::Recovery(_)) | None => return Err(Error::OtherHistory { key }),
+    }
+    let mut successors = Vec::from_iter(owners.epochs());
+    successors.retain(|epoch| {
+        owners
+            .recorded_predecessors(*epoch)
+            .is_some_and(|it| it.contains(&own))
+    });
+    let is_attempt = |epoch: u64| match owners.file(epoch) {
+        Some(file) => file.holder.place == place && file.holder.term.is_none(),
+        None => !owners.is_file_lost(epoch),
+    };
+    match successors.iter().find(|epoch| !is_attempt(**epoch)) {
+        Some(epoch) => Err(Error::OtherHistory {
+            key: names.owner_file(*epoch),
+        }),
+        None => Ok(successors),
     }
 }
 
@@ -493,6 +542,29 @@ impl SurvivingLog {
                 name.stream_id.get(),
                 name.base_offset.get(),
             ))
+    }
+
+    /// Refuses an object that this log does not know, unless it is a chunk of one of `other_epochs`.
+    async fn check_unknown_object(
+        &self,
+        chunks: &ChunkStore,
+        other_epochs: &BTreeSet<u64>,
+        key: ObjectKey,
+    ) -> Result<(), Error> {
+        if !other_epochs.is_empty() && chunks.names.parse_chunk(&key).is_some() {
+            let head = chunks.store.get(&key, 0..chunk::HEAD_LEN_MAX as u64).await;
+            let head = head.map_err(recover::Error::Store)?.bytes;
+            if chunk::outline(key.as_str(), &head)
+                .is_ok_and(|it| other_epochs.contains(&it.header.epoch))
+            {
+                return Ok(());
+            }
+        }
+        Err(if self.is_single() {
+            Error::Loss { key }
+        } else {
+            Error::OtherHistory { key }
+        })
     }
 
     fn safe_offset(&self, id: StreamId) -> Offset {

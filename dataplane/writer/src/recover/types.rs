@@ -3,14 +3,16 @@
 use std::fmt;
 use std::sync::Arc;
 
+use pyramid_protocol::DrainToken;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Threads};
 use pyramid_state::ImageError;
 use pyramid_storage::key_object::OpenError;
 use pyramid_storage::{
-    DamagedError, Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store,
+    DamagedError, Keks, ObjectKey, ObjectNames, ObjectStore, object_store, owner_file,
 };
 
+use super::drain::DrainError;
 use super::report::{Loss, RecoveryReport};
 use crate::log::data_dir;
 use crate::objects::checkpoint::snapshot;
@@ -18,6 +20,7 @@ use crate::objects::context::error::Error as UploadError;
 use crate::objects::store::index;
 
 /// The inputs of a recovery.
+#[derive(Clone)]
 pub struct RecoverySource {
     /// The store that holds the objects.
     pub store: Arc<dyn ObjectStore>,
@@ -30,6 +33,7 @@ pub struct RecoverySource {
     /// The threads for CPU-heavy work.
     pub threads: Threads,
     /// The memory in which records are collected into chunks, in bytes. Less makes smaller chunks.
+    /// Until then, it caches the archive without its records.
     pub buffer_bytes: u64,
 }
 
@@ -40,21 +44,29 @@ pub struct RecoverySource {
 )]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Take over the objects even if their Writer is still running or `cluster.json` is missing.
+    /// Take over the objects even if their Writer is still running or the owner file is missing.
     pub take_over: bool,
     /// Continue although the report has a [`Loss`].
     pub allow_loss: bool,
     /// Ignore the snapshots and the archive, and rebuild the streams from their chunks.
     pub from_chunks: bool,
+    /// Follow the history that ends in this epoch, instead of the only one without a successor.
+    pub epoch: Option<u64>,
+    /// End at or after this drain, and fail if it was undone. Its Writer may still be running.
+    pub drain: Option<DrainToken>,
     /// End at or before this log time, in milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
     /// Detach the open streams from the Kubernetes objects that declared them, because that cluster is
     /// gone. Objects in namespaces with other uids may then declare the streams.
     pub release_streams: bool,
+    /// The streams are not released if the recovery continues this epoch, because the objects that
+    /// declared them in it still exist.
+    /// The new epoch is higher, even if the bucket has never seen this one.
+    pub declared_epoch: Option<u64>,
 }
 
 /// The progress of a recovery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryProgress {
     /// The current phase.
     pub phase: RecoveryPhase,
@@ -62,6 +74,8 @@ pub struct RecoveryProgress {
     pub done: usize,
     /// The total number of steps in this phase, or 0 if it is unknown.
     pub total: usize,
+    /// What the bucket lacks, while the recovery repeats its first phases to wait for a drain.
+    pub waits_because: Option<String>,
 }
 
 /// A phase of a recovery.
@@ -101,7 +115,18 @@ impl RecoveryPhase {
 
 impl fmt::Display for RecoveryProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { phase, done, total } = self;
+        let Self {
+            phase,
+            done,
+            total,
+            waits_because,
+        } = self;
+        if let Some(cause) = waits_because {
+            return write!(
+                f,
+                "waiting for the drain (to give up, restart this replica): {cause}"
+            );
+        }
         f.write_str(phase.text())?;
         if *total > 0 {
             write!(f, ": {done} of {total}")
@@ -114,20 +139,20 @@ impl fmt::Display for RecoveryProgress {
 /// An error that aborts a recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// `cluster.json` could not be read.
-    #[error("read cluster.json")]
-    ClusterFile(#[source] cluster_file::Error),
-    /// `cluster.json` could not be written.
-    #[error("write cluster.json")]
-    WriteClusterFile(#[source] cluster_file::Error),
-    /// `cluster.json` was lost, or these objects do not belong to a cluster.
+    /// The owner file could not be read.
+    #[error("read the owner file")]
+    OwnerFile(#[source] owner_file::Error),
+    /// The owner file could not be written.
+    #[error("write the owner file")]
+    WriteOwnerFile(#[source] owner_file::Error),
+    /// The owner file was lost, or these objects do not belong to a cluster.
     #[error(
         "{key} is missing: check the prefix and the cluster id; if the file was lost and the \
-         Writer still has its volumes, start every replica once with --restore-cluster-file; \
+         Writer still has its volumes, start every replica once with --restore-owner-file; \
          otherwise recover with --take-over"
     )]
-    NoClusterFile {
-        /// The key of `cluster.json`.
+    NoOwnerFile {
+        /// The key of the owner file.
         key: ObjectKey,
     },
     /// The bucket has nothing to recover. The prefix or the cluster id may be wrong.
@@ -135,6 +160,27 @@ pub enum Error {
     Empty {
         /// The common prefix of the cluster's objects.
         prefix: String,
+    },
+    /// Recoveries in different copies of the bucket have not seen each other.
+    #[error(
+        "the store holds several histories, which end in the epochs {epochs:?}; compare them with \
+         `pyramid recover --dry-run --epoch N`, and choose the one that the applications have used \
+         with --epoch N (on Kubernetes, append ,epoch=N to a new token)"
+    )]
+    SeveralHistories {
+        /// The newest epoch of each history.
+        epochs: Vec<u64>,
+    },
+    /// The requested epoch has no owner file, snapshot or archive object.
+    #[error(
+        "the store has nothing of epoch {epoch}, but only of {epochs:?}; check --epoch, or wait until \
+         the copy of the bucket is complete"
+    )]
+    UnknownEpoch {
+        /// The requested epoch.
+        epoch: u64,
+        /// The epochs in the bucket.
+        epochs: Vec<u64>,
     },
     /// The key file is the wrong one, or lacks a key.
     #[error("decrypt the objects with this key file")]
@@ -166,9 +212,29 @@ pub enum Error {
         /// The requested name.
         name: String,
     },
+    /// The objects of an epoch have none of the requested records.
+    #[error(
+        "epoch {epoch} has no readable records of {name:?} from offset {from} on; records that \
+         were never archived are only on the old volume, which a Writer serves with --read-only; if \
+         `pyramid verify` lists them, use its command and key file"
+    )]
+    NothingToSalvage {
+        /// The requested name.
+        name: String,
+        /// The requested epoch.
+        epoch: u64,
+        /// The requested offset.
+        from: u64,
+    },
+    /// The stream to export was deleted and created again within one epoch.
+    #[error("several streams had that name; export one of {} instead", .0.join(", "))]
+    AmbiguousStream(Vec<String>),
     /// A chunk of the stream to export failed a check.
     #[error("read a chunk")]
     Damaged(#[source] DamagedError),
+    /// The recovery would not end at the drain of [`Options::drain`].
+    #[error(transparent)]
+    Drain(#[from] DrainError),
     /// The recovery would give something up.
     #[error(
         "the recovery would lose data: {}; {}. To accept the loss, use --allow-loss",
@@ -212,13 +278,22 @@ pub enum Error {
     /// The recovered State violates an invariant.
     #[error("the objects contradict each other; recover with the version that wrote them")]
     Image(#[source] ImageError),
+    /// No epoch can follow the highest one in the bucket.
+    #[error(
+        "no epoch can follow epoch {epoch}; move its objects below o/, s/ and a/ away if no Writer \
+         has stored them, or else copy the streams to a new Writer with `pyramid export`"
+    )]
+    EpochsExhausted {
+        /// The highest epoch in the bucket.
+        epoch: u64,
+    },
     /// The previous Writer is still running.
     #[error(
         "the Writer of these objects is still running, according to {key}; stop it first, or use \
          --take-over, which stops it and discards the records that it has not archived"
     )]
     InUse {
-        /// The key of `cluster.json`.
+        /// The key of the owner file.
         key: ObjectKey,
     },
     /// Another process has claimed the objects. The data directory is still empty.
@@ -227,7 +302,7 @@ pub enum Error {
          recovered here"
     )]
     Superseded {
-        /// The key of `cluster.json`.
+        /// The key of the owner file.
         key: ObjectKey,
     },
     /// The data directory could not be written.
@@ -271,13 +346,24 @@ impl Error {
         }
     }
 
+    /// Returns whether the cause may be objects that a copy of the bucket has not received yet.
+    pub(super) fn may_be_copy_lag(&self) -> bool {
+        matches!(
+            self,
+            Self::Drain(DrainError::Pending(_))
+                | Self::Empty { .. }
+                | Self::NoLog { .. }
+                | Self::NoOwnerFile { .. }
+        )
+    }
+
     /// Returns whether the object store failed, so that the same request may succeed later.
     #[must_use]
     pub fn is_store_failure(&self) -> bool {
         self.is_write_failure()
             || matches!(
                 self,
-                Self::ClusterFile(cluster_file::Error::Store(_)) | Self::Store(_)
+                Self::OwnerFile(owner_file::Error::Store(_)) | Self::Store(_)
             )
     }
 
@@ -286,7 +372,7 @@ impl Error {
     pub fn is_write_failure(&self) -> bool {
         matches!(
             self,
-            Self::WriteClusterFile(_)
+            Self::WriteOwnerFile(_)
                 | Self::Upload(UploadError::Store(_) | UploadError::Timeout)
                 | Self::Snapshot(_)
         )

@@ -1,7 +1,7 @@
 //! Checks a backup: plans a recovery, and then reads the objects that it would rely on.
 //!
 //! The log pins the head of each chunk, so a chunk is either the committed one or a finding. Objects
-//! that the log does not refer to are ignored.
+//! that the log does not refer to are ignored, unless they are [`abandoned`].
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use super::earlier::{Removal, WindowReplay};
 use super::limit::Limit;
 use super::listing::BucketListing;
 use super::replay;
-use super::report::Loss;
+use super::report::{AbandonedEpoch, Loss};
 use super::scan::{ArchiveReader, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
 use super::window_log::{MissingLog, WindowLog};
-use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX};
+use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX, abandoned};
 use crate::objects::cleanup::gaps::is_intact;
 use crate::objects::store::index::{self, sections};
 
@@ -51,6 +51,8 @@ pub struct Verification {
     pub findings: Vec<Finding>,
     /// What needs no action.
     pub notes: Vec<Finding>,
+    /// What other epochs have stored beyond this history.
+    pub abandoned: Vec<AbandonedEpoch>,
     /// The number of chunks that were read.
     pub chunks_read: u64,
     /// Their total size.
@@ -188,10 +190,10 @@ impl Recovery {
                 .notes
                 .extend(notes.map(|note| Finding::general(format!("{name}: {note}"))));
         }
-        if self.file.is_none() {
-            let key = self.scanner.chunks.names.cluster_file();
+        if self.history.owners.is_file_lost(self.history.epoch) {
+            let key = self.scanner.chunks.names.owner_file(self.history.epoch);
             let problem = "is missing, and a Writer archives nothing without it: start every replica \
-                           once with --restore-cluster-file";
+                           once with --restore-owner-file";
             result.findings.push(Finding::of(&key, problem));
         }
         if let Some(behind_ms) = options
@@ -246,6 +248,7 @@ impl Recovery {
         result
             .findings
             .extend(Box::pin(self.confirm(failed)).await?);
+        result.abandoned = Box::pin(abandoned::find_all(&self.scanner, self.state())).await?;
         Ok(result)
     }
 
@@ -284,9 +287,11 @@ impl Recovery {
                 break;
             }
             sleep(SURVEY_RETRY_DELAY).await;
-            let mut listing = BucketListing::new(&scanner.chunks).await?;
+            let mut listing = BucketListing::new(&scanner.chunks, &self.history).await?;
             let newest = replay::up_to(scanner, &mut listing, &Limit::NONE).await?;
-            let state = newest.as_ref().map_or(self.state(), |replay| &replay.state);
+            let state = newest
+                .as_ref()
+                .map_or(self.state(), |replay| replay.state());
             let again = WindowLog::list(&scanner.chunks, &listing, state)
                 .await?
                 .missing;
@@ -334,7 +339,7 @@ impl Recovery {
         let mut findings = Vec::new();
         while let Some(read) = reader.next().await? {
             match read.opened {
-                Ok(opened) => removals.extend(replay.apply(&read.listed.name, &opened).await?),
+                Ok(opened) => removals.extend(replay.apply(&opened).await?),
                 // The recovery has reported the objects that it has read.
                 Err(_) if read.listed.name.first >= self.survey.replay.first_index => {}
                 Err(error) => failed.push((read.key, error)),
@@ -516,9 +521,11 @@ impl Recovery {
         if failed.is_empty() {
             return Ok(findings);
         }
-        let mut listing = BucketListing::new(&scanner.chunks).await?;
+        let mut listing = BucketListing::new(&scanner.chunks, &self.history).await?;
         let newest = replay::up_to(scanner, &mut listing, &Limit::NONE).await?;
-        let state = newest.as_ref().map_or(self.state(), |replay| &replay.state);
+        let state = newest
+            .as_ref()
+            .map_or(self.state(), |replay| replay.state());
         for object in failed {
             if self.is_referenced(state, &object).await? {
                 let FailedObject {

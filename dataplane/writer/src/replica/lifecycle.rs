@@ -179,7 +179,7 @@ fn bootstrap(
                 &format!("this replica is already node {}", identity.node_id),
             ),
             BootstrapKind::Survive { epoch, allow_loss }
-                if member.view.read(|state, _| state.epoch()) <= epoch =>
+                if member.view.read(|state, _| state.epoch()) == epoch =>
             {
                 let allowed = recovery::check_survivor(member);
                 Ok(allowed.map_or_else(BootstrapOutcome::Refused, |()| {

@@ -2,6 +2,7 @@
 //!
 //! An empty volume does not prove that the Writer is new, because its volumes may have been lost.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +14,13 @@ use pyramid_state::entry::stamp_of;
 use pyramid_storage::key_object::OpenError;
 use pyramid_storage::object_store::RetryingStore;
 use pyramid_storage::probe::check_access;
-use pyramid_storage::{
-    ClusterId, ObjectNames, ObjectStore, archive_object, cluster_file, clusters,
-};
+use pyramid_storage::{ClusterId, ObjectNames, ObjectStore, archive_object, clusters};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::objects::archive::Archive;
+use crate::objects::archive;
 use crate::objects::archive::log_listing::{self, Directory};
+use crate::objects::owners::Owners;
 use crate::objects::store::ChunkStore;
 use crate::objects::store::page_cache::PageCache;
 use crate::replica::running::MemberParts;
@@ -134,8 +134,14 @@ async fn describe(parts: &MemberParts, id: ClusterId) -> pb::FoundCluster {
         pages: Arc::new(PageCache::new(0)),
         threads: parts.threads,
     };
-    let file = cluster_file::read(&*chunks.store, &chunks.names).await.ok();
-    let (archived_ms, missing_kek_id) = match read_archive_end(&chunks).await {
+    let owners = Owners::read(&chunks).await.ok();
+    let heads = owners.as_ref().map(Owners::heads).unwrap_or_default();
+    let head = owners
+        .as_ref()
+        .zip(heads.first().copied())
+        .filter(|_| heads.len() == 1);
+    let line = head.map(|(owners, epoch)| owners.line(epoch));
+    let (archived_ms, missing_kek_id) = match read_archive_end(&chunks, line).await {
         Some(Ok(time_ms)) => (time_ms, String::new()),
         Some(Err(OpenError::UnknownKek { kek_id, .. } | OpenError::WrongKek { kek_id, .. })) => {
             (0, kek_id)
@@ -146,15 +152,25 @@ async fn describe(parts: &MemberParts, id: ClusterId) -> pb::FoundCluster {
     };
     pb::FoundCluster {
         cluster_id: id.as_bytes().to_vec().into(),
-        epoch: file.map(|(file, _)| file.epoch),
+        epoch: head
+            .filter(|(owners, epoch)| !owners.is_file_lost(*epoch))
+            .map(|(_, epoch)| epoch),
         archived_ms,
         missing_kek_id,
     }
 }
 
-/// Returns the log time at which the newest archive object ends, or why it cannot be decrypted.
-async fn read_archive_end(chunks: &ChunkStore) -> Option<Result<u64, OpenError>> {
-    let listed = log_listing::newest(chunks, Directory::Archive, None)
+/// Returns the log time at which the newest archive object of `line` ends, or why it cannot be
+/// decrypted. Without a line, the highest epoch counts.
+async fn read_archive_end(
+    chunks: &ChunkStore,
+    line: Option<BTreeSet<u64>>,
+) -> Option<Result<u64, OpenError>> {
+    let epochs = log_listing::epochs(chunks, Directory::Archive).await.ok()?;
+    let epoch = epochs
+        .into_iter()
+        .rfind(|epoch| line.as_ref().is_none_or(|line| line.contains(epoch)))?;
+    let listed = log_listing::newest(chunks, Directory::Archive, (epoch, 0))
         .await
         .ok()?;
     let (name, len) = listed
@@ -164,20 +180,12 @@ async fn read_archive_end(chunks: &ChunkStore) -> Option<Result<u64, OpenError>>
     let key = chunks.names.archive(&name);
     let len = len.clamp(1, archive_object::OBJECT_BYTES_MAX);
     let bytes = chunks.store.get(&key, 0..len).await.ok()?.bytes;
-    let cluster_id = chunks.names.cluster_id();
-    let keks = chunks.keks.loaded();
-    let opening = chunks.threads.spawn_blocking(move || {
-        let content = match archive_object::open(key.as_str(), &bytes, cluster_id, &name, &keks) {
-            Ok(content) => content,
-            Err(error) => return Some(Err(error)),
-        };
-        let archive = Archive::decode(&name, content).ok()??;
-        let stamp = archive
-            .entries
-            .iter()
-            .rev()
-            .find_map(|entry| stamp_of(&entry.head))?;
-        Some(Ok(stamp.time_ms))
-    });
-    opening.await.ok()?
+    let end_ms = |archive: archive::Archive| {
+        let mut entries = archive.entries.iter().rev();
+        entries.find_map(|entry| Some(stamp_of(&entry.head)?.time_ms))
+    };
+    archive::open(chunks, name, bytes)
+        .await
+        .map(end_ms)
+        .transpose()
 }

@@ -203,13 +203,13 @@ async fn try_recover(
         buffer_bytes: config.memory.uploads,
     };
     let (progress, mut changes) = watch::channel(RecoveryProgress::default());
-    let publish = |progress: RecoveryProgress| {
+    let publish = |progress: &RecoveryProgress| {
         status.send_modify(|recovery| recovery.step = progress.to_string());
     };
-    publish(RecoveryProgress::default());
+    publish(&RecoveryProgress::default());
     let follow = async {
         while changes.changed().await.is_ok() {
-            publish(*changes.borrow_and_update());
+            publish(&changes.borrow_and_update());
         }
     };
     let recover = async {
@@ -240,8 +240,9 @@ fn log_findings(report: &RecoveryReport) {
     }
     tracing::info!(
         end_ms = report.time_ms,
+        ends_at_drain = report.ends_at_drain,
         unchecked_chunks = report.unchecked_chunks,
-        "the recovery has checked the recovery window, but no older chunks"
+        "the recovery has chosen its end"
     );
     for SkippedObject { key, reason } in &report.ignored_objects {
         tracing::warn!(%key, reason, "the recovery ignored an object");
@@ -251,6 +252,13 @@ fn log_findings(report: &RecoveryReport) {
 fn summary(report: &RecoveryReport) -> pb::Recovery {
     log_findings(report);
     let mut losses = BTreeMap::<&str, Vec<String>>::new();
+    // The newest command comes first, because a long text is cut off.
+    for records in report.abandoned.iter().rev().flat_map(|it| &it.streams) {
+        losses
+            .entry(&records.name)
+            .or_default()
+            .push(records.note());
+    }
     for loss in report
         .losses
         .iter()
@@ -264,6 +272,9 @@ fn summary(report: &RecoveryReport) -> pb::Recovery {
             .unwrap_or(&text)
             .to_owned();
         losses.entry(stream).or_default().push(text);
+    }
+    for epoch in &report.abandoned {
+        losses.entry(ALL_STREAMS).or_default().push(epoch.note());
     }
     let mut streams = Vec::new();
     for stream in &report.streams {
@@ -287,7 +298,10 @@ fn summary(report: &RecoveryReport) -> pb::Recovery {
             loss: losses.join("; "),
             ..pb::RecoveredStream::default()
         });
-    shorten(report.streams.len(), others.chain(streams).collect())
+    pb::Recovery {
+        ended_at_drain: report.ends_at_drain,
+        ..shorten(report.streams.len(), others.chain(streams).collect())
+    }
 }
 
 /// Logs every stream and returns a summary, with the streams that lost data first.
@@ -342,7 +356,6 @@ mod tests {
             missing: missing.clone(),
             missing_objects: Vec::new(),
             accepted: Vec::new(),
-            known_offset: Offset::new(200),
         };
         let streams: Vec<_> = (1..=200).map(stream).collect();
         let losses = streams.iter().flat_map(RecoveredStream::losses).collect();

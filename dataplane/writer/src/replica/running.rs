@@ -260,13 +260,13 @@ pub(super) fn chunks(
 }
 
 /// Describes this process for claiming the bucket. The lock location is hashed because
-/// `cluster.json` is not encrypted.
+/// the owner file is not encrypted.
 fn claimant(parts: &MemberParts, identity: WalIdentity, opened_at: Option<u64>) -> Claimant {
     let place = [identity.disk_id.as_slice(), parts.lock_location.as_bytes()].concat();
     Claimant {
         place: Sha256::digest(place).into(),
         disk_id: identity.disk_id,
-        restores_file: parts.config.restore_cluster_file,
+        restores_file: parts.config.restore_owner_file,
         opened_at,
     }
 }
@@ -446,6 +446,9 @@ impl RunningMember {
         self.spawn(revocation::run(Arc::clone(&member)));
         if tasks.contains(&Task::PositionRecorder) {
             self.spawn(recorder::run(Arc::clone(&member)));
+        }
+        if tasks.contains(&Task::StoreMonitor) {
+            self.spawn(Arc::clone(&shipper.parts).watch_for_successor());
         }
         self.spawn(monitor::announce(Arc::clone(&member)));
         self.spawn(monitor::compare_states(Arc::clone(&member)));

@@ -113,7 +113,7 @@ async fn failed_expectation_writes_nothing() {
     );
     assert_eq!(
         refusal_kind(response),
-        (Reason::EpochAhead, Effect::NoEffect, false)
+        (Reason::EpochUnknown, Effect::NoEffect, false)
     );
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
@@ -674,7 +674,7 @@ fn refusal_cases(
             expecting_end(0, 7),
             expecting_end(0, 1),
         ),
-        (Reason::EpochAhead, expecting_end(9, 1), plain.clone()),
+        (Reason::EpochUnknown, expecting_end(9, 1), plain.clone()),
         (Reason::StreamRecreated, other_id, plain.clone()),
         (Reason::Invalid, damaged, plain),
     ]

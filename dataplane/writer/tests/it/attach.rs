@@ -246,6 +246,7 @@ fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
         start_from: pb::StartFrom::Latest.into(),
         paused,
         mode: pb::DeliveryMode::Broadcast.into(),
+        archived_only: true,
         push_timeout_ms: 7,
         ..Default::default()
     })
@@ -257,6 +258,7 @@ async fn assignment_follows_streams_and_subscription() {
     let a = writer.put_stream("a").await.stream_id;
     let put = |generation, streams: &[&str], paused| pb::PutSubscription {
         start_from: pb::StartFrom::Latest.into(),
+        archived_only: true,
         push_timeout_ms: 7,
         paused,
         ..subscription("s", generation, streams)

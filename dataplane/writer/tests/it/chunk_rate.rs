@@ -143,7 +143,7 @@ async fn thousands_of_streams_ship_within_seconds() {
             "{:?}",
             started.elapsed()
         );
-        // The chunks share their reads of cluster.json.
+        // The chunks share their reads of the owner file.
         let requests = store.traffic().requests - before;
         assert!(
             requests < 2_000 * requests_per_chunk + 400,

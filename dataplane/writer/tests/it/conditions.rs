@@ -166,7 +166,11 @@ async fn position_outside_of_the_stream_is_refused() {
             Reason::StreamRecreated,
             Some(Detail::NewStreamId(stream_id)),
         ),
-        (pb::Position { epoch: 1, ..at(0) }, Reason::EpochAhead, None),
+        (
+            pb::Position { epoch: 1, ..at(0) },
+            Reason::EpochUnknown,
+            None,
+        ),
         (at(1), Reason::AheadOfStream, Some(Detail::NextOffset(0))),
     ] {
         let refusal = send(&mut writer, conditional(&["x"], since))

@@ -64,7 +64,7 @@ async fn assert_recovers(golden: &GoldenWriter, machine: &Machine) {
     let report = Box::pin(recover(machine, TAKE_OVER)).await.unwrap();
     assert_eq!((report.tail, report.rebuilt_objects), (vec![], vec![]));
     let mut writer = machine.start(&[]).await;
-    let expected = golden.expected().after_recovery();
+    let expected = golden.expected().after_recovery(report.epoch);
     Box::pin(assert_continues(expected, &mut writer, &machine.store)).await;
     writer.stop().await;
 }
@@ -130,7 +130,7 @@ async fn fenced_replica_stays_fenced() {
     for golden in GoldenWriter::all().filter(|it| it.has_directory(FENCED)) {
         let mut machine = golden.machine();
         machine.disk = golden.disk(FENCED);
-        // This replica does not read `cluster.json`, so only its directory can have the reason.
+        // This replica does not read the owner file, so only its directory can have the reason.
         let config = Config {
             read_only: true,
             ..golden.config(&machine)

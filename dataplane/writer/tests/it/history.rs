@@ -688,7 +688,7 @@ async fn failed_request_is_never_a_loss() {
         (Fault::FailBefore, 1),
         (Fault::Hang, 32),
     ] {
-        // The first requests may be for cluster.json.
+        // The first requests may be for the owner file.
         for offset in 0..3 {
             let passing = (0..offset).map(|_| Fault::Delay(Duration::ZERO));
             let faults = passing.chain(std::iter::repeat_n(fault.clone(), 4));

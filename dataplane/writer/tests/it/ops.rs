@@ -264,7 +264,7 @@ async fn uploads_and_their_failures_are_counted() {
     // The 2 extra bytes are the protobuf tag and length.
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
     assert!(shipped["chunks_shipped_stored_bytes_total"] > 256.0);
-    // The puts are cluster.json, the key object and the chunk.
+    // The puts are the owner file, the key object and the chunk.
     assert_eq!(
         shipped["store_calls_total{operation=\"put\",result=\"ok\"}"],
         3.0

@@ -9,7 +9,7 @@ use pyramid_runtime::SystemEntropy;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
-use pyramid_storage::{MemoryStore, cluster_file};
+use pyramid_storage::{MemoryStore, owner_file};
 use pyramid_wal::disk::Disk as _;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::replica;
@@ -32,21 +32,21 @@ const FAST_START_MAX: Duration = Duration::from_secs(5);
 /// Flags that make unreferenced objects eligible for deletion within seconds.
 const SHORT_AGES: [&str; 4] = ["--chunk-url-lifetime", "1s", "--orphan-age", "1s"];
 
-const RESTORE: [&str; 1] = ["--restore-cluster-file"];
+const RESTORE: [&str; 1] = ["--restore-owner-file"];
 
 /// How the message of each refused volume ends.
 const ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what the object \
     store has, and `pyramid replica continue-from` keeps what a Writer with only one replica has, \
     once that runs with --read-only";
 
-fn cluster_file_of(store: &MemoryStore) -> Bytes {
-    let key = names().cluster_file();
+fn owner_file_of(store: &MemoryStore) -> Bytes {
+    let key = names().owner_file(0);
     let found = store.objects().into_iter().find(|(found, _)| *found == key);
-    found.expect("cluster.json").1
+    found.expect("the owner file").1
 }
 
 async fn incarnation(store: &MemoryStore) -> String {
-    let (file, _) = cluster_file::read(store, &names()).await.unwrap();
+    let (file, _) = owner_file::read(store, &names(), 0).await.unwrap();
     format!("{:032x}", u128::from_be_bytes(file.incarnation))
 }
 
@@ -94,7 +94,7 @@ fn in_use_failure() -> (u8, String) {
         "use the object store: another Writer uses these objects, according to {}, or this volume \
          was restored from a backup, so it is refused from now on; use that Writer if there is \
          one, or stop it permanently and {ADVICE}",
-        names().cluster_file()
+        names().owner_file(0)
     );
     (83, text)
 }
@@ -105,7 +105,7 @@ fn superseded_failure() -> (u8, String) {
         "use the object store: another Writer has used these objects since this volume did, \
          according to {}, so the volume lacks the newer data; restore the newer volume, or \
          {ADVICE}",
-        names().cluster_file()
+        names().owner_file(0)
     );
     (83, text)
 }
@@ -143,7 +143,7 @@ async fn bootstrap_refuses_a_prefix_that_holds_a_cluster() {
         );
         assert!(refusal.message.starts_with(&start), "{refusal:?}");
         // The chunks alone count too.
-        machine.store.lose(&names().cluster_file());
+        machine.store.lose(&names().owner_file(0));
     }
     assert_eq!(other.get_info().await.data_state(), DataState::Empty);
     other.stop().await;
@@ -221,11 +221,11 @@ async fn concurrent_bootstrap_loses_to_the_running_writer() {
     let first = Machine::with_store(TASKS, &store);
     let second = Machine::with_store(TASKS, &store);
     let mut writer = bootstrap_with_record(&first).await;
-    let file = cluster_file_of(&store);
-    // Bootstrap the same cluster again, while the store holds only cluster.json.
+    let file = owner_file_of(&store);
+    // Bootstrap the same cluster again, while the store holds only the owner file.
     write_identity(&second);
     assert_eq!(failure(try_start(&second).await), in_use_failure());
-    assert_eq!(cluster_file_of(&store), file);
+    assert_eq!(owner_file_of(&store), file);
     writer.seal("a").await;
     assert_eq!(writer.values("a", 0).await, [(0, "0".to_owned())]);
     writer.stop().await;
@@ -307,9 +307,9 @@ async fn challenge_gets_a_response_over_a_slow_network() {
 #[tokio::test(start_paused = true)]
 async fn challenge_gets_a_response_while_the_log_is_slow() {
     let (machine, mut writer) = with_shipped_record(TASKS).await;
-    // The store monitor reads cluster.json every 5 s.
+    // The store monitor reads the owner file every 5 s.
     let calls = machine.store.calls();
-    wait_until("a read of cluster.json", async || {
+    wait_until("a read of the owner file", async || {
         machine.store.calls() > calls
     })
     .await;
@@ -436,7 +436,7 @@ async fn killed_writer_waits_only_when_moved_to_another_machine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_response_to_cluster_file_write_is_tolerated() {
+async fn lost_response_to_owner_file_write_is_tolerated() {
     // The three writes are the challenge, the new incarnation, and the release on shutdown.
     for changes_before in 0..3 {
         let machine = moved_after_kill(TASKS).await;
@@ -476,15 +476,15 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_cluster_file_is_restored_only_on_request() {
+async fn lost_owner_file_is_restored_only_on_request() {
     let (machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.append("a", &["1"]).await;
     writer.stop().await;
-    machine.store.lose(&names().cluster_file());
+    machine.store.lose(&names().owner_file(0));
     let writer = machine.start(&[]).await;
     wait_for_error(
         &writer,
-        "start every replica once with --restore-cluster-file",
+        "start every replica once with --restore-owner-file",
     )
     .await;
     writer.stop().await;
@@ -498,17 +498,17 @@ async fn lost_cluster_file_is_restored_only_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outdated_cluster_file_must_be_deleted_to_be_restored() {
+async fn outdated_owner_file_must_be_deleted_to_be_restored() {
     let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;
-    let key = names().cluster_file();
-    let outdated = cluster_file_of(&machine.store);
+    let key = names().owner_file(0);
+    let outdated = owner_file_of(&machine.store);
     machine.start(&[]).await.stop().await;
     machine.store.tamper(&key, outdated.clone());
     let writer = machine.start(&RESTORE).await;
     wait_for_error(&writer, "delete any older one").await;
     writer.stop().await;
-    assert_eq!(cluster_file_of(&machine.store), outdated);
+    assert_eq!(owner_file_of(&machine.store), outdated);
 
     machine.store.lose(&key);
     let mut writer = machine.start(&RESTORE).await;
@@ -517,7 +517,7 @@ async fn outdated_cluster_file_must_be_deleted_to_be_restored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restoring_the_cluster_file_never_shortens_the_history() {
+async fn restoring_the_owner_file_never_shortens_the_history() {
     let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
     let backup = machine.disk.after_kill();
     let copy = machine.copy();
@@ -531,7 +531,7 @@ async fn restoring_the_cluster_file_never_shortens_the_history() {
     machine.disk = backup;
     for is_file_lost in [false, true] {
         if is_file_lost {
-            machine.store.lose(&names().cluster_file());
+            machine.store.lose(&names().owner_file(0));
         }
         let objects = machine.store.objects();
         let (code, text) = failure(try_start_with(&machine, &RESTORE).await);
@@ -544,12 +544,12 @@ async fn restoring_the_cluster_file_never_shortens_the_history() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_or_outdated_cluster_file_hides_no_rollback() {
+async fn missing_or_outdated_owner_file_hides_no_rollback() {
     for is_outdated in [false, true] {
         let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
         writer.stop().await;
-        let key = names().cluster_file();
-        let outdated = cluster_file_of(&machine.store);
+        let key = names().owner_file(0);
+        let outdated = owner_file_of(&machine.store);
         let mut writer = machine.start(&[]).await;
         let backup = machine.disk.after_kill();
         writer.append("a", &["1"]).await;
@@ -557,7 +557,7 @@ async fn missing_or_outdated_cluster_file_hides_no_rollback() {
         writer.stop().await;
 
         machine.disk = backup;
-        let current = cluster_file_of(&machine.store);
+        let current = owner_file_of(&machine.store);
         machine.store.lose(&key);
         if is_outdated {
             machine.store.tamper(&key, outdated);
@@ -577,7 +577,7 @@ async fn missing_or_outdated_cluster_file_hides_no_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_cluster_file_hides_no_other_history() {
+async fn lost_owner_file_hides_no_other_history() {
     for flags in [&[][..], &RESTORE[..]] {
         let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
         sleep(Duration::from_secs(5)).await;
@@ -594,7 +594,7 @@ async fn lost_cluster_file_hides_no_other_history() {
         sleep(Duration::from_secs(5)).await;
         writer.append("a", &["damaged"]).await;
         writer.stop().await;
-        machine.store.lose(&names().cluster_file());
+        machine.store.lose(&names().owner_file(0));
 
         // Damage neither hides the other history nor refuses the volume that has written it.
         let keys = machine.store.objects().into_iter().map(|(key, _)| key);
@@ -619,7 +619,7 @@ async fn lost_cluster_file_hides_no_other_history() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreadable_cluster_file_hides_no_rollback() {
+async fn unreadable_owner_file_hides_no_rollback() {
     for fault in [None, Some(Fault::FailBefore), Some(Fault::Hang)] {
         let (mut machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
         let backup = machine.disk.after_kill();
@@ -636,7 +636,7 @@ async fn unreadable_cluster_file_hides_no_rollback() {
         } else {
             machine
                 .store
-                .tamper(&names().cluster_file(), Bytes::from_static(b"{"));
+                .tamper(&names().owner_file(0), Bytes::from_static(b"{"));
         }
         let (code, text) = failure(try_start(&machine).await);
         assert!(
@@ -647,11 +647,11 @@ async fn unreadable_cluster_file_hides_no_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restoring_the_cluster_file_evicts_no_running_writer() {
+async fn restoring_the_owner_file_evicts_no_running_writer() {
     let (machine, mut writer) = with_shipped_record(ARCHIVING_TASKS).await;
     sleep(Duration::from_secs(5)).await;
     let copy = machine.copy();
-    machine.store.lose(&names().cluster_file());
+    machine.store.lose(&names().owner_file(0));
     assert_eq!(
         failure(try_start_with(&copy, &RESTORE).await),
         in_use_failure()
@@ -659,7 +659,7 @@ async fn restoring_the_cluster_file_evicts_no_running_writer() {
     writer.ship("a", "1").await;
     writer.stop().await;
 
-    machine.store.lose(&names().cluster_file());
+    machine.store.lose(&names().owner_file(0));
     assert_eq!(
         failure(try_start_with(&copy, &RESTORE).await),
         in_use_failure()
@@ -900,12 +900,12 @@ async fn pending_challenge_is_not_reported_as_store_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_cluster_file_is_reported_until_restored() {
+async fn missing_owner_file_is_reported_until_restored() {
     let (machine, mut writer) = with_shipped_record(TASKS).await;
-    let key = names().cluster_file();
-    let file = cluster_file_of(&machine.store);
+    let key = names().owner_file(0);
+    let file = owner_file_of(&machine.store);
     machine.store.lose(&key);
-    let missing = "the object store has no cluster.json";
+    let missing = "the object store has no owner file";
     wait_for_error(&writer, missing).await;
     // Chunks are still shipped.
     writer.ship("a", "1").await;
@@ -920,7 +920,7 @@ async fn missing_cluster_file_is_reported_until_restored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_deletion_stops_when_cluster_file_is_gone() {
+async fn long_deletion_stops_when_owner_file_is_gone() {
     const CHUNKS: usize = 50;
     let (machine, mut writer) = Machine::with_stream_a(
         &[StoreMonitor, Archiver, Shipper, Cleaner, Checkpointer],
@@ -945,8 +945,8 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
     }
     writer.delete_stream("a").await;
     wait_until("the first deletions", async || left() < CHUNKS).await;
-    let key = names().cluster_file();
-    let file = cluster_file_of(&machine.store);
+    let key = names().owner_file(0);
+    let file = owner_file_of(&machine.store);
     machine.store.lose(&key);
     sleep(Duration::from_secs(100)).await;
     assert!(left() > 0, "the chunks may belong to another Writer");
@@ -957,10 +957,10 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
+async fn invalid_owner_file_is_untouched_and_blocks_shipping() {
     let (machine, writer) = with_shipped_record(Task::ALL).await;
     writer.stop().await;
-    let key = names().cluster_file();
+    let key = names().owner_file(0);
     let cluster_id = names().cluster_id().to_string();
     let other_id = "0a".repeat(16);
     let changes = [
@@ -968,7 +968,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         (&*cluster_id, &*other_id),
     ];
     for (next, (own, other)) in (1..).zip(changes) {
-        let good = cluster_file_of(&machine.store);
+        let good = owner_file_of(&machine.store);
         let text = std::str::from_utf8(&good).unwrap();
         let bad = text.replace(own, other);
         assert_ne!(bad, text);
@@ -977,7 +977,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["x"]).await;
         writer.seal_only("a").await;
-        wait_for_error(&writer, "is not a format 1 cluster file for this cluster").await;
+        wait_for_error(&writer, "is not a format 1 owner file for this cluster").await;
         assert_eq!(machine.store.objects(), objects);
         assert_eq!(writer.info("a").await.shipped_offset, next);
         machine.store.tamper(&key, good.clone());
@@ -989,29 +989,29 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
 /// What a newer version may write in place of `"format":1`.
 const NEWER_FORMATS: [&str; 2] = ["\"format\":2", "\"more\":1,\"format\":1"];
 
-/// Rewrites `cluster.json` as a newer version would, and returns the previous content.
+/// Rewrites the owner file as a newer version would, and returns the previous content.
 pub(crate) fn write_newer_file(store: &MemoryStore, format: &str) -> Bytes {
-    let own = cluster_file_of(store);
+    let own = owner_file_of(store);
     let newer = std::str::from_utf8(&own)
         .unwrap()
         .replace("\"format\":1", format);
-    store.tamper(&names().cluster_file(), newer.into());
+    store.tamper(&names().owner_file(0), newer.into());
     own
 }
 
-/// Returns the failure of a Writer whose `cluster.json` a newer version has written.
+/// Returns the failure of a Writer whose owner file a newer version has written.
 pub(crate) fn newer_version_failure() -> (u8, String) {
     let text = format!(
         "use the object store: {} was written by a newer version, which may have assigned these \
          objects to a new Writer; use that Writer if there is one, or start the newer version on \
          this volume",
-        names().cluster_file()
+        names().owner_file(0)
     );
     (84, text)
 }
 
 #[tokio::test(start_paused = true)]
-async fn newer_cluster_file_refuses_a_start() {
+async fn newer_owner_file_refuses_a_start() {
     for format in NEWER_FORMATS {
         let (machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
         writer.stop().await;
@@ -1029,7 +1029,7 @@ async fn newer_cluster_file_refuses_a_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn newer_cluster_file_fences_until_it_can_be_read() {
+async fn newer_owner_file_fences_until_it_can_be_read() {
     for format in NEWER_FORMATS {
         let (machine, writer) = with_shipped_record(TASKS).await;
         let own = write_newer_file(&machine.store, format);
@@ -1048,7 +1048,7 @@ async fn newer_cluster_file_fences_until_it_can_be_read() {
         );
 
         // This is what an upgraded Writer finds if the objects are still its own.
-        machine.store.tamper(&names().cluster_file(), own);
+        machine.store.tamper(&names().owner_file(0), own);
         let mut writer = machine.start(&[]).await;
         writer.ship("a", "1").await;
         writer.stop().await;
@@ -1060,7 +1060,7 @@ async fn bit_flips_in_transit_are_not_mistaken_for_a_newer_version() {
     let machine = Machine::new(TASKS);
     bootstrap_with_record(&machine).await.stop().await;
     // The flips turn the format 1 into 3 and 5.
-    let format_bit = u64::try_from((cluster_file_of(&machine.store).len() - 2) * 8).unwrap();
+    let format_bit = u64::try_from((owner_file_of(&machine.store).len() - 2) * 8).unwrap();
     for bit in [format_bit + 1, format_bit + 2] {
         machine
             .store
@@ -1078,7 +1078,7 @@ async fn wrong_empty_bucket_stays_empty() {
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
     let mut writer = machine.start(&[]).await;
-    wait_for_error(&writer, "the object store has no cluster.json").await;
+    wait_for_error(&writer, "the object store has no owner file").await;
     writer.append("a", &["1"]).await;
     writer.seal_only("a").await;
     writer.stop().await;
@@ -1098,7 +1098,7 @@ async fn wrong_bucket_is_not_adopted_before_the_first_chunk() {
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
     let mut writer = machine.start(&[]).await;
     writer.append("a", &["1"]).await;
-    wait_for_error(&writer, "the object store has no cluster.json").await;
+    wait_for_error(&writer, "the object store has no owner file").await;
     writer.stop().await;
     assert_eq!(machine.store.objects(), []);
 
@@ -1112,7 +1112,7 @@ async fn wrong_bucket_is_not_adopted_before_the_first_chunk() {
 async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     let machine = Machine::new(TASKS);
     bootstrap_with_record(&machine).await.stop().await;
-    let file = cluster_file_of(&machine.store);
+    let file = owner_file_of(&machine.store);
     let own = incarnation(&machine.store).await;
     let start = file
         .windows(32)

@@ -271,7 +271,7 @@ async fn read_of_unavailable_records_reports_the_reason() {
             expect_refusal(&items).reason(),
             expect_refusal(&items).retry
         ),
-        (Reason::EpochAhead, false)
+        (Reason::EpochUnknown, false)
     );
     assert_eq!(
         expect_refusal(&writer.read(read("missing", 0)).await).reason(),

@@ -1,16 +1,23 @@
 //! Tests of recovering a Writer from its bucket.
 
+mod abandoned;
 mod archive;
+mod archived_reads;
 mod commit_check;
 mod compression;
 mod cursors;
+mod downloads;
+mod drain;
 mod duration;
 mod end;
+mod histories;
 mod keys;
 mod losses;
 mod outcomes;
+mod owners;
 mod prefix;
 mod refused;
+mod siblings;
 mod uploads;
 mod verify;
 mod window;
@@ -19,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-use bytes::Bytes;
+use pyramid_protocol::epoch::{EPOCHS_PER_NUMBER, number};
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{DataState, Reason};
@@ -34,13 +41,14 @@ use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{
     Error as StoreError, FaultRates, Listing, StoreLayer, StoreRequest,
 };
+use pyramid_storage::owner_file::{self, Successor};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore, StreamKey};
 use pyramid_wal::disk::sim::SimDisk;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::recover::{
-    Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
-    VerifyOptions,
+    AbandonedEpoch, Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport,
+    RecoverySource, VerifyOptions,
 };
 use pyramid_writer::replica;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Shipper, StoreMonitor};
@@ -67,7 +75,10 @@ const DEFAULT: Options = Options {
     allow_loss: false,
     from_chunks: false,
     release_streams: false,
+    declared_epoch: None,
     until_ms: None,
+    drain: None,
+    epoch: None,
 };
 pub(crate) const TAKE_OVER: Options = Options {
     take_over: true,
@@ -118,12 +129,13 @@ async fn recover_from(
     store: Arc<dyn ObjectStore>,
     options: Options,
 ) -> Result<RecoveryReport, Error> {
+    run(machine, open(machine, store, options).await?).await
+}
+
+async fn run(machine: &Machine, recovery: Recovery) -> Result<RecoveryReport, Error> {
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
-    open(machine, store, options)
-        .await?
-        .run(&mut directory, &wal)
-        .await
+    Box::pin(recovery.run(&mut directory, &wal)).await
 }
 
 pub(crate) async fn recover(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
@@ -163,6 +175,23 @@ fn stream_summaries(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
         (stream.name.as_str(), first, next, missing.collect())
     });
     streams.collect()
+}
+
+/// Returns the epoch, the stream and the offsets of all abandoned records.
+fn abandoned_ranges(epochs: &[AbandonedEpoch]) -> Vec<(u64, &str, u64, u64)> {
+    let ranges = epochs
+        .iter()
+        .flat_map(|AbandonedEpoch { epoch, streams, .. }| {
+            streams.iter().map(|it| {
+                (
+                    *epoch,
+                    it.name.as_str(),
+                    it.offsets.start.get(),
+                    it.offsets.end.get(),
+                )
+            })
+        });
+    ranges.collect()
 }
 
 /// Returns all snapshots, oldest first.
@@ -292,7 +321,7 @@ async fn assert_serves(machine: &Machine, expected: &[&str]) {
 
 /// Returns the safe offset if a read at this position is refused, or `None` if the position is
 /// valid.
-async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64> {
+async fn safe_offset(writer: &mut Writer, epoch: u64, offset: u64) -> Option<u64> {
     let position = pb::ReadRequest {
         epoch: Some(epoch),
         ..read("a", offset)
@@ -342,8 +371,8 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
     );
     assert_eq!(
         (
-            report.epoch,
-            report.is_complete(),
+            number(report.epoch),
+            report.has_no_known_loss(),
             report.snapshot.is_some()
         ),
         (1, true, true)
@@ -358,7 +387,7 @@ async fn archived_data_is_recovered_and_readers_detect_the_loss() {
     assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
     assert_eq!(safe_offset(&mut writer, 0, 3).await, None);
     assert_eq!(safe_offset(&mut writer, 0, 4).await, Some(3));
-    assert_eq!(writer.info("a").await.epoch, 1);
+    assert_eq!(writer.info("a").await.epoch, report.epoch);
     // A bootstrap returns the existing member, whose id no earlier log has used.
     assert_ne!(writer.bootstrap(CLUSTER).await.unwrap(), 1);
     writer.ship("a", "new").await;
@@ -386,10 +415,10 @@ async fn only_skips_of_surviving_records_apply_after_a_recovery() {
     archived(&writer, &machine.store).await;
     writer.append("a", &["lost"]).await;
     assert_eq!(assigned_skips(&mut writer).await, [at(0, 0), at(0, 1)]);
-    for epoch in [1, 2] {
+    for _ in 0..2 {
         machine.kill(writer).await;
         machine = replacement_machine(&machine);
-        recover(&machine, DEFAULT).await.unwrap();
+        let epoch = recover(&machine, DEFAULT).await.unwrap().epoch;
         writer = machine.start(&FLAGS).await;
         assert_eq!(
             writer.append("a", &["innocent"]).await.first_offset,
@@ -403,7 +432,7 @@ async fn only_skips_of_surviving_records_apply_after_a_recovery() {
 #[tokio::test(start_paused = true)]
 async fn condition_holds_only_at_a_position_that_survived() {
     let machine = replacement_machine(&killed_after_snapshot().await);
-    recover(&machine, DEFAULT).await.unwrap();
+    let recovered = recover(&machine, DEFAULT).await.unwrap();
     let mut writer = machine.start(&FLAGS).await;
     let stream_id = writer.info("a").await.stream_id;
     let at = |epoch, offset| pb::Position {
@@ -415,7 +444,7 @@ async fn condition_holds_only_at_a_position_that_survived() {
     session.append(conditional(&["x"], at(0, 4))).await.unwrap();
     assert_eq!(
         wait_for(session.append(conditional(&["x"], at(0, 4))).await),
-        at(1, 5)
+        at(recovered.epoch, 5)
     );
     drop(session);
     let lost = writer
@@ -449,7 +478,7 @@ async fn recovered_writer_can_be_recovered_again() {
         let machine = replacement_machine(&machine);
         let report = recover(&machine, options).await.unwrap();
         assert_eq!(
-            (report.epoch, stream_summaries(&report)),
+            (number(report.epoch), stream_summaries(&report)),
             (epoch, vec![("a", 0, 5, vec![])])
         );
         let mut writer = machine.start(&FLAGS).await;
@@ -463,7 +492,7 @@ async fn recovered_writer_can_be_recovered_again() {
                 .await
                 .is_some_and(|safe| safe <= 4)
         );
-        assert_eq!(safe_offset(&mut writer, epoch, 5).await, None);
+        assert_eq!(safe_offset(&mut writer, report.epoch, 5).await, None);
         writer.stop().await;
     }
 }
@@ -510,9 +539,12 @@ async fn failed_recovery_changes_no_object() {
         "{text}"
     );
     let next = replacement_machine(&machine);
-    machine.store.lose(&names().cluster_file());
+    machine.store.lose(&names().owner_file(0));
     let text = refusal(&next, DEFAULT).await;
-    assert!(text.contains("cluster.json is missing"), "{text}");
+    assert!(
+        text.contains(&format!("{} is missing", names().owner_file(0))),
+        "{text}"
+    );
     recover(&next, TAKE_OVER).await.unwrap();
 }
 
@@ -535,7 +567,7 @@ async fn running_writer_is_fenced_only_with_takeover() {
     );
     assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 5, vec![])]);
     // The old epoch is over, so no flag brings the old Writer back.
-    let config = machine.dir.config(&["--restore-cluster-file"]);
+    let config = machine.dir.config(&["--restore-owner-file"]);
     let refused = machine
         .try_start(config)
         .await
@@ -545,25 +577,17 @@ async fn running_writer_is_fenced_only_with_takeover() {
     assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
 }
 
-/// Changes `cluster.json` as a recovery does.
-fn fence(store: &MemoryStore) {
-    let file = names().cluster_file();
-    let found = store
-        .objects()
-        .into_iter()
-        .find(|(key, _)| *key == file)
-        .unwrap()
-        .1;
-    let text = String::from_utf8(found.to_vec())
-        .unwrap()
-        .replace("\"epoch\":0", "\"epoch\":1");
-    let (before, after) = text.split_once("\"incarnation\":\"").unwrap();
-    let other = format!(
-        "{before}\"incarnation\":\"{}{}",
-        "7".repeat(32),
-        &after[32..]
-    );
-    store.tamper(&file, Bytes::from(other));
+/// Changes the owner file as a recovery does.
+async fn fence(store: &MemoryStore) {
+    let (mut file, version) = owner_file::read(store, &names(), 0).await.unwrap();
+    file.incarnation = [0x77; 16];
+    file.successor = Some(Successor {
+        epoch: EPOCHS_PER_NUMBER,
+        continues: true,
+    });
+    owner_file::replace(store, &names(), &file, &version)
+        .await
+        .unwrap();
 }
 
 /// The recovery may have listed the objects before the chunk was stored.
@@ -573,7 +597,7 @@ async fn fenced_writer_commits_no_more_chunks() {
     let mut writer = ship_past_snapshot(&machine).await;
     let shipped = writer.seal("a").await.shipped_offset;
     writer.append("a", &["late"]).await;
-    fence(&machine.store);
+    fence(&machine.store).await;
     writer.seal_only("a").await;
     let request = pb::GetStreamRequest {
         stream: "a".to_owned(),
@@ -605,15 +629,11 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
     let first = replacement_machine(&machine);
     let second = replacement_machine(&machine);
     let has_fenced = async || {
-        let file = names().cluster_file();
-        let found = machine
-            .store
-            .objects()
-            .into_iter()
-            .find(|(key, _)| *key == file)
+        owner_file::list(&*machine.store, &names())
+            .await
             .unwrap()
-            .1;
-        String::from_utf8_lossy(&found).contains("\"epoch\":1")
+            .len()
+            == 2
     };
     let mut suspended = Box::pin(recover(&first, TAKE_OVER));
     tokio::select! {
@@ -621,7 +641,7 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
         () = wait_until("the first claim", has_fenced) => {}
         report = &mut suspended => panic!("the first recovery finished early: {report:?}"),
     }
-    assert_eq!(recover(&second, DEFAULT).await.unwrap().epoch, 2);
+    assert_eq!(number(recover(&second, DEFAULT).await.unwrap().epoch), 2);
     let objects = machine.store.objects();
     let overtaken = suspended.await;
     assert!(
@@ -711,10 +731,14 @@ async fn plan_matches_recovery_and_changes_nothing() {
     assert_eq!(machine.store.changes(), changes);
     assert_eq!((verified.findings, verified.chunks_read), (vec![], 3));
     machine.kill(writer).await;
+    let recovered = recover(&replacement_machine(&machine), DEFAULT)
+        .await
+        .unwrap();
     assert_eq!(
-        recover(&replacement_machine(&machine), DEFAULT)
-            .await
-            .unwrap(),
+        RecoveryReport {
+            epoch: 0,
+            ..recovered
+        },
         planned
     );
 }
@@ -782,6 +806,20 @@ async fn recovery_repeats_what_the_log_committed_after_the_snapshot() {
         Some((3, "3".to_owned()))
     );
     writer.stop().await;
+
+    // The caller's objects own the streams until the Writer has run elsewhere.
+    let in_place = Options {
+        release_streams: true,
+        declared_epoch: Some(0),
+        ..TAKE_OVER
+    };
+    let first = with_copy_of_store(&machine);
+    recover(&first, in_place).await.unwrap();
+    let second = with_copy_of_store(&first);
+    recover(&second, in_place).await.unwrap();
+    let are_released =
+        [&first, &second].map(|it| state(it).streams().any(|it| it.object.uid == RECOVERED_UID));
+    assert_eq!(are_released, [false, true]);
 
     // The chunks alone show no deletion and no owner.
     let next = with_copy_of_store(&machine);
@@ -976,7 +1014,7 @@ struct RecoveryFaults {
     /// Whether the request during which the process is killed takes effect.
     last_call_applies: bool,
     killed: Notify,
-    /// The number of stale listings, which omit the objects in `unlisted`.
+    /// The number of listings that omit an object in `unlisted`.
     stale_listings: AtomicU32,
     unlisted: Vec<ObjectKey>,
 }
@@ -987,10 +1025,14 @@ impl StoreLayer for RecoveryFaults {
     }
 
     fn after_list(&self, listing: &mut Listing) {
-        if self
-            .stale_listings
-            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
-            .is_ok()
+        if listing
+            .objects
+            .iter()
+            .any(|it| self.unlisted.contains(&it.key))
+            && self
+                .stale_listings
+                .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+                .is_ok()
         {
             listing
                 .objects
@@ -1057,7 +1099,7 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
                 .filter(|it| !now.contains(it))
                 .map(|(key, _)| key);
             assert!(
-                changed.all(|key| *key == names().cluster_file()),
+                changed.all(|key| *key == names().owner_file(0)),
                 "call {calls}"
             );
             if is_done || calls % 8 == 0 {
@@ -1082,7 +1124,7 @@ async fn stale_listing_is_repeated() {
     let [.., middle, newest] = &archive[..] else {
         panic!("{archive:?}")
     };
-    for (unlisted, stale_listings) in [(&chunk, u32::MAX), (middle, 8), (newest, 4)] {
+    for (unlisted, stale_listings) in [(&chunk, u32::MAX), (middle, 5), (newest, 3)] {
         let machine = with_copy_of_store(&machine);
         let store = RecoveryFaults {
             store: Arc::clone(&machine.store),
@@ -1162,7 +1204,7 @@ async fn thousand_streams_are_rebuilt_from_their_chunks() {
     let report = recover(&machine, FROM_CHUNKS).await.unwrap();
     let calls = machine.store.calls() - before;
     assert_eq!(report.streams.len(), 1_000);
-    assert!(report.is_complete());
+    assert!(report.has_no_known_loss());
     assert!(
         report
             .streams

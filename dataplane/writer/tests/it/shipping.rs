@@ -18,7 +18,7 @@ use pyramid_storage::object_store::{
 };
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
-    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
+    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, owner_file,
 };
 use pyramid_wal::disk::Disk;
 use pyramid_wal::disk::sim::SimDisk;
@@ -102,7 +102,7 @@ impl StoreLayer for PutRecorder {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_file_then_key_object_then_chunks_are_stored() {
+async fn owner_file_then_key_object_then_chunks_are_stored() {
     let machine = Machine::new(&[Archiver, Shipper]);
     let store = Arc::new(PutRecorder::default());
     let of_replica = Arc::clone(&store);
@@ -118,7 +118,7 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
     }
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
     let mut puts = store.puts.lock().unwrap().clone();
-    assert_eq!(puts[0], names.cluster_file().to_string());
+    assert_eq!(puts[0], names.owner_file(0).to_string());
     puts.retain(|key| !key.starts_with(&names.archive_prefix()));
     assert_eq!(puts.len(), 5, "{puts:?}");
     let id = StreamId::new(stream_id).unwrap();
@@ -132,7 +132,7 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
         .map(|chunk| (chunk.stream_id, chunk.base_offset.get()))
         .collect();
     assert_eq!(chunks, [(id, 0), (id, 2), (id, 4)]);
-    let file = cluster_file::read(&store.store, &names).await.unwrap();
+    let file = owner_file::read(&store.store, &names, 0).await.unwrap();
     assert_eq!(file.0.cluster_id, names.cluster_id());
     writer.stop().await;
 }

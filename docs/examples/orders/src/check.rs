@@ -51,7 +51,7 @@ fn stream(row: &Row<'_>) -> rusqlite::Result<StreamSummary> {
         "last_offset": last,
         "position": {
             "stream_id": row.get::<_, u64>(1)?,
-            "epoch": row.get::<_, u32>(2)?,
+            "epoch": row.get::<_, i64>(2)?,
             "offset": row.get::<_, u64>(3)?,
         },
     });

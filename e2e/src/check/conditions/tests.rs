@@ -155,6 +155,22 @@ fn conflict_on_a_later_key_counts_even_if_it_is_lost() {
 }
 
 #[test]
+fn position_must_be_from_the_same_history() {
+    let history = |position_epoch| {
+        let mut append = since(0, &[A1], &[Outcome::Appended(0)]);
+        append.unchanged_since.as_mut().unwrap().epoch = position_epoch;
+        let second = Epoch {
+            number: 5,
+            ..epoch(vec![append], contents(&[A1], &[]))
+        };
+        [Epoch::default(), second]
+    };
+    assert_violates(&history(5), &[]);
+    assert_violates(&history(4), &[Rule::Condition]);
+    assert_violates(&history(6), &[Rule::Condition]);
+}
+
+#[test]
 fn position_must_survive_the_recovery() {
     let history = |position| {
         let first = epoch(vec![plain(A1, 0), plain(A2, 1)], contents(&[A1, A2], &[]));

@@ -712,8 +712,9 @@ pub(crate) async fn last_survivor_continues(cluster: &Cluster) -> anyhow::Result
             .await?;
         writer.wait_healthy(3).await?;
         let now = writer.status().await?.epoch;
+        let number = |epoch: i64| pyramid_protocol::epoch::number(epoch.unsigned_abs());
         ensure!(
-            now == epoch.map(|epoch| epoch + 1),
+            now.map(number) == epoch.map(|epoch| number(epoch) + 1),
             "epoch {now:?} after {epoch:?}"
         );
     }

@@ -1,23 +1,19 @@
 //! Scales a slow consumer with PostgreSQL over shards and Pods.
-//!
-//! The cluster has no images of PostgreSQL or Python, so the Pods mount those of this machine.
 
-use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::{DEADLINE, log_line};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
+use super::host_programs::{Database, HostPrograms};
 use super::replicas::ReplicatedWriter;
 use super::shop::{Shop, TIMEOUT_FLAG, example};
 
 /// The handler, which takes 20 ms per record, and the clients of its pusher.
 const SCRIPT: &str = include_str!("shards.py");
-const MIGRATION: &str = include_str!("../../../../dataplane/cli/src/sql/postgresql.sql");
 /// The records per second of one shard, at most.
 const SHARD_RATE: u64 = 50;
 /// The number of keys in the script. Record `n` has the key `customer-{n % KEYS}`.
@@ -31,18 +27,13 @@ const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 const CONSUMER: &str = "deployment/consumer";
 
 /// The table of orders has no unique key, so that a duplicate is stored and found.
-const POSTGRESQL_SCRIPT: &str = "set -e
-PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
-initdb --auth=trust --username=orders --no-locale --encoding=UTF8 --no-sync --pgdata /data/db
-echo 'host all all all trust' >>/data/db/pg_hba.conf
-postgres --single -D /data/db postgres <<SQL
-CREATE TABLE orders (id bigserial, key text NOT NULL, number bigint NOT NULL)
-SQL
-exec postgres -D /data/db -F -h '*' -c max_connections=200 -c unix_socket_directories=";
+const SCHEMA: &str =
+    "CREATE TABLE orders (id bigserial, key text NOT NULL, number bigint NOT NULL)";
 
 /// The consumer, its database and its stream.
 struct ShardedShop<'a> {
     shop: Shop<'a>,
+    database: Database<'a>,
     /// The path of Python with psycopg, both here and in the Pods.
     python: String,
     /// The number of records in the stream.
@@ -106,61 +97,28 @@ pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> a
 impl<'a> ShardedShop<'a> {
     /// Starts the database and one Pod of the consumer, without shards.
     async fn open(cluster: &'a Cluster) -> anyhow::Result<Self> {
-        let print = "import os, sys; print(os.path.realpath(sys.prefix), sys.base_prefix)";
-        let prefixes = cluster
-            .shell(&format!(".tools/python/bin/python -c '{print}'"))
-            .await?;
-        let (venv, base) = prefixes
-            .trim()
-            .split_once(' ')
-            .context("Python printed no prefixes")?;
-        ensure!(
-            Path::new("/usr/lib/postgresql").exists(),
-            "PostgreSQL is missing; on Debian: apt-get install postgresql"
-        );
-        let paths = BTreeSet::from(["/bin", "/etc/passwd", "/lib", "/lib64", "/usr", venv, base]);
-        let paths: Vec<_> = paths
-            .into_iter()
-            .filter(|path| Path::new(path).exists())
-            .collect();
-
+        let programs = HostPrograms::find(cluster).await?;
         let shop = Shop::new(cluster, "shards").await?;
         shop.apply_examples(&["stream"]).await?;
         let spec = "  target: {protocol: HTTP, port: 8081}\n  \
                     delivery: {mode: Exclusive, maxPushRecords: 20}\n";
         shop.apply(&(example("subscription")? + spec)).await?;
         shop.wait_subscribed().await?;
-        let service = json!({
-            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "postgresql"},
-            "spec": {"selector": {"app": "postgresql"}, "ports": [{"port": 5432}]},
-        });
-        shop.apply(&service.to_string()).await?;
-        let database = json!({
-            "command": ["/bin/sh", "-c", POSTGRESQL_SCRIPT],
-            "securityContext": {"runAsUser": 65534, "runAsGroup": 65534},
-            "readinessProbe": {"tcpSocket": {"port": 5432}, "periodSeconds": 1},
-        });
-        shop.apply(&deployment("postgresql", &json!({}), database, &paths))
-            .await?;
-        shop.kubectl(&["rollout", "status", "deployment/postgresql", TIMEOUT_FLAG])
-            .await?;
-
-        let python = format!("{venv}/bin/python");
+        let database = Database::start(&shop, &programs, SCHEMA).await?;
         let consumer = json!({
-            "command": [python, "-c", SCRIPT, "serve"],
+            "command": [programs.python, "-c", SCRIPT, "serve"],
             "securityContext": {"runAsUser": 0},
             "env": [{"name": "DATABASE_URL", "value": "postgresql://orders@postgresql/postgres"}],
         });
         let annotations = json!({"pyramid.dev/subscriptions": "orders-projector"});
-        shop.apply(&deployment("consumer", &annotations, consumer, &paths))
+        shop.apply(&programs.deployment("consumer", &annotations, consumer))
             .await?;
-        let run = Self {
+        Ok(Self {
             shop,
-            python,
+            database,
+            python: programs.python,
             appended: 0,
-        };
-        run.query(MIGRATION).await?;
-        Ok(run)
+        })
     }
 
     /// Waits until all Pods of the consumer are ready, and returns their names.
@@ -197,25 +155,10 @@ impl<'a> ShardedShop<'a> {
             .await
     }
 
-    /// Returns the only row of a query, with `|` between the columns.
-    async fn query(&self, sql: &str) -> anyhow::Result<String> {
-        let psql = "set -- \"$0\" /usr/lib/postgresql/*/bin/psql; \
-                    exec \"$2\" -XAt -h 127.0.0.1 -U orders -c \"$1\" postgres";
-        let exec = [
-            "exec",
-            "deployment/postgresql",
-            "--",
-            "/bin/sh",
-            "-c",
-            psql,
-            sql,
-        ];
-        Ok(self.shop.kubectl(&exec).await?.trim().to_owned())
-    }
-
     /// Returns the number of applied records and the time in seconds.
     async fn progress(&self) -> anyhow::Result<(u32, f64)> {
         let row = self
+            .database
             .query("SELECT count(*), extract(epoch FROM now()) FROM orders")
             .await?;
         let (count, time) = row
@@ -251,12 +194,12 @@ impl<'a> ShardedShop<'a> {
         };
         let sql =
             format!("SELECT name, position FROM pyramid_positions WHERE name LIKE '%{suffix}'");
-        let before = self.query(&sql).await?;
+        let before = self.database.query(&sql).await?;
         // More records also move a shard that has caught up.
         self.appended += shards * SHARD_RATE;
         self.ensure_backlog(shards).await?;
         let have_moved = async || {
-            let now = self.query(&sql).await?;
+            let now = self.database.query(&sql).await?;
             let moved = now
                 .lines()
                 .filter(|row| before.lines().all(|old| old != *row));
@@ -318,6 +261,7 @@ impl<'a> ShardedShop<'a> {
     /// Checks that each key has all of its records, once and in order.
     async fn check_table(&self) -> anyhow::Result<()> {
         let found = self
+            .database
             .query(&format!(
                 "SELECT count(*), max(number) + 1, count(*) FILTER (
                      WHERE key <> 'customer-' || number % {KEYS}
@@ -333,30 +277,4 @@ impl<'a> ShardedShop<'a> {
         );
         Ok(())
     }
-}
-
-/// Returns a Deployment with one container, which has these fields, these paths of this machine and
-/// an empty `/data`.
-fn deployment(name: &str, annotations: &Value, mut container: Value, paths: &[&str]) -> String {
-    let mut volumes = vec![json!({"name": "data", "emptyDir": {}})];
-    let mut mounts = vec![json!({"name": "data", "mountPath": "/data"})];
-    for (index, path) in paths.iter().enumerate() {
-        let volume = format!("host-{index}");
-        volumes.push(json!({"name": volume, "hostPath": {"path": path}}));
-        mounts.push(json!({"name": volume, "mountPath": path, "readOnly": true}));
-    }
-    container["name"] = json!(name);
-    container["image"] = json!("localhost/pause:1");
-    container["volumeMounts"] = json!(mounts);
-    let template = json!({
-        "metadata": {"labels": {"app": name}, "annotations": annotations},
-        "spec": {
-            "shareProcessNamespace": true,
-            "containers": [container],
-            "volumes": volumes,
-        },
-    });
-    let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": template});
-    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec})
-        .to_string()
 }

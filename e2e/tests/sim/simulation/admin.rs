@@ -5,18 +5,21 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult, numbered_record};
+use pyramid_e2e::readers::decode_run;
 use pyramid_membership::plan;
-use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutOutcome;
+use pyramid_protocol::pb::v1::read_request::Start;
+use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
-    AppendRequest, BootstrapRequest, DeliveryMode, GetInfoRequest, GetInfoResponse,
-    GetStreamRequest, ObjectRef, PutStream, PutStreamResult, PutStreamsRequest, PutSubscription,
-    PutSubscriptionsRequest, SealRequest, StartFrom, StreamInfo, StreamPermissions, StreamSettings,
-    TransferLeadershipRequest,
+    AppendRequest, BootstrapRequest, DeliveryMode, DiscardEpochRequest, GetInfoRequest,
+    GetInfoResponse, GetStreamRequest, ObjectRef, PutStream, PutStreamResult, PutStreamsRequest,
+    PutSubscription, PutSubscriptionsRequest, ReadRequest, SealRequest, StartFrom, StreamInfo,
+    StreamPermissions, StreamSettings, TransferLeadershipRequest,
 };
+use pyramid_protocol::{Batch, Records};
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
@@ -121,7 +124,7 @@ pub(super) fn subscription(
     }
 }
 
-fn object(name: &str, generation: u64) -> ObjectRef {
+pub(super) fn object(name: &str, generation: u64) -> ObjectRef {
     ObjectRef {
         uid: format!("uid-{name}"),
         generation,
@@ -203,6 +206,22 @@ pub(super) async fn writer_info(network: &SimNetwork) -> anyhow::Result<GetInfoR
         .get_info(GetInfoRequest {})
         .await?
         .into_inner())
+}
+
+/// Gives up what recoveries have left out of an epoch, as soon as the Writer is available.
+pub(super) async fn discard(network: &SimNetwork, epoch: u64) -> anyhow::Result<()> {
+    let request = DiscardEpochRequest {
+        cluster_id: CLUSTER_ID.to_vec().into(),
+        epoch: Some(epoch),
+    };
+    while admin(network)?
+        .discard_epoch(request.clone())
+        .await
+        .is_err()
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Waits until the Writer wraps with this key and no longer needs an older one.
@@ -291,6 +310,39 @@ pub(super) async fn stream_info(network: &SimNetwork, stream: &str) -> anyhow::R
         match info(&mut writer, stream).await {
             Some(info) => return Ok(info),
             None => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns the numbers of the records at these offsets, and of any that follow them.
+pub(super) async fn read(
+    network: &SimNetwork,
+    stream: &str,
+    offsets: Range<u64>,
+) -> anyhow::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    loop {
+        let next = offsets.start + numbers.len() as u64;
+        if next >= offsets.end {
+            return Ok(numbers);
+        }
+        let request = ReadRequest {
+            stream: stream.to_owned(),
+            start: Some(Start::Offset(next)),
+            ..Default::default()
+        };
+        let mut responses = writer(network)?.read(request).await?.into_inner();
+        while let Some(response) = responses.message().await? {
+            if let Some(Item::Refused(refusal)) = &response.item {
+                ensure!(refusal.retry, "the read was refused: {refusal:?}");
+                sleep(POLL_INTERVAL).await;
+            }
+            let Some(Item::Batches(batches)) = response.item else {
+                continue;
+            };
+            for batch in batches.batches {
+                numbers.extend(decode_run(&Batch::decode(batch)?)?.records);
+            }
         }
     }
 }

@@ -63,6 +63,8 @@ pub(super) enum ApplicationDefect {
     PoisonRecord(u64),
     /// The record at this offset is rejected in every stream.
     RejectedRecord(u64),
+    /// The records at all multiples of this offset are rejected.
+    RejectedMultiples(u64),
 }
 
 impl ApplicationDefect {
@@ -71,7 +73,18 @@ impl ApplicationDefect {
             Self::Slow(per_record) => {
                 per_record.saturating_mul(u32::try_from(records).unwrap_or(u32::MAX))
             }
-            Self::None | Self::PoisonRecord(_) | Self::RejectedRecord(_) => Duration::ZERO,
+            Self::None
+            | Self::PoisonRecord(_)
+            | Self::RejectedRecord(_)
+            | Self::RejectedMultiples(_) => Duration::ZERO,
+        }
+    }
+
+    fn rejects(self, offset: u64) -> bool {
+        match self {
+            Self::RejectedRecord(rejected) => offset == rejected,
+            Self::RejectedMultiples(step) => offset.is_multiple_of(step),
+            Self::None | Self::Slow(_) | Self::PoisonRecord(_) => false,
         }
     }
 
@@ -116,6 +129,10 @@ impl SimApplication {
             handler: None,
             running: BTreeMap::new(),
         }
+    }
+
+    pub(super) fn with_database(self, database: SimDatabase) -> Self {
+        Self { database, ..self }
     }
 
     pub(super) fn with_handler(self, handler: Handler) -> Self {
@@ -163,6 +180,7 @@ impl SimApplication {
             ApplicationDefect::PoisonRecord(offset) | ApplicationDefect::RejectedRecord(offset) => {
                 end.min(offset)
             }
+            ApplicationDefect::RejectedMultiples(_) => 0,
             ApplicationDefect::None | ApplicationDefect::Slow(_) => end,
         }
     }
@@ -258,8 +276,7 @@ impl SimConsumerService {
             }));
         }
         let defect = *self.defect.borrow();
-        if let ApplicationDefect::RejectedRecord(offset) = defect
-            && push.records.iter().any(|(at, _)| *at == offset)
+        if let Some(&(offset, _)) = push.records.iter().find(|(at, _)| defect.rejects(*at))
             && self.database.stored(&push.cursor) == push.base
         {
             self.recorder.fail(APPLICATION_NAME, op, "rejected");
@@ -366,7 +383,7 @@ impl Consumer for SimConsumerService {
 }
 
 /// Checks that each cursor starts with the subscription, and returns the push without that prefix. A
-/// simulation has one subscription, so it names a cursor `orders#1/2`, as reports do.
+/// database has one subscription, so it names a cursor `orders#1/2`, as reports do.
 fn without_subscription(mut push: PushRequest) -> PushRequest {
     let prefix = format!("{}:", push.subscription);
     let shorten = |cursor: &str| {

@@ -12,13 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use pyramid_e2e::check::conditions::{Epoch, Outcome, StreamContents, check};
-use pyramid_e2e::readers::decode_run;
-use pyramid_protocol::Batch;
-use pyramid_protocol::pb::v1::read_request::Start;
-use pyramid_protocol::pb::v1::read_response::Item;
-use pyramid_protocol::pb::v1::{DeliveryMode, ListCursorsRequest, Position, ReadRequest};
+use pyramid_protocol::pb::v1::{DeliveryMode, ListCursorsRequest, Position};
 use pyramid_storage::ObjectKey;
-use pyramid_writer::objects::checkpoint;
 use pyramid_writer::objects::settings::IndexLimits;
 use pyramid_writer::recover::Options;
 use rand::rngs::StdRng;
@@ -29,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::clients::{ROLES, SimClient, Workload};
-use super::admin::{self, CLUSTER_ID, ORDERS, POLL_INTERVAL};
+use super::admin::{self, ORDERS, POLL_INTERVAL};
 use super::machine::{CrashKind, SimMachine};
 use super::network::{Host, SimNetwork};
 use super::objects;
@@ -406,9 +401,8 @@ impl ConditionSimulation {
         self.workload
             .count(ConditionEvent::LongReplay, replayed >= LONG_REPLAY_ENTRIES);
 
-        if let Some(observer) = &self.writer.observer {
-            let found = checkpoint::find(&self.writer[0].disk.copy(1), &CLUSTER_ID)?.newest;
-            observer.continue_from(found.context("no checkpoint")?.image.state);
+        if self.writer.observer.is_some() {
+            self.writer.observe_recovery()?;
             let network = self.network.clone();
             let voters = self.voters.subscribe();
             self.reconciler
@@ -419,7 +413,7 @@ impl ConditionSimulation {
     }
 
     /// Returns the epoch and the contents of the stream. No client may be running.
-    async fn read_stream(&mut self) -> anyhow::Result<(u32, StreamContents)> {
+    async fn read_stream(&mut self) -> anyhow::Result<(u64, StreamContents)> {
         self.wait_for_leader().await?;
         self.advance(QUIET_PERIOD).await?;
         let info = admin::stream_info(&self.network, ORDERS).await?;
@@ -432,28 +426,7 @@ impl ConditionSimulation {
             offset,
         });
         let mut writer = admin::writer(&self.network)?;
-        let mut log = Vec::<u64>::new();
-        while (log.len() as u64) < offset {
-            let start = Some(Start::Offset(log.len() as u64));
-            let request = ReadRequest {
-                stream: ORDERS.to_owned(),
-                start,
-                ..Default::default()
-            };
-            let mut responses = writer.read(request).await?.into_inner();
-            while let Some(response) = responses.message().await? {
-                if let Some(Item::Refused(refusal)) = &response.item {
-                    ensure!(refusal.retry, "the read was refused: {refusal:?}");
-                    sleep(POLL_INTERVAL).await;
-                }
-                let Some(Item::Batches(batches)) = response.item else {
-                    continue;
-                };
-                for batch in batches.batches {
-                    log.extend(decode_run(&Batch::decode(batch)?)?.records);
-                }
-            }
-        }
+        let log = admin::read(&self.network, ORDERS, 0..offset).await?;
         // The clients use too few cursors for a second page.
         let request = ListCursorsRequest {
             stream: ORDERS.to_owned(),

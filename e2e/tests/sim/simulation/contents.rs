@@ -11,7 +11,7 @@ use anyhow::ensure;
 use pyramid_e2e::history::{HistoryEvent, HistoryLine, Invocation, OperationResult, RecordRun};
 
 /// The epoch of each recovered Writer, by the line of the history from which it gets appends.
-pub(super) type EpochStarts = BTreeMap<usize, u32>;
+pub(super) type EpochStarts = BTreeMap<usize, u64>;
 
 /// Checks a history, and returns how often an offset was compared with an earlier observation.
 pub(super) fn check(lines: &[HistoryLine], epochs: &EpochStarts) -> anyhow::Result<u64> {
@@ -158,7 +158,7 @@ mod tests {
     async fn only_a_new_epoch_may_reuse_an_offset() {
         let observations: [Observation; 3] = [append, read, push];
         for observe in observations {
-            let check_second = |record: u64, epoch: u32| {
+            let check_second = |record: u64, epoch: u64| {
                 let recorder = HistoryRecorder::start();
                 for (call, result) in [append(1), observe(record)] {
                     let op = recorder.invoke("client", call);

@@ -74,7 +74,7 @@ pub(super) struct Tables {
     /// The records, by stream and key.
     pub(super) rows: BTreeMap<String, BTreeMap<&'static str, KeyRows>>,
     /// The highest epoch in which a record was applied.
-    pub(super) applied_epoch: u32,
+    pub(super) applied_epoch: u64,
 }
 
 impl Tables {

@@ -58,6 +58,9 @@ const OPTIONS: Options = Options {
     allow_loss: false,
     from_chunks: false,
     release_streams: false,
+    declared_epoch: None,
+    drain: None,
+    epoch: None,
     until_ms: None,
 };
 

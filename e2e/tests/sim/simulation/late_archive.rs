@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use pyramid_runtime::{Entropy as _, SeededEntropy};
 use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
 use pyramid_storage::{MemoryStore, ObjectKey, ObjectStore};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// The longest delay of most uploads, and of one in [`UPLOADS_PER_SLOW_ONE`], in milliseconds.
@@ -29,6 +30,7 @@ pub(super) struct LateArchive {
     entropy: SeededEntropy,
     /// The uploads that have not arrived. Only a process that still waits has another reference.
     uploads: Mutex<BTreeMap<ObjectKey, Arc<Bytes>>>,
+    is_held: watch::Sender<bool>,
 }
 
 impl LateArchive {
@@ -37,10 +39,28 @@ impl LateArchive {
             store,
             entropy: SeededEntropy::new(seed),
             uploads: Mutex::default(),
+            is_held: watch::Sender::new(false),
         }
     }
 
+    /// Lets no upload arrive until [`Self::release`].
+    pub(super) fn hold(&self) {
+        self.is_held.send_replace(true);
+    }
+
+    pub(super) fn release(&self) {
+        self.is_held.send_replace(false);
+        self.deliver_abandoned();
+    }
+
+    pub(super) fn has_uploads(&self) -> bool {
+        !self.uploads.lock().is_empty()
+    }
+
     fn deliver_abandoned(&self) {
+        if *self.is_held.borrow() {
+            return;
+        }
         self.uploads.lock().retain(|key, bytes| {
             let is_awaited = Arc::strong_count(bytes) > 1;
             if !is_awaited {
@@ -67,6 +87,9 @@ impl ObjectStore for LateArchive {
                 DELAY_MS_MAX
             };
             sleep(Duration::from_millis(self.entropy.u64() % delay_ms_max)).await;
+            if *self.is_held.borrow() {
+                self.is_held.subscribe().wait_for(|it| !it).await.unwrap();
+            }
             self.uploads.lock().remove(key);
             drop(awaited);
         }

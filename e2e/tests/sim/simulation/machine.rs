@@ -9,7 +9,7 @@ use std::{fs, io};
 use anyhow::{Context, ensure};
 use clap::Parser;
 use pyramid_runtime::{Clock, SeededEntropy, Threads, millis};
-use pyramid_storage::object_store::{Error, StoreLayer, StoreRequest};
+use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{Keks, MemoryStore, ObjectStore};
 use pyramid_wal as wal;
 use pyramid_wal::disk::sim::{Operation, SimDisk};
@@ -91,6 +91,15 @@ pub(super) enum CrashKind {
     LostCache,
 }
 
+/// Which calls of a process to the object store hang.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum StoreStall {
+    #[default]
+    None,
+    AllButPuts,
+    All,
+}
+
 /// A replica's environment and its current process.
 pub(super) struct SimMachine {
     /// The position among the machines of the Writer.
@@ -109,8 +118,8 @@ pub(super) struct SimMachine {
     running: JoinSet<Result<(), replica::Error>>,
     shutdown: CancellationToken,
     phase: watch::Receiver<MemberPhase>,
-    /// Whether the process is paused or dead, so that it cannot reach the object store.
-    is_frozen: watch::Sender<bool>,
+    /// The calls that hang, which are all while the process is paused or dead.
+    stall: watch::Sender<StoreStall>,
     /// The lasting defect of this machine, which is one of [`Fault::DEFECTS`].
     defect: watch::Sender<Option<Fault>>,
     /// Checks the invariants between replicas. A single replica has none.
@@ -165,7 +174,7 @@ impl SimMachine {
             running: JoinSet::new(),
             shutdown: CancellationToken::new(),
             phase: watch::Sender::default().subscribe(),
-            is_frozen: watch::Sender::default(),
+            stall: watch::Sender::default(),
             defect: watch::Sender::default(),
             observer: None,
             has_raft_port: false,
@@ -228,6 +237,11 @@ impl SimMachine {
         self.wal = replica::wal_config(&self.config, &self.disk);
     }
 
+    /// Sets the shortest election timeout of the next start, and with it the rate of heartbeats.
+    pub(super) fn set_election_timeout(&mut self, timeout: Duration) {
+        self.config.timing = RaftTiming::new(timeout);
+    }
+
     /// Configures this machine as one of several replicas, with a Raft port and the production
     /// timers.
     pub(super) fn enable_replication(&mut self, observer: &InvariantChecker) {
@@ -236,20 +250,28 @@ impl SimMachine {
         self.has_raft_port = true;
     }
 
-    /// Reads `store` for a recovery with this machine's key file.
-    pub(super) fn open_recovery(
+    /// Returns `store` with this machine's key file.
+    pub(super) fn recovery_source(
         &mut self,
         store: Arc<MemoryStore>,
-        options: recover::Options,
-    ) -> anyhow::Result<impl Future<Output = Result<Recovery, recover::Error>> + use<>> {
-        let source = recover::RecoverySource {
+    ) -> anyhow::Result<recover::RecoverySource> {
+        Ok(recover::RecoverySource {
             store,
             names: objects::names()?,
             keks: self.key_file.keks()?,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             threads: Threads::Inline,
             buffer_bytes: self.rng.random_range(1..20_000),
-        };
+        })
+    }
+
+    /// Reads `store` for a recovery with this machine's key file.
+    pub(super) fn open_recovery(
+        &mut self,
+        store: Arc<MemoryStore>,
+        options: recover::Options,
+    ) -> anyhow::Result<impl Future<Output = Result<Recovery, recover::Error>> + use<>> {
+        let source = self.recovery_source(store)?;
         Ok(Box::pin(Recovery::open(
             source,
             options,
@@ -294,6 +316,10 @@ impl SimMachine {
         self
     }
 
+    pub(super) fn late_archive(&self) -> Option<Arc<LateArchive>> {
+        self.late_archive.clone()
+    }
+
     pub(super) fn with_recovery_window(mut self, window: Duration) -> Self {
         self.config.chunks.recovery_window = window;
         self
@@ -318,7 +344,7 @@ impl SimMachine {
         self.shutdown = CancellationToken::new();
         // The disk may have been replaced.
         self.set_disk_speed();
-        self.is_frozen = watch::Sender::default();
+        self.stall = watch::Sender::default();
         let phase = watch::Sender::default();
         self.phase = phase.subscribe();
         let host = self.host();
@@ -333,13 +359,13 @@ impl SimMachine {
             Some(late) => Arc::clone(late) as Arc<dyn ObjectStore>,
             None => Arc::clone(&self.store) as Arc<dyn ObjectStore>,
         };
-        let is_frozen = self.is_frozen.subscribe();
+        let stall = self.stall.subscribe();
         let defect = self.defect.subscribe();
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::new(StoreClient {
                 store,
-                is_frozen,
+                stall,
                 defect,
             }),
             keks: SharedKeks::load(&self.key_file.path()).expect("the key file is valid"),
@@ -425,7 +451,20 @@ impl SimMachine {
         self.network.set_paused(self.host(), is_paused);
         self.disk
             .set_stalled(is_paused || self.defect() == Some(Fault::StalledDisk));
-        self.is_frozen.send_replace(is_paused || !self.is_started());
+        self.set_store_stall(if is_paused {
+            StoreStall::All
+        } else {
+            StoreStall::None
+        });
+    }
+
+    /// Holds back or releases the object store calls of the process.
+    pub(super) fn set_store_stall(&self, stall: StoreStall) {
+        self.stall.send_replace(if self.is_started() {
+            stall
+        } else {
+            StoreStall::All
+        });
     }
 
     /// Waits until the Writer exits, either with an error or because it was stopped.
@@ -554,15 +593,20 @@ async fn balance_clients(network: SimNetwork, index: usize, phase: watch::Receiv
 #[derive(Debug)]
 struct StoreClient {
     store: Arc<dyn ObjectStore>,
-    is_frozen: watch::Receiver<bool>,
+    stall: watch::Receiver<StoreStall>,
     defect: watch::Receiver<Option<Fault>>,
 }
 
 impl StoreClient {
-    async fn wait_running(&self) {
-        let mut is_frozen = self.is_frozen.clone();
-        while *is_frozen.borrow_and_update() {
-            if is_frozen.changed().await.is_err() {
+    async fn wait_out_stall(&self, operation: StoreOperation) {
+        let hangs = |stall| match stall {
+            StoreStall::None => false,
+            StoreStall::AllButPuts => operation != StoreOperation::Put,
+            StoreStall::All => true,
+        };
+        let mut stall = self.stall.clone();
+        while hangs(*stall.borrow_and_update()) {
+            if stall.changed().await.is_err() {
                 // The process is dead, and the machine has started another one.
                 std::future::pending::<()>().await;
             }
@@ -570,7 +614,7 @@ impl StoreClient {
     }
 }
 
-/// Holds back the request and the response while the process is frozen.
+/// Holds back the request and the response during a stall.
 impl StoreLayer for StoreClient {
     fn inner(&self) -> &dyn ObjectStore {
         &*self.store
@@ -578,10 +622,10 @@ impl StoreLayer for StoreClient {
 
     async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
         &self,
-        _request: StoreRequest<'_>,
+        request: StoreRequest<'_>,
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
-        self.wait_running().await;
+        self.wait_out_stall(request.operation).await;
         if *self.defect.borrow() == Some(Fault::NoStore) {
             let reason = "connection refused".to_owned();
             return Err(Error::Unavailable {
@@ -592,7 +636,7 @@ impl StoreLayer for StoreClient {
             });
         }
         let response = forward().await;
-        self.wait_running().await;
+        self.wait_out_stall(request.operation).await;
         response
     }
 }

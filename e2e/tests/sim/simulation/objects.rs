@@ -33,7 +33,7 @@ pub(super) fn referenced_objects(
 ) -> anyhow::Result<BTreeSet<ObjectKey>> {
     let names = names()?;
     let objects = BTreeMap::from_iter(store.objects());
-    let mut keys = BTreeSet::from([names.cluster_file()]);
+    let mut keys = BTreeSet::from([names.owner_file(state.epoch())]);
     for stream in state.streams() {
         keys.extend(stream.key_object_r.map(|r| names.key_object(stream.id, r)));
         keys.extend(
@@ -120,7 +120,7 @@ pub(super) fn missing_objects(
     let names = names()?;
     let mut missing = referenced_objects(state, store, keks)?;
     if !state.has_objects() {
-        missing.remove(&names.cluster_file());
+        missing.remove(&names.owner_file(state.epoch()));
     }
     let newest = state.snapshot();
     missing.extend(newest.map(|one| names.snapshot(one.epoch, one.index, one.term, one.r)));

@@ -90,6 +90,12 @@ impl InvariantChecker {
             id,
             payload: Entry::Blank.encode(),
         };
+        // The state may come from other machines, with another history and other clocks.
+        observations.committed.retain(|index, _| *index < id.index);
+        let skew_ms = state
+            .time_ms()
+            .saturating_sub(observations.clocks[0].true_ms());
+        observations.skew_max_ms = observations.skew_max_ms.max(skew_ms);
         observations
             .committed
             .insert(id.index, (entry, state.clone()));

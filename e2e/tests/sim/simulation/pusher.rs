@@ -36,6 +36,8 @@ pub(super) struct SimPusher {
     pod: usize,
     /// The addresses of the Writer's replicas.
     writers: Vec<String>,
+    /// The subscriptions, each with the pod at whose address its application listens.
+    subscriptions: Vec<(usize, String)>,
     network: SimNetwork,
     fetcher: Fetcher,
     pushes_max: usize,
@@ -56,6 +58,7 @@ impl SimPusher {
         Self {
             pod,
             writers,
+            subscriptions: vec![(pod, SUBSCRIPTION.to_owned())],
             network: network.clone(),
             fetcher: fetcher(store),
             pushes_max: 4,
@@ -81,17 +84,25 @@ impl SimPusher {
         }
     }
 
+    /// Delivers these subscriptions instead, each to the application of the pod with its index.
+    pub(super) fn with_subscriptions(self, names: impl Iterator<Item = String>) -> Self {
+        Self {
+            subscriptions: names.enumerate().collect(),
+            ..self
+        }
+    }
+
     /// Starts the pusher. One that is still shutting down is killed first, as after a grace period.
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         self.kill();
         let host = Host::Pusher(self.pod);
-        let application = Target::grpc(address(self.pod));
+        let subscriptions = self.subscriptions.iter().map(|(pod, name)| Subscription {
+            name: name.clone(),
+            application: Target::grpc(address(*pod)),
+        });
         let config = Config {
             writers: self.writers.clone(),
-            subscriptions: vec![Subscription {
-                name: SUBSCRIPTION.to_owned(),
-                application,
-            }],
+            subscriptions: subscriptions.collect(),
             pod: format!("pod-{}", self.pod),
             local: None,
             ops: None,
@@ -122,6 +133,14 @@ impl SimPusher {
         self.shutdown = CancellationToken::new();
         let running = run_with(config, environment, ports, ready, self.shutdown.clone());
         self.running.spawn(Box::pin(running));
+        Ok(())
+    }
+
+    /// Starts the pusher, unless it is running.
+    pub(super) fn ensure_started(&mut self) -> anyhow::Result<()> {
+        if self.running.is_empty() {
+            self.start()?;
+        }
         Ok(())
     }
 

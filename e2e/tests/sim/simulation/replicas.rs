@@ -4,12 +4,14 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use futures::future::select_all;
 use pyramid_membership::NewReplica;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_state::State;
 use pyramid_storage::MemoryStore;
 use pyramid_writer::member::Member;
+use pyramid_writer::objects::checkpoint;
 use pyramid_writer::replica;
 use tokio::time::{Instant, sleep};
 
@@ -90,6 +92,14 @@ impl SimReplicaSet {
             }
             admin::bootstrap(&network, mode).await
         }
+    }
+
+    /// Makes the observer continue with the state that a recovery has left on the first machine.
+    pub(super) fn observe_recovery(&self) -> anyhow::Result<()> {
+        let found = checkpoint::find(&self[0].disk.copy(1), &CLUSTER_ID)?.newest;
+        let observer = self.observer.as_ref().context("no observer")?;
+        observer.continue_from(found.context("no checkpoint")?.image.state);
+        Ok(())
     }
 
     /// Waits until a replica exits, and returns its index and its result.

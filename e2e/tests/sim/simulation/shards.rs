@@ -161,7 +161,7 @@ struct ShardSimulation {
     /// The skips of all epochs, without moves.
     skips: Vec<Skip>,
     stream_id: u64,
-    epoch: u32,
+    epoch: u64,
     next_number: u64,
     /// The requests of this epoch that may still arrive, any number of times.
     late: Vec<Transaction>,

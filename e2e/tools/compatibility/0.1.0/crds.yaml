@@ -608,6 +608,7 @@ pyramid.dev/v1 Writer:
         type: array
         x-kubernetes-list-map-keys: [type]
         x-kubernetes-list-type: map
+      drainToken: {type: string}
       epoch: {format: int64, type: integer}
       featureLevel: {format: int64, type: integer}
       featureLevelRaiseTime: {format: date-time, type: string}
@@ -654,6 +655,7 @@ pyramid.dev/v1 Writer:
       readyReplicas: {format: int32, type: integer}
       recovery:
         properties:
+          endedAtDrain: {default: false, type: boolean}
           streamCount: {format: int32, type: integer}
           streams:
             items:
@@ -784,6 +786,7 @@ pyramid.dev/v1 Subscription:
           delivery:
             default: {mode: Broadcast, pushTimeoutSeconds: 30, shards: 1}
             properties:
+              archivedOnly: {type: boolean}
               maxPushBytes: {format: int32, maximum: 3145728, minimum: 1, type: integer}
               maxPushRecords: {format: int32, maximum: 1000000, minimum: 1, type: integer}
               mode:
@@ -821,7 +824,7 @@ pyramid.dev/v1 Subscription:
           skips:
             items:
               properties:
-                epoch: {format: int64, maximum: 4294967295, minimum: 0, type: integer}
+                epoch: {format: int64, maximum: 9007199254740991, minimum: 0, type: integer}
                 key:
                   default: ''
                   maxLength: 6144
@@ -839,7 +842,7 @@ pyramid.dev/v1 Subscription:
                   - {rule: size(bytes(self)) <= 256}
                 resumeAt:
                   properties:
-                    epoch: {format: int64, maximum: 4294967295, minimum: 0, type: integer}
+                    epoch: {format: int64, maximum: 9007199254740991, minimum: 0, type: integer}
                     offset: {format: int64, minimum: 0, type: integer}
                     streamID: {format: int64, maximum: 9007199254740991, minimum: 1, type: integer}
                   required: [epoch, offset, streamID]
@@ -952,6 +955,22 @@ pyramid.dev/v1 Subscription:
         type: array
         x-kubernetes-list-map-keys: [type]
         x-kubernetes-list-type: map
+      divergences:
+        items:
+          properties:
+            acceptedOffset: {format: int64, type: integer}
+            epoch: {format: int64, type: integer}
+            name: {type: string}
+            namespace: {type: string}
+            resumeEpoch: {format: int64, type: integer}
+            safeOffset: {format: int64, type: integer}
+            streamID: {format: int64, type: integer}
+          required: [acceptedOffset, epoch, name, namespace, streamID]
+          type: object
+        maxItems: 64
+        type: array
+        x-kubernetes-list-type: atomic
+      divergencesOmitted: {format: int64, type: integer}
       lagRecords: {format: int64, type: integer}
       lagSeconds: {format: int64, type: integer}
       lastParkedTime: {format: date-time, type: string}

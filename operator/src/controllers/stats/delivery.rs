@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
-use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag, SubscriptionStatus};
+use pyramid_crds::subscription::{Divergence, STATUS_STREAMS_MAX, StreamLag, SubscriptionStatus};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_runtime::text::truncate;
@@ -20,7 +20,7 @@ use crate::writer_client::REMOTE_TEXT_BYTES_MAX;
 pub(crate) const DELIVERY_TYPES: [&str; 2] = [types::DELIVERING, types::CAUGHT_UP];
 
 /// A busy stream always has records in flight, so an application is caught up while the oldest
-/// record that it has not accepted is at most this old.
+/// record that it has not accepted is at most this old, plus any normal wait for the archive.
 const CAUGHT_UP_LAG_MS_MAX: u64 = 5_000;
 
 /// The number of entries in a status without shards, and of those with a message. It is small,
@@ -41,6 +41,8 @@ pub(crate) struct DeliverySummary {
     last_parked_time: Option<Time>,
     /// Some streams or shards, the worst first.
     streams: Vec<StreamLag>,
+    divergences: Vec<Divergence>,
+    divergences_omitted: u32,
     delivering: Verdict,
     caught_up: Verdict,
 }
@@ -58,6 +60,13 @@ impl DeliverySummary {
             parked_records: Some(to_i64(stats.parked_records)),
             last_parked_time: parked_time.filter(|_| has_parked).map(Time),
             streams: worst_streams(&stats.streams),
+            divergences: stats
+                .divergences
+                .iter()
+                .take(STATUS_STREAMS_MAX)
+                .filter_map(divergence)
+                .collect(),
+            divergences_omitted: stats.divergences_omitted,
             delivering: delivering(stats),
             caught_up: caught_up(stats),
         }
@@ -85,6 +94,8 @@ impl DeliverySummary {
             parked_records: None,
             last_parked_time: None,
             streams: Vec::new(),
+            divergences: Vec::new(),
+            divergences_omitted: 0,
             delivering: (Unknown, reason, text.to_owned()),
             caught_up: (Unknown, reason, text.to_owned()),
         }
@@ -138,6 +149,14 @@ impl DeliverySummary {
                 "streams",
                 json!(Some(&self.streams).filter(|streams| !streams.is_empty())),
             ),
+            (
+                "divergences",
+                json!(Some(&self.divergences).filter(|all| !all.is_empty())),
+            ),
+            (
+                "divergencesOmitted",
+                json!(Some(self.divergences_omitted).filter(|count| *count > 0)),
+            ),
         ]
     }
 
@@ -180,7 +199,7 @@ fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
         namespace: as_name(namespace).to_owned(),
         shard: report.shard.map(|it| format!("{}/{}", it.index, it.count)),
         stream_id: report.accepted.map(|it| to_i64(it.stream_id)),
-        epoch: report.accepted.map(|it| it.epoch.into()),
+        epoch: report.accepted.and_then(|it| it.epoch.try_into().ok()),
         accepted_offset: report.accepted.map(|it| to_i64(it.offset)),
         furthest_offset: progress.furthest_offset.map(to_i64),
         record_fails: report.record_fails.then_some(true),
@@ -189,6 +208,20 @@ fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
         pod: unless_empty(as_name(&progress.pod)),
         state: state.map(|state| state.name().to_owned()),
         message: unless_empty(truncate(&report.message, REMOTE_TEXT_BYTES_MAX)),
+    })
+}
+
+fn divergence(divergence: &pb::Divergence) -> Option<Divergence> {
+    let (namespace, name) = divergence.stream.split_once('/')?;
+    let accepted = divergence.accepted?;
+    Some(Divergence {
+        name: as_name(name).to_owned(),
+        namespace: as_name(namespace).to_owned(),
+        stream_id: to_i64(accepted.stream_id),
+        epoch: to_i64(accepted.epoch),
+        accepted_offset: to_i64(accepted.offset),
+        safe_offset: divergence.safe_offset.map(to_i64),
+        resume_epoch: divergence.resume_epoch.map(to_i64),
     })
 }
 
@@ -234,8 +267,9 @@ fn caught_up(stats: &pb::SubscriptionStats) -> Verdict {
     if !is_fresh(stats) {
         return stale();
     }
-    let seconds = to_seconds(CAUGHT_UP_LAG_MS_MAX);
-    let keeps_up = !stats.paused && stats.lag_ms.is_some_and(|ms| ms <= CAUGHT_UP_LAG_MS_MAX);
+    let lag_ms_max = CAUGHT_UP_LAG_MS_MAX.saturating_add(stats.archive_interval_ms());
+    let seconds = to_seconds(lag_ms_max);
+    let keeps_up = !stats.paused && stats.lag_ms.is_some_and(|ms| ms <= lag_ms_max);
     if stats.lag_records == Some(0) || keeps_up {
         let text = format!("The application has accepted all records older than {seconds} s");
         (True, reasons::CAUGHT_UP, text)
@@ -379,6 +413,35 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn divergences_are_shown_up_to_the_limit() {
+        let divergence = pb::Divergence {
+            stream: "shop/orders".into(),
+            accepted: Some(pb::Position {
+                stream_id: 7,
+                epoch: 1,
+                offset: 90,
+            }),
+            safe_offset: Some(80),
+            resume_epoch: Some(2),
+        };
+        let stats = Stats {
+            divergences: vec![divergence; STATUS_STREAMS_MAX + 1],
+            divergences_omitted: 3,
+            ..halted()
+        };
+        let status: Value = DeliverySummary::new(&stats).fields().into_iter().collect();
+        let expected = json!({
+            "name": "orders", "namespace": "shop", "streamID": 7, "epoch": 1,
+            "acceptedOffset": 90, "safeOffset": 80, "resumeEpoch": 2,
+        });
+        assert_eq!(
+            status["divergences"],
+            json!(vec![expected; STATUS_STREAMS_MAX])
+        );
+        assert_eq!(status["divergencesOmitted"], 3);
+    }
+
+    #[test]
     fn lag_is_shown_without_a_pusher() {
         let mut stats = Stats {
             pusher_count: 0,
@@ -387,6 +450,7 @@ pub(super) mod tests {
         stats.streams[0].pod.clear();
         stats.streams[0].report.as_mut().unwrap().message.clear();
         let expected = json!({"pusherCount": 0, "lagRecords": 10, "lagSeconds": 61,
+            "divergences": null, "divergencesOmitted": null,
             "appendError": null, "parkedRecords": 0, "lastParkedTime": null,
             "streams": [{"name": "orders", "namespace": "shop", "streamID": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
@@ -523,6 +587,18 @@ pub(super) mod tests {
         ] {
             assert_eq!(states(&DeliverySummary::new(&stats)), expected, "{stats:?}");
         }
+    }
+
+    #[test]
+    fn archive_interval_does_not_count_against_caught_up() {
+        let verdicts = [60_000, 60_001].map(|ms| {
+            let stats = Stats {
+                archive_interval_ms: Some(60_000),
+                ..lagging(1, CAUGHT_UP_LAG_MS_MAX + ms)
+            };
+            caught_up(&stats).0
+        });
+        assert_eq!(verdicts, [True, False]);
     }
 
     #[test]

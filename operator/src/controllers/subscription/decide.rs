@@ -227,6 +227,7 @@ fn put_request(
         start_from: start_from.into(),
         paused: is_paused(subscription),
         mode: mode.into(),
+        archived_only: spec.delivery.archived_only,
         push_timeout_ms: push_timeout_seconds.saturating_mul(1_000),
         service_accounts,
         skips,
@@ -436,6 +437,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             paused: true,
             mode: pb::DeliveryMode::Exclusive.into(),
             push_timeout_ms: 5_000,
+            archived_only: true,
             shards: 4,
             service_accounts: vec![
                 "spiffe://td/ns/shop/sa/a".into(),
@@ -448,7 +450,8 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn full_subscription() -> Subscription {
         subscription(
         "{streams: [{name: orders}, {name: bills}], startFrom: {position: Latest}, state: Paused,
-          delivery: {mode: Exclusive, shards: 4, pushTimeoutSeconds: 5}, serviceAccounts: [b, a, b]}",
+          delivery: {mode: Exclusive, shards: 4, pushTimeoutSeconds: 5, archivedOnly: true},
+          serviceAccounts: [b, a, b]}",
     )
     }
 

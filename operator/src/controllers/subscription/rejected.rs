@@ -155,7 +155,7 @@ mod tests {
             crd::PARKED_IN_A_ROW_MAX.try_into(),
             Ok(limits::PARKED_IN_A_ROW_MAX)
         );
-        let largest = u64::try_from(crd::STREAM_ID_MAX).unwrap();
+        let largest = u64::try_from(crd::ID_MAX).unwrap();
         assert!(StreamId::new(largest).is_some() && StreamId::new(largest + 1).is_none());
     }
 

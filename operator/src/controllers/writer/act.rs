@@ -24,12 +24,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
+use super::approval::parse_options;
 use super::children::{self, KEK_BYTES, ParentWriter};
 use super::dry_run;
 use super::error::Error;
 use super::observe::{LiveObjects, PassProgress, now};
 use super::plan::{Eviction, WriterAction, plan};
-use super::state::{ClusterId, ObservedState, Scale};
+use super::state::{ClusterId, ObservedState, REFUSED_PREFIX, Scale};
 use super::status::{StatusEvent, StatusInputs, UNKNOWN_ID, new_outage_token, status_events};
 use crate::context::Context;
 use crate::controllers::status;
@@ -84,13 +85,14 @@ impl ActionExecutor<'_> {
             WriterAction::Recover {
                 cluster_id,
                 ordinal,
-                is_in_place,
-            } => self.recover(*cluster_id, *ordinal, *is_in_place).await,
+                declared_epoch,
+            } => self.recover(*cluster_id, *ordinal, *declared_epoch).await,
             WriterAction::ContinueFrom {
                 cluster_id,
                 ordinal,
                 epoch,
             } => self.continue_from(*cluster_id, *ordinal, *epoch).await,
+            WriterAction::RemoveDrainRequest => self.remove_annotation(annotation::DRAIN).await,
             WriterAction::RecordEpoch => self.update_status(step).await,
             WriterAction::AnnotateClaim {
                 ordinal,
@@ -119,6 +121,9 @@ impl ActionExecutor<'_> {
                 cluster_id,
                 ended_index,
             } => self.end_window(*cluster_id, *ended_index).await,
+            WriterAction::DiscardEpoch { cluster_id, epoch } => {
+                self.discard_epoch(*cluster_id, *epoch).await
+            }
             WriterAction::ConfirmKek {
                 cluster_id,
                 fingerprint,
@@ -439,32 +444,43 @@ impl ActionExecutor<'_> {
 
     /// Replaces the token of the outage. This comes before the call that the token has approved, so
     /// that a recovery is never repeated without the user, whatever crashes.
-    async fn use_approval(&self) -> Result<(), Error> {
+    ///
+    /// Returns the options in the annotation `key`. If they are invalid, it reports that instead.
+    async fn use_approval(&self, key: &str) -> Result<Option<pb::RecoverRequest>, Error> {
+        let approval = self.parent.writer.annotations().get(key);
+        let options = parse_options(approval.map_or("", String::as_str));
         let mut status = self.status();
         let start_time = status.outage.map_or_else(now, |outage| outage.start_time);
         let token = new_outage_token(self.parent.writer);
         status.outage = Some(Outage {
             start_time,
             token,
-            recovery_error: None,
+            recovery_error: options.as_ref().err().cloned(),
         });
-        write_status(self.context, self.parent, &status).await
+        write_status(self.context, self.parent, &status).await?;
+        if let Err(note) = &options {
+            self.publish_event(EventType::Warning, "RecoveryRefused", note)
+                .await;
+        }
+        Ok(options.ok())
     }
 
     async fn recover(
         &self,
         cluster_id: ClusterId,
         ordinal: usize,
-        is_in_place: bool,
+        declared_epoch: Option<u64>,
     ) -> Result<(), Error> {
-        let writer = self.parent.writer;
         let replica = self.replica(ordinal)?;
+        let Some(options) = self.use_approval(annotation::RECOVER).await? else {
+            return Ok(());
+        };
         let request = pb::RecoverRequest {
             cluster_id: cluster_id.0.to_vec().into(),
-            release_streams: !is_in_place,
-            ..approved_options(writer.annotations().get(annotation::RECOVER))
+            release_streams: true,
+            declared_epoch,
+            ..options
         };
-        self.use_approval().await?;
         let started = replica.recover(request).await;
         self.report_recovery(started, ordinal, "from the bucket")
             .await
@@ -474,18 +490,14 @@ impl ActionExecutor<'_> {
         &self,
         cluster_id: ClusterId,
         ordinal: usize,
-        epoch: u32,
+        epoch: u64,
     ) -> Result<(), Error> {
-        let approval = self
-            .parent
-            .writer
-            .annotations()
-            .get(annotation::CONTINUE_FROM);
-        let allow_loss = approved_options(approval).allow_loss;
-        self.use_approval().await?;
+        let Some(options) = self.use_approval(annotation::CONTINUE_FROM).await? else {
+            return Ok(());
+        };
         let started = self
             .replica(ordinal)?
-            .continue_from_survivor(cluster_id.0, epoch, allow_loss)
+            .continue_from_survivor(cluster_id.0, epoch, options.allow_loss)
             .await;
         self.report_recovery(started, ordinal, "from its own log")
             .await
@@ -553,11 +565,13 @@ impl ActionExecutor<'_> {
             self.publish_event(EventType::Warning, "TransferRefused", &note)
                 .await;
         }
-        self.patch_writer(
-            "annotations",
-            &json!({ annotation::TRANSFER_LEADERSHIP: null }),
-        )
-        .await
+        self.remove_annotation(annotation::TRANSFER_LEADERSHIP)
+            .await
+    }
+
+    async fn remove_annotation(&self, key: &str) -> Result<(), Error> {
+        self.patch_writer("annotations", &json!({ key: null }))
+            .await
     }
 
     async fn end_window(&self, cluster_id: ClusterId, ended_index: u64) -> Result<(), Error> {
@@ -571,6 +585,33 @@ impl ActionExecutor<'_> {
         self.publish_event(EventType::Normal, "RecoveryWindowEnded", note)
             .await;
         Ok(())
+    }
+
+    async fn discard_epoch(&self, cluster_id: ClusterId, epoch: Option<u64>) -> Result<(), Error> {
+        let Some(leader) = self.observed.leader() else {
+            return Ok(());
+        };
+        if let Some(epoch) = epoch {
+            let discarded = self
+                .replica(leader.slot.ordinal)?
+                .discard_epoch(cluster_id.0, epoch)
+                .await;
+            if let Err(AdminError::Invalid { message }) = &discarded {
+                // The CLI reads the reason here.
+                let refusal =
+                    json!({ annotation::DISCARD_EPOCH: format!("{REFUSED_PREFIX}{message}") });
+                return self.patch_writer("annotations", &refusal).await;
+            }
+            discarded?;
+            let note = format!("Discarded the abandoned records of epoch {epoch}");
+            self.publish_event(EventType::Normal, "EpochDiscarded", &note)
+                .await;
+        } else {
+            let note = "Nothing was discarded: name another epoch, followed by @ and status.epoch";
+            self.publish_event(EventType::Warning, "DiscardRefused", note)
+                .await;
+        }
+        self.remove_annotation(annotation::DISCARD_EPOCH).await
     }
 
     async fn confirm_kek(&self, cluster_id: ClusterId, fingerprint: &[u8]) -> Result<(), Error> {
@@ -872,17 +913,6 @@ fn fingerprint<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
     hasher.finish()
 }
 
-/// Returns a request with the options that follow the token in the annotation `approval`.
-fn approved_options(approval: Option<&String>) -> pb::RecoverRequest {
-    let has = |name: &str| approval.is_some_and(|it| it.split(',').any(|it| it == name));
-    pb::RecoverRequest {
-        allow_loss: has(annotation::ALLOW_LOSS),
-        from_chunks: has(annotation::FROM_CHUNKS),
-        take_over: has(annotation::TAKE_OVER),
-        ..Default::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Service;
@@ -958,26 +988,6 @@ mod tests {
             &with_field(desired_service(), "/metadata/name", json!("x")),
             Some(&current_service())
         ));
-    }
-
-    #[test]
-    fn each_option_of_an_approval_sets_only_its_flag() {
-        for (value, expected) in [
-            (None, [false; 3]),
-            (Some("7"), [false; 3]),
-            (Some("7,no-allow-loss,take-over-not"), [false; 3]),
-            (Some("billing-writer-0@7,allow-loss"), [true, false, false]),
-            (Some("7,from-chunks"), [false, true, false]),
-            (Some("7,take-over"), [false, false, true]),
-            (Some("7,take-over,allow-loss"), [true, false, true]),
-        ] {
-            let it = approved_options(value.map(str::to_owned).as_ref());
-            assert_eq!(
-                [it.allow_loss, it.from_chunks, it.take_over],
-                expected,
-                "{value:?}"
-            );
-        }
     }
 
     #[test]

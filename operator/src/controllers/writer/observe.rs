@@ -535,11 +535,12 @@ impl LiveObjects {
             is_paused: pause::is_paused(writer),
             account_refusal: self.account_refusal.clone(),
             cluster_id: cluster_id.map(parse_cluster_id).transpose()?,
-            epoch: status.and_then(|status| u32::try_from(status.epoch?).ok()),
+            epoch: status.and_then(|status| u64::try_from(status.epoch?).ok()),
             recorded_voters: recorded_voters(writer),
             prefix_approval: outage.and_then(|outage| prefix_approval(writer, &outage.token)),
             wants_drain: annotated(annotation::DRAIN) == Some(annotation::TRUE),
             window_request: annotated(annotation::END_RECOVERY_WINDOW).map(str::to_owned),
+            discard_request: annotated(annotation::DISCARD_EPOCH).map(str::to_owned),
             is_outage_long: outage
                 .is_some_and(|it| elapsed(&it.start_time, self.read_at) >= QUORUM_LOSS_DELAY),
             approval: outage.and_then(|outage| approval(writer, &outage.token)),

@@ -63,14 +63,17 @@ pub(crate) enum WriterAction {
     Recover {
         cluster_id: ClusterId,
         ordinal: usize,
-        /// Whether this Writer object had the cluster before, so that the owners of its streams are known.
-        is_in_place: bool,
+        /// The last epoch in which this Writer object had the cluster. The owners of the streams are
+        /// known only if no other Kubernetes cluster has had it since.
+        declared_epoch: Option<u64>,
     },
+    /// Remove the annotation that requests a drain.
+    RemoveDrainRequest,
     /// Use up the approval, and make this replica the only voter of the epoch after `epoch`.
     ContinueFrom {
         cluster_id: ClusterId,
         ordinal: usize,
-        epoch: u32,
+        epoch: u64,
     },
     /// Write the status with the leader's epoch, which marks the Writer as bootstrapped.
     RecordEpoch,
@@ -95,6 +98,11 @@ pub(crate) enum WriterAction {
     EndWindow {
         cluster_id: ClusterId,
         ended_index: u64,
+    },
+    /// Discard an epoch, or report that the request is invalid. Then remove the request.
+    DiscardEpoch {
+        cluster_id: ClusterId,
+        epoch: Option<u64>,
     },
     /// Tell the leader that its new key is backed up, which starts the rotation.
     ConfirmKek {

@@ -5,10 +5,14 @@ use std::str::FromStr;
 
 use pyramid_crds::writer::DeletionPolicy;
 use pyramid_membership::plan as members;
+use pyramid_protocol::epoch::are_siblings;
 use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 
 use super::keys::KeyIdentity;
+
+/// Starts the value with which the operator replaces a request that the Writer has refused.
+pub(crate) const REFUSED_PREFIX: &str = "refused: ";
 
 /// The number of ordinals that a Writer may use: five replicas, and a spare one for a recovery.
 pub(crate) const SLOTS: usize = 6;
@@ -36,7 +40,7 @@ pub(crate) struct ObservedState {
     /// The cluster id in the status.
     pub(crate) cluster_id: Option<ClusterId>,
     /// The epoch in the status. Its presence means that the Writer has been bootstrapped.
-    pub(crate) epoch: Option<u32>,
+    pub(crate) epoch: Option<u64>,
     /// The ordinals of the voters in the status, or just 0 while it lists none.
     pub(crate) recorded_voters: Vec<usize>,
     /// What an annotation approves for a new Writer whose prefix is in use.
@@ -45,6 +49,8 @@ pub(crate) struct ObservedState {
     pub(crate) wants_drain: bool,
     /// The token with which an annotation asks to end the recovery window.
     pub(crate) window_request: Option<String>,
+    /// The value with which an annotation asks to discard an epoch.
+    pub(crate) discard_request: Option<String>,
     /// Whether the Writer has had no leader for longer than a restart takes.
     pub(crate) is_outage_long: bool,
     /// The way out of the current outage that an annotation approves.
@@ -350,14 +356,23 @@ impl ObservedState {
             || pods.any(|pod| pod.is_orphaned && !pod.is_terminating)
     }
 
-    /// Returns the slots whose replica has data of this cluster, with its response.
+    /// Returns the slots whose replica has data of this cluster, with its response. A sibling of the
+    /// status's epoch is another history, even if it is higher.
     pub(crate) fn replicas_with_data(&self) -> impl Iterator<Item = (&Slot, &pb::GetInfoResponse)> {
         let expected = self.cluster_id.map(DataStatus::Used);
         let slots = self
             .slots
             .iter()
             .filter(move |slot| Some(slot.data()) == expected);
-        slots.filter_map(|slot| Some((slot, slot.info.as_ref()?)))
+        slots
+            .filter_map(|slot| Some((slot, slot.info.as_ref()?)))
+            .filter(|(_, info)| !self.epoch.is_some_and(|own| are_siblings(own, info.epoch)))
+    }
+
+    /// Returns whether appends are stopped, and the drain token is still to come.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.leader()
+            .is_some_and(|leader| leader.info.drain_state() == pb::DrainState::Draining)
     }
 
     /// Returns the slot in which a recovery is running.
@@ -528,7 +543,7 @@ impl ObservedState {
 }
 
 /// Returns a key by which the replica with the latest members is the greatest.
-fn history(info: &pb::GetInfoResponse) -> (u32, u64, u64) {
+fn history(info: &pb::GetInfoResponse) -> (u64, u64, u64) {
     (info.epoch, info.last_log_term, info.config_index)
 }
 

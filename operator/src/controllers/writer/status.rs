@@ -13,6 +13,7 @@ use pyramid_crds::writer::{
     KeyStatus, Member, Outage, RecoveredStream, RecoverySummary, Role, TenantStatus, WriterStatus,
 };
 use pyramid_crds::{Writer, annotation};
+use pyramid_protocol::DrainToken;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::text::truncate;
 
@@ -114,6 +115,7 @@ impl StatusInputs<'_> {
             recovery_window_token: leader
                 .as_ref()
                 .map(|leader| self.observed.recovery_window_token(leader)),
+            drain_token: self.drain_token(),
             conditions: self.conditions(&context, &members, token),
             feature_level_raise_time: self.feature_level_raise_time(&previous, now),
             feature_level: leader
@@ -121,7 +123,7 @@ impl StatusInputs<'_> {
                 .map(|it| it.info.feature_level.into())
                 .or(previous.feature_level),
             epoch: leader
-                .map(|leader| leader.info.epoch.into())
+                .and_then(|leader| leader.info.epoch.try_into().ok())
                 .or(previous.epoch),
             cluster_id: previous.cluster_id,
             members,
@@ -130,6 +132,11 @@ impl StatusInputs<'_> {
             recovery_point_time: previous.recovery_point_time,
             recovery: self.recovery_result().or(previous.recovery),
         }
+    }
+
+    fn drain_token(&self) -> Option<String> {
+        let token: DrainToken = self.observed.leader()?.info.drain_token.parse().ok()?;
+        Some(token.to_string())
     }
 
     /// Returns why the last recovery failed. The status keeps it when the replica restarts.
@@ -206,6 +213,7 @@ impl StatusInputs<'_> {
         });
         let stream_count = i32::try_from(recovery.stream_count).unwrap_or(i32::MAX);
         Some(RecoverySummary {
+            ended_at_drain: recovery.ended_at_drain,
             stream_count,
             streams: streams.collect(),
         })

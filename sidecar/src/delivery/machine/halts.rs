@@ -3,16 +3,17 @@
 use bytes::Bytes;
 use pyramid_client::read;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
-use pyramid_protocol::{Position, PositionToken};
+use pyramid_protocol::{Offset, Position, PositionToken};
 
 use super::status::Activity;
 use super::{Delivery, Phase};
 use crate::application::negotiation::{PushSummary, StreamView};
 use crate::delivery::action::{Action, Effect, Inputs, Probe, Purpose, Push, Rejection, Slot};
+use crate::delivery::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
 use crate::delivery::halt::{
     Halt, HaltReason, HaltedShards, RefusalAction, check_against_leader, classify_refused_read,
 };
-use crate::delivery::parking::{NotParked, Omission, RejectedRecord, is_permanent};
+use crate::delivery::parking::{NotParked, RejectedRecord, is_permanent};
 use crate::read::buffer::{PushContent, ReadBuffer};
 use crate::status::{FailedPush, RetryCause};
 
@@ -100,7 +101,8 @@ impl Delivery {
         match result {
             Ok(appended) => {
                 let Rejection { at, reason } = rejection;
-                self.omissions.start(at, Omission::Parked);
+                let copy = ArchiveGoal::after(target.clone(), &appended);
+                self.omissions.record_copy(at, copy);
                 self.report_parked(appended.append_time_ms);
                 self.effects.push(Effect::Parked { at, target, reason });
                 None
@@ -111,20 +113,48 @@ impl Delivery {
             }
             // The record is pushed again, and parked if it is rejected again.
             Err(refusal) => {
-                let offset = rejection.at.offset;
                 let error = format!(
-                    "record at offset {offset}: failed to park it in {target}, retrying: {}",
+                    "failed to park it in {target}, retrying: {}",
                     refusal.message
                 );
-                self.failures.push = Some(FailedPush {
-                    first_offset: offset,
-                    cause: RetryCause::Parking,
-                    error: error.clone(),
-                    record_fails: false,
-                });
-                Some(self.back_off(error, inputs))
+                Some(self.retry_parking(rejection.at.offset, &error, inputs))
             }
         }
+    }
+
+    /// Ends a wait for the archive. Only that for a parked copy is remembered, because the other steps
+    /// start again with a new view of the stream.
+    pub(super) fn handle_archived(
+        &mut self,
+        goal: &ArchiveGoal,
+        result: Result<ArchiveOutcome, String>,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        let copy = self.omissions.unarchived_copy();
+        let Some((offset, _)) = copy.filter(|(_, copy)| *copy == goal) else {
+            return result.err().map(|error| self.back_off(error, inputs));
+        };
+        match result {
+            Ok(outcome) => {
+                self.omissions.settle_copy(outcome);
+                None
+            }
+            Err(error) => {
+                let error = format!("its copy in {} is not archived: {error}", goal.stream);
+                Some(self.retry_parking(offset, &error, inputs))
+            }
+        }
+    }
+
+    fn retry_parking(&mut self, offset: Offset, error: &str, inputs: &Inputs<'_>) -> Action {
+        let error = format!("record at offset {offset}: {error}");
+        self.failures.push = Some(FailedPush {
+            first_offset: offset,
+            cause: RetryCause::Parking,
+            error: error.clone(),
+            record_fails: false,
+        });
+        self.back_off(error, inputs)
     }
 
     fn halt_on_record(&mut self, rejection: Rejection, not_parked: Option<NotParked>) {
@@ -168,7 +198,11 @@ impl Delivery {
         stream: StreamView,
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
-        match halt.or(check_against_leader(self.stored()?, stream)) {
+        let stored = self.stored()?;
+        // If the leader has this epoch, the refusal was from a Writer that it has replaced.
+        let unknown_epoch = HaltReason::EpochChanged { stored, safe: None };
+        let halt = halt.filter(|it| *it != unknown_epoch || stored.epoch != stream.epoch);
+        match halt.or(check_against_leader(stored, stream)) {
             Some(reason) => self.halt_in(stream, Halt::new(reason)),
             None => Some(self.back_off(message, inputs)),
         }
@@ -216,6 +250,7 @@ impl Delivery {
             // The objects may have been restored, or the loss may reach further than was known.
             HaltReason::RecordsLost { .. } => Action::Probe(stored),
             // Another recovery may have lowered the safe offset, to which the advised move leads.
+            // An unknown epoch may be known to the Writer that responds now.
             HaltReason::EpochChanged { .. } => Action::Probe(stored),
             HaltReason::StreamRecreated { .. }
             | HaltReason::Trimmed { .. }
@@ -232,8 +267,8 @@ impl Delivery {
         };
         let reason = match verdict {
             RefusalAction::Halt(reason) => reason,
-            // What a recovery has lost does not come back.
-            _ if matches!(known, HaltReason::EpochChanged { .. }) => known,
+            // A replaced Writer may still have the lost records, whose effects may be undone by now.
+            _ if matches!(known, HaltReason::EpochChanged { safe: Some(_), .. }) => known,
             RefusalAction::QueryLeader | RefusalAction::Retry => {
                 self.end_halt(inputs);
                 return None;
@@ -248,17 +283,22 @@ impl Delivery {
         &mut self,
         reason: HaltReason,
         stream: StreamView,
+        inputs: &Inputs<'_>,
     ) -> Option<Action> {
+        if reason.is_undone(stream) {
+            self.end_halt(inputs);
+            return None;
+        }
         let stored = self.stored()?;
         let reason = match check_against_leader(stored, stream) {
             Some(recreated @ HaltReason::StreamRecreated { .. }) => recreated,
             Some(_) | None => reason,
         };
         let requested = self.settings.skips.move_from(stored);
-        let Some(to) = requested.filter(|to| stream.contains(*to)) else {
+        let obstacle = requested.and_then(|to| self.move_obstacle(to, stream));
+        let Some(to) = requested.filter(|_| obstacle.is_none()) else {
             let mut halt = Halt::reviewed(reason);
-            halt.context.failed_move =
-                requested.map(|to| format!("the stream does not contain {}", PositionToken(to)));
+            halt.context.failed_move = obstacle;
             return self.halt_in(stream, halt);
         };
         let mut halt = Halt::new(reason);
@@ -268,6 +308,15 @@ impl Delivery {
         self.phase = Phase::Halted { stored: base, halt };
         let content = PushContent::omit(pb::OmissionCause::Moved, stored, to);
         Some(Action::Acquire(Slot::Push(Push { base, content })))
+    }
+
+    /// Returns why the application cannot be moved to `to` now. Each review tries again.
+    fn move_obstacle(&self, to: Position, stream: StreamView) -> Option<String> {
+        if !stream.contains(to) {
+            return Some(format!("the stream does not contain {}", PositionToken(to)));
+        }
+        let waits = self.settings.awaits_archive(stream, to.offset);
+        waits.then(|| ARCHIVE_IS_LATE.to_owned())
     }
 
     /// Ends the halt if the push was a recorded move. A shard that is halted on a record only moves

@@ -1,10 +1,11 @@
 //! Finds, checks and follows the application's position, and takes shards into a new epoch.
 
-use pyramid_protocol::Position;
+use pyramid_protocol::{Offset, Position};
 
 use super::{Delivery, Phase};
-use crate::application::negotiation::{StreamView, first_position};
+use crate::application::negotiation::StreamView;
 use crate::delivery::action::{Action, Effect, Inputs, Purpose, Push, Slot};
+use crate::delivery::archive::ArchiveGoal;
 use crate::delivery::halt::{Halt, HaltReason};
 use crate::delivery::parking::Omission;
 use crate::delivery::position_checks::CheckCause;
@@ -16,16 +17,36 @@ impl Delivery {
     pub(super) fn locate(&mut self) -> Action {
         self.phase = Phase::Locating;
         self.report_asking();
-        if self.has_siblings() {
+        if self.has_siblings() && !self.settings.archived_only {
             Action::Resolve
         } else {
             Action::Fetch(Purpose::FirstPush)
         }
     }
 
-    /// Queries the position of a whole stream, and proposes a start in case there is none.
+    /// Queries the position, once there is a start to propose in case the application has none.
     pub(super) fn first_push(&self, stream: StreamView) -> Action {
-        self.store(first_position(self.settings.start_from, stream))
+        let start = self.settings.start_in(stream);
+        match self.await_archive(stream, start.offset) {
+            Some(wait) => wait,
+            None if self.has_siblings() => Action::Resolve,
+            None => self.store(start),
+        }
+    }
+
+    /// Returns the wait that must precede storing `offset` in the stream's current epoch, if any.
+    fn await_archive(&self, stream: StreamView, offset: Offset) -> Option<Action> {
+        let position = Position {
+            stream_id: stream.stream_id,
+            epoch: stream.epoch,
+            offset,
+        };
+        self.settings.awaits_archive(stream, offset).then(|| {
+            Action::AwaitArchive(ArchiveGoal {
+                stream: self.key.cursor.stream.to_string(),
+                position: position.into(),
+            })
+        })
     }
 
     /// Lets the application replace its position with `next`, in a push without records.
@@ -158,7 +179,7 @@ impl Delivery {
         let has_started = scanned != stored || buffer.end_of_stream(inputs.now).is_some();
         let is_open =
             scanned.epoch == 0 || inputs.open_gate == Some((scanned.stream_id, scanned.epoch));
-        has_started && (stored.epoch < scanned.epoch || !is_open)
+        has_started && (stored.epoch != scanned.epoch || !is_open)
     }
 
     /// Passes the gate, unless the leader is no longer in the epoch that was read.
@@ -169,7 +190,9 @@ impl Delivery {
     ) -> Option<Action> {
         let read_epoch = self.buffer().map_or(stream.epoch, |it| it.scanned().epoch);
         if (stream.stream_id, stream.epoch) == (self.stored()?.stream_id, read_epoch) {
-            return Some(Action::PassGate(stream));
+            // The gate changes only the epochs of the positions.
+            let wait = self.await_archive(stream, Offset::START);
+            return wait.or(Some(Action::PassGate(stream)));
         }
         self.release_buffer();
         self.end_halt(inputs);
@@ -186,17 +209,17 @@ impl Delivery {
         let stored = self.stored()?;
         match gate {
             // The gate has changed the position.
-            Gate::Open if stored.epoch < stream.epoch => self.phase = Phase::Locating,
+            Gate::Open if stored.epoch != stream.epoch => self.phase = Phase::Locating,
             Gate::Open => self.end_halt(inputs),
             Gate::Fault(fault) => self.enter_halt(Halt::reviewed(HaltReason::Shards(fault))),
             Gate::Changed => return self.wait_after_correction(inputs),
             Gate::Closed { past, safe } => {
-                let halt = if past.epoch == stored.epoch && stored.offset > safe {
-                    let safe = Some(safe);
-                    Halt::new(HaltReason::EpochChanged { stored, safe })
-                } else {
-                    Halt::reviewed(HaltReason::SiblingPastLoss { past, safe })
-                };
+                let halt =
+                    if past.epoch == stored.epoch && safe.is_none_or(|safe| stored.offset > safe) {
+                        Halt::new(HaltReason::EpochChanged { stored, safe })
+                    } else {
+                        Halt::reviewed(HaltReason::SiblingPastLoss { past, safe })
+                    };
                 return self.halt_in(stream, halt);
             }
         }

@@ -12,6 +12,7 @@ use super::{Delivery, Phase};
 use crate::application::cursor_request;
 use crate::application::negotiation::{PushSummary, records_before};
 use crate::delivery::action::{Action, Inputs, Purpose, Push, Rejection, Slot};
+use crate::delivery::archive::ArchiveGoal;
 use crate::delivery::parking::Omission;
 use crate::delivery::skips::first_run;
 use crate::read::buffer::{PushContent, ReadBuffer};
@@ -28,6 +29,8 @@ const WAIT_CAUSE_INTERVAL: Duration = Duration::from_secs(10);
 enum Selection {
     Push(PushContent),
     Omit(Omission),
+    /// The first one is parked, but a recovery could still lose its copy.
+    AwaitCopy(ArchiveGoal),
     /// A skip of an earlier epoch may or may not apply to them.
     WaitForSkip,
 }
@@ -108,7 +111,12 @@ impl Delivery {
         inputs: &Inputs<'_>,
     ) -> Result<Selection, batch::Error> {
         if self.omissions.is_parked(first) {
-            return Ok(Selection::Omit(Omission::Parked));
+            return Ok(match self.omissions.unarchived_copy() {
+                Some((_, copy)) if self.settings.archived_only => {
+                    Selection::AwaitCopy(copy.clone())
+                }
+                Some(_) | None => Selection::Omit(Omission::Parked),
+            });
         }
         let skips = self.settings.skips.resolve_keys(first, |key, within| {
             first_run(buffer.offsets_of_key(key, within))
@@ -153,6 +161,11 @@ impl Delivery {
                 let content = PushContent::omit(omission.cause(), first, next);
                 self.report_push(&content);
                 Action::Acquire(Slot::Push(Push { base, content }))
+            }
+            (Ok(Selection::AwaitCopy(copy)), _) => {
+                // The Writer would move the lease if this looked like a failing push of records.
+                self.report_push(&PushContent::empty(first));
+                Action::AwaitArchive(copy)
             }
             (_, Some(rejection)) => self.reserve_parking(rejection),
             (Ok(Selection::Push(content)), None) => {
@@ -228,7 +241,14 @@ impl Delivery {
         match buffer.error() {
             None if buffer.is_empty() => Some((next, moved_at + PASSED_STORE_INTERVAL)),
             // The records that were passed may be lost.
-            Some(read::Error::Refused(refusal)) if refusal.reason() == Reason::EpochChanged => None,
+            Some(read::Error::Refused(refusal))
+                if matches!(
+                    refusal.reason(),
+                    Reason::EpochChanged | Reason::EpochUnknown
+                ) =>
+            {
+                None
+            }
             // The error is handled at the position to which it applies.
             Some(_) | None => Some((next, moved_at)),
         }

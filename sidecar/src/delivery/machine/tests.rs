@@ -60,6 +60,7 @@ fn incident() -> impl Strategy<Value = Incident> {
         16 => select(vec![Good, Good, Good, Foreign, Foreign, Poison]).prop_map(Append),
         6 => select(faults).prop_map(Fail),
         10 => select(others),
+        5 => Just(Archive),
         3 => (0..3_usize).prop_map(Skip),
         1 => (0..4_usize).prop_map(Trim),
         2 => (0..4_usize).prop_map(Recover),
@@ -68,14 +69,18 @@ fn incident() -> impl Strategy<Value = Incident> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig::with_cases(768))]
 
     #[test]
     fn any_incidents_deliver_each_record_exactly_once(
         shard in select(vec![Shard::WHOLE, first_of_two()]),
+        archived_only in prop::bool::weighted(0.3),
         script in prop::collection::vec((incident(), 0..6, prop::bool::weighted(0.05)), 0..80),
     ) {
         let mut model = Model::new(shard);
+        if archived_only {
+            model.set_archived_only();
+        }
         for (incident, steps, interrupts) in script {
             model.inject(incident);
             if interrupts {

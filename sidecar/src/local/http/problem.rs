@@ -133,7 +133,7 @@ fn status(refusal: &Refusal) -> StatusCode {
         | Reason::KeyChanged
         | Reason::StreamRecreated
         | Reason::EpochChanged
-        | Reason::EpochAhead => StatusCode::PRECONDITION_FAILED,
+        | Reason::EpochUnknown => StatusCode::PRECONDITION_FAILED,
         Reason::Closed
         | Reason::ProducerFenced
         | Reason::OutOfOrder

@@ -114,7 +114,7 @@ impl Fixture {
             shard,
         };
         let mut source = Source {
-            reader: self.reads.join(&cursor, position),
+            reader: self.reads.join(&cursor, position, false),
             buffer: ReadBuffer::new(position),
         };
         source.collect();

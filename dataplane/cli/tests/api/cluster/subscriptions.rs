@@ -45,6 +45,7 @@ pub(super) async fn check(cluster: &TestCluster) {
     check_changes(cluster).await;
     check_permissions(cluster, id, epoch).await;
     check_skips(cluster, id, epoch).await;
+    check_halted(cluster).await;
 
     let printed = sub(cluster, "rm projector --yes").ok();
     assert_eq!(
@@ -55,6 +56,44 @@ pub(super) async fn check(cluster: &TestCluster) {
         sub(cluster, "pause projector").expect_failure(1),
         "error: subscription shop/projector not found; list subscriptions with `pyramid sub ls -n \
          shop`\n"
+    );
+}
+
+/// The Subscription is in another namespace, and has no pusher that could finish its move.
+async fn check_halted(cluster: &TestCluster) {
+    let api: Api<Subscription> = Api::namespaced(cluster.client.clone(), "pyramid-system");
+    let epoch = 1_234_567_890_123_u64;
+    let status = Patch::Merge(json!({"status": {
+        "pusherCount": 0, "divergencesOmitted": 2,
+        "divergences": [{
+            "name": "orders", "namespace": "shop", "streamID": 7, "epoch": 0,
+            "acceptedOffset": 9, "safeOffset": 5, "resumeEpoch": epoch,
+        }],
+    }}));
+    api.patch_status("new", &PatchParams::default(), &status)
+        .await
+        .unwrap();
+    let moved = sub(
+        cluster,
+        "halted -A --all --move --reason undone --yes --output json",
+    );
+    assert_eq!(moved.code, Some(1), "{moved:?}");
+    let rows = moved
+        .stdout
+        .lines()
+        .map(|it| serde_json::from_str::<Value>(it).unwrap());
+    let own = rows.filter(|row| row["name"] == "pyramid-system/new");
+    let states: Vec<_> = own.map(|row| row["state"].clone()).collect();
+    assert_eq!(states, ["MOVE_STORED", "OMITTED", "UNKNOWN"]);
+    let skip = json!(api.get("new").await.unwrap().spec.skips[0]);
+    assert_eq!(
+        json!([
+            skip["namespace"],
+            skip["offset"],
+            skip["toOffset"],
+            skip["resumeAt"]
+        ]),
+        json!(["shop", 6, 10, {"streamID": 7, "epoch": epoch, "offset": 5}])
     );
 }
 
@@ -84,7 +123,7 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
         "name": "shop/projector", "state": "HALTED", "paused": false,
         "stream_count": 3, "pusher_count": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
         "parked_records": 0, "parked_time_ms": null, "shard_count": 1,
-        "park_to": null, "skips": [], "omitted_stream_count": 2,
+        "archived_only": false, "park_to": null, "skips": [], "omitted_stream_count": 2,
         "streams": [{
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
             "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,

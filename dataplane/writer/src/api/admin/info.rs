@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use pyramid_protocol::DrainToken;
 use pyramid_protocol::pb::v1::{self as pb, DataState, FaultKind};
 use pyramid_runtime::millis;
 use pyramid_state::State;
@@ -78,6 +79,10 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         Some(index) if member.shipper.is_archived(index) => pb::DrainState::Drained,
         Some(_) => pb::DrainState::Draining,
     };
+    let drain_token = state
+        .drained_since_index()
+        .filter(|_| drain_state == pb::DrainState::Drained)
+        .map(|index| DrainToken::new(&member.cluster_id, state.epoch(), index).to_string());
     let highest_id = members.nodes.keys().last().copied().unwrap_or(0);
     let leader = member.check_serving().is_ok();
     let restart_hazard = member.chunks.keks.rejection().map(|error| {
@@ -117,6 +122,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         keks: kek_infos(member, &state),
         window_ended_index: state.recovery_window().ended_index.unwrap_or(0),
         drain_state: drain_state.into(),
+        drain_token: drain_token.unwrap_or_default(),
         drain_error: drain_error.unwrap_or_default(),
         append_refusal: append_refusal(member, &state)
             .filter(|_| leader)

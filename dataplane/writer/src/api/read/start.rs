@@ -11,57 +11,64 @@ use pyramid_runtime::past_time;
 use pyramid_state::Stream as StreamState;
 use pyramid_storage::chunk::StartPosition as ChunkStart;
 
-use super::{known_loss_refusal, open, read_page, read_refusal, trimmed_refusal};
+use super::failures::{known_loss_refusal, read_refusal, trimmed_refusal};
+use super::{open, read_page};
 use crate::api::streams::existing_stream;
 use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
 
-/// Resolves the requested start position to an offset.
+/// Resolves the requested start position to an offset, for a read that may send records up to `end`.
 pub(super) async fn start_offset(
     member: &Member,
     caller: &Caller,
     account: &MemoryAccount,
     stream: &StreamState,
-    epoch: u32,
+    end: Offset,
+    epoch: u64,
     request: &pb::ReadRequest,
 ) -> Result<Offset, Refusal> {
     match request.start {
         Some(Start::Offset(offset)) => {
             let offset = Offset::new(offset);
-            check_epoch(stream, epoch, request.epoch, offset)?;
+            check_epoch(member, stream, epoch, request.epoch, offset)?;
             check_range(stream, offset)?;
             Ok(offset)
         }
         Some(Start::LastRecords(count)) => {
-            let from = stream
-                .next
-                .get()
-                .saturating_sub(count)
-                .max(stream.first.get());
+            let from = end.get().saturating_sub(count).max(stream.first.get());
             Ok(Offset::new(from))
         }
         Some(Start::TimeMs(time_ms)) => {
             past_time::check(time_ms, member.consensus.wall_ms(), stream.last_time_ms)
                 .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
-            offset_at_time(member, caller, account, stream, time_ms).await
+            let found = offset_at_time(member, caller, account, stream, time_ms).await?;
+            Ok(if request.archived_only {
+                found.min(end.max(stream.first))
+            } else {
+                found
+            })
         }
         None => Ok(stream.first),
     }
 }
 
-/// Checks that a position from an older epoch does not exceed any safe offset recorded since.
+/// Checks that a position is from this history, and does not exceed any safe offset recorded since.
 fn check_epoch(
+    member: &Member,
     stream: &StreamState,
-    epoch: u32,
-    position_epoch: Option<u32>,
+    epoch: u64,
+    position_epoch: Option<u64>,
     offset: Offset,
 ) -> Result<(), Refusal> {
     let Some(position_epoch) = position_epoch else {
         return Ok(());
     };
-    if position_epoch > epoch {
-        return Err(refusals::epoch_ahead(epoch, position_epoch));
+    if !member
+        .view
+        .read(|state, _| state.descends_from(position_epoch))
+    {
+        return Err(refusals::epoch_unknown(epoch, position_epoch));
     }
     match stream.safe_since(position_epoch) {
         Some(safe) if offset > safe => Err(Refusal::new(

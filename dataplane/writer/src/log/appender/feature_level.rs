@@ -32,6 +32,7 @@ fn required_level(command: &Command) -> u32 {
         | Command::DeleteStream(_)
         | Command::DeleteSubscription(_)
         | Command::EndRecoveryWindow(_)
+        | Command::DiscardEpoch(_)
         | Command::GarbageDeleted(_)
         | Command::InitProducer(_)
         | Command::KeyObjectDeleted(_)

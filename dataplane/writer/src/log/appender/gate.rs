@@ -82,6 +82,7 @@ impl EntryClass {
             | Command::KeyObjectDeleted(_)
             | Command::SnapshotPublished(_)
             | Command::EndRecoveryWindow(_)
+            | Command::DiscardEpoch(_)
             | Command::SetWindowBase(_)
             | Command::DeleteSubscription(_)
             | Command::SetFeatureLevel(_)

@@ -14,7 +14,7 @@ use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::{Fence, Node, VoterBudget};
 use pyramid_protocol::pb::v1::{RaftHeader, ReplicaId, ReplicaReport};
 use pyramid_runtime::{Clock, millis};
-use pyramid_state::NODE_IDS_PER_EPOCH;
+use pyramid_state::first_node_id;
 use pyramid_state::view::View;
 use pyramid_wal::{Wal, WalIdentity, WalUsage};
 use tokio::sync::watch;
@@ -117,7 +117,7 @@ pub(super) struct PeerRecord {
 pub(super) struct LastContact {
     pub(super) at: Instant,
     pub(super) usage: WalUsage,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
     pub(super) cannot_commit: bool,
     wall_ms: u64,
 }
@@ -322,6 +322,10 @@ impl Peers {
         let usage = self.wal.usage();
         let report = self.report.lock().1.clone();
         let is_known = std::mem::replace(sent, report.clone()) == report;
+        let (epoch, ancestor_epochs) = self.view.read(|state, _| {
+            let ancestors = state.lineage().filter(|it| *it != state.epoch());
+            (state.epoch(), ancestors.collect())
+        });
         RaftHeader {
             cluster_id: self.cluster_id.clone(),
             sender: Some(self.own.clone()),
@@ -330,7 +334,8 @@ impl Peers {
             wal_bytes: usage.used_bytes,
             wal_bytes_max: usage.max_bytes,
             disk_full: usage.is_disk_full,
-            epoch: self.view.read(|state, _| state.epoch()),
+            epoch,
+            ancestor_epochs,
             cannot_commit: self.cannot_commit.load(Ordering::Relaxed),
             report: if is_known { Bytes::new() } else { report },
         }
@@ -350,8 +355,8 @@ impl Peers {
             let (epoch, is_removed) = self
                 .view
                 .read(|state, _| (state.epoch(), state.removed_node_ids().contains(&node_id)));
-            if header.epoch < epoch && node_id <= u64::from(epoch) * NODE_IDS_PER_EPOCH {
-                // Only `cluster.json` shows whether this epoch has replaced the sender's, or was
+            if header.epoch < epoch && node_id < first_node_id(epoch) {
+                // Only the owner file shows whether this epoch has replaced the sender's, or was
                 // started on a copy of the store.
                 return Err(Status::permission_denied(format!(
                     "replica {} is in epoch {epoch}, of which replica {node_id} is not a member",
@@ -391,6 +396,16 @@ impl Peers {
             return Err(Status::permission_denied(
                 "the replica belongs to another cluster",
             ));
+        }
+        // Copies of one volume have the same ids, and each may have started its own epoch.
+        let is_related = self.view.read(|state, _| {
+            state.descends_from(header.epoch) || header.ancestor_epochs.contains(&state.epoch())
+        });
+        if !is_related {
+            return Err(Status::permission_denied(format!(
+                "replica {} is in epoch {}, which belongs to another history",
+                sender.node_id, header.epoch
+            )));
         }
         if receiver != self.own {
             let own = self.own.node_id;

@@ -56,7 +56,7 @@ impl Consensus {
     }
 
     /// Returns the epoch and the report of the leader, if this replica follows one.
-    pub(crate) fn leader_report(&self) -> Option<(u32, ReplicaReport)> {
+    pub(crate) fn leader_report(&self) -> Option<(u64, ReplicaReport)> {
         let record = self
             .shared
             .peers

@@ -99,7 +99,7 @@ pub struct PeerStatus {
     pub error: Option<String>,
     /// What the peer has last announced.
     pub report: Arc<ReplicaReport>,
-    /// When the peer last announced that it has found the right `cluster.json`.
+    /// When the peer last announced that it has found the right owner file.
     pub store_checked_at: Option<Instant>,
     /// Whether the peer's State had another hash than this replica's at the same index.
     pub is_diverged: bool,

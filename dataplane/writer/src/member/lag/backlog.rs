@@ -45,13 +45,13 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Returns the offset of a position, unless it is of another stream, beyond the end, or after
-    /// records that a recovery has lost.
+    /// Returns the offset of a position, unless it is of another stream or history, beyond the end,
+    /// or after records that a recovery has lost.
     pub(super) fn offset(&self, position: &RememberedPosition) -> Option<Offset> {
         let accepted = position.accepted?;
         let offset = Offset::new(accepted.offset);
         let is_valid = accepted.stream_id == self.stream.id.get()
-            && accepted.epoch <= self.snapshot.state.epoch()
+            && self.snapshot.state.descends_from(accepted.epoch)
             && offset <= self.stream.next
             && self
                 .stream

@@ -7,6 +7,7 @@ use pyramid_state::ControlOutcome;
 use pyramid_state::fixture::{
     ORDERS, START_MS, TestLog, commit, create, key_stored, object, op, seal, trim,
 };
+use pyramid_state::view::{StateImage, View};
 
 use super::recorder::{ENTRY_BYTES_MAX, next_round};
 use super::*;
@@ -154,6 +155,8 @@ fn snapshot(log: &TestLog, attached: &[Pusher]) -> LagSnapshot {
     LagSnapshot {
         state: log.state.clone(),
         live: log.live.clone(),
+        archived_ends: None,
+        archive_interval_ms: 60_000,
         pushers,
         final_reports: BTreeMap::new(),
         vanished: BTreeMap::new(),
@@ -296,19 +299,20 @@ fn report_of_a_silent_pusher_is_stale() {
 #[tokio::test(start_paused = true)]
 async fn position_outside_the_stream_has_an_unknown_lag() {
     let mut log = ten_records().recovered(|image| {
-        image.epoch = 1;
+        image.epoch = 2;
         image.streams[0].safe_offsets = vec![stored::SafeOffset {
-            epoch: 1,
+            epoch: 2,
             offset: 5,
         }];
     });
     for (stream_id, epoch, offset, expected) in [
         (ORDERS, 0, 5, Some(5)),
         (ORDERS, 0, 6, None),
-        (ORDERS, 1, 10, Some(0)),
-        (ORDERS, 1, 11, None),
-        (ORDERS, 2, 0, None),
-        (ORDERS + 1, 1, 10, None),
+        (ORDERS, 2, 10, Some(0)),
+        (ORDERS, 2, 11, None),
+        (ORDERS, 1, 0, None),
+        (ORDERS, 3, 0, None),
+        (ORDERS + 1, 2, 10, None),
     ] {
         let accepted = Some(pb::Position {
             stream_id,
@@ -558,7 +562,7 @@ async fn subscriptions_take_turns_when_an_entry_is_full() {
             let offset = u64::MAX - round;
             report.accepted = Some(pb::Position {
                 stream_id: u64::MAX,
-                epoch: u32::MAX,
+                epoch: u64::MAX,
                 offset,
             });
             report.parked_in_a_row = u32::MAX;
@@ -609,6 +613,48 @@ async fn outdated_report_is_shown_without_its_state() {
         shown(&log, Duration::ZERO),
         outdated("is not receiving the stream's records")
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_archive_is_shown_as_the_cause_of_a_wait() {
+    let shown = |offset: u64, delay_ms: u64| {
+        let mut log = TestLog::with_orders(0);
+        let mut declared = declaration("s", &["orders"]);
+        declared.archived_only = true;
+        declare(&mut log, declared);
+        log.appended(op(ORDERS, 1));
+        let view = View::new(StateImage {
+            state: log.state.clone(),
+            ..StateImage::default()
+        });
+        let archived_ends = Some(view.bookmark());
+        let entry = pyramid_state::entry::Entry::Batch {
+            stamp: log.next_stamp(),
+            ops: vec![op(ORDERS, 1)],
+            cursors: Vec::new(),
+            data: bytes::Bytes::new(),
+        };
+        view.apply(log.next_id(), &entry);
+        log.apply(&entry);
+        wait(&mut log, 60_000 + delay_ms);
+        let waiting = pusher("s", "p", [in_state(PushState::Waiting, at(offset))]);
+        let snapshot = LagSnapshot {
+            archived_ends,
+            ..snapshot(&log, &[waiting])
+        };
+        let mut stats = stats(&snapshot, "s");
+        assert_eq!(stats.lag_records, Some(2 - offset));
+        let report = stats.streams.remove(0).report.unwrap();
+        (stats.retrying_streams, report.state(), report.message)
+    };
+    let normal = (0, PushState::Waiting, String::new());
+    let late = (1, PushState::Retrying, ARCHIVE_IS_LATE.to_owned());
+    assert_eq!(shown(1, ARCHIVE_DELAY_MS_MAX), normal);
+    assert_eq!(shown(1, ARCHIVE_DELAY_MS_MAX + 1), late);
+    assert_eq!(shown(1, WAITING_LAG_MS_MAX + 1), late);
+    assert_eq!(shown(2, WAITING_LAG_MS_MAX + 1), normal);
+    assert_eq!(shown(0, WAITING_LAG_MS_MAX), normal);
+    assert_eq!(shown(0, WAITING_LAG_MS_MAX + 1).1, PushState::Unspecified);
 }
 
 #[tokio::test(start_paused = true)]
@@ -875,7 +921,7 @@ async fn most_shards_fit_in_an_entry_and_in_ten_rows() {
         stream: stream.into(),
         accepted: Some(pb::Position {
             stream_id: u64::MAX,
-            epoch: u32::MAX,
+            epoch: u64::MAX,
             offset: u64::MAX,
         }),
         parked_in_a_row: u32::MAX,
@@ -896,4 +942,53 @@ async fn most_shards_fit_in_an_entry_and_in_ten_rows() {
     );
     let found = stats(&snapshot(&log, &pushers), "s");
     assert_eq!((found.streams.len(), found.streams_omitted), (10, 1_014));
+}
+
+#[test]
+fn divergence_is_the_furthest_lost_position_of_each_epoch() {
+    let epoch = pyramid_state::fixture::epoch(1);
+    let mut log = ten_records();
+    ship(&mut log);
+    let mut log = log.recovered(|image| {
+        pyramid_state::fixture::set_epochs(image, &[epoch]);
+        image.streams[0].safe_offsets = vec![stored::SafeOffset { epoch, offset: 5 }];
+    });
+    let position = |epoch, offset| pb::Position {
+        stream_id: ORDERS,
+        epoch,
+        offset,
+    };
+    let find = |log: &TestLog, positions: &[pb::Position], streams_max| {
+        let report = |it: &pb::Position| pb::StreamReport {
+            accepted: Some(*it),
+            ..at(0)
+        };
+        let pushers: Vec<_> = positions
+            .iter()
+            .map(|it| pusher("s", "", [report(it)]))
+            .collect();
+        let snapshot = snapshot(log, &pushers);
+        let stats = snapshot
+            .of(log.state.subscription("s").unwrap())
+            .stats(streams_max, false);
+        let found = stats.divergences.iter();
+        let found = found.map(|it| (it.accepted.unwrap(), it.safe_offset, it.resume_epoch));
+        (found.collect::<Vec<_>>(), stats.divergences_omitted)
+    };
+    assert_eq!(
+        find(&log, &[position(0, 5), position(epoch, 9)], 2),
+        (vec![], 0)
+    );
+    let sibling = position(epoch - 1, 2);
+    let all = [position(0, 6), sibling, position(0, 8), position(0, 1)];
+    let lost = (position(0, 8), Some(5), Some(epoch));
+    assert_eq!(find(&log, &all, 2), (vec![lost, (sibling, None, None)], 0));
+    assert_eq!(find(&log, &all, 1), (vec![lost], 1));
+    for (first, resume_epoch) in [(5, Some(epoch)), (6, None)] {
+        log.command(trim(ORDERS, first));
+        assert_eq!(
+            find(&log, &all[..1], 1).0,
+            [(all[0], Some(5), resume_epoch)]
+        );
+    }
 }

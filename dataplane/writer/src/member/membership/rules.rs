@@ -8,7 +8,7 @@ use std::sync::Arc;
 use pyramid_protocol::limits::{MEMBERS_MAX, VOTERS_MAX};
 use pyramid_protocol::pb::stored::v1::Node;
 use pyramid_protocol::pb::v1::{FaultKind, Reason, Refusal, ReplicaFault};
-use pyramid_state::{NODE_IDS_PER_EPOCH, State};
+use pyramid_state::{State, first_node_id};
 
 use crate::log::raft::{Members, PeerStatus};
 use crate::member::refusals::bad_request;
@@ -51,8 +51,8 @@ impl ClusterView {
                 "replica {id} is a member with other addresses; set its address instead"
             )));
         }
-        let is_retired = self.state.removed_node_ids().contains(&id)
-            || id <= u64::from(self.state.epoch()) * NODE_IDS_PER_EPOCH;
+        let is_retired =
+            self.state.removed_node_ids().contains(&id) || id < first_node_id(self.state.epoch());
         if known.is_some() || is_retired {
             return Err(bad_request(format!(
                 "the id {id} has been used before; empty the data directory of the replica at {}, \
@@ -223,7 +223,7 @@ impl ClusterView {
             (!peer.is_caught_up, "it is catching up"),
             (
                 !has_store,
-                "it has not found this Writer's cluster.json in its object store",
+                "it has not found this Writer's owner file in its object store",
             ),
             (
                 !keks::announces_active(&report.keks, &self.state),

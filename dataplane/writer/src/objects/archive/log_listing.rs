@@ -3,6 +3,7 @@
 //! A copy of the bucket that gets no deletions holds millions of older ones, and a store lists only
 //! forwards. [`seek`] therefore finds the start of a listing by bisection.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use pyramid_storage::object_names::{ArchiveName, SnapshotName};
@@ -14,10 +15,11 @@ use crate::objects::store::ChunkStore;
 use crate::objects::store::retry::ListPaginator;
 
 /// An epoch and a log index, by which snapshots and archive objects are sorted.
-pub(crate) type LogPosition = (u32, u64);
+pub(crate) type LogPosition = (u64, u64);
 
 pub(crate) const START: LogPosition = (0, 0);
-pub(crate) const END: LogPosition = (u32::MAX, u64::MAX);
+/// The highest position whose name sorts correctly: an epoch has 16 digits.
+pub(crate) const END: LogPosition = (9_999_999_999_999_999, u64::MAX);
 
 /// A listing starts at least this many objects before the position that it is for. An archive object
 /// is named after its first entry, and a snapshot may be unusable.
@@ -75,21 +77,64 @@ pub(crate) async fn archive_around(
     archive_in(chunks, from..range.end).await
 }
 
-/// Lists the objects after a key, or only about the last page of them if there are more.
+/// Lists the archive objects of `epochs` that start at `from` or later.
+pub(crate) async fn archive_of(
+    chunks: &ChunkStore,
+    epochs: &[u64],
+    from: LogPosition,
+) -> Result<Vec<ListedArchive>, Error> {
+    let mut listed = Vec::new();
+    for &epoch in epochs {
+        if epoch >= from.0 {
+            listed.extend(archive_in(chunks, from.max((epoch, 0))..(epoch, u64::MAX)).await?);
+        }
+    }
+    Ok(listed)
+}
+
+/// Lists the objects of one epoch from a position on, or only about the last page of them if there
+/// are more.
 pub(crate) async fn newest(
     chunks: &ChunkStore,
     directory: Directory,
-    after: Option<ObjectKey>,
+    from: LogPosition,
 ) -> Result<Vec<ListedObject>, Error> {
+    let end = (from.0, u64::MAX);
+    let [after, end_key] = [from, end].map(|it| directory.key_before(&chunks.names, it));
     let prefix = directory.prefix(&chunks.names);
-    let page = chunks.store.list(&prefix, after.as_ref()).await?;
-    if !page.more {
+    let mut page = chunks.store.list(&prefix, Some(&after)).await?;
+    if !page.more || page.objects.last().is_some_and(|it| it.key >= end_key) {
+        page.objects.retain(|it| it.key < end_key);
         return Ok(page.objects);
     }
-    let from = seek(chunks, directory, END).await?;
-    let mut listed = list(chunks, directory, from..END).await?;
-    listed.retain(|it| Some(&it.key) > after.as_ref());
-    Ok(listed)
+    let last_page = seek(chunks, directory, end).await?;
+    list(chunks, directory, from.max(last_page)..end).await
+}
+
+/// Returns the epochs that have objects. It lists at most one page of each.
+pub(crate) async fn epochs(
+    chunks: &ChunkStore,
+    directory: Directory,
+) -> Result<BTreeSet<u64>, Error> {
+    let names = &chunks.names;
+    let prefix = directory.prefix(names);
+    let mut epochs = BTreeSet::new();
+    let mut after = None;
+    loop {
+        let mut page = chunks.store.list(&prefix, after.as_ref()).await?;
+        let positions = page
+            .objects
+            .iter()
+            .filter_map(|it| directory.position(names, &it.key));
+        epochs.extend(positions.map(|(epoch, _)| epoch));
+        let Some(last) = page.objects.pop().filter(|_| page.more) else {
+            return Ok(epochs);
+        };
+        let epoch_end = epochs
+            .last()
+            .map(|epoch| directory.key_before(names, (*epoch, u64::MAX)));
+        after = epoch_end.max(Some(last.key));
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -197,7 +242,7 @@ fn from_number(number: u128) -> LogPosition {
     let epoch = number >> 64;
     let index = number & u128::from(u64::MAX);
     (
-        u32::try_from(epoch).unwrap_or(u32::MAX),
+        u64::try_from(epoch).unwrap_or(u64::MAX),
         u64::try_from(index).unwrap_or(u64::MAX),
     )
 }

@@ -162,7 +162,7 @@ impl Shipper {
         let is_on_hold = self.handle.is_on_hold();
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
             let due = state.all_deleting().filter(|(_, item)| {
-                !(is_on_hold && item.had_records)
+                !(is_on_hold && item.had_records())
                     && is_due(item, running_ms, wait)
                     && is_unreferenced(item, &self.period.snapshots)
             });

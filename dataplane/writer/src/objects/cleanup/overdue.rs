@@ -31,6 +31,8 @@ pub(crate) struct OverdueDeletions {
     pub(crate) archive: bool,
     /// Whether a retired KEK is still needed.
     pub(crate) key: bool,
+    /// Whether an abandoned history is kept, which neither retention nor a rotation reaches.
+    pub(crate) abandoned: bool,
 }
 
 impl OverdueDeletions {
@@ -53,8 +55,10 @@ impl OverdueDeletions {
             period.snapshots.barrier(),
             running_ms,
         );
+        let abandoned = period.abandoned.lock().are_found();
         Some(Self {
             orphans,
+            abandoned,
             archive,
             ..overdue
         })

@@ -6,6 +6,8 @@
 //!
 //! The base is logged and archived before anything older is deleted. `verify` therefore knows from
 //! the bucket alone how far back the window must reach.
+//!
+//! The window covers only this history. [`AbandonedLogs`] decides about the objects of all others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +18,16 @@ use pyramid_protocol::pb::stored::v1::{RetainedSnapshot, SetWindowBase, Snapshot
 use pyramid_runtime::Backoff;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::object_names::SnapshotName;
-use pyramid_storage::{ObjectKey, ObjectNames, object_store};
+use pyramid_storage::{ObjectKey, ObjectNames, object_store, owner_file};
 use tokio::time::{Instant, sleep};
 
 use crate::objects::archive::log_listing::LogPosition;
 use crate::objects::archive::window;
 use crate::objects::checkpoint::snapshot::{self, Error, within_timeout};
+use crate::objects::cleanup::abandoned::{self, AbandonedLogs, log_epochs};
 use crate::objects::context::handle::ShipperHandle;
 use crate::objects::context::period::LeaderPeriod;
+use crate::objects::owners::Owners;
 use crate::objects::ownership::{BucketParts, Ownership};
 use crate::objects::store::retry::{ListPaginator, LogLimiter};
 
@@ -41,6 +45,7 @@ pub(crate) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>) {
     let mut backoff = BACKOFF;
     let mut log_limiter = LogLimiter::new();
     let mut done = None;
+    let mut abandoned = AbandonedLogs::default();
     let mut list_at = Instant::now();
     loop {
         sleep(TICK_INTERVAL).await;
@@ -52,7 +57,10 @@ pub(crate) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>) {
             continue;
         }
         period.pruning_since.lock().get_or_insert_with(Instant::now);
-        let Err(error) = prune(&period, &plan).await else {
+        let pruned = prune(&period, &plan).await;
+        let is_on_hold = plan.held_below > 0;
+        let others = Box::pin(prune_other_epochs(&period, &mut abandoned, is_on_hold)).await;
+        let Err(error) = pruned.and(others) else {
             *period.pruning_since.lock() = None;
             backoff.reset();
             done = Some(plan);
@@ -80,7 +88,7 @@ struct PrunePlan {
     /// How many of `retained` are old enough to be the base.
     expired: usize,
     /// The objects of epochs below this one are on hold.
-    held_below: u32,
+    held_below: u64,
 }
 
 impl PrunePlan {
@@ -128,7 +136,7 @@ impl PrunePlan {
             .max()
     }
 
-    /// Returns the snapshots that were thinned out or abandoned. `listed` is sorted.
+    /// Returns the snapshots that were thinned out or never published. `listed` is sorted.
     ///
     /// It includes those beyond the `applied` entry. The previous owner may have stored one late, and
     /// it would block the next start, because the volume would appear to be rolled back.
@@ -173,6 +181,7 @@ async fn prune(period: &LeaderPeriod, plan: &PrunePlan) -> Result<(), Error> {
                 .filter_map(|object| names.parse_snapshot(&object.key)),
         );
     }
+    listed.retain(|it| !is_abandoned(ownership, (it.epoch, it.index)));
     // Check after listing: a later leader, or a Writer that took over, may have stored snapshots.
     ownership
         .check_before_deleting()
@@ -214,6 +223,65 @@ async fn prune(period: &LeaderPeriod, plan: &PrunePlan) -> Result<(), Error> {
     }
     period.snapshots.set_oldest(oldest, index);
     thinned
+}
+
+/// Returns whether a position is in the log of another epoch, and not in this history.
+fn is_abandoned(ownership: &Ownership, (epoch, index): LogPosition) -> bool {
+    let from = ownership
+        .parts
+        .view
+        .read(|state, _| state.abandoned_index(epoch));
+    from.is_some_and(|from| index >= from)
+}
+
+/// Deletes what other epochs have stored beyond this history, unless it must be kept.
+async fn prune_other_epochs(
+    period: &LeaderPeriod,
+    abandoned: &mut AbandonedLogs,
+    is_on_hold: bool,
+) -> Result<(), Error> {
+    let ownership = &period.ownership;
+    let BucketParts { chunks, view, .. } = &*ownership.parts;
+    let state = view.read(|state, _| state.clone());
+    if state.epoch() == 0 || is_on_hold {
+        return Ok(());
+    }
+    let chunks = &abandoned::retrying(chunks);
+    let mut kept = Vec::new();
+    for epoch in log_epochs(chunks).await.map_err(Error::Store)? {
+        match abandoned
+            .deletable(chunks, &state, epoch)
+            .await
+            .map_err(Error::Store)?
+        {
+            Some(keys) => check_and_delete(ownership, keys).await?,
+            None => kept.push(epoch),
+        }
+    }
+    period.abandoned_epochs.lock().extend(&kept);
+    let before = period.abandoned.lock().log.replace(!kept.is_empty());
+    if !kept.is_empty() && before != Some(true) {
+        tracing::warn!(
+            epochs = ?kept,
+            "the objects of other histories are kept, with their records and keys; `pyramid verify` \
+             shows which are abandoned, and how to export or discard them"
+        );
+    }
+    // The owner file of a discarded sibling would make every recovery ask which history to follow.
+    let files = owner_file::list(&*chunks.store, &chunks.names).await;
+    let is_discarded = |epoch: &u64| state.is_discarded(*epoch) && !state.descends_from(*epoch);
+    if files.is_ok_and(|epochs| epochs.iter().any(is_discarded))
+        && let Ok(owners) = Owners::read(chunks).await
+    {
+        let line = owners.line(state.epoch());
+        let epochs = owners
+            .epochs()
+            .into_iter()
+            .filter(|it| is_discarded(it) && !line.contains(it));
+        let keys = epochs.map(|epoch| chunks.names.owner_file(epoch)).collect();
+        check_and_delete(ownership, keys).await?;
+    }
+    Ok(())
 }
 
 /// Logs the index of the base if it has advanced, and waits until the logged one is archived.
@@ -260,19 +328,16 @@ async fn delete_before(
                 continue;
             };
             has_passed |= (epoch, after) >= base;
+            if is_abandoned(ownership, (epoch, last)) {
+                continue;
+            }
             if (epoch, last) < base {
                 obsolete.push(object.key);
             } else {
                 oldest = oldest.min(after);
             }
         }
-        if !obsolete.is_empty() {
-            ownership
-                .check_before_deleting()
-                .await
-                .map_err(Error::Ownership)?;
-            delete(ownership, obsolete).await?;
-        }
+        check_and_delete(ownership, obsolete).await?;
         if has_passed {
             break;
         }
@@ -282,7 +347,7 @@ async fn delete_before(
 
 /// Returns the epoch of a snapshot or an archive object, and the log indexes of the oldest and the
 /// newest state that it describes.
-fn extent(names: &ObjectNames, key: &ObjectKey) -> Option<(u32, u64, u64)> {
+fn extent(names: &ObjectNames, key: &ObjectKey) -> Option<(u64, u64, u64)> {
     let archive = names
         .parse_archive(key)
         .map(|it| (it.epoch, it.first.saturating_sub(1), it.last));
@@ -291,6 +356,17 @@ fn extent(names: &ObjectNames, key: &ObjectKey) -> Option<(u32, u64, u64)> {
             .parse_snapshot(key)
             .map(|it| (it.epoch, it.index, it.index))
     })
+}
+
+/// Confirms ownership after a listing, and deletes some of its objects.
+async fn check_and_delete(ownership: &Ownership, keys: Vec<ObjectKey>) -> Result<(), Error> {
+    if !keys.is_empty() {
+        ownership
+            .check_before_deleting()
+            .await
+            .map_err(Error::Ownership)?;
+    }
+    delete(ownership, keys).await
 }
 
 async fn delete(ownership: &Ownership, keys: Vec<ObjectKey>) -> Result<(), Error> {

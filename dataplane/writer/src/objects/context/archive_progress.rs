@@ -1,10 +1,16 @@
-//! [`ArchiveProgress`] tracks how far the archive reaches, and so the recovery point.
+//! [`ArchiveProgress`] tracks how far the archive reaches, and so the recovery point and the
+//! archived end of each stream.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pyramid_protocol::pb::stored::v1::Subscription;
+use pyramid_state::bookmark::Bookmark;
 use pyramid_state::entry::{self, Entry};
 use pyramid_state::view::{View, is_change};
 use pyramid_wal::Wal;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::task::TaskTracker;
 
 /// How far the archive reaches, as one leader knows it.
@@ -13,8 +19,54 @@ pub(crate) struct ArchiveProgress {
     positions: Mutex<Positions>,
     /// Signals that an object was archived.
     advanced: Notify,
+    /// The ends of the oldest and the newest round that are not confirmed yet.
+    unconfirmed: Mutex<VecDeque<RoundEnd>>,
+    /// The end of the last confirmed round. A listing never sets it, because a fenced leader may have
+    /// stored the listed objects after a recovery has read the archive.
+    confirmed: watch::Sender<Option<Arc<Bookmark>>>,
+    /// The shard counts at the end of that round.
+    confirmed_shards: Mutex<ShardCounts>,
     /// The running uploads that are slow. Chunks leave the link to them.
     pub(crate) slow_uploads: TaskTracker,
+}
+
+/// The number of shards of each archived-only subscription that has several, by its name.
+type ShardCounts = BTreeMap<String, u32>;
+
+/// What a recovery restores once a round is confirmed.
+#[derive(Debug)]
+struct RoundEnd {
+    bookmark: Arc<Bookmark>,
+    shards: ShardCounts,
+}
+
+impl RoundEnd {
+    fn new(view: &View) -> Self {
+        loop {
+            let shards = shard_counts(view);
+            let bookmark = view.bookmark();
+            // A count that has just changed could be on either side of the bookmark.
+            if shards == shard_counts(view) {
+                return Self { bookmark, shards };
+            }
+        }
+    }
+}
+
+fn shard_counts(view: &View) -> ShardCounts {
+    view.read(|state, _| {
+        state
+            .subscriptions("")
+            .filter(|it| needs_archived_shards(it))
+            .map(|it| (it.name.clone(), it.shards))
+            .collect()
+    })
+}
+
+/// Returns whether pushers may learn the number of shards only once it is archived. They split the
+/// application's positions, so a recovery that restored a lower number would halt them.
+pub(crate) fn needs_archived_shards(subscription: &Subscription) -> bool {
+    subscription.archived_only && subscription.shards > 1
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,8 +116,44 @@ impl ArchiveProgress {
         }
     }
 
-    /// Records that all entries below `next` are archived.
+    /// Starts a round, and returns the index after the entries that it must archive.
+    pub(crate) fn start_round(&self, view: &View) -> u64 {
+        let round = RoundEnd::new(view);
+        let end = round.bookmark.next_index();
+        let mut unconfirmed = self.unconfirmed.lock();
+        // The oldest one stays, so that readers advance even if every round fails before its end.
+        unconfirmed.truncate(1);
+        unconfirmed.push_back(round);
+        end
+    }
+
+    /// Watches the point of the log that every recovery from this bucket reaches.
+    pub(crate) fn confirmed(&self) -> watch::Receiver<Option<Arc<Bookmark>>> {
+        self.confirmed.subscribe()
+    }
+
+    /// Returns whether the last confirmed round has the subscription's number of shards.
+    pub(crate) fn covers_shards(&self, subscription: &Subscription) -> bool {
+        self.confirmed_shards.lock().get(&subscription.name) == Some(&subscription.shards)
+    }
+
+    /// Drops the bookmarks of a term that has ended, so that the view no longer updates them.
+    pub(crate) fn drop_bookmarks(&self) {
+        self.unconfirmed.lock().clear();
+        self.confirmed.send_replace(None);
+    }
+
+    fn confirm_rounds(&self, next: u64) {
+        let mut unconfirmed = self.unconfirmed.lock();
+        while let Some(round) = unconfirmed.pop_front_if(|it| it.bookmark.next_index() <= next) {
+            *self.confirmed_shards.lock() = round.shards;
+            self.confirmed.send_replace(Some(round.bookmark));
+        }
+    }
+
+    /// Records that all entries below `next` are archived and confirmed.
     pub(crate) async fn advance(&self, next: u64, view: &View, wal: &Wal) {
+        self.confirm_rounds(next);
         let since_ms = first_change_ms(next, view, wal).await;
         let mut positions = self.positions.lock();
         positions.next = Some(next);
@@ -156,7 +244,27 @@ async fn first_change_ms(next: u64, view: &View, wal: &Wal) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::LogId;
+    use pyramid_state::view::StateImage;
+
     use super::*;
+
+    #[test]
+    fn only_uploads_confirm_the_oldest_and_the_newest_round() {
+        let view = View::new(StateImage::default());
+        let progress = ArchiveProgress::default();
+        let confirmed = progress.confirmed();
+        for index in 0..3 {
+            view.apply(LogId { term: 1, index }, &Entry::Blank);
+            assert_eq!(progress.start_round(&view), index + 1);
+        }
+        progress.record_listing(3);
+        let ends = [0, 1, 2, 3].map(|next| {
+            progress.confirm_rounds(next);
+            confirmed.borrow().as_ref().map(|it| it.next_index())
+        });
+        assert_eq!(ends, [None, Some(1), Some(1), Some(3)]);
+    }
 
     #[test]
     fn lost_entries_are_given_up_once_a_snapshot_has_them() {

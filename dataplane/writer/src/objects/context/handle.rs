@@ -12,19 +12,22 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::millis;
+use pyramid_state::bookmark::Bookmark;
 use pyramid_state::view::View;
 use pyramid_state::{ControlOutcome, ControlRefusal, DeletingStream, State};
-use pyramid_storage::Keks;
 use pyramid_storage::keys::UnwrapError;
+use pyramid_storage::{Keks, owner_file};
 use pyramid_wal::{self as wal, Wal};
 use tokio::sync::Notify;
 
 use crate::log::admission::WAL_COMPRESSION_RATIO_MAX;
 use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::objects::archive::window;
+use crate::objects::context::archive_progress::needs_archived_shards;
 use crate::objects::context::chunk_memory::ChunkMemory;
 use crate::objects::context::period::LeaderPeriod;
 use crate::objects::context::snapshot_retention::SnapshotRetention;
+use crate::objects::owners::Owners;
 use crate::objects::ownership::BucketParts;
 use crate::objects::settings::{ShipperSettings, chunk_bytes};
 
@@ -147,6 +150,34 @@ impl ShipperHandle {
             .is_some_and(|period| period.archive.covers(index))
     }
 
+    /// Returns the archived ends of the streams, if this replica leads and has confirmed an upload.
+    pub(crate) fn archived_ends(&self) -> Option<Arc<Bookmark>> {
+        self.period()?.archive.confirmed().borrow().clone()
+    }
+
+    /// Returns whether the subscription's number of shards must still be kept from its pushers.
+    pub(crate) fn has_unarchived_shards(&self, subscription: &stored::Subscription) -> bool {
+        needs_archived_shards(subscription)
+            && self
+                .period()
+                .is_none_or(|it| !it.archive.covers_shards(subscription))
+    }
+
+    /// Has all applied entries archived without waiting for the interval. Returns whether they were
+    /// confirmed within `wait_max`. This method is cancel safe.
+    pub(crate) async fn archive_now(&self, wait_max: Duration) -> bool {
+        let Some(period) = self.period() else {
+            return false;
+        };
+        let end = self.view.read(|state, _| state.next_index());
+        period.archive.require(end.saturating_sub(1), true);
+        let mut confirmed = period.archive.confirmed();
+        let reached = confirmed.wait_for(|it| it.as_ref().is_some_and(|it| it.next_index() >= end));
+        tokio::time::timeout(wait_max, reached)
+            .await
+            .is_ok_and(|it| it.is_ok())
+    }
+
     pub(crate) fn archive_interval(&self) -> Duration {
         self.defaults.archive_interval
     }
@@ -187,7 +218,7 @@ impl ShipperHandle {
                 || barrier < recorded.key_object_replaced_index
                 || state
                     .all_deleting()
-                    .any(|(_, it)| it.had_records && barrier < it.index)
+                    .any(|(_, it)| it.had_records() && barrier < it.index)
             {
                 window::erasure_interval(&self.defaults)
             } else if has_garbage {
@@ -199,8 +230,15 @@ impl ShipperHandle {
         })
     }
 
-    /// Returns the log time by which the retired KEKs should be unused. Only the leader knows it.
+    /// Returns the log time by which the retired KEKs should be unused. Only the leader knows it, and
+    /// only while no abandoned history waits to be discarded.
     pub(crate) fn retired_keks_needed_until_ms(&self, state: &State) -> Option<u64> {
+        if self
+            .period()
+            .is_some_and(|it| it.abandoned.lock().are_found())
+        {
+            return None;
+        }
         let now_ms = self.appender.log_time_ms()?;
         let running_ms = self.appender.running_ms()?;
         let index = self.rotated_index(state)?;
@@ -226,6 +264,30 @@ impl ShipperHandle {
                     .saturating_sub(running_ms),
             ),
         )
+    }
+
+    /// Returns whether the log or the bucket shows that `epoch` has existed. One that has only chunks
+    /// counts once the sweep has found them.
+    pub(crate) async fn knows_epoch(&self, epoch: u64) -> Result<bool, owner_file::Error> {
+        let is_known = self
+            .view
+            .read(|state, _| state.descends_from(epoch) || state.is_discarded(epoch))
+            || self
+                .period()
+                .is_some_and(|it| it.abandoned_epochs.lock().contains(&epoch));
+        Ok(is_known
+            || Box::pin(Owners::read(&self.parts.chunks))
+                .await?
+                .epochs()
+                .contains(&epoch))
+    }
+
+    /// Returns `false` only if the bucket is known to have no abandoned records.
+    pub(crate) fn may_have_abandoned(&self) -> bool {
+        self.view.read(|state, _| state.epoch() > 0)
+            && self
+                .period()
+                .is_none_or(|it| it.abandoned.lock().may_exist())
     }
 
     /// Returns the keys for wrapping and encrypting.
@@ -254,6 +316,7 @@ impl ShipperHandle {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             is_other
                 && !state.needs_older_kek()
+                && (state.epoch() == 0 || !period.abandoned.lock().may_need_a_kek())
                 && self
                     .rotated_index(state)
                     .is_none_or(|it| period.snapshots.all_at_or_after(it))
@@ -425,7 +488,7 @@ pub(in crate::objects) fn is_unreferenced(
     deleting: &DeletingStream,
     snapshots: &SnapshotRetention,
 ) -> bool {
-    !deleting.had_records || snapshots.all_at_or_after(deleting.index)
+    !deleting.had_records() || snapshots.all_at_or_after(deleting.index)
 }
 
 /// Returns whether all readers that got a chunk location have had time to fetch it.
@@ -456,7 +519,7 @@ mod tests {
             deleted_ms: 1_000,
             object_count: 0,
             had_uploads,
-            had_records: had_uploads,
+            next_offset: u64::from(had_uploads),
         };
         assert!(!is_due(&deleting(true), 6_999, wait));
         assert!(is_due(&deleting(true), 7_000, wait));

@@ -1,7 +1,7 @@
 //! [`LeaderPeriod`] is what the leader knows about the objects. Its tasks share it, and it is dropped
 //! when the term ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -35,8 +35,36 @@ pub(crate) struct LeaderPeriod {
     pub(crate) remaining: RemainingObjects,
     /// The number of orphans of trimmed records and deleted streams in the sweep's latest pass.
     pub(crate) expired_orphans: AtomicU64,
+    pub(crate) abandoned: Mutex<AbandonedObjects>,
+    /// The epochs of which this leader has kept an object.
+    pub(crate) abandoned_epochs: Mutex<BTreeSet<u64>>,
     /// Since when the pruner has been trying to complete a round.
     pub(crate) pruning_since: Mutex<Option<Instant>>,
+}
+
+/// Whether objects of abandoned histories are being kept. `None` means that the first search for
+/// that kind has not ended.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AbandonedObjects {
+    /// Snapshots and archive objects.
+    pub(crate) log: Option<bool>,
+    pub(crate) key_objects: Option<bool>,
+    pub(crate) chunks: Option<bool>,
+}
+
+impl AbandonedObjects {
+    pub(crate) fn are_found(self) -> bool {
+        [self.log, self.key_objects, self.chunks].contains(&Some(true))
+    }
+
+    pub(crate) fn may_exist(self) -> bool {
+        self.may_need_a_kek() || self.chunks != Some(false)
+    }
+
+    /// Returns whether some may exist that a KEK has encrypted.
+    pub(crate) fn may_need_a_kek(self) -> bool {
+        [self.log, self.key_objects] != [Some(false); 2]
+    }
 }
 
 impl LeaderPeriod {
@@ -48,6 +76,8 @@ impl LeaderPeriod {
             errors: Mutex::default(),
             remaining: RemainingObjects::default(),
             expired_orphans: AtomicU64::new(0),
+            abandoned: Mutex::default(),
+            abandoned_epochs: Mutex::default(),
             pruning_since: Mutex::default(),
         }
     }
@@ -65,7 +95,7 @@ pub(crate) struct RemainingObjects(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 impl RemainingObjects {
     /// Returns at least 1 if the stream had records: only the log can confirm that all are gone.
     pub(crate) fn get(&self, stream_id: StreamId, deleting: &DeletingStream) -> u64 {
-        if !deleting.had_records {
+        if !deleting.had_records() {
             return 0;
         }
         self.0
@@ -99,7 +129,7 @@ pub(crate) struct ShipErrors {
 
 impl ShipErrors {
     /// Records a successful upload. It does not clear the store error, because a store without
-    /// `cluster.json` also accepts chunks.
+    /// the owner file also accepts chunks.
     pub(crate) fn record_upload(&mut self) {
         self.upload = None;
         self.failing = None;
@@ -167,7 +197,7 @@ mod tests {
             deleted_ms: 1_000,
             object_count,
             had_uploads,
-            had_records: true,
+            next_offset: 1,
         };
         assert_eq!(remaining.get(id, &deleting), 2);
         remaining.decrement(id, &deleting);
@@ -189,7 +219,7 @@ mod tests {
             remaining.get(
                 id,
                 &DeletingStream {
-                    had_records: false,
+                    next_offset: 0,
                     ..deleting
                 }
             ),
@@ -215,12 +245,12 @@ mod tests {
             "denied",
             "a reachable store may still refuse chunks"
         );
-        assert!(errors.set_store_error(error("no cluster.json")));
+        assert!(errors.set_store_error(error("no owner file")));
         errors.record_upload();
         assert_eq!(
             errors.message(),
-            "no cluster.json",
-            "uploads do not need cluster.json"
+            "no owner file",
+            "uploads do not need the owner file"
         );
         assert!(errors.set_store_error(None));
         assert_eq!(errors.message(), "");

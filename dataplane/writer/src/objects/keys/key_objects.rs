@@ -78,7 +78,7 @@ pub(crate) async fn verify(
 pub(crate) async fn put(
     chunks: &ChunkStore,
     entropy: &dyn Entropy,
-    epoch: u32,
+    epoch: u64,
     stream: &Stream,
     r: u64,
     condition: Condition,
@@ -102,7 +102,7 @@ pub(crate) async fn put(
 fn encrypt(
     chunks: &ChunkStore,
     entropy: &dyn Entropy,
-    stored_epoch: u32,
+    stored_epoch: u64,
     stream: &Stream,
 ) -> Result<Bytes, Error> {
     let Stream {

@@ -1,4 +1,4 @@
-//! The store monitor reads `cluster.json` every few seconds.
+//! The store monitor reads the owner file every few seconds.
 //!
 //! It thereby responds to challenges in time, and reports wrong settings or an unavailable or wrong
 //! store before a chunk is delayed. Appends do not wait for it.

@@ -1,4 +1,4 @@
-//! The state machine with which a new leader claims the objects. Its inputs are `cluster.json`,
+//! The state machine with which a new leader claims the objects. Its inputs are the owner file,
 //! the log, and the earlier steps of this leader.
 //!
 //! Each step depends only on the latest read, so an earlier leader may have crashed at any point.
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pyramid_runtime::Entropy;
 use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
-use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
+use pyramid_storage::owner_file::{Holder, OwnerFile};
 use tokio::time::Instant;
 
 use super::CHECK_INTERVAL;
@@ -24,12 +24,12 @@ pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const REFUSED_GENERATION: u64 = 0;
 
 /// What the first incarnation of a log replaces until it is confirmed. Any other incarnation proves
-/// that `cluster.json` once existed.
+/// that the owner file once existed.
 pub(super) const NO_FILE: RandomId = [0; INCARNATION_LEN];
 
 /// The holder in a restored file. A Writer with the same incarnation may still be running, so the
 /// claim continues with a challenge.
-pub(super) const UNKNOWN_HOLDER: ClusterHolder = ClusterHolder {
+pub(super) const UNKNOWN_HOLDER: Holder = Holder {
     place: [0; 32],
     running: true,
     term: None,
@@ -38,12 +38,12 @@ pub(super) const UNKNOWN_HOLDER: ClusterHolder = ClusterHolder {
 /// The first bytes of the challenge of a recovery or a survivor.
 const RECOVERY_PREFIX: &[u8] = b"recovery";
 
-/// The inputs of the next step, other than `cluster.json`.
+/// The inputs of the next step, other than the owner file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClaimState {
     /// The hash that identifies this process's data directory and machine.
     pub(crate) place: [u8; 32],
-    /// Whether an administrator has confirmed that a missing `cluster.json` was lost.
+    /// Whether an administrator has confirmed that a missing owner file was lost.
     pub(crate) restores_file: bool,
     /// Whether a recovery or a survivor claims the objects, as opposed to a leader.
     pub(crate) is_recovery: bool,
@@ -59,11 +59,11 @@ pub(crate) struct ClaimState {
     /// The holder's place, if the process that runs there now follows this leader.
     pub(crate) follower_place: Option<[u8; 32]>,
     /// The challenge that this process has written or found, and how long it had been pending when
-    /// `cluster.json` was read.
+    /// the owner file was read.
     pub(crate) challenge: Option<(RandomId, Duration)>,
 }
 
-/// Measures how long the challenge in `cluster.json` has been without a response. It follows all
+/// Measures how long the challenge in the owner file has been without a response. It follows all
 /// reads of a process, so a follower that becomes the leader waits only for the remaining time.
 #[derive(Debug, Default)]
 pub(super) struct ChallengeTimer {
@@ -115,14 +115,14 @@ pub(crate) enum ClaimStep {
     Wait(RandomId),
     /// Generate a new incarnation and commit it to the log.
     Generate {
-        /// The incarnation to replace, or `None` if `cluster.json` is missing.
+        /// The incarnation to replace, or `None` if the owner file is missing.
         before: Option<RandomId>,
     },
-    /// Write this incarnation, which is already in the log, to `cluster.json`.
+    /// Write this incarnation, which is already in the log, to the owner file.
     Write(RandomId),
-    /// Write the lost `cluster.json` again with this incarnation and [`UNKNOWN_HOLDER`].
+    /// Write the lost owner file again with this incarnation and [`UNKNOWN_HOLDER`].
     Restore(RandomId),
-    /// Log that `cluster.json` has the incarnation.
+    /// Log that the owner file has the incarnation.
     Confirm(Incarnation),
     /// The claim is complete: this process owns the objects.
     Done,
@@ -131,7 +131,7 @@ pub(crate) enum ClaimStep {
 /// The reason why this Writer does not own the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimConflict {
-    /// `cluster.json` is missing, and the log refers to objects or knows that the file existed.
+    /// The owner file is missing, and the log refers to objects or knows that the file existed.
     NoFile,
     /// Another Writer has used the objects since this log did, and may still be running.
     InUse,
@@ -159,7 +159,7 @@ pub(crate) fn is_recovery_challenge(id: RandomId) -> bool {
     id.starts_with(RECOVERY_PREFIX)
 }
 
-/// Who wrote a `cluster.json`, as far as a log can tell.
+/// Who wrote an owner file, as far as a log can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileOwner {
     /// This log did.
@@ -167,22 +167,20 @@ pub(crate) enum FileOwner {
     /// The file is older than one that this log has written, so the store is a copy or was rolled
     /// back. That proves nothing about the original store.
     Outdated,
-    /// A recovery or a survivor has started a later epoch.
-    Recovery,
+    /// A recovery or a survivor has started this later epoch.
+    Recovery(u64),
     /// Another Writer did, or a leader whose entries this log does not have yet.
     Other,
 }
 
 impl FileOwner {
-    pub(crate) fn of(file: &ClusterFile, epoch: u32, own: Incarnation) -> Self {
-        if generation(file.incarnation) < own.confirmed_generation()
-            && !own.accepts(file.incarnation)
-        {
-            Self::Outdated
-        } else if file.epoch > epoch {
-            Self::Recovery
-        } else if own.accepts(file.incarnation) {
+    pub(crate) fn of(file: &OwnerFile, epoch: u64, own: Incarnation) -> Self {
+        if let Some(successor) = file.successor.filter(|_| file.epoch == epoch) {
+            Self::Recovery(successor.epoch)
+        } else if file.epoch == epoch && own.accepts(file.incarnation) {
             Self::Own
+        } else if generation(file.incarnation) < own.confirmed_generation() {
+            Self::Outdated
         } else {
             Self::Other
         }
@@ -190,7 +188,7 @@ impl FileOwner {
 }
 
 /// Returns whether the holder may be running somewhere other than `place`.
-pub(crate) fn is_running_elsewhere(holder: ClusterHolder, place: [u8; 32]) -> bool {
+pub(crate) fn is_running_elsewhere(holder: Holder, place: [u8; 32]) -> bool {
     holder.running && holder.place != place
 }
 
@@ -198,13 +196,13 @@ impl ClaimState {
     /// Returns whether a holder whose incarnation is in the log is an earlier leader that was
     /// deposed while this process ran, or whose data directory a follower has locked. Copied volumes
     /// start in a later term than the holder's, and in other places.
-    fn is_predecessor(&self, holder: ClusterHolder) -> bool {
+    fn is_predecessor(&self, holder: Holder) -> bool {
         let terms = self.live_terms.zip(holder.term);
         terms.is_some_and(|((first, own), term)| (first..own).contains(&term))
             || self.follower_place == Some(holder.place)
     }
 
-    pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, ClaimConflict> {
+    pub(crate) fn next_step(&self, file: Option<&OwnerFile>) -> Result<ClaimStep, ClaimConflict> {
         let Self {
             place,
             restores_file,
@@ -325,28 +323,30 @@ mod tests {
     }
 
     /// Returns a file whose holder crashed on this machine.
-    fn file(incarnation: u8) -> ClusterFile {
-        ClusterFile {
+    fn file(incarnation: u8) -> OwnerFile {
+        OwnerFile {
             cluster_id: ClusterId::new([7; 16]),
             epoch: 0,
+            predecessors: [].into(),
             incarnation: id(incarnation),
-            holder: ClusterHolder {
+            holder: Holder {
                 place: LOCAL_PLACE,
                 running: true,
                 term: None,
             },
             challenger: None,
+            successor: None,
         }
     }
 
     /// Returns a file whose holder may be running elsewhere.
-    fn file_with_remote_holder(incarnation: u8) -> ClusterFile {
-        let holder = ClusterHolder {
+    fn file_with_remote_holder(incarnation: u8) -> OwnerFile {
+        let holder = Holder {
             place: REMOTE_PLACE,
             running: true,
             term: None,
         };
-        ClusterFile {
+        OwnerFile {
             holder,
             ..file(incarnation)
         }
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_cluster_file_conflicts_with_known_objects() {
+    fn missing_owner_file_conflicts_with_known_objects() {
         for own in [None, own_incarnation(1, None), own_incarnation(2, Some(1))] {
             assert_eq!(
                 initial_state(own, true).next_step(None),
@@ -471,7 +471,7 @@ mod tests {
                 ..copy
             }
         }
-        let open = ClusterFile {
+        let open = OwnerFile {
             challenger: Some(id(8)),
             ..holder.clone()
         };
@@ -486,16 +486,16 @@ mod tests {
         );
         // The holder has removed the challenge. Since then a third Writer may have written its own,
         // or the holder may have stopped.
-        let other = ClusterFile {
+        let other = OwnerFile {
             challenger: Some(id(9)),
             ..holder.clone()
         };
-        let stopped = ClusterHolder {
+        let stopped = Holder {
             place: REMOTE_PLACE,
             running: false,
             term: None,
         };
-        let stopped = ClusterFile {
+        let stopped = OwnerFile {
             holder: stopped,
             ..holder.clone()
         };
@@ -510,7 +510,7 @@ mod tests {
 
     #[test]
     fn pending_challenge_is_awaited() {
-        let open = ClusterFile {
+        let open = OwnerFile {
             challenger: Some(id(8)),
             ..file_with_remote_holder(1)
         };
@@ -521,7 +521,7 @@ mod tests {
     #[test]
     fn leader_and_recovery_replace_each_others_challenge() {
         let step = |is_recovery, open| {
-            let file = ClusterFile {
+            let file = OwnerFile {
                 challenger: Some(open),
                 ..file_with_remote_holder(1)
             };
@@ -567,17 +567,17 @@ mod tests {
 
     #[test]
     fn stopped_or_local_holder_is_not_challenged() {
-        let stopped = ClusterHolder {
+        let stopped = Holder {
             place: REMOTE_PLACE,
             running: false,
             term: None,
         };
-        let open = ClusterFile {
+        let open = OwnerFile {
             challenger: Some(id(8)),
             ..file(1)
         };
         for file in [
-            ClusterFile {
+            OwnerFile {
                 holder: stopped,
                 ..file(1)
             },
@@ -598,12 +598,12 @@ mod tests {
             ..initial_state(own_incarnation(1, None), true)
         };
         let step = |incarnation, term| {
-            let holder = ClusterHolder {
+            let holder = Holder {
                 place: REMOTE_PLACE,
                 running: true,
                 term,
             };
-            leader.next_step(Some(&ClusterFile {
+            leader.next_step(Some(&OwnerFile {
                 holder,
                 ..file(incarnation)
             }))
@@ -631,7 +631,7 @@ mod tests {
             ..initial_state(own_incarnation(1, None), true)
         };
         assert_eq!(state.next_step(None), Ok(ClaimStep::Restore(id(1))));
-        let restored = ClusterFile {
+        let restored = OwnerFile {
             holder: UNKNOWN_HOLDER,
             ..file(1)
         };

@@ -1,4 +1,4 @@
-//! Compares the entries in the archive with the log while `cluster.json` cannot tell who wrote them.
+//! Compares the entries in the archive with the log while the owner file cannot tell who wrote them.
 //!
 //! Two copies of a volume count the same indexes and terms, so the names of their objects look alike.
 //! Histories never join again after a fork. It is therefore enough to compare the last entry of each
@@ -14,7 +14,7 @@ use pyramid_storage::{ObjectKey, archive_object, object_store};
 
 use super::claim::FileOwner;
 use super::{BucketParts, Error, with_timeout};
-use crate::objects::archive::{self, Archive, ListedArchive};
+use crate::objects::archive::{self, ListedArchive};
 use crate::objects::store::retry::call_timeout;
 
 /// How often an object is read before it counts as damaged. A bit may be flipped in transit.
@@ -27,16 +27,12 @@ impl BucketParts {
         &self,
         mut objects: Vec<ListedArchive>,
     ) -> Result<Option<ObjectKey>, Error> {
-        let (epoch, own) = self
-            .view
-            .read(|state, _| (state.epoch(), state.incarnation()));
-        let names_owner = self.findings.file.lock().as_ref().is_some_and(|file| {
-            own.is_none_or(|own| FileOwner::of(file, epoch, own) != FileOwner::Outdated)
-        });
+        let file = self.findings.file.lock().clone();
+        let names_owner =
+            file.is_some_and(|file| self.owner_of(&file) != Some(FileOwner::Outdated));
         if names_owner || self.findings.has_compared_contents.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        objects.retain(|it| it.name.epoch == epoch);
         objects.sort_by_key(|it| Reverse(it.name.last));
         let mut matching_starts = BTreeSet::new();
         for object in objects {
@@ -69,27 +65,23 @@ impl BucketParts {
                 Err(object_store::Error::NotFound { .. }) => Bytes::new(),
                 Err(error) => return Err(Error::Compare(error)),
             };
-            let cluster_id = self.chunks.names.cluster_id();
-            let keks = self.chunks.keks.loaded();
+            let mut archive = match archive::open(&self.chunks, object.name, bytes).await {
+                Ok(archive) => archive,
+                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                Err(_) => continue,
+            };
             let wal = self.wal.clone();
-            let name = object.name;
             let comparing = self.chunks.threads.spawn_blocking(move || {
-                let content = match archive_object::open("", &bytes, cluster_id, &name, &keks) {
-                    Err(OpenError::Unsupported { .. }) => return Some(Err(())),
-                    opened => opened.ok()?,
-                };
-                let last = match Archive::decode(&name, content) {
-                    Ok(archive) => archive?.entries.pop()?,
-                    Err(error) => return error.is_from_newer_version().then_some(Err(())),
-                };
-                let own = wal.entries(name.last..name.last + 1, None).ok()?.pop()?;
+                let last = archive.entries.pop()?;
+                let own = wal
+                    .entries(last.id.index..last.id.index + 1, None)
+                    .ok()?
+                    .pop()?;
                 let own = archive::digest(own.id.term, &own.payload);
-                Some(Ok(own == archive::digest(last.id.term, &last.head)))
+                Some(own == archive::digest(last.id.term, &last.head))
             });
-            match comparing.await.ok().flatten() {
-                Some(Ok(is_match)) => return Ok(Some(is_match)),
-                Some(Err(())) => return Err(Error::Unsupported { key }),
-                None => {}
+            if let Ok(Some(is_match)) = comparing.await {
+                return Ok(Some(is_match));
             }
         }
         tracing::warn!(%key, "skipping an archive object that cannot be compared with the log");

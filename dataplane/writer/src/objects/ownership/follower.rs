@@ -1,4 +1,4 @@
-//! A replica that does not lead reads `cluster.json` too, and changes nothing.
+//! A replica that does not lead reads the owner file too, and changes nothing.
 //!
 //! It thereby learns whether it could lead, confirms that the leader writes to the same store, and
 //! notices a fence even if there is no leader or the leader cannot reach the store.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::{Incarnation, generation};
-use pyramid_storage::cluster_file::ClusterFile;
+use pyramid_storage::owner_file::OwnerFile;
 use tokio::time::{Instant, sleep};
 
 use super::claim::{FileOwner, REFUSED_GENERATION, RandomId};
@@ -33,7 +33,7 @@ struct FollowerCheck {
 }
 
 impl BucketParts {
-    /// Reads `cluster.json` every few seconds while this replica does not lead, and at once when the
+    /// Reads the owner file every few seconds while this replica does not lead, and at once when the
     /// leader changes it. Never returns.
     pub(crate) async fn follow_store(self: Arc<Self>) {
         let mut check = FollowerCheck::default();
@@ -77,14 +77,14 @@ impl BucketParts {
         }
     }
 
-    /// Reads `cluster.json` once before a replica of a replicated Writer serves anything.
+    /// Reads the owner file once before a replica of a replicated Writer serves anything.
     pub(crate) async fn check_at_startup(&self) {
         self.check_as_follower(&mut FollowerCheck::default()).await;
     }
 
     /// Returns the epoch and the incarnations that the file should have. The leader's are more
     /// current than State, and the State of a replica that is joining says nothing yet.
-    fn expected(&self) -> Option<(u32, Incarnation)> {
+    pub(super) fn expected(&self) -> Option<(u64, Incarnation)> {
         let of_leader = self.consensus.leader_report().and_then(|(epoch, report)| {
             Some((
                 epoch,
@@ -97,7 +97,7 @@ impl BucketParts {
                 .filter(|_| state.is_member(self.consensus.node_id()));
             incarnation.map(|incarnation| (state.epoch(), incarnation))
         });
-        let age = |(epoch, it): &(u32, Incarnation)| (*epoch, it.current, it.before.is_none());
+        let age = |(epoch, it): &(u64, Incarnation)| (*epoch, it.current, it.before.is_none());
         of_leader.into_iter().chain(own).max_by_key(age)
     }
 
@@ -109,7 +109,7 @@ impl BucketParts {
         };
         let mut found = self.read_once().await;
         let is_own =
-            |file: &ClusterFile| FileOwner::of(file, expected.0, expected.1) == FileOwner::Own;
+            |file: &OwnerFile| FileOwner::of(file, expected.0, expected.1) == FileOwner::Own;
         if found
             .as_ref()
             .is_ok_and(|found| found.as_ref().is_none_or(|(file, _)| !is_own(file)))
@@ -138,15 +138,10 @@ impl BucketParts {
             let fault = is_other_store.then(|| Error::OtherStore.to_string());
             self.consensus.set_fault(FaultKind::OtherStore, fault);
         }
-        let key = self.chunks.names.cluster_file();
+        let key = self.chunks.names.owner_file(expected.0);
         match file.zip(owner) {
             Some((_, FileOwner::Own)) => self.consensus.update_report(|it| it.store_checks += 1),
-            Some((file, FileOwner::Recovery)) => {
-                self.fence(StopReason::Recovered {
-                    key,
-                    epoch: file.epoch,
-                });
-            }
+            Some((_, FileOwner::Recovery(epoch))) => self.fence(StopReason::Recovered { epoch }),
             // The log itself says that it is a copy, and its last replica never gets a leader.
             Some((_, FileOwner::Other)) if generation(expected.1.current) == REFUSED_GENERATION => {
                 self.fence(StopReason::OtherWriter { key });

@@ -39,6 +39,13 @@ impl BucketParts {
             return;
         }
         let log_end = self.describe_log_end(self.wal.log_state().last.map(|last| last.index));
+        // A replica that is joining does not know yet which epoch's objects are its own.
+        let mut progress = self.view.progress();
+        let node_id = self.consensus.node_id();
+        while !self.view.read(|state, _| state.is_member(node_id)) {
+            // The view keeps the sender alive.
+            progress.changed().await.ok();
+        }
         let deadline = Instant::now() + COMPARE_TIMEOUT;
         let mut listing = pin!(self.list_with_retries());
         let objects = if let Ok(objects) = timeout_at(deadline, &mut listing).await {
@@ -51,20 +58,22 @@ impl BucketParts {
             self.set_startup_state(StartupState::Unverified);
             listing.await
         };
-        let newest = objects.iter().max_by_key(|it| (it.epoch, it.last.index));
-        let mut progress = self.view.progress();
+        let Some(objects) = objects else {
+            return;
+        };
+        let newest = objects.iter().max_by_key(|it| it.last.index);
         let mut is_logged = false;
         while let Some(object) = newest
             && !self.is_verified()
         {
             progress.mark_unchanged();
-            let applied = self.view.read(|state, _| (state.epoch(), state.applied()));
+            let applied = self.view.read(|state, _| state.applied());
             // Between the installation of a snapshot and its purge, the log may end in abandoned
             // entries.
-            let is_current = self.wal.log_state().last.map(|last| last.index)
-                >= applied.1.map(|last| last.index);
+            let is_current =
+                self.wal.log_state().last.map(|last| last.index) >= applied.map(|last| last.index);
             let own_term = term_at(&self.wal, object.last.index).filter(|_| is_current);
-            let comparison = compare((object.epoch, object.last), own_term, applied);
+            let comparison = compare(object.last, own_term, applied);
             if comparison == Comparison::Contained {
                 break;
             }
@@ -102,34 +111,27 @@ impl BucketParts {
         }
     }
 
-    /// Returns the objects after this replica's snapshot. Retries until the listing succeeds.
-    async fn list_with_retries(&self) -> Vec<LogObject> {
+    /// Returns the objects after this replica's snapshot, or `None` if a successor has fenced it.
+    /// Retries until the listings succeed.
+    async fn list_with_retries(&self) -> Option<Vec<LogObject>> {
         let mut backoff = BACKOFF;
         loop {
             // The periodic checks of the store report a failure.
             let requested = match self.objects_after_snapshot().await {
-                Ok(found) => return found,
+                Ok(found) => return Some(found),
+                Err(Error::Fenced(_)) => return None,
                 Err(error) => error.retry_after().unwrap_or_default(),
             };
             sleep(retry_delay(&mut backoff, &*self.entropy, requested)).await;
         }
     }
 
-    /// Returns the conflict with another owner that the last `cluster.json` names.
+    /// Returns the conflict with another owner that the last owner file names.
     fn conflict_in_file(&self) -> Option<StopReason> {
         let file = self.findings.file.lock().clone()?;
-        let (epoch, own) = self
-            .view
-            .read(|state, _| (state.epoch(), state.incarnation()));
-        match FileOwner::of(&file, epoch, own?) {
+        match self.owner_of(&file)? {
             FileOwner::Own | FileOwner::Outdated => None,
-            FileOwner::Recovery => {
-                let key = self.chunks.names.cluster_file();
-                Some(StopReason::Recovered {
-                    key,
-                    epoch: file.epoch,
-                })
-            }
+            FileOwner::Recovery(epoch) => Some(StopReason::Recovered { epoch }),
             FileOwner::Other => Some(
                 self.ownership_conflict(is_running_elsewhere(file.holder, self.claimant.place)),
             ),

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
+use futures::future::try_join;
 use pyramid_protocol::LogId;
 use pyramid_storage::ObjectKey;
-use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::ListedObject;
 use pyramid_wal::Wal;
 use tokio::sync::oneshot;
@@ -16,10 +16,9 @@ use crate::objects::archive::log_listing::{self, Directory};
 use crate::objects::store::ChunkStore;
 use crate::objects::store::retry::call_timeout;
 
-/// A snapshot or an archive object.
+/// A snapshot or an archive object of this replica's epoch.
 pub(super) struct LogObject {
     pub(super) key: ObjectKey,
-    pub(super) epoch: u32,
     /// The last entry that it covers.
     pub(super) last: LogId,
     /// This is `None` for a snapshot.
@@ -39,16 +38,8 @@ pub(crate) enum Comparison {
 
 /// Compares `entry` with a log that is applied up to `applied`. `own_term` is the term that the log
 /// has at the index of `entry`, if it holds that index.
-pub(crate) fn compare(
-    (epoch, entry): (u32, LogId),
-    own_term: Option<u64>,
-    (own_epoch, applied): (u32, Option<LogId>),
-) -> Comparison {
-    // The log of an earlier epoch may have grown after it was fenced.
-    if epoch < own_epoch {
-        return Comparison::Contained;
-    }
-    let Some(applied) = applied.filter(|_| epoch == own_epoch) else {
+pub(crate) fn compare(entry: LogId, own_term: Option<u64>, applied: Option<LogId>) -> Comparison {
+    let Some(applied) = applied else {
         return Comparison::Behind;
     };
     let is_applied = entry.index <= applied.index;
@@ -81,58 +72,46 @@ impl BucketParts {
     ///
     /// The listings must not overlap: an archive object is deleted only after a snapshot covers it,
     /// so this order finds at least one of the two.
+    ///
+    /// The objects of other epochs say nothing about this volume: an earlier log may have grown after its
+    /// recovery, and replication may deliver any other. If one has succeeded this epoch, the call fences
+    /// the replica and fails.
     pub(super) async fn objects_after_snapshot(&self) -> Result<Vec<LogObject>, Error> {
         let names = &self.chunks.names;
-        let starts = self.view.snapshot().map(|own| {
-            let epoch = own.epoch;
-            let first = own.index;
-            let max = u64::MAX;
-            let archive = ArchiveName {
-                epoch,
-                first,
-                last: max,
-                term: max,
-                r: max,
-            };
-            (
-                names.archive(&archive),
-                names.snapshot(epoch, first, max, max),
-            )
-        });
-        let (archive, snapshot) = starts.unzip();
+        let epoch = self.epoch();
+        let snapshot = self.view.snapshot().filter(|it| it.epoch == epoch);
+        let from = (epoch, snapshot.map_or(0, |it| it.index + 1));
         let parse = |ListedObject { key, len }: ListedObject| {
-            let snapshot = names
-                .parse_snapshot(&key)
-                .map(|it| (it.epoch, it.index, it.term));
+            let snapshot = names.parse_snapshot(&key).map(|it| (it.index, it.term));
             let archive = names
                 .parse_archive(&key)
                 .map(|name| ListedArchive { name, len });
-            let archived = archive.map(|it| (it.name.epoch, it.name.last, it.name.term));
-            let (epoch, index, term) = snapshot.or(archived)?;
+            let archived = archive.map(|it| (it.name.last, it.name.term));
+            let (index, term) = snapshot.or(archived)?;
             Some(LogObject {
                 key,
-                epoch,
                 last: LogId { term, index },
                 archive,
             })
         };
-        let mut objects = Vec::new();
-        for (directory, after) in [
-            (Directory::Archive, archive),
-            (Directory::Snapshots, snapshot),
-        ] {
-            let listing = log_listing::newest(&self.chunks, directory, after);
-            let listed = with_timeout(call_timeout(0), listing)
-                .await?
-                .map_err(Error::Compare)?;
-            objects.extend(listed.into_iter().filter_map(parse));
-        }
+        let listing = async {
+            let mut objects = Vec::new();
+            for directory in [Directory::Archive, Directory::Snapshots] {
+                let listing = log_listing::newest(&self.chunks, directory, from);
+                let listed = with_timeout(call_timeout(0), listing)
+                    .await?
+                    .map_err(Error::Compare)?;
+                objects.extend(listed.into_iter().filter_map(parse));
+            }
+            Ok(objects)
+        };
+        let ((), objects) = Box::pin(try_join(self.check_for_successor(), listing)).await?;
         Ok(objects)
     }
 
     /// Describes a log whose last entry has this index.
     pub(super) fn describe_log_end(&self, index: Option<u64>) -> String {
-        let epoch = self.view.read(|state, _| state.epoch());
+        let epoch = self.epoch();
         index.map_or_else(
             || "the log was empty".to_owned(),
             |index| format!("the log ended at entry {index} of epoch {epoch}"),
@@ -152,7 +131,7 @@ impl Ownership {
         }
     }
 
-    /// Fences the Writer if the log lacks an object, although `cluster.json` cannot be read. A store
+    /// Fences the Writer if the log lacks an object, although the owner file cannot be read. A store
     /// that fails the comparison too is no error here.
     pub(super) async fn compare_without_file(&self) -> Result<(), Error> {
         let is_done = &self.parts.findings.has_compared_without_file;
@@ -163,6 +142,7 @@ impl Ownership {
             // After a concurrent claim, the object may be this leader's own.
             Ok(Ok(Some(why))) if !self.parts.is_verified() => return self.stop(why).await,
             Ok(Ok(_)) => is_done.store(true, Ordering::Relaxed),
+            Ok(Err(error @ Error::Fenced(_))) => return Err(error),
             Ok(Err(_)) | Err(_) => {}
         }
         Ok(())
@@ -196,28 +176,19 @@ impl Ownership {
 
     /// Looks for an archive object or a snapshot that the log on this volume cannot have produced.
     async fn find_lacking_object(&self) -> Result<Option<StopReason>, Error> {
-        let BucketParts {
-            view,
-            wal,
-            consensus,
-            ..
-        } = &*self.parts;
-        let epoch = view.read(|state, _| state.epoch());
+        let BucketParts { wal, consensus, .. } = &*self.parts;
         let end = self.log_end();
-        let applied = (
-            epoch,
-            end.map(|index| LogId {
-                term: self.leadership.term,
-                index,
-            }),
-        );
+        let applied = end.map(|index| LogId {
+            term: self.leadership.term,
+            index,
+        });
         let objects = self.parts.objects_after_snapshot().await?;
         let newer = objects.iter().rfind(|it| {
             // Replicas that were rolled back may have grown past an object under a leader that
             // could not reach the store. Entries after `end` prove nothing.
             let has_term = consensus.is_replicated() && Some(it.last.index) <= end;
             let own_term = term_at(wal, it.last.index).filter(|_| has_term);
-            compare((it.epoch, it.last), own_term, applied) != Comparison::Contained
+            compare(it.last, own_term, applied) != Comparison::Contained
         });
         if let Some(newer) = newer {
             let key = newer.key.clone();
@@ -260,7 +231,7 @@ impl Ownership {
             stream_id.is_some_and(|id| self.parts.view.read(|state, _| state.is_id_used(id)))
         };
         let mut keys = page.objects.into_iter().map(|object| object.key);
-        match keys.find(|key| *key != names.cluster_file() && !is_known(key)) {
+        match keys.find(|key| *key != names.owner_file(0) && !is_known(key)) {
             Some(key) => self.stop(StopReason::OtherVolume { key }).await,
             None => Ok(()),
         }
@@ -291,10 +262,8 @@ mod tests {
         for (own_term, (term, index), expected) in cases {
             let entry = LogId { term: 3, index: 10 };
             let applied = LogId { term, index };
-            let in_epoch = |epoch| compare((epoch, entry), own_term, (1, Some(applied)));
-            let expected = [Contained, expected, Behind];
             assert_eq!(
-                [0, 1, 2].map(in_epoch),
+                compare(entry, own_term, Some(applied)),
                 expected,
                 "{own_term:?}, {applied:?}"
             );

@@ -15,7 +15,7 @@ const NAMESPACE_UID: &str = "uid of the namespace";
 pub(super) struct Expected {
     /// The size of a WAL segment in the data directories.
     pub(super) segment_bytes: u64,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
     pub(super) streams: BTreeMap<String, Stream>,
     pub(super) subscriptions: BTreeMap<String, Subscription>,
 }
@@ -115,7 +115,7 @@ pub(super) struct Skip {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Position {
     pub(super) stream_id: u64,
-    pub(super) epoch: u32,
+    pub(super) epoch: u64,
     pub(super) offset: u64,
 }
 
@@ -136,21 +136,25 @@ impl Expected {
     }
 
     /// Starts the next epoch, in which all positions up to the current ends stay valid.
-    pub(super) fn start_epoch(&mut self) {
-        self.epoch += 1;
+    pub(super) fn start_epoch(&mut self, epoch: u64) {
+        assert_eq!(
+            pyramid_protocol::epoch::number(epoch),
+            pyramid_protocol::epoch::number(self.epoch) + 1
+        );
+        self.epoch = epoch;
         for stream in self.streams.values_mut() {
             stream.safe_offset.get_or_insert(stream.next_offset);
         }
     }
 
     /// Returns what a recovery from the bucket restores.
-    pub(super) fn after_recovery(mut self) -> Self {
+    pub(super) fn after_recovery(mut self, epoch: u64) -> Self {
         for stream in self.streams.values_mut() {
             stream.truncate(stream.next_offset - stream.unarchived_records);
             stream.shipped_offset = stream.next_offset;
             stream.unarchived_records = 0;
         }
-        self.start_epoch();
+        self.start_epoch(epoch);
         self
     }
 }

@@ -532,13 +532,18 @@ async fn recovered() -> GoldenWriter {
         .unwrap();
     let wal = wal_config(&quiet_config(&machine), &machine.disk);
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
-    Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
+    let report = Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
     drop(directory);
-    let mut expected = expected.after_recovery();
+    let mut expected = expected.after_recovery(report.epoch);
     machine.tasks = &[Archiver, Shipper, Cleaner, Checkpointer];
     let mut config = quiet_config(&machine);
     config.chunks.chunk_age = SHORT_CHUNK_AGE;
     let mut writer = machine.start_with(config, |_| {}).await;
+    let request = pb::DiscardEpochRequest {
+        cluster_id: CLUSTER.to_vec().into(),
+        epoch: Some(0),
+    };
+    writer.admin.discard_epoch(request).await.unwrap();
     Box::pin(lose_second_record(
         &mut expected,
         &mut writer,
@@ -623,7 +628,7 @@ async fn replicated() -> GoldenWriter {
         .unwrap_err();
     drop(session);
     assert_eq!(cluster.survive(0).await.error, "");
-    expected.start_epoch();
+    expected.start_epoch(cluster[0].get_info().await.epoch);
     expected.push("events", uncertain, None);
 
     cluster.start(1).await;

@@ -194,6 +194,7 @@ async fn drain_stops_appends_and_archives_the_rest() {
     );
     sleep(Duration::from_secs(30)).await;
     assert_eq!(writer.get_info().await.drain_state(), DrainState::Draining);
+    assert_eq!(writer.get_info().await.drain_token, "");
     machine.store.clear_faults();
     wait_until("the drain", async || {
         writer.get_info().await.drain_state() == DrainState::Drained

@@ -1,4 +1,4 @@
-//! Tests of the read of `cluster.json` that chunks share between their upload and their commit.
+//! Tests of the read of the owner file that chunks share between their upload and their commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::fence;
 use crate::harness::{CLUSTER, POLL_INTERVAL, Writer};
 use crate::machine::Machine;
 
-/// A store that reads `cluster.json` at once, but responds late.
+/// A store that reads the owner file at once, but responds late.
 #[derive(Debug)]
 struct LateResponses {
     store: Arc<MemoryStore>,
@@ -33,7 +33,7 @@ impl StoreLayer for LateResponses {
     ) -> Result<T, Error> {
         let delay = *self.delay.lock();
         let response = forward().await;
-        if request.key.ends_with("cluster.json") {
+        if request.key.ends_with(".json") {
             sleep(delay).await;
         }
         response
@@ -70,7 +70,7 @@ async fn with_pending_read() -> (Machine, Writer, Arc<LateResponses>) {
 #[tokio::test(start_paused = true)]
 async fn read_from_before_an_upload_does_not_allow_its_commit() {
     let (machine, mut writer, _) = with_pending_read().await;
-    fence(&machine.store);
+    fence(&machine.store).await;
     writer.append("b", &["1"]).await;
     writer.seal_only("b").await;
     // This chunk was stored before the fence, so the recovery finds it.

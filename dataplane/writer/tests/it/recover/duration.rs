@@ -25,10 +25,13 @@ const OLD_OBJECTS: u64 = 3_333_334;
 
 /// A slow store whose listings have old objects that were never deleted.
 #[derive(Debug)]
-struct OldStore(Arc<MemoryStore>);
+struct OldStore {
+    store: Arc<MemoryStore>,
+    epoch: u64,
+}
 
-/// Returns the old objects with this number. The log of epoch 1 starts far beyond them.
-fn old_keys(index: u64) -> [ObjectKey; 3] {
+/// Returns the old objects with this number. The log of the epoch starts far beyond them.
+fn old_keys(epoch: u64, index: u64) -> [ObjectKey; 3] {
     let names = names();
     let stream_id = StreamId::new(1).unwrap();
     let chunk = ChunkName {
@@ -38,7 +41,7 @@ fn old_keys(index: u64) -> [ObjectKey; 3] {
         r: 1,
     };
     let object = ArchiveName {
-        epoch: 1,
+        epoch,
         first: index,
         last: index,
         term: 1,
@@ -47,7 +50,7 @@ fn old_keys(index: u64) -> [ObjectKey; 3] {
     [
         names.chunk(&chunk),
         names.archive(&object),
-        names.snapshot(1, index, 1, 1),
+        names.snapshot(epoch, index, 1, 1),
     ]
 }
 
@@ -55,19 +58,19 @@ fn old_keys(index: u64) -> [ObjectKey; 3] {
 impl ObjectStore for OldStore {
     async fn put(&self, key: &ObjectKey, bytes: Bytes, on: Condition) -> Result<Version, Error> {
         sleep(REQUEST_TIME).await;
-        self.0.put(key, bytes, on).await
+        self.store.put(key, bytes, on).await
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
         sleep(REQUEST_TIME).await;
-        self.0.get(key, range).await
+        self.store.get(key, range).await
     }
 
     async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
         sleep(REQUEST_TIME).await;
-        let Listing { mut objects, more } = self.0.list(prefix, after).await?;
-        for kind in (0..3_usize).filter(|kind| old_keys(0)[*kind].as_str().starts_with(prefix)) {
-            let key = |index| old_keys(index)[kind].clone();
+        let Listing { mut objects, more } = self.store.list(prefix, after).await?;
+        for kind in (0..3_usize).filter(|kind| old_keys(0, 0)[*kind].as_str().starts_with(prefix)) {
+            let key = |index| old_keys(self.epoch, index)[kind].clone();
             let mut low = 0_u64;
             let mut high = OLD_OBJECTS;
             while low < high {
@@ -92,7 +95,7 @@ impl ObjectStore for OldStore {
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.0.delete(key).await
+        self.store.delete(key).await
     }
 
     async fn locate(
@@ -101,7 +104,7 @@ impl ObjectStore for OldStore {
         range: Range<u64>,
         lifetime: Duration,
     ) -> Result<String, Error> {
-        self.0.locate(key, range, lifetime).await
+        self.store.locate(key, range, lifetime).await
     }
 }
 
@@ -110,7 +113,7 @@ impl ObjectStore for OldStore {
 async fn ten_million_objects_are_recovered_in_two_minutes() {
     for count in [1, 1_000_u64] {
         let mut lost = replacement_machine(&killed_after_snapshot().await);
-        recover(&lost, TAKE_OVER).await.unwrap();
+        let epoch = recover(&lost, TAKE_OVER).await.unwrap().epoch;
         let flags = ["--chunk-age", "10m", "--recovery-window", "1h"];
         let mut writer = lost.start(&flags).await;
         let streams: Vec<_> = (0..count).map(|number| format!("s{number}")).collect();
@@ -130,7 +133,10 @@ async fn ten_million_objects_are_recovered_in_two_minutes() {
 
         let machine = replacement_machine(&lost);
         let started = Instant::now();
-        let store = Arc::new(OldStore(Arc::clone(&machine.store)));
+        let store = Arc::new(OldStore {
+            store: Arc::clone(&machine.store),
+            epoch,
+        });
         let report = recover_from(&machine, store, DEFAULT).await.unwrap();
         let time = started.elapsed();
         println!("{count} streams: {time:?}, including the 20 s wait for the old Writer");

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::losses::{damage, refused};
 use super::{
-    ALLOW_LOSS, FLAGS, FROM_CHUNKS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive,
-    archived, assert_serves, killed_after_snapshot, open, recover, replacement_machine, snapshot,
-    snapshots, stream_summaries, with_copy_of_store,
+    ALLOW_LOSS, FLAGS, FROM_CHUNKS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, abandoned_ranges,
+    all_chunks, archive, archived, assert_serves, killed_after_snapshot, open, recover,
+    replacement_machine, snapshot, snapshots, stream_summaries, with_copy_of_store,
 };
 use crate::harness::{Writer, wait_until};
 use crate::machine::Machine;
@@ -122,7 +122,7 @@ async fn late_chunk_ends_the_recovery_before_it() {
         let options = if needs_flag { ALLOW_LOSS } else { TAKE_OVER };
         let report = recover(&machine, options).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
-        assert_eq!(report.streams[0].known_offset, Offset::new(3));
+        assert_eq!(abandoned_ranges(&report.abandoned), [(0, "a", 1, 3)]);
         assert_eq!(report.tail, [Loss::MissingObject { key }]);
 
         machine.store.tamper(&late.0, late.1);
@@ -180,7 +180,7 @@ async fn gap_in_the_archive_needs_a_flag_after_a_minute() {
         machine.store.lose(&late);
         let report = plan(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
-        assert_eq!(report.is_complete(), !needs_flag, "{report:?}");
+        assert_eq!(report.has_no_known_loss(), !needs_flag, "{report:?}");
     }
 }
 
@@ -293,7 +293,11 @@ async fn export_is_stopped_only_by_chunks_of_its_own_stream() {
     let Err(Error::IncompleteExport(report)) = refusal else {
         panic!("{refusal:?}")
     };
-    assert_eq!(report.losses, [Loss::MissingObject { key }]);
+    let records = Loss::MissingRecords {
+        stream: "b".to_owned(),
+        offsets: Offset::START..Offset::new(1),
+    };
+    assert_eq!(report.losses, [Loss::MissingObject { key }, records]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -456,7 +460,7 @@ async fn chunk_is_never_rebuilt_from_what_a_recovery_left_out() {
 #[tokio::test(start_paused = true)]
 async fn objects_that_were_never_deleted_are_not_listed() {
     let machine = replacement_machine(&killed_after_snapshot().await);
-    recover(&machine, TAKE_OVER).await.unwrap();
+    let epoch = recover(&machine, TAKE_OVER).await.unwrap().epoch;
     let count_calls = async || {
         let before = machine.store.calls();
         let report = plan(&machine, TAKE_OVER).await.unwrap();
@@ -465,7 +469,7 @@ async fn objects_that_were_never_deleted_are_not_listed() {
         machine.store.calls() - before
     };
     let calls = count_calls().await;
-    // These would fill 300 pages. The log of epoch 1 starts far beyond them.
+    // These would fill 300 pages. The log of the epoch starts far beyond them.
     let names = names();
     let stream_id = StreamId::new(1).unwrap();
     for index in 1..=100_000 {
@@ -476,7 +480,7 @@ async fn objects_that_were_never_deleted_are_not_listed() {
             r: 1,
         };
         let object = ArchiveName {
-            epoch: 1,
+            epoch,
             first: index,
             last: index,
             term: 1,
@@ -485,7 +489,7 @@ async fn objects_that_were_never_deleted_are_not_listed() {
         for key in [
             names.chunk(&chunk),
             names.archive(&object),
-            names.snapshot(1, index, 1, 1),
+            names.snapshot(epoch, index, 1, 1),
         ] {
             machine.store.tamper(&key, Bytes::new());
         }
@@ -524,6 +528,10 @@ async fn chunks_before_the_window_are_not_checked() {
         machine.store.lose(&all_chunks(&machine.store)[0]);
         let report = plan(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.unchecked_chunks, unchecked_chunks);
-        assert_eq!(report.is_complete(), unchecked_chunks == 1, "{report:?}");
+        assert_eq!(
+            report.has_no_known_loss(),
+            unchecked_chunks == 1,
+            "{report:?}"
+        );
     }
 }

@@ -18,8 +18,9 @@ use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotat
 
 use super::losses::refused;
 use super::{
-    FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, archived, assert_serves, recover, replacement_machine,
-    ship_past_snapshot, snapshot, stream_summaries, values, with_copy_of_store,
+    FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, abandoned_ranges, archived, assert_serves, recover,
+    replacement_machine, ship_past_snapshot, snapshot, stream_summaries, values,
+    with_copy_of_store,
 };
 use crate::harness::{Writer, records, wait_until};
 use crate::machine::Machine;
@@ -175,7 +176,7 @@ async fn recovery_needs_the_keys_of_its_snapshot_and_archive() {
     let outdated = with_keys(&old_file);
     for (key, bytes) in before
         .into_iter()
-        .filter(|(key, _)| *key != names().cluster_file())
+        .filter(|(key, _)| *key != names().owner_file(0))
     {
         outdated.store.tamper(&key, bytes);
     }
@@ -286,7 +287,7 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
     let writer = ship_past_snapshot(&machine).await;
     machine.kill(writer).await;
     let mut second = replacement_machine(&machine);
-    recover(&second, TAKE_OVER).await.unwrap();
+    let epoch = recover(&second, TAKE_OVER).await.unwrap().epoch;
     let mut writer = second.start(&FLAGS).await;
     writer.put_stream("b").await;
     writer.ship("b", "0").await;
@@ -299,7 +300,7 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
     origins.sort_by(|a, b| a.0.cmp(&b.0));
     assert_eq!(
         [origins[0].1.created_epoch, origins[1].1.created_epoch],
-        [0, 1]
+        [0, epoch]
     );
     assert!(
         0 < origins[0].1.created_index && origins[0].1.created_index < origins[1].1.created_index
@@ -331,7 +332,10 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
         stream_summaries(&report),
         [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]
     );
-    assert_eq!(report.late_objects, 2);
+    assert_eq!(
+        abandoned_ranges(&report.abandoned),
+        [(0, "a", 0, 1), (0, "b", 0, 1)]
+    );
     let third = with_copy_of_store(&second);
     let report = recover(&third, FROM_CHUNKS).await.unwrap();
     let expected = [("a", 4), ("a~1", 1), ("b", 1), ("b~2", 1)];

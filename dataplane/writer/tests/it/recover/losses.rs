@@ -13,10 +13,9 @@ use pyramid_writer::recover::{Error, Loss, Options};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::time::sleep;
 
-use super::end::plan;
 use super::{
-    ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, all_chunks, archive, archived,
-    assert_serves, copy_objects, keep_only_newest_snapshot, killed_after_snapshot,
+    ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, abandoned_ranges, all_chunks,
+    archive, archived, assert_serves, keep_only_newest_snapshot, killed_after_snapshot,
     lose_snapshots_if, open, recover, replacement_machine, ship_past_snapshot, snapshot, snapshots,
     stream_summaries, values, with_copy_of_store,
 };
@@ -278,10 +277,7 @@ async fn chunks_may_continue_only_briefly_after_the_archive() {
         let machine = replacement_machine(&machine);
         if is_normal {
             let report = recover(&machine, TAKE_OVER).await.unwrap();
-            assert_eq!(
-                (report.later_chunks, report.streams[0].known_offset),
-                (2, Offset::new(2))
-            );
+            assert_eq!(abandoned_ranges(&report.abandoned), [(0, "a", 0, 2)]);
         } else {
             assert_eq!(
                 refused(&machine, TAKE_OVER).await,
@@ -289,112 +285,6 @@ async fn chunks_may_continue_only_briefly_after_the_archive() {
             );
         }
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn trial_recovery_in_a_backup_hides_no_later_records() {
-    for (syncs_cluster_file, trial_is_later) in [(true, false), (false, false), (true, true)] {
-        let machine = Machine::new(TASKS);
-        let mut writer = ship_past_snapshot(&machine).await;
-        let backup = with_copy_of_store(&machine);
-        recover(&backup, TAKE_OVER).await.unwrap();
-        let file = backup
-            .store
-            .objects()
-            .into_iter()
-            .find(|it| it.0 == names().cluster_file())
-            .unwrap();
-        for stream in ["a", "b"] {
-            writer.put_stream(stream).await;
-            writer.append(stream, &["later"]).await;
-            archived(&writer, &machine.store).await;
-        }
-        writer.stop().await;
-        if trial_is_later {
-            sleep(Duration::from_secs(60)).await;
-            let mut trial = backup.start(&[]).await;
-            trial.append("a", &["trial"]).await;
-            trial.stop().await;
-        }
-        copy_objects(&machine.store, &backup.store);
-        if !syncs_cluster_file {
-            backup.store.tamper(&file.0, file.1);
-        }
-        let backup = replacement_machine(&backup);
-        let losses = refused(&backup, TAKE_OVER).await;
-        assert!(
-            matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }),
-            "{losses:?}"
-        );
-        assert!(
-            losses.contains(&left_out("a", 4)) && losses.contains(&left_out("b", 0)),
-            "{losses:?}"
-        );
-        lose_snapshots_if(&backup.store, |_, name| name.epoch == 1);
-        let is_trial = |key: &ObjectKey| names().parse_archive(key).unwrap().epoch == 1;
-        archive(&backup.store)
-            .into_iter()
-            .filter(is_trial)
-            .for_each(|key| backup.store.lose(&key));
-        let report = recover(&backup, TAKE_OVER).await.unwrap();
-        assert_eq!(
-            stream_summaries(&report),
-            [("a", 0, 5, vec![]), ("b", 0, 1, vec![])]
-        );
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn two_recoveries_of_one_epoch_are_two_histories() {
-    let lost = killed_after_snapshot().await;
-    let copies = [with_copy_of_store(&lost), with_copy_of_store(&lost)];
-    for (machine, value) in copies.iter().zip(["one", "other"]) {
-        recover(machine, TAKE_OVER).await.unwrap();
-        let mut writer = machine.start(&[]).await;
-        writer.append("a", &[value]).await;
-        writer.stop().await;
-    }
-    for _ in 0..2 {
-        let merged = with_copy_of_store(&copies[1]);
-        copy_objects(&copies[0].store, &merged.store);
-        let losses = refused(&merged, TAKE_OVER).await;
-        assert!(
-            matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }),
-            "{losses:?}"
-        );
-        // Then the snapshots of one history are beyond the end of the other.
-        let mut writer = copies[1].start(&FLAGS).await;
-        for _ in 0..3 {
-            writer.append("a", &["more"]).await;
-            snapshot(&writer, &copies[1].store).await;
-        }
-        writer.stop().await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn archive_of_another_recovery_is_never_applied() {
-    let lost = killed_after_snapshot().await;
-    let own = with_copy_of_store(&lost);
-    let other = with_copy_of_store(&lost);
-    for machine in [&own, &other] {
-        recover(machine, TAKE_OVER).await.unwrap();
-    }
-    let mut writer = other.start(&[]).await;
-    writer.append("a", &["other"]).await;
-    writer.stop().await;
-    // These objects start right after the snapshot, and no digest links them to their own.
-    let mut objects = other.store.objects();
-    objects.retain(|(key, _)| names().parse_archive(key).is_some());
-    objects
-        .into_iter()
-        .for_each(|(key, bytes)| own.store.tamper(&key, bytes));
-    let report = plan(&own, TAKE_OVER).await.unwrap();
-    assert!(
-        matches!(report.losses[0], Loss::OtherHistory { epoch: 1, .. }),
-        "{report:?}"
-    );
-    assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -413,8 +303,7 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
     let mut writer = next.start(&SHORT_HOLD).await;
     writer.put_stream("b").await;
     writer.append("b", &["new"]).await;
-    let mut backlog = machine.store.objects();
-    backlog.retain(|(key, _)| *key != names().cluster_file());
+    let backlog = machine.store.objects();
     backlog
         .iter()
         .for_each(|(key, bytes)| next.store.tamper(key, bytes.clone()));
@@ -426,7 +315,10 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
         stream_summaries(&report),
         [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]
     );
-    assert!(report.late_objects >= 4, "{report:?}");
+    assert_eq!(
+        abandoned_ranges(&report.abandoned),
+        [(0, "a", 4, 5), (0, "b", 0, 1)]
+    );
     assert_serves(&again, &ARCHIVED).await;
     writer.stop().await;
 }
@@ -435,18 +327,18 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
 async fn epoch_without_objects_is_a_loss() {
     let machine = replacement_machine(&killed_after_snapshot().await);
     let behind = with_copy_of_store(&machine);
-    recover(&machine, TAKE_OVER).await.unwrap();
+    let epoch = recover(&machine, TAKE_OVER).await.unwrap().epoch;
     machine.start(&FLAGS).await.stop().await;
     let file = machine
         .store
         .objects()
         .into_iter()
-        .find(|it| it.0 == names().cluster_file())
+        .find(|it| it.0 == names().owner_file(epoch))
         .unwrap();
     behind.store.tamper(&file.0, file.1);
     assert_eq!(
         refused(&behind, TAKE_OVER).await,
-        [Loss::MissingEpoch { epoch: 1 }]
+        [Loss::MissingEpoch { epoch }]
     );
 }
 
@@ -520,13 +412,13 @@ async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
         (writer.info("a").await.first_offset, remaining()),
         (0, kept.len())
     );
-    // Only cluster.json and the key object of `a` are still needed.
-    wait_until("the end of the hold", async || remaining() == 2).await;
+    // Only the two owner files and the key object of `a` are still needed.
+    wait_until("the end of the hold", async || remaining() == 3).await;
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn left_out_stream_is_deleted_unless_a_key_is_missing() {
+async fn left_out_stream_is_kept_until_it_is_discarded() {
     let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
     writer.ship("a", "0").await;
     archived(&writer, &lost.store).await;
@@ -575,10 +467,10 @@ async fn left_out_stream_is_deleted_unless_a_key_is_missing() {
                 .filter(|it| later.contains(it))
                 .count()
         };
-        sleep(Duration::from_secs(20)).await;
+        sleep(Duration::from_secs(120)).await;
         assert_eq!(remaining(), 2);
-        sleep(Duration::from_secs(100)).await;
-        assert_eq!(remaining(), if is_key_missing { 2 } else { 0 });
+        super::abandoned::discard(&mut writer, 0).await.unwrap();
+        wait_until("the deletion", async || remaining() == 0).await;
         writer.stop().await;
     }
 }

@@ -117,7 +117,7 @@ async fn found_clusters_are_limited_and_follow_the_store() {
     let file = |id: &[u8; 16]| {
         ObjectNames::new("", ClusterId::new(*id))
             .unwrap()
-            .cluster_file()
+            .owner_file(0)
     };
     let keys: Vec<ObjectKey> = ids.iter().map(file).collect();
     for key in &keys {

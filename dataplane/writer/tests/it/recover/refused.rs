@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use pyramid_protocol::epoch;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_writer::task::Task::{self, Archiver, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
 use super::archive::set_drained;
-use super::outcomes::open_index;
 use super::uploads::{record, with_gap};
-use super::{
-    DEFAULT, archived, assert_serves, recover, replacement_machine, safe_offset, state, values,
-};
+use super::{DEFAULT, archived, assert_serves, recover, replacement_machine, safe_offset, values};
 use crate::harness::{CLUSTER, Writer, eventually, refusal};
 use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
@@ -66,7 +64,7 @@ async fn original_and_copy() -> (Machine, Machine) {
 /// Checks the new epoch, and that a later recovery yields the same history.
 async fn assert_continues(machine: &Machine, expected: &[&str], safe: u64) {
     let mut writer = machine.start(&[]).await;
-    assert_eq!(writer.get_info().await.epoch, 1);
+    assert_eq!(epoch::number(writer.get_info().await.epoch), 1);
     assert_eq!(writer.values("a", 0).await, values(expected));
     assert_eq!(safe_offset(&mut writer, 0, safe).await, None);
     assert_eq!(safe_offset(&mut writer, 0, safe + 1).await, Some(safe));
@@ -74,15 +72,6 @@ async fn assert_continues(machine: &Machine, expected: &[&str], safe: u64) {
     writer.stop().await;
     let next = replacement_machine(machine);
     recover(&next, DEFAULT).await.unwrap();
-    // This includes the objects that were uploaded before the log had the new epoch.
-    let ids = [0, state(&next).epoch_starts()[0].history_id];
-    for (key, object) in machine.store.objects() {
-        let Some(name) = names().parse_archive(&key) else {
-            continue;
-        };
-        let (index, _) = open_index(machine, &name, &object);
-        assert_eq!(index.history_id, ids[name.epoch as usize], "{key}");
-    }
     assert_serves(&next, &[expected, &["new"][..]].concat()).await;
 }
 

@@ -377,7 +377,7 @@ async fn unfinished_upload_needs_a_flag_after_a_minute() {
             matches!(report.tail[0], Loss::UnfinishedUpload { .. }),
             "{report:?}"
         );
-        assert_eq!(report.is_complete(), !needs_flag, "{report:?}");
+        assert_eq!(report.has_no_known_loss(), !needs_flag, "{report:?}");
     }
 }
 
@@ -402,7 +402,7 @@ async fn gap_in_a_finished_round_is_a_missing_object() {
         gap.to_string()
     );
 
-    // The first four listings find the snapshots and the archive. An object arrives after them, which
+    // The first three listings of the archive find its epochs and objects. An object arrives after them, which
     // fills the gap only if it has its first entry.
     let unfinished = Loss::UnfinishedUpload {
         entries: name.first..name.last + 1,
@@ -423,7 +423,7 @@ async fn gap_in_a_finished_round_is_a_missing_object() {
             store: Arc::clone(&machine.store),
             calls_left: u64::MAX.into(),
             unlisted: vec![late.clone()],
-            stale_listings: 4_u32.into(),
+            stale_listings: 3_u32.into(),
             ..RecoveryFaults::default()
         };
         let recovery = open(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
@@ -449,7 +449,7 @@ async fn next_leader_closes_the_gap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_objects_are_a_second_history_only_if_one_is_confirmed() {
+async fn late_objects_need_a_choice_only_if_one_is_confirmed() {
     for (held, is_confirmed) in [(vec![1], false), (Vec::new(), true)] {
         let (mut machine, writer, _) = run_round(held).await;
         machine.kill(writer).await;
@@ -458,20 +458,18 @@ async fn late_objects_are_a_second_history_only_if_one_is_confirmed() {
         let mut late = machine.store.objects();
         late.retain(|(key, _)| keys[keys.len() - 15..].contains(key));
         late.iter().for_each(|(key, _)| machine.store.lose(key));
-        recover(&replacement_machine(&machine), TAKE_OVER)
+        let first = recover(&replacement_machine(&machine), TAKE_OVER)
             .await
             .unwrap();
         late.into_iter()
             .for_each(|(key, bytes)| machine.store.tamper(&key, bytes));
         let report = plan(&machine, TAKE_OVER).await.unwrap();
-        if is_confirmed {
-            assert!(
-                matches!(report.losses[0], Loss::OtherHistory { .. }),
-                "{report:?}"
-            );
-        } else {
-            assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
-            assert_eq!((report.losses, report.late_objects), (vec![], 15));
-        }
+        assert_eq!(stream_summaries(&report), stream_summaries(&first));
+        let loss = Loss::ContinuedAncestor {
+            ancestor: 0,
+            epoch: first.epoch,
+        };
+        assert_eq!(report.losses, Vec::from_iter(is_confirmed.then_some(loss)));
+        assert_eq!(report.abandoned.len(), 1, "{report:?}");
     }
 }

@@ -84,10 +84,10 @@ async fn damage_to_each_kind_of_object_is_a_finding() {
         damage(&machine, &key, -1);
         assert_eq!(objects(verify(&machine, SAMPLE).await), [Some(key)]);
     }
-    lost.store.lose(&names().cluster_file());
+    lost.store.lose(&names().owner_file(0));
     assert_eq!(
         objects(verify(&lost, SAMPLE).await),
-        [Some(names().cluster_file())]
+        [Some(names().owner_file(0))]
     );
 }
 

@@ -406,6 +406,15 @@ async fn history_is_readable_without_a_majority() {
         "{items:?}"
     );
     assert_names_missing(&refusal_of(&items).message, survivor);
+    let archived = pb::ReadRequest {
+        archived_only: true,
+        ..read("a", 0)
+    };
+    let items = cluster[survivor].read(archived).await;
+    assert_eq!(
+        (items.len(), refusal_of(&items).reason()),
+        (1, Reason::NotLeader)
+    );
 
     let located = pb::ReadRequest {
         chunk_versions: READABLE_VERSIONS.to_vec(),

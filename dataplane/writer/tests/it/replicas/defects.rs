@@ -56,7 +56,7 @@ async fn bootstrap_names_a_replica_with_other_keys_or_another_store() {
     assert!(
         error
             .message()
-            .starts_with("replica 3 cannot join: the object store has no cluster.json"),
+            .starts_with("replica 3 cannot join: the object store has no owner file"),
         "{error}"
     );
     cluster.stop(2).await;

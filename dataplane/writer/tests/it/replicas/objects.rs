@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_runtime::SystemEntropy;
-use pyramid_storage::cluster_file::{self, ClusterFile};
 use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::owner_file::{self, OwnerFile};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey};
 use pyramid_writer::log::raft::RaftTiming;
 use pyramid_writer::task::Task::{self, Checkpointer, KeyRotation, Shipper, StoreMonitor};
@@ -65,8 +65,8 @@ impl Cluster {
             .collect()
     }
 
-    async fn cluster_file(&self) -> ClusterFile {
-        cluster_file::read(self.store(), &names()).await.unwrap().0
+    async fn owner_file(&self) -> OwnerFile {
+        owner_file::read(self.store(), &names(), 0).await.unwrap().0
     }
 
     pub(super) async fn make_leader(&mut self, replica: usize) {
@@ -153,7 +153,7 @@ async fn each_new_leader_ships_and_publishes_at_once() {
             "round {round}: {:?}",
             started.elapsed()
         );
-        let file = cluster.cluster_file().await;
+        let file = cluster.owner_file().await;
         assert_eq!(
             file.holder.term,
             Some(cluster[leader].get_info().await.term)
@@ -280,7 +280,7 @@ async fn make_garbage(cluster: &mut Cluster) -> BTreeSet<ObjectKey> {
             .tamper(&orphan, Bytes::from_static(b"a failed upload"));
     }
     let mut garbage = cluster.object_keys();
-    garbage.remove(&names().cluster_file());
+    garbage.remove(&names().owner_file(0));
     cluster[leader].trim("a", 1).await.unwrap();
     cluster[leader].delete_stream("b").await;
     cluster.add_kek(&ALL_REPLICAS);
@@ -320,7 +320,7 @@ async fn copy_of_all_volumes_is_refused() {
     cluster.ship_and_publish(leader, "0").await;
     // A copy that lacks an object is refused without a challenge.
     sleep(Duration::from_secs(10)).await;
-    let owner = cluster.cluster_file().await;
+    let owner = cluster.owner_file().await;
     let mut copy = Cluster::new(SNAPSHOT_TASKS, &[]);
     copy.machines = cluster.machines.each_ref().map(Machine::copy);
     copy.configs = cluster.configs.clone();
@@ -343,13 +343,13 @@ async fn copy_of_all_volumes_is_refused() {
             assert_eq!(copy.failure_of(replica).await.0, 83);
         }
     }
-    assert_eq!(cluster.cluster_file().await, owner);
+    assert_eq!(cluster.owner_file().await, owner);
     cluster[leader].ship("a", "1").await;
     cluster.assert_running();
 }
 
 #[tokio::test(start_paused = true)]
-async fn newer_cluster_file_fences_every_replica() {
+async fn newer_owner_file_fences_every_replica() {
     let mut cluster = Cluster::with_stream_a(SHIPPING_TASKS, &[]).await;
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "0").await;

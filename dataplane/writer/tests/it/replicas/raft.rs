@@ -412,6 +412,49 @@ async fn votes_from_another_cluster_or_volume_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn votes_from_another_history_are_refused() {
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    assert_eq!(cluster.survive(0).await.error, "");
+    let own = cluster[0].get_info().await;
+    let sibling = own.epoch ^ 1;
+    let later = pyramid_protocol::epoch::successor(own.epoch, 7).unwrap();
+    let mut raft = RaftClient::new(channel(cluster.client_connector(), &raft_address(0)).unwrap());
+    for (epoch, ancestor_epochs, expected) in [
+        (sibling, vec![0], Some(Code::PermissionDenied)),
+        (later, vec![0, sibling], Some(Code::PermissionDenied)),
+        (later, vec![0, own.epoch], None),
+        (own.epoch, vec![0], None),
+    ] {
+        let request = pb::VoteRequest {
+            header: Some(pb::RaftHeader {
+                cluster_id: own.cluster_id.clone(),
+                sender: Some(pb::ReplicaId {
+                    node_id: 1001,
+                    disk_id: vec![9; 16].into(),
+                }),
+                receiver: Some(pb::ReplicaId {
+                    node_id: own.node_id,
+                    disk_id: own.disk_id.clone(),
+                }),
+                epoch,
+                ancestor_epochs,
+                ..Default::default()
+            }),
+            vote: Some(pb::RaftVote {
+                term: 1,
+                node_id: 1001,
+                committed: false,
+            }),
+            ..Default::default()
+        };
+        let refused = raft.vote(request).await.err();
+        assert_eq!(refused.map(|it| it.code()), expected, "{epoch}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn replica_with_peers_needs_its_raft_port() {
     let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     cluster.stop(1).await;

@@ -323,13 +323,13 @@ async fn intact_replica_refuses_the_log_of_a_restored_majority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_volumes_without_cluster_file_are_refused() {
+async fn restored_volumes_without_owner_file_are_refused() {
     for restores_file in [false, true] {
         let mut cluster = Cluster::rolled_back(0).await;
-        cluster.store().lose(&names().cluster_file());
+        cluster.store().lose(&names().owner_file(0));
         let objects = cluster.store().objects();
         for replica in ALL_REPLICAS {
-            cluster.configs[replica].restore_cluster_file = restores_file;
+            cluster.configs[replica].restore_owner_file = restores_file;
             cluster.start(replica).await;
         }
         cluster.assert_silent(&ALL_REPLICAS, 30 * SECOND).await;
@@ -373,10 +373,10 @@ async fn volumes_of_another_history_do_not_restore_the_file() {
         cluster.store().clear_faults();
     }
 
-    cluster.store().lose(&names().cluster_file());
+    cluster.store().lose(&names().owner_file(0));
     let objects = cluster.store().objects();
     for replica in ALL_REPLICAS {
-        cluster.configs[replica].restore_cluster_file = true;
+        cluster.configs[replica].restore_owner_file = true;
         cluster.start(replica).await;
     }
     cluster.assert_silent(&ALL_REPLICAS, 30 * SECOND).await;
@@ -390,15 +390,15 @@ async fn volumes_of_another_history_do_not_restore_the_file() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn current_volumes_restore_the_cluster_file() {
+async fn current_volumes_restore_the_owner_file() {
     let mut cluster = Cluster::killed(SNAPSHOT_TASKS, &[]).await;
-    cluster.store().lose(&names().cluster_file());
+    cluster.store().lose(&names().owner_file(0));
     for replica in ALL_REPLICAS {
-        cluster.configs[replica].restore_cluster_file = true;
+        cluster.configs[replica].restore_owner_file = true;
         cluster.start(replica).await;
     }
     sleep(30 * SECOND).await;
-    assert!(cluster.object_keys().contains(&names().cluster_file()));
+    assert!(cluster.object_keys().contains(&names().owner_file(0)));
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "1").await;
     assert_eq!(cluster[leader].get_info().await.epoch, 0);

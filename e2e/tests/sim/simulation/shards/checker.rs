@@ -33,7 +33,7 @@ pub(super) struct ShardChecker {
     /// The logs of earlier epochs, with their lost records.
     earlier: Vec<LogByKey>,
     /// The safe offset of each earlier epoch.
-    safe_offsets: BTreeMap<u32, u64>,
+    safe_offsets: BTreeMap<u64, u64>,
     /// The skips of the current epoch. Every pusher has the first `known_skips` of them.
     skips: Vec<Skip>,
     known_skips: usize,
@@ -131,7 +131,7 @@ impl ShardChecker {
     }
 
     /// Ends an epoch, of which only the records before `safe_offset` have survived.
-    pub(super) fn end_epoch(&mut self, epoch: u32, safe_offset: u64) {
+    pub(super) fn end_epoch(&mut self, epoch: u64, safe_offset: u64) {
         self.safe_offsets
             .values_mut()
             .for_each(|safe| *safe = safe_offset.min(*safe));
@@ -257,7 +257,7 @@ mod tests {
     const FIRST: &str = "orders#0/2";
     const SECOND: &str = "orders#1/2";
 
-    fn at(epoch: u32, offset: u64) -> Position {
+    fn at(epoch: u64, offset: u64) -> Position {
         Position {
             stream_id: 1,
             epoch,
@@ -274,7 +274,7 @@ mod tests {
 
     /// Checks a database with these positions and record numbers. The log had the records 0 to 39,
     /// and has lost those from 30 on. Epoch 1 continues with 52, which also has the key `a`.
-    fn check(positions: &[(&str, Position)], numbers: &[u64], epoch: u32) -> Result<(), String> {
+    fn check(positions: &[(&str, Position)], numbers: &[u64], epoch: u64) -> Result<(), String> {
         check_after(ShardChecker::new(), positions, numbers, epoch)
     }
 
@@ -283,7 +283,7 @@ mod tests {
         mut checker: ShardChecker,
         positions: &[(&str, Position)],
         numbers: &[u64],
-        epoch: u32,
+        epoch: u64,
     ) -> Result<(), String> {
         let mut tables = Tables::default();
         checker.append(checker.next_offset()..40);

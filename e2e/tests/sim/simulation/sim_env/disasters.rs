@@ -18,7 +18,6 @@ use pyramid_e2e::load::{Appender, AppenderKind, TargetService};
 use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
-use pyramid_writer::objects::checkpoint;
 use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport, VerifyOptions};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -26,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{REFUSAL_TIMEOUT, ScheduledAction, SimEnv};
-use crate::simulation::admin::{CLUSTER_ID, ORDERS, POLL_INTERVAL, STREAMS};
+use crate::simulation::admin::{ORDERS, POLL_INTERVAL, STREAMS};
 use crate::simulation::contents::EpochStarts;
 use crate::simulation::machine::CrashKind;
 use crate::simulation::objects;
@@ -70,6 +69,9 @@ const OPTIONS: Options = Options {
     allow_loss: true,
     from_chunks: false,
     release_streams: false,
+    declared_epoch: None,
+    drain: None,
+    epoch: None,
     until_ms: None,
 };
 
@@ -336,14 +338,17 @@ impl SimEnv {
             .run_until(RECOVERY_TIMEOUT, "the Writer is recovered", recovering)
             .await?;
         store.clear_faults();
+        // Only the recovery itself starts an epoch.
+        let expected = RecoveryReport {
+            epoch: report.epoch,
+            ..planned.report().clone()
+        };
         ensure!(
-            report == *planned.report(),
+            report == expected,
             "the drill reported {:?}",
             planned.report()
         );
-        let found = checkpoint::find(&self.writer[0].disk.copy(1), &CLUSTER_ID)?.newest;
-        let observer = self.writer.observer.as_ref().context("no observer")?;
-        observer.continue_from(found.context("no checkpoint")?.image.state);
+        self.writer.observe_recovery()?;
         Ok(report)
     }
 
@@ -390,18 +395,42 @@ impl SimEnv {
             take_over: true,
             ..OPTIONS
         };
-        let recovery = match self.writer[0]
-            .open_recovery(Arc::clone(&copy), options)?
-            .await
-        {
+        let mut chosen = options;
+        let mut opened = self.writer[0]
+            .open_recovery(Arc::clone(&copy), chosen)?
+            .await;
+        if let Err(Error::SeveralHistories { epochs }) = &opened {
+            // Without its owner file, nothing may show that the newest epoch continues the others.
+            chosen.epoch = epochs.last().copied();
+            let mut files = copy
+                .objects()
+                .into_iter()
+                .filter_map(|(key, _)| names.parse_owner_file(&key));
+            ensure!(
+                files.all(|epoch| Some(epoch) != chosen.epoch),
+                "{epochs:?} are taken for several histories"
+            );
+            opened = self.writer[0]
+                .open_recovery(Arc::clone(&copy), chosen)?
+                .await;
+        }
+        let recovery = match opened {
             Ok(recovery) => recovery,
             Err(Error::NoLog { .. } | Error::Empty { .. }) => return Ok(()),
             Err(error) => bail!(error),
         };
         self.check_prefix(&recovery)?;
         let report = recovery.report().clone();
-        self.disasters.copies[usize::from(!report.is_complete())] += 1;
-        let is_reported = !report.is_complete() || !report.tail.is_empty();
+        // No Writer has outlived its successor, and the newest epoch was chosen.
+        ensure!(
+            !matches!(
+                report.losses.first(),
+                Some(Loss::ContinuedAncestor { .. } | Loss::AbandonedSuccessor { .. })
+            ),
+            "the only history is questioned: {report:?}"
+        );
+        self.disasters.copies[usize::from(!report.has_no_known_loss())] += 1;
+        let is_reported = !report.has_no_known_loss() || !report.tail.is_empty();
         let is_whole = is_reported || report.index >= last_archived(&copy)?;
         ensure!(
             is_whole,
@@ -410,7 +439,7 @@ impl SimEnv {
 
         let mut machine = self.writer[0].second_writer(SimDisk::new())?;
         machine.store = Arc::clone(&copy);
-        machine.recover(options)?.await?;
+        machine.recover(chosen)?.await?;
         // Now every record must be in a chunk, except for those that were reported as missing.
         let recovered = machine.open_recovery(Arc::clone(&copy), options)?.await?;
         let options = VerifyOptions {

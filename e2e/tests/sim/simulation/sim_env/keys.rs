@@ -24,7 +24,14 @@ impl SimEnv {
             return Ok(());
         }
         let network = self.network.clone();
-        let rotated = admin::wait_rotated(&network, keks.newest_id());
+        let state = self.writer.committed_state()?.unwrap_or_default();
+        let rotated = async {
+            // Abandoned records keep their key in use.
+            for epoch in state.lineage().filter(|it| *it != state.epoch()) {
+                admin::discard(&network, epoch).await?;
+            }
+            admin::wait_rotated(&network, keks.newest_id()).await
+        };
         self.run_until(SHIPPING_TIMEOUT, "the older keys are unused", rotated)
             .await?;
         self.writer

@@ -249,7 +249,7 @@ fn model_detects_unsafe_steps() {
         WriterAction::Recover {
             cluster_id,
             ordinal: 2,
-            is_in_place: true,
+            declared_epoch: state.epoch,
         },
         WriterAction::DeleteClaim { ordinal: 2 },
         WriterAction::EvictPod {

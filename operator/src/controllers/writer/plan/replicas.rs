@@ -17,7 +17,7 @@ use pyramid_protocol::pb::v1 as pb;
 use super::{Eviction, StallReason, WaitReason, WriterAction};
 use crate::controllers::writer::state::{
     Approval, ClusterId, DataStatus, Leader, Member, ObservedState, PodFailure, PrefixApproval,
-    SLOTS, Scale, SizeState, Slot,
+    REFUSED_PREFIX, SLOTS, Scale, SizeState, Slot,
 };
 
 /// Returns how many Pods must exist, and how many of them are voters.
@@ -50,6 +50,13 @@ fn is_membership_known(leader: &Leader<'_>) -> bool {
     !is_changing(leader.info) && leader.members.iter().all(|member| member.slot.is_some())
 }
 
+/// Parses `EPOCH@CURRENT`. A request that was left in Git must not discard what a later recovery
+/// abandons.
+fn epoch_to_discard(request: &str, current: u64) -> Option<u64> {
+    let epoch = request.strip_suffix(&format!("@{current}"))?;
+    epoch.parse().ok().filter(|epoch| *epoch != current)
+}
+
 /// Returns the next step once the child objects exist. `revision` is that of the latest template.
 pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str) -> WriterAction {
     let step = update_stuck_pod(state, revision).or_else(|| release_empty_volume(state));
@@ -70,6 +77,12 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
             cluster_id,
             ended_index: leader.info.window_ended_index,
         };
+    }
+    if let Some(request) = &state.discard_request
+        && !request.starts_with(REFUSED_PREFIX)
+    {
+        let epoch = epoch_to_discard(request, leader.info.epoch);
+        return WriterAction::DiscardEpoch { cluster_id, epoch };
     }
     if let Some(fingerprint) = key_to_confirm(state, &leader) {
         return WriterAction::ConfirmKek {
@@ -255,11 +268,13 @@ fn plan_without_quorum(state: &ObservedState, cluster_id: ClusterId) -> WriterAc
     }
     let approved = match state.approval {
         None => None,
+        // The request with which the Writer moved away would drain it again when it returns.
+        Some(Approval::Recover) if state.wants_drain => Some(WriterAction::RemoveDrainRequest),
         Some(Approval::Recover) => Some(match state.slots.iter().find(is_fresh) {
             Some(slot) => WriterAction::Recover {
                 cluster_id,
                 ordinal: slot.ordinal,
-                is_in_place: true,
+                declared_epoch: state.epoch,
             },
             None if failed.is_none() => WriterAction::Wait(WaitReason::Recovery),
             None => return WriterAction::Stall(failed.unwrap_or(StallReason::QuorumLost)),
@@ -318,7 +333,7 @@ fn plan_founding(state: &ObservedState, own: ClusterId, first: &Slot) -> WriterA
             .map(|cluster_id| WriterAction::Recover {
                 cluster_id,
                 ordinal: 0,
-                is_in_place: false,
+                declared_epoch: None,
             }),
     };
     approved.unwrap_or(WriterAction::Stall(StallReason::PrefixInUse))

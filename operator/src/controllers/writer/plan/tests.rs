@@ -207,7 +207,7 @@ const PREFIX_IN_USE: WriterAction = WriterAction::Stall(StallReason::PrefixInUse
 const RECOVER_OTHER: WriterAction = WriterAction::Recover {
     cluster_id: OTHER_CLUSTER_ID,
     ordinal: 0,
-    is_in_place: false,
+    declared_epoch: None,
 };
 
 /// Lets the replica report these clusters, each with the id of the key that it lacks.

@@ -30,6 +30,7 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
         events.extend(member_events(before, after));
     }
     if let Some(RecoverySummary {
+        ended_at_drain,
         stream_count,
         streams,
     }) = after
@@ -46,9 +47,14 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
         } else {
             EventType::Warning
         };
+        let end = if *ended_at_drain {
+            "It ended at a drain"
+        } else {
+            "It did not end at a drain, so the last appends may be lost"
+        };
         let note = format!(
             "Recovered {stream_count} streams, with {losses} known losses; see status.recovery for \
-             their ranges"
+             their ranges. {end}"
         );
         events.push(event(type_, "Recovered", note));
     }

@@ -109,6 +109,14 @@ impl StatusInputs<'_> {
         ];
         unused.retain(|name| !is_used(name));
         let mut remedies = vec!["Fix the cause".to_owned()];
+        // The suggested command lacks the option, and would leave the move unchecked.
+        let drain = format!(",{}=", annotation::DRAIN_TOKEN);
+        if approval.is_some_and(|it| it.contains(&drain)) {
+            remedies = vec![format!(
+                "Fix the cause, and append {drain}DRAIN-TOKEN to the token again"
+            )];
+            unused.retain(|name| *name != annotation::FROM_CHUNKS);
+        }
         if is_used(annotation::FROM_CHUNKS) {
             let name = annotation::FROM_CHUNKS;
             remedies.push(format!("try without ,{name} so that the archive is used"));
@@ -215,8 +223,14 @@ impl StatusInputs<'_> {
                           from running, which loses nothing";
             return (reason, format!("{}. {advice}", self.with_problems(summary)));
         }
-        let mut ways =
-            vec!["bring the replicas back with their volumes, which loses nothing".to_owned()];
+        let mut ways = Vec::new();
+        let is_fenced = |slot: &Slot| slot.failure() == Some(PodFailure::Fenced);
+        if observed.slots.iter().any(is_fenced) {
+            let advice = "do nothing if the Writer now runs in another cluster, until you move it \
+                          back (docs/guides/fail-over-to-another-region.md#fail-back)";
+            ways.push(advice.to_owned());
+        }
+        ways.push("bring the replicas back with their volumes, which loses nothing".to_owned());
         let survivors = observed
             .replicas_with_data()
             .filter(|(_, it)| !it.starting && only.is_none());
@@ -230,7 +244,7 @@ impl StatusInputs<'_> {
                  volumes and the records that only they have: `{command}`"
             ));
         }
-        if let Some(slot) = only.filter(|slot| slot.failure() == Some(PodFailure::Fenced)) {
+        if let Some(slot) = only.filter(|slot| is_fenced(slot)) {
             ways.push(self.continue_refused_advice(slot, token));
         }
         let command = self.annotate_command(annotation::RECOVER, token);

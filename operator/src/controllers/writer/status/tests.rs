@@ -337,6 +337,7 @@ fn refused_only_replica_is_offered_to_continue() {
         format!("{ANNOTATE}/recover=7"),
     ];
     assert_eq!(commands, expected);
+    assert!(message(&status, "Stalled").contains("Either do nothing if the Writer now runs in"));
 }
 
 #[test]
@@ -545,7 +546,7 @@ fn recovery_reports_progress_and_result() {
     assert_eq!(one.reconcile().last().unwrap(), "Recovered!");
     // The status keeps the result after a restarted replica has forgotten it.
     one.info(0).recovery = None;
-    let expected = json!({"streamCount": 2, "streams": [{
+    let expected = json!({"endedAtDrain": false, "streamCount": 2, "streams": [{
         "name": "shop/orders", "firstOffset": 3, "nextOffset": 9,
         "newestTime": "2030-01-01T00:00:00Z", "loss": "offsets 4 to below 5 are missing",
     }]});
@@ -562,10 +563,15 @@ fn drain_is_reported_until_it_is_undone() {
     assert_eq!(state(&one.status(), "Drained"), "False/Draining");
     one.info(0).set_drain_state(pb::DrainState::RecordsLost);
     assert_eq!(state(&one.status(), "Drained"), "False/RecordsLost");
+    assert_eq!(one.status().drain_token, None);
     one.info(0).set_drain_state(pb::DrainState::Drained);
+    one.info(0).drain_token = "0:9:0123abcd".to_owned();
+    assert_eq!(one.status().drain_token.unwrap(), "0:9:0123abcd");
+    one.reconcile();
     assert_eq!(state(&one.status(), "Drained"), "True/Archived");
     one.crash(0, 1);
     assert_eq!(state(&one.status(), "Drained"), "Unknown/NoLeader");
+    assert_eq!(one.status().drain_token, None);
 }
 
 /// What `sha256sum | cut -c1-32` prints for 32 bytes with the value 1, and with the value 2.

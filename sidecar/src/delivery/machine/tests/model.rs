@@ -18,6 +18,7 @@ use crate::application;
 use crate::application::negotiation::StreamView;
 use crate::config::Timing;
 use crate::delivery::action::{Action, Effect, Event, FinishedPush, Inputs, Probe, Signals, Slot};
+use crate::delivery::archive::ArchiveOutcome;
 use crate::delivery::machine::Delivery;
 use crate::delivery::parking::ParkingTarget;
 use crate::delivery::settings::StreamSettings;
@@ -31,6 +32,8 @@ use crate::subscribed_stream::SubscribedStream;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Incident {
     Append(Kind),
+    /// All records and parked copies so far are archived.
+    Archive,
     /// Retention removes this many records.
     Trim(usize),
     /// A recovery loses this many records, and starts a new epoch.
@@ -91,6 +94,8 @@ struct Stream {
     /// The numbers of the records that each epoch has.
     epochs: Vec<Vec<usize>>,
     trimmed: usize,
+    /// The number of archived records, if only those are delivered.
+    archived: Option<usize>,
 }
 
 impl Stream {
@@ -102,6 +107,10 @@ impl Stream {
         at(self.epochs.len() - 1, self.trimmed)
     }
 
+    fn readable_len(&self) -> usize {
+        self.archived.unwrap_or(index(self.end().offset))
+    }
+
     fn view(&self) -> StreamView {
         let end = self.end();
         StreamView {
@@ -109,18 +118,20 @@ impl Stream {
             epoch: end.epoch,
             first_offset: self.start().offset,
             next_offset: end.offset,
+            archived_offset: self.archived.map(|len| at(0, len).offset),
         }
     }
 
     fn record_at(&self, position: Position) -> Option<usize> {
-        self.epochs[position.epoch as usize]
+        self.epochs[usize::try_from(position.epoch).unwrap()]
             .get(index(position.offset))
             .copied()
     }
 
     /// Returns the shard's records before a position.
     fn own_before(&self, position: Position) -> Vec<usize> {
-        let records = self.epochs[position.epoch as usize][..index(position.offset)].iter();
+        let records =
+            self.epochs[usize::try_from(position.epoch).unwrap()][..index(position.offset)].iter();
         records
             .copied()
             .filter(|it| self.kinds[*it] != Kind::Foreign)
@@ -129,7 +140,7 @@ impl Stream {
 
     /// Returns the offset of the first lost record, if `position` is past it.
     fn loss_before(&self, position: Position) -> Option<Offset> {
-        let pairs = self.epochs[position.epoch as usize]
+        let pairs = self.epochs[usize::try_from(position.epoch).unwrap()]
             .iter()
             .zip(self.epochs.last()?);
         let safe = Offset::new(pairs.take_while(|(old, new)| old == new).count() as u64);
@@ -154,7 +165,7 @@ impl Stream {
             return buffer.extend(Vec::new(), from, status);
         }
         let epoch = self.epochs.len() - 1;
-        let end = self.epochs[epoch].len().min(index(from.offset) + 3);
+        let end = self.readable_len().min(index(from.offset) + 3);
         let share = ReadBudget::new(1).share();
         let mut permit = share.acquire(1).now_or_never().unwrap();
         let mut batches = Vec::new();
@@ -171,7 +182,7 @@ impl Stream {
             }
         }
         status.stream_next = self.end().offset;
-        status.is_live = at(epoch, end) == self.end();
+        status.is_live = end == self.readable_len();
         buffer.extend(batches, at(epoch, end), status);
     }
 }
@@ -191,7 +202,7 @@ struct Environment {
     signals: Signals,
     has_lease: bool,
     has_retry_slot: bool,
-    open_gate: Option<(StreamId, u32)>,
+    open_gate: Option<(StreamId, u64)>,
 }
 
 impl Environment {
@@ -228,6 +239,8 @@ pub(super) struct Model {
     parked: BTreeSet<usize>,
     committed: BTreeSet<usize>,
     moves: Vec<Position>,
+    /// The parked records whose copies a recovery would lose.
+    unarchived_copies: BTreeSet<usize>,
 }
 
 impl Model {
@@ -259,6 +272,7 @@ impl Model {
                 kinds: Vec::new(),
                 epochs: vec![Vec::new()],
                 trimmed: 0,
+                archived: None,
             },
             environment,
             fault: None,
@@ -268,7 +282,14 @@ impl Model {
             parked: BTreeSet::new(),
             committed: BTreeSet::new(),
             moves: Vec::new(),
+            unarchived_copies: BTreeSet::new(),
         }
+    }
+
+    /// Makes a new model deliver only archived records.
+    pub(super) fn set_archived_only(&mut self) {
+        Arc::make_mut(&mut self.environment.settings).archived_only = true;
+        self.stream.archived = Some(0);
     }
 
     pub(super) fn inject(&mut self, incident: Incident) {
@@ -281,9 +302,17 @@ impl Model {
                 stream.epochs.last_mut().unwrap().push(stream.kinds.len());
                 stream.kinds.push(kind);
             }
-            Incident::Trim(count) => stream.trimmed = len.min(stream.trimmed + count),
+            Incident::Archive => {
+                stream.archived = stream.archived.and(Some(len));
+                self.parked.append(&mut self.unarchived_copies);
+            }
+            Incident::Trim(count) => {
+                stream.trimmed = stream.readable_len().min(stream.trimmed + count);
+            }
             Incident::Recover(count) => {
-                let kept = len.saturating_sub(count).max(stream.trimmed);
+                let safe = stream.archived.unwrap_or(stream.trimmed);
+                let kept = len.saturating_sub(count).max(safe);
+                self.unarchived_copies.clear();
                 stream
                     .epochs
                     .push(stream.epochs.last().unwrap()[..kept].to_vec());
@@ -406,6 +435,7 @@ impl Model {
         let end = Some(self.stream.end());
         self.run_until(|model| {
             model.inject(Incident::FollowAdvice);
+            model.inject(Incident::Archive);
             let status = model.delivery.status();
             status.state == PushState::Waiting
                 && [status.accepted, model.database.position] == [end; 2]
@@ -433,6 +463,9 @@ impl Model {
         let is_suspended = environment.settings.paused || !environment.has_lease;
         assert_eq!(matches!(self.action, Action::Suspend), is_suspended);
         assert!(!is_suspended || self.delivery.buffer().is_none());
+        if environment.settings.archived_only {
+            assert_ne!(self.delivery.status().state, PushState::HaltedEpochChanged);
+        }
         let Action::Send {
             request, summary, ..
         } = &self.action
@@ -485,8 +518,26 @@ impl Model {
                 result: Ok(self.push(request).map(|result| pb::PushResponse { result })),
             }),
             Action::Park(rejection, _) => {
-                self.parked.extend(self.stream.record_at(rejection.at));
-                Event::Parked(rejection, Ok(pb::Appended::default()))
+                let copies = match self.stream.archived {
+                    Some(_) => &mut self.unarchived_copies,
+                    None => &mut self.parked,
+                };
+                copies.extend(self.stream.record_at(rejection.at));
+                let appended = pb::Appended {
+                    epoch: self.stream.end().epoch,
+                    ..pb::Appended::default()
+                };
+                Event::Parked(rejection, Ok(appended))
+            }
+            Action::AwaitArchive(goal) => {
+                let outcome = if goal.position.epoch != self.stream.end().epoch {
+                    Ok(ArchiveOutcome::MayBeLost)
+                } else if self.unarchived_copies.is_empty() {
+                    Ok(ArchiveOutcome::Archived)
+                } else {
+                    Err("the archive is late".to_owned())
+                };
+                Event::Archived(goal, outcome)
             }
             Action::Fetch(purpose) => Event::Fetched(purpose, self.stream.view()),
             Action::Probe(position) => {
@@ -515,7 +566,10 @@ impl Model {
             return Gate::Changed;
         }
         if let Some(safe) = self.stream.loss_before(past) {
-            return Gate::Closed { past, safe };
+            return Gate::Closed {
+                past,
+                safe: Some(safe),
+            };
         }
         let epoch = stream.epoch;
         self.commit(Position { epoch, ..past }, Vec::new());
@@ -606,6 +660,8 @@ impl Model {
 
     /// Checks that the database has each record before its position exactly once, and in order.
     fn commit(&mut self, position: Position, records: Vec<usize>) {
+        let archived = self.stream.archived;
+        assert!(archived.is_none_or(|len| index(position.offset) <= len));
         self.committed.extend(&records);
         self.database.records.extend(records);
         self.database.position = Some(position);

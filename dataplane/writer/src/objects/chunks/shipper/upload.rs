@@ -514,7 +514,7 @@ impl ChunkUploader {
     fn build(
         &self,
         stream: &Stream,
-        epoch: u32,
+        epoch: u64,
         seal: OpenSeal,
         digest_before: [u8; DIGEST_LEN],
         batches: Vec<StoredBatch>,

@@ -13,7 +13,7 @@
 //! records are gone.
 //!
 //! Every DELETE of a chunk, page or key object goes through [`ObjectDeleter::deletable`], which keeps
-//! a deposed leader from deleting what its successor has stored.
+//! a deposed leader from deleting what its successor has stored, and spares [`abandoned`] records.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::metrics::Metrics;
+use crate::objects::cleanup::abandoned::{self, ObjectClass};
 use crate::objects::cleanup::gaps;
 use crate::objects::context::error::{Error, within_timeout};
 use crate::objects::context::handle::ShipperHandle;
@@ -264,7 +265,30 @@ impl ObjectDeleter {
                 deletable.push(key);
             }
         }
-        Ok(deletable)
+        let classified = self.classify(&usage.state, deletable).await?.into_iter();
+        Ok(classified
+            .filter_map(|(key, class)| {
+                matches!(class, ObjectClass::Deletable | ObjectClass::Discarded).then_some(key)
+            })
+            .collect())
+    }
+
+    /// See [`abandoned::classify`].
+    pub(super) async fn classify(
+        &self,
+        state: &State,
+        keys: Vec<ObjectKey>,
+    ) -> Result<Vec<(ObjectKey, ObjectClass)>, Error> {
+        let chunks = abandoned::retrying(&self.chunks);
+        let classified = Box::pin(abandoned::classify(&chunks, state, keys))
+            .await
+            .map_err(Error::Store)?;
+        for (_, class) in &classified {
+            if let ObjectClass::Abandoned(epoch) = class {
+                self.period.abandoned_epochs.lock().insert(*epoch);
+            }
+        }
+        Ok(classified)
     }
 
     async fn delete_object(&self, key: ObjectKey) -> Result<(), Error> {

@@ -6,7 +6,7 @@
 //! - It was never committed. The first snapshot that included its intent made that final.
 //! - It was garbage, and the log has recorded its deletion. So it has served all its waits.
 //! - A repair has replaced it, which [postpones](OrphanAge::postpone) the orphans of its stream.
-//! - A recovery has left it out, and the hold protects it.
+//! - Another epoch has stored it, and it has no abandoned records that are still kept.
 //!
 //! Ages count within one leader's term, so the repairs of earlier leaders are old enough too.
 

@@ -19,13 +19,14 @@ use std::time::Duration;
 use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{LossesChecked, LostRange, SweepAdvanced};
-use pyramid_state::{State, Stream, id_in_epoch};
+use pyramid_state::{State, Stream};
 use pyramid_storage::{ObjectKey, ObjectNames};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::orphan_age::OrphanAge;
 use super::{LOGGED_FAILURES_MAX, ObjectCleaner};
+use crate::objects::cleanup::abandoned::ObjectClass;
 use crate::objects::cleanup::gaps::{CheckedSection, Hints, SectionChecker};
 use crate::objects::cleanup::rebuild;
 use crate::objects::context::error::{Error, within_timeout};
@@ -67,6 +68,9 @@ pub(super) struct Sweep {
     orphan_age: OrphanAge,
     /// The number of orphans of trimmed records and deleted streams that this pass has found.
     expired_count: u64,
+    /// Whether the current passes have found abandoned chunks, and abandoned key objects.
+    has_abandoned_chunks: bool,
+    has_abandoned_keys: bool,
     /// When the section that ends at an offset was last checked for a reader.
     checked_at: BTreeMap<(StreamId, u64), Instant>,
     lost_log_limiter: LogLimiter,
@@ -97,6 +101,8 @@ impl Sweep {
                     .max(handle.defaults.recovery_window),
             ),
             expired_count: 0,
+            has_abandoned_chunks: false,
+            has_abandoned_keys: false,
             checked_at: BTreeMap::new(),
             lost_log_limiter: LogLimiter::new(),
         }
@@ -117,6 +123,15 @@ struct KeyWindow {
 impl KeyWindow {
     fn contains(&self, key: &ObjectKey) -> bool {
         self.after.as_ref() < Some(key) && self.upto.as_ref().is_none_or(|upto| key <= upto)
+    }
+
+    /// Reports what a pass has found at once, but that it has found nothing only at its end.
+    fn publish(&self, has_found: &mut bool, reported: &mut Option<bool>) {
+        if self.upto.is_none() {
+            *reported = Some(std::mem::take(has_found));
+        } else if *has_found {
+            *reported = Some(true);
+        }
     }
 
     /// Returns the part of `streams` that may have objects in the window.
@@ -228,13 +243,7 @@ impl ObjectCleaner {
                     .insert(key, object);
             }
         }
-        // An object that is newer than the snapshot may still be committed, or be the only copy that
-        // a recovery finds.
-        let is_settled = |intent| {
-            state
-                .snapshot()
-                .is_some_and(|newest| intent <= newest.index)
-        };
+        let mut unreferenced = BTreeMap::new();
         for id in window.streams(&names, &self.sweep.streams).to_vec() {
             let Some(stream) = state.stream(id) else {
                 continue;
@@ -245,23 +254,17 @@ impl ObjectCleaner {
                 objects.clear();
             }
             self.continue_after(Some(id), compared)?;
-            for (key, StreamObject { offset, intent, .. }) in objects {
-                let is_known =
-                    stream.open_seal(intent).is_some() || stream.garbage_index(offset).is_some();
-                if is_settled(intent) && !is_known {
-                    self.sweep.orphans.push((key, id, Some(intent)));
-                    self.sweep.expired_count += u64::from(offset < stream.first);
-                }
-            }
+            unreferenced.extend(objects.into_iter().filter(|(_, it)| {
+                stream.open_seal(it.intent).is_none() && stream.garbage_index(it.offset).is_none()
+            }));
         }
-        for (key, object) in listed.into_values().flatten() {
-            if is_settled(object.intent) && is_gone(&state, object.stream_id) {
-                self.sweep
-                    .orphans
-                    .push((key, object.stream_id, Some(object.intent)));
-                self.sweep.expired_count += 1;
-            }
-        }
+        let others = listed.into_values().flatten();
+        unreferenced.extend(others.filter(|(_, it)| is_gone(&state, it.stream_id)));
+        self.add_orphans(&state, unreferenced).await?;
+        window.publish(
+            &mut self.sweep.has_abandoned_chunks,
+            &mut self.deleter.period.abandoned.lock().chunks,
+        );
         let expired = &self.deleter.period.expired_orphans;
         if window.upto.is_none() {
             expired.store(
@@ -272,6 +275,44 @@ impl ObjectCleaner {
             expired.fetch_max(self.sweep.expired_count, Ordering::Relaxed);
         }
         self.sweep.after = window.upto;
+        Ok(())
+    }
+
+    /// Selects the orphans among objects that `state` does not refer to, which is from before their
+    /// listing.
+    async fn add_orphans(
+        &mut self,
+        state: &State,
+        objects: BTreeMap<ObjectKey, StreamObject>,
+    ) -> Result<(), Error> {
+        let current = self.handle.view.read(|state, _| state.clone());
+        let keys = objects.keys().cloned().collect();
+        let classified = self.deleter.classify(&current, keys).await?;
+        for ((key, class), object) in classified.into_iter().zip(objects.into_values()) {
+            let StreamObject {
+                stream_id,
+                offset,
+                intent,
+                ..
+            } = object;
+            self.sweep.has_abandoned_chunks |= matches!(class, ObjectClass::Abandoned(_));
+            // An object that is newer than the snapshot may still be committed, or be the only copy
+            // that a recovery finds. One with an intent that this log has never reached is from
+            // another history, which may be live.
+            let is_settled = state.snapshot().is_some_and(|it| intent <= it.index);
+            let is_orphan = match class {
+                ObjectClass::Deletable => is_settled,
+                ObjectClass::Discarded => is_settled || intent >= current.next_index(),
+                ObjectClass::Abandoned(_) | ObjectClass::Unreadable => false,
+            };
+            if is_orphan {
+                self.sweep
+                    .orphans
+                    .push((key, stream_id, is_settled.then_some(intent)));
+                let is_expired = state.stream(stream_id).is_none_or(|it| offset < it.first);
+                self.sweep.expired_count += u64::from(is_expired);
+            }
+        }
         Ok(())
     }
 
@@ -542,20 +583,28 @@ impl ObjectCleaner {
         // State is read after the listing, so it accounts for every listed object.
         let state = self.handle.view.read(|state, _| state.clone());
         let mut with_key = HashSet::new();
+        let mut others = Vec::new();
         for key in listed {
             let Some((id, r)) = names.parse_key_object_name(&key) else {
                 continue;
             };
-            // The first key object that was committed for a generation is final.
-            match state.stream(id).and_then(|stream| stream.key_object_r) {
-                Some(current) if current == r => drop(with_key.insert(id)),
-                // Replaced key objects stay for the recovery window, and then go together.
-                Some(_)
-                    if state
-                        .stream(id)
-                        .is_some_and(|it| it.replaced_key_r.is_some()) => {}
+            match state.stream(id) {
+                Some(stream) if stream.key_object_r == Some(r) => drop(with_key.insert(id)),
                 None if !is_gone(&state, id) => {}
-                Some(_) | None => self.sweep.orphans.push((key, id, None)),
+                Some(_) | None => others.push(key),
+            }
+        }
+        for (key, class) in self.deleter.classify(&state, others).await? {
+            self.sweep.has_abandoned_keys |= matches!(class, ObjectClass::Abandoned(_));
+            // The first key object that was committed for a generation is final. Replaced ones stay
+            // for the recovery window, and then go together.
+            if class == ObjectClass::Deletable
+                && let Some(id) = names.parse_key_object(&key)
+                && state
+                    .stream(id)
+                    .is_none_or(|it| it.key_object_r.is_some() && it.replaced_key_r.is_none())
+            {
+                self.sweep.orphans.push((key, id, None));
             }
         }
         // Key objects sort by their stream, so most streams need no key to be compared.
@@ -572,6 +621,10 @@ impl ObjectCleaner {
         let unlisted = unlisted.map(|stream| stream.id).collect();
         drop(state);
         self.ensure_key_objects(unlisted).await?;
+        window.publish(
+            &mut self.sweep.has_abandoned_keys,
+            &mut self.deleter.period.abandoned.lock().key_objects,
+        );
         self.sweep.key_objects_after = window.upto;
         Ok(())
     }
@@ -603,7 +656,7 @@ impl ObjectCleaner {
                 .parse_chunk(key)
                 .is_none_or(|it| !has_losses(it.stream_id))
         });
-        if old.is_empty() || self.handle.is_on_hold() {
+        if old.is_empty() || self.handle.is_on_hold() || self.has_sibling() {
             return Ok(());
         }
         let deleted = self.deleter.delete_objects(old, 0).await;
@@ -612,6 +665,17 @@ impl ObjectCleaner {
         }
         // The next pass finds the objects that remain.
         self.continue_after(None, deleted.map(drop))
+    }
+
+    /// Returns whether the bucket has another history that is not discarded. Its pages, and its copies
+    /// of shared records, look like orphans.
+    fn has_sibling(&self) -> bool {
+        let epochs = self.deleter.period.abandoned_epochs.lock().clone();
+        self.handle.view.read(|state, _| {
+            epochs
+                .iter()
+                .any(|it| !state.descends_from(*it) && !state.is_discarded(*it))
+        })
     }
 
     /// Verifies the key objects of `streams`. Returns the streams whose current key object was
@@ -644,15 +708,9 @@ impl ObjectCleaner {
 }
 
 /// Returns whether a stream is deleted and the log has recorded that its objects are gone, or whether
-/// a recovery has left out its creation. An id has its epoch, so no later entry can create it.
+/// only another epoch can have created it. The objects of the latter may be abandoned.
 fn is_gone(state: &State, id: StreamId) -> bool {
-    if state.is_id_used(id) {
-        return state.stream(id).is_none() && state.deleting(id).is_none();
-    }
-    let predates = |epoch| id.get() < id_in_epoch(epoch, 1);
-    predates(state.epoch())
-        && !state
-            .epoch_starts()
-            .iter()
-            .any(|start| start.dropped_streams && predates(start.epoch))
+    state.stream(id).is_none()
+        && state.deleting(id).is_none()
+        && (state.is_id_used(id) || state.epoch() > 0)
 }

@@ -58,7 +58,7 @@ struct WriterObject {
     is_forced: bool,
     has_finalizer: bool,
     cluster_id: Option<ClusterId>,
-    epoch: Option<u32>,
+    epoch: Option<u64>,
     voters: Vec<usize>,
     has_outage: bool,
     approval: Option<Approval>,
@@ -100,7 +100,7 @@ struct ClaimObject {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Identity {
     cluster_id: ClusterId,
-    epoch: u32,
+    epoch: u64,
     node_id: u64,
     disk_id: u64,
 }
@@ -108,7 +108,7 @@ struct Identity {
 /// The latest epoch of a cluster.
 #[derive(Clone, Debug, Default)]
 struct Raft {
-    epoch: u32,
+    epoch: u64,
     /// The disk id of each member, and the ordinal in its address.
     members: BTreeMap<u64, (u64, Option<usize>)>,
     voters: BTreeSet<u64>,
@@ -329,6 +329,7 @@ impl ClusterModel {
             uid: String::new(),
             wants_drain: false,
             window_request: None,
+            discard_request: None,
             is_paused: false,
             account_refusal: None,
             is_outage_long: writer.has_outage,
@@ -600,7 +601,7 @@ impl ClusterModel {
             .map_or(self.last_uid, |data| data.disk_id);
         let old = self.rafts.get(&cluster_id.0);
         let (epoch, key) = old.map_or((0, None), |raft| (raft.epoch + 1, raft.key));
-        let first_id = 1000 * u64::from(epoch) + 1;
+        let first_id = 1000 * epoch + 1;
         let node_id = survivor.unwrap_or(first_id);
         let members = [(node_id, (disk_id, survivor.map(|_| ordinal)))].into();
         let voters = [node_id].into();

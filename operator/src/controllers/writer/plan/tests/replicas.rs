@@ -395,6 +395,21 @@ fn leader_with_an_older_history_is_ignored() {
 }
 
 #[test]
+fn leader_of_a_sibling_epoch_is_ignored() {
+    for (epoch, leads) in [
+        (1_000_000_000_004, false),
+        (1_000_000_000_005, true),
+        (1_000_000_000_006, false),
+        (2_000_000_000_000, true),
+    ] {
+        let mut three = Deployment::new(3);
+        three.writer.status.as_mut().unwrap().epoch = Some(1_000_000_000_005);
+        three.info(0).epoch = epoch;
+        assert_eq!(three.observe().leader().is_some(), leads, "{epoch}");
+    }
+}
+
+#[test]
 fn lost_majority_takes_the_approved_way_out() {
     let mut three = Deployment::new(3);
     three.wipe(0);
@@ -422,7 +437,7 @@ fn lost_majority_takes_the_approved_way_out() {
         WriterAction::Recover {
             cluster_id,
             ordinal: 0,
-            is_in_place: true
+            declared_epoch: Some(0)
         }
     );
 }
@@ -440,6 +455,32 @@ fn recovery_gets_a_spare_volume_instead_of_a_used_one() {
         ..one.observe()
     };
     assert_eq!(pods(&approved), 2);
+    assert_eq!(
+        plan_applied(approved),
+        WriterAction::Wait(WaitReason::Recovery)
+    );
+}
+
+#[test]
+fn writer_that_moved_away_returns_without_its_drain() {
+    let mut three = Deployment::new(3);
+    (0..3).for_each(|ordinal| three.crash(ordinal, 83));
+    let fenced = |approval, wants_drain| ObservedState {
+        approval,
+        wants_drain,
+        is_outage_long: true,
+        ..three.observe()
+    };
+    assert_eq!(
+        plan_applied(fenced(None, true)),
+        WriterAction::Stall(StallReason::QuorumLost)
+    );
+    assert_eq!(
+        plan_applied(fenced(Some(Approval::Recover), true)),
+        WriterAction::RemoveDrainRequest
+    );
+    let approved = fenced(Some(Approval::Recover), false);
+    assert_eq!(pods(&approved), 4);
     assert_eq!(
         plan_applied(approved),
         WriterAction::Wait(WaitReason::Recovery)
@@ -686,6 +727,24 @@ fn window_ends_once_per_token() {
     rebuilt.uid = "w2".to_owned();
     for state in [ended.observe(), recovered.observe(), rebuilt] {
         assert_eq!(plan_applied(state), WriterAction::Stable);
+    }
+}
+
+#[test]
+fn discard_names_another_epoch_and_the_current_one() {
+    let mut refused = Deployment::new(3);
+    refused.annotate(annotation::DISCARD_EPOCH, "refused: unknown epoch");
+    assert_eq!(next(&refused), WriterAction::Stable);
+    for (request, epoch) in [("7@0", Some(7)), ("7@10", None), ("0@0", None), ("7", None)] {
+        let mut three = Deployment::new(3);
+        three.annotate(annotation::DISCARD_EPOCH, request);
+        assert_eq!(
+            next(&three),
+            WriterAction::DiscardEpoch {
+                cluster_id: CLUSTER_ID,
+                epoch
+            }
+        );
     }
 }
 

@@ -58,15 +58,14 @@ class Positions {
   }
 
   private static String format(Position position) {
-    var epoch = Integer.toUnsignedString(position.getEpoch());
-    return position.getStreamId() + ":" + epoch + ":" + position.getOffset();
+    return position.getStreamId() + ":" + position.getEpoch() + ":" + position.getOffset();
   }
 
   private static Position parse(String text) {
     var fields = text.split(":");
     return Position.newBuilder()
         .setStreamId(Long.parseLong(fields[0]))
-        .setEpoch(Integer.parseUnsignedInt(fields[1]))
+        .setEpoch(Long.parseLong(fields[1]))
         .setOffset(Long.parseLong(fields[2]))
         .build();
   }

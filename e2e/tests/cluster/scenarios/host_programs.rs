@@ -1,0 +1,142 @@
+//! Runs PostgreSQL and Python in Pods. The cluster has no images of them, so the Pods mount those of
+//! this machine.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use pyramid_e2e::cluster::Cluster;
+use serde_json::{Value, json};
+
+use super::shop::{Shop, TIMEOUT_FLAG};
+
+const MIGRATION: &str = include_str!("../../../../dataplane/cli/src/sql/postgresql.sql");
+
+const POSTGRESQL_SCRIPT: &str = "set -e
+PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
+initdb --auth=trust --username=orders --no-locale --encoding=UTF8 --no-sync --pgdata /data/db
+echo 'host all all all trust' >>/data/db/pg_hba.conf
+exec postgres -D /data/db -F -h '*' -c max_connections=200 -c unix_socket_directories=";
+
+pub(super) struct HostPrograms {
+    /// The path of Python with psycopg, both here and in the Pods.
+    pub(super) python: String,
+    /// The paths that the Pods mount.
+    paths: Vec<String>,
+}
+
+impl HostPrograms {
+    pub(super) async fn find(cluster: &Cluster) -> anyhow::Result<Self> {
+        let print = "import os, sys; print(os.path.realpath(sys.prefix), sys.base_prefix)";
+        let prefixes = cluster
+            .shell(&format!(".tools/python/bin/python -c '{print}'"))
+            .await?;
+        let (venv, base) = prefixes
+            .trim()
+            .split_once(' ')
+            .context("Python printed no prefixes")?;
+        ensure!(
+            Path::new("/usr/lib/postgresql").exists(),
+            "PostgreSQL is missing; on Debian: apt-get install postgresql"
+        );
+        let paths = BTreeSet::from(["/bin", "/etc/passwd", "/lib", "/lib64", "/usr", venv, base]);
+        let paths = paths.into_iter().filter(|path| Path::new(path).exists());
+        Ok(Self {
+            python: format!("{venv}/bin/python"),
+            paths: paths.map(str::to_owned).collect(),
+        })
+    }
+
+    /// Returns a Deployment with one container, which has these fields, the programs and an empty
+    /// `/data`.
+    pub(super) fn deployment(
+        &self,
+        name: &str,
+        annotations: &Value,
+        mut container: Value,
+    ) -> String {
+        let mut volumes = vec![json!({"name": "data", "emptyDir": {}})];
+        let mut mounts = vec![json!({"name": "data", "mountPath": "/data"})];
+        for (index, path) in self.paths.iter().enumerate() {
+            let volume = format!("host-{index}");
+            volumes.push(json!({"name": volume, "hostPath": {"path": path}}));
+            mounts.push(json!({"name": volume, "mountPath": path, "readOnly": true}));
+        }
+        container["name"] = json!(name);
+        container["image"] = json!("localhost/pause:1");
+        container["volumeMounts"] = json!(mounts);
+        // Without a request, a container gets almost no CPU time beside busy replicas.
+        container["resources"] = json!({"requests": {"cpu": "100m"}});
+        let template = json!({
+            "metadata": {"labels": {"app": name}, "annotations": annotations},
+            "spec": {
+                "shareProcessNamespace": true,
+                "containers": [container],
+                "volumes": volumes,
+            },
+        });
+        let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": template});
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec})
+            .to_string()
+    }
+}
+
+/// A PostgreSQL server behind the Service `postgresql`, with the user `orders`.
+pub(super) struct Database<'a> {
+    shop: Shop<'a>,
+}
+
+impl<'a> Database<'a> {
+    /// Starts the server, and applies Pyramid's migration and `schema`.
+    pub(super) async fn start(
+        shop: &Shop<'a>,
+        programs: &HostPrograms,
+        schema: &str,
+    ) -> anyhow::Result<Self> {
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "postgresql"},
+            "spec": {"selector": {"app": "postgresql"}, "ports": [{"port": 5432}]},
+        });
+        shop.apply(&service.to_string()).await?;
+        let server = json!({
+            "command": ["/bin/sh", "-c", POSTGRESQL_SCRIPT],
+            "securityContext": {"runAsUser": 65534, "runAsGroup": 65534},
+            "readinessProbe": {"tcpSocket": {"port": 5432}, "periodSeconds": 1},
+        });
+        shop.apply(&programs.deployment("postgresql", &json!({}), server))
+            .await?;
+        shop.kubectl(&["rollout", "status", "deployment/postgresql", TIMEOUT_FLAG])
+            .await?;
+        let database = Self {
+            shop: Shop {
+                cluster: shop.cluster,
+                namespace: shop.namespace,
+            },
+        };
+        database.query(&format!("{MIGRATION}{schema}")).await?;
+        Ok(database)
+    }
+
+    /// Returns a connection string that also works in a connected cluster.
+    pub(super) async fn shared_url(&self) -> anyhow::Result<String> {
+        let pods = ["pods", "--selector=app=postgresql"];
+        let address = self.shop.get(&pods, "{.items[0].status.podIP}").await?;
+        Ok(format!("host={address} user=orders dbname=postgres"))
+    }
+
+    /// Returns the rows of a query, with `|` between the columns.
+    pub(super) async fn query(&self, sql: &str) -> anyhow::Result<String> {
+        let psql = "set -- \"$0\" /usr/lib/postgresql/*/bin/psql; \
+                    exec \"$2\" -XAt -h 127.0.0.1 -U orders -c \"$1\" postgres";
+        let exec = [
+            "exec",
+            "deployment/postgresql",
+            "--",
+            "/bin/sh",
+            "-c",
+            psql,
+            sql,
+        ];
+        Ok(self.shop.kubectl(&exec).await?.trim().to_owned())
+    }
+}

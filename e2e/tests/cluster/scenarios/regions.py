@@ -1,0 +1,78 @@
+"""The applications of the cluster scenario with two regions. Their tables are in regions.sql.
+
+Usage: regions.py serve | sell
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import httpx
+from psycopg_pool import ConnectionPool
+
+RELAYS = 10
+# Each sale causes about 75 pushes, and two cores must run both clusters with debug builds.
+SALE_SECONDS = 4
+ORDERS_PER_SALE = 40
+
+ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
+
+pool = ConnectionPool(os.environ["DATABASE_URL"], min_size=1, max_size=4, open=True)
+pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
+
+
+def consume(consumer, push):
+    """Stores the orders, and has no way to undo that."""
+    with pool.connection() as db:
+        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], json.dumps(push["positions"])]).fetchone()
+        if not matched:
+            return 409, {"position": stored}
+        with db.cursor().copy("COPY applied (consumer, key, number, append_ms) FROM STDIN") as copy:
+            for record in push["records"]:
+                copy.write_row([consumer, record["key"], record["value"], record["time_ms"]])
+    return 200, {"position": push["next"]}
+
+
+def relay(part, push):
+    """Copies one part of the orders to the stream of that part."""
+    outputs = [record for record in push["records"] if int(record["value"]) % RELAYS == part]
+    response = pyramid.post(f"/streams/part-{part}/push", json=push | {"records": outputs})
+    return response.status_code, response.json()
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_POST(self):
+        push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        kind, number = push["subscription"].split("-")
+        status, response = {"shop/consumer": consume, "shop/relay": relay}[kind](int(number), push)
+        body = json.dumps(response).encode()
+        self.send_response_only(status)
+        self.send_header("Content-Length", len(body))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+class Server(ThreadingHTTPServer):
+    request_queue_size = 128  # All subscriptions connect at once.
+
+
+def serve():
+    Server(("127.0.0.1", 8081), Handler).serve_forever()
+
+
+def sell():
+    while True:
+        with pool.connection() as db:
+            db.execute("CALL sell(%s)", [ORDERS_PER_SALE])
+        time.sleep(SALE_SECONDS)
+
+
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+{"serve": serve, "sell": sell}[sys.argv[1]]()
