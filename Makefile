@@ -285,7 +285,7 @@ BENCH = $(abspath $(TARGET))/bench
 # PEERS= leaves out Kafka and NATS.
 PEERS := yes
 
-bench: PROGRAMS := pyramid
+bench: PROGRAMS := pyramid pyramid-writer pyramid-pods
 bench: programs $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="1 4" selects rows
 	$(require_go)
 	CGO_ENABLED=0 go build -C e2e/bench/load $(GO_FLAGS) -o $(BENCH)/pyramid-load .
@@ -317,3 +317,4 @@ bench-operator: programs api-tools ## measure the operator with STREAMS Streams 
 	PYRAMID_PROGRAMS=$(abspath $(DIST)) PYRAMID_STREAMS=$(or $(STREAMS),2000) \
 		GOGC=300 GOMEMLIMIT=14GiB $(CARGO) test --workspace --locked --test api -- --ignored scale::many
 	PYRAMID_PROGRAMS=$(abspath $(DIST)) $(CARGO) test --workspace --locked --test api -- --ignored scale::large
+	PYRAMID_PODS=2500 $(CARGO) test --workspace --locked --test api -- --nocapture renewal::

@@ -21,6 +21,8 @@ pub mod types {
     /// No node or zone runs a majority of the Writer's replicas. The condition is absent with one
     /// replica.
     pub const REPLICAS_SPREAD: &str = "ReplicasSpread";
+    /// A namespace has almost as many Pods as the Writer can serve. The condition is absent otherwise.
+    pub const NEAR_POD_LIMIT: &str = "NearPodLimit";
     /// The Writer refuses appends, and all acknowledged ones are archived. The condition is absent
     /// unless the Writer is asked to drain.
     pub const DRAINED: &str = "Drained";
@@ -136,6 +138,8 @@ pub mod reasons {
     pub const SHARED_NODE: &str = "SharedNode";
     /// `ReplicasSpread`: one zone runs a majority of the replicas, although there are more zones.
     pub const SHARED_ZONE: &str = "SharedZone";
+    /// `NearPodLimit`: a namespace has reached 75% of its share. New Pods are refused at 90%.
+    pub const SHARE_FILLING: &str = "ShareFilling";
 
     /// `StorageReady`: all volume claims are bound.
     pub const VOLUMES_BOUND: &str = "VolumesBound";
@@ -311,6 +315,7 @@ impl ConditionContext<'_> {
         let since = unchanged.map_or(&self.now, |old| &old.last_transition_time);
         let mut message: String = message.into();
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        message.shrink_to_fit();
         Condition {
             type_: r#type.to_owned(),
             status: status.as_str().to_owned(),

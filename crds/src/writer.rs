@@ -636,8 +636,8 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
     pub keys: Vec<KeyStatus>,
-    /// The namespaces that use about half of their share of the connections, calls, reads,
-    /// metadata or WAL, or more. Empty without a leader.
+    /// The namespaces that use about half of their share of the connections, calls, attachments,
+    /// reads, metadata or WAL, or more. Empty without a leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "atomic"))]
     pub tenants: Vec<TenantStatus>,
@@ -649,7 +649,7 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_token: Option<String>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
-    /// StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, Drained, Paused,
+    /// StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, NearPodLimit, Drained, Paused,
     /// Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
@@ -665,7 +665,7 @@ pub struct WriterStatus {
 pub struct TenantStatus {
     /// The namespace.
     pub name: String,
-    /// The pool: connections, calls, reads or metadata.
+    /// The pool: connections, calls, attachments, reads, metadata or wal.
     pub pool: String,
     /// The part of the share that is in use, to within 10 percentage points.
     pub used_percent: i64,

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from many_pods import COUNTS, REFUSED, UNITS as POD_UNITS, ManyPods
 from peers import KAFKA_NOT_SYNCED, KAFKA_SYNCED, NATS_SYNCED, Kafka, KafkaInProduction, Nats, NatsInProduction
 from systems import (Pyramid, PyramidInProduction, PyramidOverHttp, PyramidReplicated, client_processor_seconds,
                      pyramid_with)
@@ -37,7 +38,7 @@ TRAFFIC_SECONDS = 10
 THROTTLED_WAL, THROTTLED_SECONDS = 0.7, 5
 
 # The names of figures.
-RATE, CPU, SYNCS, REFUSED = "rate", "CPU time per record", "syncs per append and replica", "refusals"
+RATE, CPU, SYNCS = "rate", "CPU time per record", "syncs per append and replica"
 UPLOADED, CHUNKS, ARCHIVE = "rate until all is in the store", "chunks", "archive"
 READ_BYTES, CPU_RATIO = "bytes read per appended byte", "CPU time, relative to one stream"
 P99_RISE, P50_RISE = "p99, relative to alone", "p50, relative to alone"
@@ -88,7 +89,7 @@ class Row:
         if value is None:
             return ""
         unit = self.units[name]
-        digits = 0 if value >= 100 or name == REFUSED else 1 if value >= 10 else 2
+        digits = 0 if value >= 100 or name in COUNTS else 1 if value >= 10 else 2
         return f"{value:,.{digits}f}{'' if unit in ('/s', '') else ' '}{unit}"
 
 
@@ -352,8 +353,12 @@ GROUPS = {
         Row("Bytes per appended byte, with 100 records per append", (PyramidReplicated,), traffic,
             dict.fromkeys((TO_FOLLOWER, *TRAFFIC_METRICS, IN_CHUNKS), "%"), runs=1),
     ],
+    "pods": [
+        Row(f"{ManyPods.pods:,} Pods on three replicas of {ManyPods.memory_mib // 1024} GiB", (ManyPods,), ManyPods.measure,
+            POD_UNITS, runs=1, baseline_runs=0),
+    ],
 }
-# The limits take too long to be part of every run.
+# The limits take too long to be part of every run, and the Pods need root.
 DEFAULT_GROUPS = ("main", "best-case", "pyramid", "traffic")
 ROWS = [row for rows in GROUPS.values() for row in rows]
 for position, numbered in enumerate(ROWS, 1):

@@ -10,6 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from many_pods import GOALS as POD_GOALS
 from rows import (ARCHIVE, BASELINE, CHUNKS, CPU_RATIO, OURS, P50_RISE, P99_RISE, READ_BYTES,
                   REFUSED, ROWS, SYNCS, medians, runs_of)
 from systems import SYNC_DELAY_US
@@ -20,6 +21,7 @@ FILE_BYTES, WRITE_BYTES = 512 << 20, 16 << 20
 
 # The goal for a figure in every row that has it. The syncs leave room for background work and idle blocks.
 GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, REFUSED: 0, READ_BYTES: 3, CPU_RATIO: 1.3, P99_RISE: 8, P50_RISE: 2}
+GOALS |= POD_GOALS
 # Runs of one build differ by about this factor.
 NOISE = 1.1
 

@@ -309,6 +309,7 @@ impl CallArgs {
                     .collect();
                 ProbeOutcome::Done(json!({"streams": names}))
             }
+            FromWriter::Leases(_) => anyhow::bail!("leases arrived before the assignment"),
             FromWriter::Refused(refusal) => ProbeOutcome::from_refusal(&refusal),
         })
     }

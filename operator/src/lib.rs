@@ -21,6 +21,7 @@ pub mod fuzz;
 mod kubernetes;
 mod metrics;
 pub mod pki;
+mod request_body;
 mod run;
 mod webhook;
 mod writer_client;

@@ -178,7 +178,8 @@ impl HealthSampler {
             waiting_for: routes
                 .waiting_for()
                 .or(unknown_subscription)
-                .map(str::to_owned),
+                .map(str::to_owned)
+                .or_else(|| self.board.limit_error()),
             lagging_streams: lagging,
             streams,
             was_caught_up: self.was_caught_up.load(Ordering::Acquire),

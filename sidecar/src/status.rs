@@ -432,10 +432,27 @@ impl StatusBoard {
             .unwrap_or_default()
     }
 
+    /// Records whether, and with which message, the Writer has refused to attach a subscription
+    /// because it is full.
+    pub(crate) fn set_limit_error(&self, subscription: &str, message: Option<String>) {
+        if let Some(link) = self.0.links.get(subscription) {
+            *link.limit_error.lock() = message;
+        }
+    }
+
+    /// Returns the message of a Writer that is too full for one of the subscriptions.
+    pub(crate) fn limit_error(&self) -> Option<String> {
+        self.0
+            .links
+            .values()
+            .find_map(|link| link.limit_error.lock().clone())
+    }
+
     /// Marks a subscription as attached until the returned guard is dropped.
     pub(crate) fn attach(&self, subscription: &Arc<str>) -> AttachGuard {
         if let Some(link) = self.0.links.get(subscription) {
             link.attached.store(true, Ordering::Release);
+            *link.limit_error.lock() = None;
         }
         AttachGuard {
             board: self.clone(),
@@ -551,6 +568,7 @@ impl StatusBoard {
 struct AttachmentState {
     attached: AtomicBool,
     last: OutageTimer,
+    limit_error: Mutex<Option<String>>,
     /// The sequence numbers of the last received and the last applied assignment.
     received_sequence: AtomicU64,
     applied_sequence: AtomicU64,

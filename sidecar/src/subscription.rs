@@ -2,6 +2,7 @@
 //! streams, or for each of their shards.
 
 mod attachment;
+mod report_filter;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

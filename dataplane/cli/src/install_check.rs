@@ -789,6 +789,7 @@ fn writer_warnings(conditions: &[Condition]) -> impl Iterator<Item = &str> {
         .filter_map(move |kind| find(conditions, kind));
     found
         .filter(|it| it.status == "False")
+        .chain(find(conditions, types::NEAR_POD_LIMIT))
         .map(|it| it.message.as_str())
 }
 

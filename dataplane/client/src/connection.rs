@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::replicas::{AddressError, Replica, ReplicaSet};
+use crate::replicas::{AddressError, Replica, ReplicaSet, Transport};
 
 /// The default time for which a unary call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -140,7 +140,11 @@ impl Client {
     ///
     /// Fails if an address is invalid or none is given.
     pub fn new(options: Options) -> Result<Self, Error> {
-        let replicas = ReplicaSet::new(Arc::clone(&options.connect), &options.addresses);
+        let transport = Transport {
+            connect: Arc::clone(&options.connect),
+            entropy: Arc::clone(&options.entropy),
+        };
+        let replicas = ReplicaSet::new(transport, &options.addresses);
         let replicas = Arc::new(replicas?);
         let mut monitor = JoinSet::new();
         monitor.spawn(Arc::clone(&replicas).monitor());

@@ -129,6 +129,12 @@ pub struct FakeWriterState {
     pub leader: Option<String>,
     /// The addresses that `GetMembers` returns.
     pub members: Vec<String>,
+    /// The interval that `GetMembers` returns.
+    pub check_interval_ms: u32,
+    /// The number of `GetMembers` calls.
+    pub member_queries: usize,
+    /// The refusal of every call, as for a Pod beyond the limit.
+    pub refuse_calls: Option<Refusal>,
     /// The refusals for the next appends.
     pub refuse_appends: VecDeque<Refusal>,
     /// The `unchanged_since` of the latest append. It is not enforced.

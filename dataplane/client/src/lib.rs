@@ -74,6 +74,7 @@ pub mod fake_network;
 pub mod fake_writer;
 pub mod producer;
 pub mod read;
+mod redial;
 mod replicas;
 pub mod retry;
 pub mod watch;

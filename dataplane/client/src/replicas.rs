@@ -10,6 +10,9 @@
 //! list removes an address, and configured addresses are never removed. Either kind can be useless:
 //! a configured address may be that of a removed replica, and a member may be reachable only through
 //! a configured proxy. Such addresses are probed in the background, so calls do not wait for them.
+//!
+//! Thousands of clients do all this at once. The intervals therefore have jitter, and are multiples
+//! of the check interval, which a replica raises from 1 s to 5 s with the number of its connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,35 +20,43 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use pyramid_protocol::limits::{MEMBERS_MAX, MESSAGE_BYTES_MAX};
+use pyramid_protocol::limits::{
+    CHECK_INTERVAL_MS_MAX, CHECK_INTERVAL_MS_MIN, MEMBERS_MAX, MESSAGE_BYTES_MAX,
+};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::net::{self, Connect};
+use pyramid_runtime::{Backoff, Entropy};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
+use crate::redial::Redial;
+
 /// The maximum number of replicas that are remembered besides the configured ones: the members,
 /// and as many from redirects and from the lists of other replicas.
 const DISCOVERED_REPLICAS_MAX: usize = 2 * MEMBERS_MAX;
-/// The interval at which the members are fetched.
-const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
-/// The shortest such interval, which applies after a failover.
-const MEMBERS_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The interval between health checks of a replica that has open calls.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of check intervals after which the members are fetched. After a failover, it is one.
+const MEMBERS_INTERVALS: u32 = 5;
+/// The timeout of a probe. It exceeds those of the TCP and TLS handshakes, because a channel
+/// suspends a handshake for which no call waits, and fails its next call with it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a health check, after which the client queries the other replicas.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval at which the other replicas are queried for the leader.
-const LEADER_QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The client fails over from an unresponsive replica to a leaderless one if no replica has
-/// reported it as the leader for this long. The leaderless replica serves history and reports which
-/// replicas are unreachable.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// reported it as the leader for this many check intervals. The leaderless replica serves history
+/// and reports which replicas are unreachable.
+const LEADERLESS_INTERVALS: u32 = 2;
 /// The time that the replicas have to name a leader before a stale read is accepted. It exceeds the
 /// 1.5 s for which a replica holds a call during an election.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The means of connecting to replicas.
+pub(crate) struct Transport {
+    pub(crate) connect: Arc<dyn Connect>,
+    pub(crate) entropy: Arc<dyn Entropy>,
+}
 
 /// One replica of a Writer.
 #[derive(Debug)]
@@ -67,13 +78,19 @@ struct ProbeResult {
     is_usable: bool,
     /// The address under which the other replicas know it. It differs behind a proxy.
     advertised_address: String,
+    /// The check interval that the replica has last asked for.
+    check_interval_ms: u32,
 }
 
 impl Replica {
     /// Returns `None` if the address is invalid.
-    fn new(connect: &Arc<dyn Connect>, address: &str) -> Option<Arc<Self>> {
+    fn new(transport: &Transport, address: &str) -> Option<Arc<Self>> {
         let client = || {
-            let client = WriterClient::new(net::channel(Arc::clone(connect), address).ok()?)
+            let redial = Redial::new(
+                Arc::clone(&transport.connect),
+                Arc::clone(&transport.entropy),
+            );
+            let client = WriterClient::new(net::channel(Arc::new(redial), address).ok()?)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
             Some(client)
@@ -94,19 +111,35 @@ impl Replica {
             && (address == self.address || address == self.probe.lock().advertised_address)
     }
 
+    /// Returns the interval between health checks while the replica has open calls.
+    fn check_interval(&self) -> Duration {
+        let asked_ms = self.probe.lock().check_interval_ms;
+        Duration::from_millis(
+            asked_ms
+                .clamp(CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX)
+                .into(),
+        )
+    }
+
     /// Fetches the members, and records whether the replica has responded within `time_limit`.
     async fn fetch_members(&self, time_limit: Duration) -> Option<pb::GetMembersResponse> {
         let mut calls = self.grpc_client.clone();
         let response = timeout(time_limit, calls.get_members(pb::GetMembersRequest {})).await;
-        let mut members = response
-            .ok()
-            .and_then(Result::ok)
-            .map(tonic::Response::into_inner);
         let mut probe = self.probe.lock();
+        let mut members = match response {
+            Ok(Ok(members)) => Some(members.into_inner()),
+            // The replica is full, and each further call costs it a handshake.
+            Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => {
+                probe.check_interval_ms = CHECK_INTERVAL_MS_MAX;
+                None
+            }
+            Ok(Err(_)) | Err(_) => None,
+        };
         probe.is_usable = members.as_ref().is_some_and(|members| !members.fenced);
         if let Some(members) = &mut members {
             members.addresses.truncate(MEMBERS_MAX);
             probe.advertised_address.clone_from(&members.own_address);
+            probe.check_interval_ms = members.check_interval_ms;
         }
         members
     }
@@ -142,7 +175,7 @@ pub(crate) fn leader_address(refusal: &Refusal) -> Option<&str> {
 
 /// The known replicas of a Writer.
 pub(crate) struct ReplicaSet {
-    connect: Arc<dyn Connect>,
+    transport: Transport,
     routing: Mutex<RoutingTable>,
     /// Wakes the monitor when it may have a replica to check.
     wake: Notify,
@@ -178,13 +211,9 @@ impl RoutingTable {
     }
 
     /// Returns the replica at `address`, and remembers it if it is new.
-    fn find_or_insert(
-        &mut self,
-        connect: &Arc<dyn Connect>,
-        address: &str,
-    ) -> Option<Arc<Replica>> {
+    fn find_or_insert(&mut self, transport: &Transport, address: &str) -> Option<Arc<Replica>> {
         self.find(address).or_else(|| {
-            let replica = Replica::new(connect, address)?;
+            let replica = Replica::new(transport, address)?;
             if self.replicas.len() >= self.configured_len + DISCOVERED_REPLICAS_MAX {
                 let mut discovered = self.replicas.iter().skip(self.configured_len);
                 let oldest = discovered.position(|it| !self.members.contains(&it.address))?;
@@ -196,14 +225,14 @@ impl RoutingTable {
     }
 
     /// Adopts the list of `leader`, and forgets the discovered replicas that it lacks.
-    fn set_members(&mut self, connect: &Arc<dyn Connect>, leader: &Replica, members: &[String]) {
+    fn set_members(&mut self, transport: &Transport, leader: &Replica, members: &[String]) {
         let discovered = self.replicas.split_off(self.configured_len);
         let is_kept =
             |it: &Arc<Replica>| it.address == leader.address || members.contains(&it.address);
         self.replicas.extend(discovered.into_iter().filter(is_kept));
         self.members = members.to_vec();
         for address in members {
-            self.find_or_insert(connect, address);
+            self.find_or_insert(transport, address);
         }
     }
 
@@ -245,11 +274,8 @@ pub(crate) enum AddressError {
 }
 
 impl ReplicaSet {
-    pub(crate) fn new(
-        connect: Arc<dyn Connect>,
-        addresses: &[String],
-    ) -> Result<Self, AddressError> {
-        let known = resolve_replicas(addresses, |address| Replica::new(&connect, address))?;
+    pub(crate) fn new(transport: Transport, addresses: &[String]) -> Result<Self, AddressError> {
+        let known = resolve_replicas(addresses, |address| Replica::new(&transport, address))?;
         let current = known.first().cloned().ok_or(AddressError::Empty)?;
         let routing = RoutingTable {
             configured_len: known.len(),
@@ -259,7 +285,7 @@ impl ReplicaSet {
             generation: 0,
         };
         Ok(Self {
-            connect,
+            transport,
             routing: Mutex::new(routing),
             wake: Notify::new(),
             called: Notify::new(),
@@ -274,7 +300,7 @@ impl ReplicaSet {
         let mut known = resolve_replicas(addresses, |address| {
             routing
                 .find(address)
-                .or_else(|| Replica::new(&self.connect, address))
+                .or_else(|| Replica::new(&self.transport, address))
         })?;
         let first = known.first().cloned().ok_or(AddressError::Empty)?;
         let configured = routing.replicas.iter().take(routing.configured_len);
@@ -328,7 +354,7 @@ impl ReplicaSet {
             return;
         }
         let address = leader_address(refusal).filter(|address| !address.is_empty());
-        let leader = address.and_then(|address| routing.find_or_insert(&self.connect, address));
+        let leader = address.and_then(|address| routing.find_or_insert(&self.transport, address));
         let replica = leader.unwrap_or_else(|| routing.next());
         routing.select(replica);
         self.members_outdated.notify_one();
@@ -358,16 +384,22 @@ impl ReplicaSet {
         abandoned
     }
 
+    /// Waits for between half and all of `count` check intervals of the current replica.
+    async fn sleep_intervals(&self, count: u32) {
+        let longest = self.current().0.check_interval() * count;
+        sleep(Backoff::new(longest, longest).next_jittered(&*self.transport.entropy)).await;
+    }
+
     /// Keeps the members up to date from the first call on. It never returns.
     pub(crate) async fn track_members(self: Arc<Self>) {
         self.called.notified().await;
         loop {
             self.refresh_members().await;
-            sleep(MEMBERS_INTERVAL_MIN).await;
+            self.sleep_intervals(1).await;
             tokio::select! {
                 biased;
                 () = self.members_outdated.notified() => {}
-                () = sleep(MEMBERS_INTERVAL - MEMBERS_INTERVAL_MIN) => {}
+                () = self.sleep_intervals(MEMBERS_INTERVALS - 1) => {}
             }
         }
     }
@@ -416,10 +448,10 @@ impl ReplicaSet {
             self.members_outdated.notify_one();
         }
         if response.leader {
-            routing.set_members(&self.connect, replica, &response.addresses);
+            routing.set_members(&self.transport, replica, &response.addresses);
         } else {
             for address in &response.addresses {
-                routing.find_or_insert(&self.connect, address);
+                routing.find_or_insert(&self.transport, address);
             }
         }
         response.leader
@@ -444,7 +476,7 @@ impl ReplicaSet {
                     .map(|replica| self.check(replica, &known)),
             )
             .await;
-            sleep(HEALTH_CHECK_INTERVAL).await;
+            self.sleep_intervals(1).await;
         }
     }
 
@@ -454,11 +486,11 @@ impl ReplicaSet {
             biased;
             // A responsive replica closes its own calls if it is not the leader.
             _ = replica.query_leader() => return,
-            address = find_successor(replica, known) => address,
+            address = find_successor(replica, known, &*self.transport.entropy) => address,
         };
         let mut routing = self.routing.lock();
         if Arc::ptr_eq(&routing.current, replica)
-            && let Some(successor) = routing.find_or_insert(&self.connect, &address)
+            && let Some(successor) = routing.find_or_insert(&self.transport, &address)
         {
             routing.select(successor);
         }
@@ -480,9 +512,12 @@ fn resolve_replicas(
 }
 
 /// Queries the other replicas until a response justifies a failover from `silent`, and returns the
-/// new address. The queries run concurrently, because any of those replicas may hang too.
-async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
+/// new address. The queries run concurrently, because any of those replicas may hang too. They back
+/// off, because all clients of a leader that is only slow send them.
+async fn find_successor(silent: &Replica, known: &[Arc<Replica>], entropy: &dyn Entropy) -> String {
     sleep(HEALTH_CHECK_TIMEOUT).await;
+    let interval = silent.check_interval();
+    let mut backoff = Backoff::new(interval / 10, interval / 2);
     let mut asking = stream::FuturesUnordered::new();
     for other in known.iter().filter(|other| other.address != silent.address) {
         asking.push(query_leader_after(Duration::ZERO, other));
@@ -492,12 +527,12 @@ async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
         match leader {
             Some(leader) if silent.has_address(&leader) => confirmed_at = Instant::now(),
             Some(leader) if !leader.is_empty() => return leader,
-            Some(_) if confirmed_at.elapsed() >= LEADERLESS_TIMEOUT => {
+            Some(_) if confirmed_at.elapsed() >= interval * LEADERLESS_INTERVALS => {
                 return other.address.clone();
             }
             Some(_) | None => {}
         }
-        asking.push(query_leader_after(LEADER_QUERY_INTERVAL, other));
+        asking.push(query_leader_after(backoff.next_jittered(entropy), other));
     }
     std::future::pending().await
 }
@@ -508,6 +543,6 @@ async fn query_leader_after(delay: Duration, replica: &Replica) -> (&Replica, Op
 }
 
 async fn query_members(replica: Arc<Replica>) -> (Arc<Replica>, Option<pb::GetMembersResponse>) {
-    let response = replica.fetch_members(LEADER_SEARCH_TIMEOUT).await;
+    let response = replica.fetch_members(PROBE_TIMEOUT).await;
     (replica, response)
 }

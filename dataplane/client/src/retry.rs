@@ -111,7 +111,8 @@ impl Retry {
         Some(if is_search {
             delay.saturating_sub(started.elapsed())
         } else {
-            delay.max(advised)
+            // All refused clients get the same advice, so it must not replace the jitter.
+            advised + delay
         })
     }
 

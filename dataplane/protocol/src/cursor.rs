@@ -40,7 +40,11 @@ impl CursorUpdate {
             &self.next,
             CURSOR_VALUE_BYTES_MAX,
         )?;
-        validate_other_count(self.others.len())?;
+        if self.others.len() > CURSOR_OTHERS_MAX {
+            return Err(invalid(format!(
+                "an append may store at most {CURSOR_OTHERS_MAX} other cursors"
+            )));
+        }
         if has_records && !self.others.is_empty() {
             return Err(invalid(
                 "an append that stores other cursors must have no records",
@@ -79,42 +83,6 @@ impl AppendRequest {
     pub fn payload_len(&self) -> usize {
         self.records_len() + self.cursor.as_ref().map_or(0, CursorUpdate::encoded_len)
     }
-}
-
-/// The part of an `AppendRequest` that counts the other cursors, without memory for them.
-#[derive(prost::Message)]
-struct RequestOutline {
-    #[prost(message, optional, tag = "8")]
-    cursor: Option<CursorOutline>,
-}
-
-#[derive(prost::Message)]
-struct CursorOutline {
-    #[prost(message, repeated, tag = "4")]
-    others: Vec<()>,
-}
-
-/// Counts the other cursors of an encoded `AppendRequest`. Call it before decoding the request,
-/// because short entries then take twenty times as much memory.
-///
-/// # Errors
-///
-/// Returns `INVALID` if there are too many. A malformed request passes only if the entries before its
-/// fault are few enough.
-pub(crate) fn validate_encoded_others(request: &[u8]) -> Result<(), Refusal> {
-    let mut outline = RequestOutline::default();
-    // The caller's own decoding reports a fault.
-    outline.merge(request).ok();
-    validate_other_count(outline.cursor.map_or(0, |cursor| cursor.others.len()))
-}
-
-fn validate_other_count(count: usize) -> Result<(), Refusal> {
-    if count > CURSOR_OTHERS_MAX {
-        return Err(invalid(format!(
-            "an append may store at most {CURSOR_OTHERS_MAX} other cursors"
-        )));
-    }
-    Ok(())
 }
 
 /// Checks the name of a cursor.
@@ -168,29 +136,6 @@ mod tests {
             next,
             ..CursorUpdate::default()
         }
-    }
-
-    #[test]
-    fn others_are_counted_before_decoding() {
-        let encoded = |count: usize| {
-            let others = (0..count)
-                .map(|index| (index.to_string(), "1".to_owned()))
-                .collect();
-            let cursor = Some(CursorUpdate {
-                others,
-                ..update("c", "1", "2")
-            });
-            AppendRequest {
-                cursor,
-                ..AppendRequest::default()
-            }
-            .encode_to_vec()
-        };
-        assert_eq!(validate_encoded_others(&encoded(CURSOR_OTHERS_MAX)), Ok(()));
-        let mut too_many = encoded(CURSOR_OTHERS_MAX + 1);
-        assert!(validate_encoded_others(&too_many).is_err());
-        too_many.push(0xff);
-        assert!(validate_encoded_others(&too_many).is_err());
     }
 
     fn with_other(name: &str, value: &str) -> CursorUpdate {

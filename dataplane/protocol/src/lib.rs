@@ -31,10 +31,12 @@
 
 #![warn(missing_docs)]
 
-pub mod append_request;
+pub mod assignment;
 pub mod batch;
 pub mod bootstrap;
+pub mod bounds;
 pub mod checksum;
+mod codec;
 pub mod compression;
 pub mod cursor;
 mod drain_token;

@@ -7,6 +7,12 @@ pub const VOTERS_MAX: usize = 5;
 /// once.
 pub const MEMBERS_MAX: usize = 2 * VOTERS_MAX;
 
+/// The interval at which clients check a replica that has few connections.
+pub const CHECK_INTERVAL_MS_MIN: u32 = 1_000;
+
+/// The longest interval between checks that a replica may ask of its clients.
+pub const CHECK_INTERVAL_MS_MAX: u32 = 5_000;
+
 /// The maximum size of an encoded `Record`, including its key and headers.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 

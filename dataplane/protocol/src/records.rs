@@ -259,7 +259,7 @@ impl pb::AppendRequest {
 
     /// Replaces the records with a frame, if that is worth it. The request then carries their
     /// checksum, with which the Writer detects a fault of the compression. Invalid records stay plain,
-    /// because the Writer charges a tenant for every frame that it decompresses.
+    /// so that the Writer refuses them without decompression.
     pub fn compress(&mut self) {
         if self.compressed_records.is_empty()
             && let Some(frame) = Frame::compress(&self.records)

@@ -234,6 +234,17 @@ pub fn cursor_name(stream: &str, shard: Option<pb::Shard>) -> String {
     }
 }
 
+/// Reverses [`cursor_name`]. Returns `None` if the shard is invalid.
+#[must_use]
+pub fn split_cursor_name(cursor: &str) -> Option<(&str, Shard)> {
+    let Some((stream, shard)) = cursor.split_once('#') else {
+        return Some((cursor, Shard::WHOLE));
+    };
+    let (index, count) = shard.split_once('/')?;
+    let shard = Shard::new(index.parse().ok()?, count.parse().ok()?).ok()?;
+    Some((stream, shard))
+}
+
 /// Returns the `cursor` of a push, under which an application stores a position, such as
 /// `shop/billing:shop/orders#5/32`.
 ///
@@ -256,6 +267,29 @@ impl Subscription {
     #[must_use]
     pub fn shard_count(&self) -> ShardCount {
         ShardCount::new(self.shards).unwrap_or(ShardCount::ONE)
+    }
+
+    /// Returns the number of [`Self::cursors`].
+    #[must_use]
+    pub fn cursor_count(&self) -> usize {
+        self.streams.len() * self.shard_count().get() as usize
+    }
+
+    /// Returns the place of a stream among the subscription's streams, which are sorted.
+    #[must_use]
+    pub fn stream_index(&self, stream: &str) -> Option<usize> {
+        self.streams
+            .binary_search_by(|it| it.as_str().cmp(stream))
+            .ok()
+    }
+
+    /// Returns the place of a shard among [`Self::cursors`], if it is one of them.
+    #[must_use]
+    pub fn cursor_index(&self, stream: &str, field: Option<pb::Shard>) -> Option<usize> {
+        let count = self.shard_count();
+        let shard = Shard::from_field(field).ok()?;
+        let index = self.stream_index(stream)? * count.get() as usize + shard.index() as usize;
+        (shard.count() == count && shard.to_field() == field).then_some(index)
     }
 
     /// Returns each shard of each stream, in the order of an assignment.

@@ -215,6 +215,8 @@ impl Grantee {
         text == identity.as_str()
             || text
                 .strip_suffix(WILDCARD)
+                // A list can have 1,024 wildcards, and the exact check allocates.
+                .filter(|prefix| identity.as_str().starts_with(prefix))
                 .is_some_and(|prefix| identity.service_accounts_prefix() == Some(prefix))
     }
 }

@@ -30,6 +30,7 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 
 pub use self::dial::{Dialer, Network};
+use crate::environment::SystemEntropy;
 use crate::fair_limit::{FairLimit, Permit};
 use crate::open_files::{self, ClientKind};
 
@@ -60,6 +61,8 @@ const TCP_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The idle time after which a keep-alive ping is sent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The same for a port with thousands of clients. Its pings only free what a lost client holds.
+pub const CLIENT_PING_INTERVAL: Duration = Duration::from_secs(15);
 /// The time to wait for a ping response, so a dead peer is detected after 10 s in total. Most of
 /// that time is allowed for the response, because an overloaded or briefly paused peer is not dead.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -77,7 +80,10 @@ const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 const RESETS_PENDING_MAX: usize = 32;
 /// The maximum number of calls with protocol errors before the connection is closed.
 const PROTOCOL_ERRORS_MAX: usize = 256;
-/// The maximum number of connections per port, unless [`incoming_limited`] sets a lower one.
+/// The connections that may wait to be accepted, if the kernel allows as many. All clients connect
+/// at once after a failover, and a dropped attempt is repeated only after a second.
+const LISTEN_BACKLOG: i32 = 4096;
+/// The maximum number of connections of an [`incoming`] port.
 const CONNECTIONS_MAX: usize = 4096;
 /// The time within which a client of an [`incoming_limited`] port must send its first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
@@ -360,13 +366,16 @@ pub struct TcpConnect;
 #[tonic::async_trait]
 impl Connect for TcpConnect {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
-        static DIALER: LazyLock<Dialer> = LazyLock::new(|| Dialer::new(Arc::new(SystemNetwork)));
+        static DIALER: LazyLock<Dialer> = LazyLock::new(|| {
+            Dialer::new(Arc::new(SystemNetwork)).with_backoff(Arc::new(SystemEntropy))
+        });
         DIALER.connect(address).await
     }
 }
 
 /// The resolver and the sockets of the operating system.
-struct SystemNetwork;
+#[derive(Clone, Copy, Debug)]
+pub struct SystemNetwork;
 
 #[tonic::async_trait]
 impl Network for SystemNetwork {
@@ -388,6 +397,7 @@ pub struct TcpAccept {
     listener: TcpListener,
     clients: ClientKind,
     has_small_buffers: bool,
+    is_for_other_runtime: bool,
 }
 
 impl TcpAccept {
@@ -407,10 +417,13 @@ impl TcpAccept {
             }
             bound => bound,
         };
+        let listener = bound?;
+        SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
         Ok(Self {
-            listener: bound?,
+            listener,
             clients: ClientKind::Any,
             has_small_buffers: false,
+            is_for_other_runtime: false,
         })
     }
 
@@ -431,6 +444,22 @@ impl TcpAccept {
             has_small_buffers: true,
             ..self
         }
+    }
+
+    /// Lets another runtime accept connections even while the one that bound the port is stuck.
+    #[must_use]
+    pub fn for_other_runtime(mut self) -> Self {
+        self.is_for_other_runtime = true;
+        self
+    }
+
+    async fn next_stream(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        if !self.is_for_other_runtime {
+            return self.listener.accept().await;
+        }
+        // A socket gets its events from the runtime on which it was registered.
+        let copy = SockRef::from(&self.listener).try_clone()?;
+        TcpListener::from_std(copy.into())?.accept().await
     }
 
     fn configure(&self, stream: &TcpStream) -> io::Result<()> {
@@ -466,7 +495,7 @@ impl TcpAccept {
 #[tonic::async_trait]
 impl Accept for TcpAccept {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
-        let accepted = self.listener.accept().await.and_then(|(stream, address)| {
+        let accepted = self.next_stream().await.and_then(|(stream, address)| {
             open_files::check(stream.as_raw_fd(), self.clients)?;
             Ok((stream, address))
         });
@@ -663,12 +692,6 @@ pub async fn serve_connections<C, F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// Returns how many connections a port of [`incoming`] can have, given the open file limit.
-#[must_use]
-pub fn connections_max() -> usize {
-    CONNECTIONS_MAX.min(open_files::client_descriptors())
-}
-
 /// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one
 /// connection.
 pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<AcceptedConnection>> {
@@ -684,6 +707,18 @@ pub fn incoming_with_age(
         accept,
         FairLimit::new(CONNECTIONS_MAX),
         age,
+        EvictionPolicy::FairShare,
+    )
+}
+
+/// Works like [`incoming`], for a server that limits the number and the age of its connections itself.
+pub fn incoming_unlimited(
+    accept: impl Accept,
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
+    AcceptStream::new(
+        accept,
+        FairLimit::new(usize::MAX),
+        ConnectionAge::UNLIMITED,
         EvictionPolicy::FairShare,
     )
 }
@@ -797,176 +832,4 @@ impl<A: Accept> Stream for AcceptStream<A> {
 }
 
 #[cfg(test)]
-mod tests {
-    use parking_lot::Mutex;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-    use super::*;
-
-    /// Always yields another connection from the configured address.
-    struct EndlessAccept(Arc<Mutex<&'static str>>);
-
-    #[tonic::async_trait]
-    impl Accept for EndlessAccept {
-        async fn accept(&self) -> io::Result<AcceptedConnection> {
-            let address = (*self.0.lock()).to_owned();
-            let (local, _remote) = tokio::io::duplex(1);
-            Ok(AcceptedConnection::new(
-                Box::new(local),
-                Peer {
-                    address,
-                    ..Peer::default()
-                },
-            ))
-        }
-    }
-
-    #[tokio::test]
-    async fn dual_stack_listener_reports_ipv4_peers() {
-        let listener = TcpAccept::bind("[::]:0".parse().unwrap()).await.unwrap();
-        let port = listener.local_address().unwrap().port();
-        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
-            .await
-            .unwrap();
-        let accepted = listener.accept().await.unwrap();
-        let expected = client.local_addr().unwrap().to_string();
-        assert_eq!(accepted.peer().address, expected);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[tokio::test]
-    async fn accepted_socket_is_probed_and_has_small_buffers() {
-        let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap())
-            .await
-            .unwrap();
-        let accept = accept.with_small_buffers();
-        let _client = TcpStream::connect(accept.local_address().unwrap())
-            .await
-            .unwrap();
-        let stream = accept.listener.accept().await.unwrap().0;
-        accept.configure(&stream).unwrap();
-        let socket = SockRef::from(&stream);
-        assert!(socket.keepalive().unwrap());
-        assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
-        assert_eq!(
-            socket.recv_buffer_size().unwrap(),
-            LOCAL_SOCKET_BUFFER_BYTES
-        );
-        assert_eq!(socket.tcp_notsent_lowat().unwrap(), LOCAL_UNSENT_BYTES_MAX);
-    }
-
-    #[test]
-    fn only_guaranteed_local_addresses_are_loopback() {
-        for address in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "localhost:7400"] {
-            assert!(is_loopback(address), "{address}");
-        }
-        for address in [
-            "10.0.0.1:1",
-            "[::2]:1",
-            "localhost",
-            "localhost.a:1",
-            "127.0.0.1.a:1",
-            "",
-        ] {
-            assert!(!is_loopback(address), "{address}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn new_address_evicts_a_connection_of_the_largest() {
-        let address = Arc::new(Mutex::new("10.0.0.1:1"));
-        let mut incoming = std::pin::pin!(incoming(EndlessAccept(Arc::clone(&address))));
-        let mut flood = Vec::new();
-        for _ in 0..CONNECTIONS_MAX {
-            flood.push(incoming.next().await.unwrap().unwrap());
-        }
-        assert!(
-            incoming.next().await.unwrap().is_err(),
-            "the limit is reached"
-        );
-        *address.lock() = "10.0.0.2:1";
-        let mut other = incoming.next().await.unwrap().unwrap();
-        assert_eq!(other.peer().address, "10.0.0.2:1");
-        let error = flood[0].read(&mut [0]).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
-        assert!(flood[0].write(&[0]).await.is_err());
-        // These two connections survive. Their remote ends are closed, which reads as EOF.
-        assert_eq!(flood[1].read(&mut [0]).await.unwrap(), 0);
-        assert_eq!(other.read(&mut [0]).await.unwrap(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn limited_port_always_admits_a_new_client() {
-        let address = Arc::new(Mutex::new(""));
-        let accept = EndlessAccept(Arc::clone(&address));
-        let mut incoming = std::pin::pin!(incoming_limited(accept, ConnectionAge::default(), 3));
-        let mut clients = Vec::new();
-        for client in ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1", "10.0.0.4:1"] {
-            *address.lock() = client;
-            clients.push(incoming.next().await.unwrap().unwrap());
-        }
-        let error = clients[0].read(&mut [0]).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
-        assert_eq!(clients[3].read(&mut [0]).await.unwrap(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn silent_client_is_disconnected() {
-        let ConnectionAge { max, grace } = ConnectionAge::default();
-        for (sends, expected) in [(false, FIRST_BYTES_TIMEOUT), (true, max + grace)] {
-            let (connect, pipes) = pipes();
-            let mut remote = connect.open(64).await.unwrap();
-            let mut incoming = std::pin::pin!(incoming_limited(pipes, ConnectionAge::default(), 1));
-            let mut local = incoming.next().await.unwrap().unwrap();
-            let start = tokio::time::Instant::now();
-            if sends {
-                remote.write_all(b"a").await.unwrap();
-                assert_eq!(local.read(&mut [0]).await.unwrap(), 1);
-            }
-            assert_eq!(local.read(&mut [0]).await.unwrap(), 0);
-            assert_eq!(start.elapsed(), expected);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn close_when_aborts_the_connection() {
-        let (local, _remote) = tokio::io::duplex(1);
-        let (close, closed) = tokio::sync::oneshot::channel::<()>();
-        let accepted = AcceptedConnection::new(Box::new(local), Peer::default());
-        let mut accepted = accepted.close_when(async { drop(closed.await) });
-        assert_eq!(accepted.write(&[0]).await.unwrap(), 1);
-        let mut bytes = [0];
-        let (read, ()) = tokio::join!(accepted.read(&mut bytes), async { drop(close) });
-        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
-        assert!(accepted.write(&[0]).await.is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn reads_return_eof_after_max_age_and_grace() {
-        let age = ConnectionAge {
-            max: Duration::from_secs(60),
-            grace: Duration::from_secs(5),
-        };
-        let (connect, pipes) = pipes();
-        let mut remote = connect.open(64).await.unwrap();
-        let mut incoming = std::pin::pin!(incoming_with_age(pipes, age));
-        let mut local = incoming.next().await.unwrap().unwrap();
-        let start = tokio::time::Instant::now();
-        remote.write_all(b"a").await.unwrap();
-        let mut bytes = [0; 2];
-        assert_eq!(local.read(&mut bytes).await.unwrap(), 1);
-        // The read blocks until the deadline, and later bytes are not delivered.
-        let late = timeout(Duration::from_secs(64), local.read(&mut bytes)).await;
-        assert!(late.is_err(), "{late:?}");
-        assert_eq!(local.read(&mut bytes).await.unwrap(), 0);
-        assert_eq!(start.elapsed(), Duration::from_secs(65));
-        remote.write_all(b"b").await.unwrap();
-        assert_eq!(local.read(&mut bytes).await.unwrap(), 0);
-        // Writes still succeed.
-        local.write_all(b"bye").await.unwrap();
-        drop(local);
-        let mut received = Vec::new();
-        remote.read_to_end(&mut received).await.unwrap();
-        assert_eq!(received, b"bye");
-    }
-}
+mod tests;

@@ -73,7 +73,8 @@ pub(crate) fn check(connection: RawFd, clients: ClientKind) -> io::Result<()> {
 }
 
 /// Returns how many descriptors the connections of ordinary clients can use at most.
-pub(crate) fn client_descriptors() -> usize {
+#[must_use]
+pub fn client_descriptors() -> usize {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     usize::try_from(usable_descriptors(limit, ClientKind::Any)).unwrap_or(usize::MAX)
 }

@@ -3,6 +3,7 @@
 //! | work | runs on |
 //! | --- | --- |
 //! | blocking I/O | the blocking threads of the [`runtime`] |
+//! | [`Priority::Request`] | one thread per core |
 //! | [`Priority::Normal`] | one thread per core |
 //! | [`Priority::Low`] | one thread per core, with `nice` 10 |
 //!
@@ -36,6 +37,7 @@ const SIMULATED_CORES: usize = 2;
 const BLOCKING_THREADS_MAX: usize = 64;
 
 // A thread cannot raise its priority again after lowering it, so each priority has its own pool.
+static REQUEST_POOL: LazyLock<Runtime> = LazyLock::new(|| pool("request", || {}));
 static NORMAL_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| pool("background", || {}));
 static LOW_PRIORITY_POOL: LazyLock<Runtime> =
     LazyLock::new(|| pool("background-low", lower_priority));
@@ -47,6 +49,8 @@ pub enum Priority {
     Low,
     /// The work gets the same share as any other thread.
     Normal,
+    /// The same share, for short work that a client waits for. It never queues behind a long job.
+    Request,
 }
 
 /// Selects whether blocking and latency-sensitive work runs on dedicated threads.
@@ -101,6 +105,7 @@ impl Threads {
         AbortOnDropHandle::new(match (self, priority) {
             (Self::Dedicated, Priority::Low) => LOW_PRIORITY_POOL.spawn_blocking(work),
             (Self::Dedicated, Priority::Normal) => NORMAL_PRIORITY_POOL.spawn_blocking(work),
+            (Self::Dedicated, Priority::Request) => REQUEST_POOL.spawn_blocking(work),
             (Self::Inline, _) => tokio::spawn(async { work() }),
         })
     }

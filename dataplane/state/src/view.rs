@@ -385,7 +385,8 @@ impl View {
         if subscribers.is_empty() {
             return;
         }
-        for stream in grown {
+        // An entry can have thousands of appends to a stream with thousands of subscribers.
+        for stream in grown.collect::<BTreeSet<_>>() {
             for subscriber in subscribers.get(&stream).into_iter().flatten() {
                 subscriber.grown.lock().insert(stream);
                 subscriber.wake.notify_one();
@@ -586,6 +587,26 @@ mod tests {
         assert_eq!(ends(&view.bookmark()), [Some(5), Some(2)]);
         view.replace(view.image());
         assert_eq!(ends(&created), [None, None]);
+    }
+
+    #[test]
+    fn append_wakes_only_the_subscribers_of_its_stream() {
+        let mut log = TestLog::with_orders(0);
+        let view = view_of(&log);
+        apply(&mut log, &view, create("second", 12));
+        let calls = [ORDERS, 12].map(|it| view.subscribe([id(it)].into()));
+        let watchers = view.configuration();
+        let readers = view.subscriptions();
+        let entry = Entry::Batch {
+            stamp: log.next_stamp(),
+            ops: vec![op(ORDERS, 1), op(ORDERS, 1)],
+            cursors: Vec::new(),
+            data: bytes::Bytes::new(),
+        };
+        view.apply(log.next_id(), &entry);
+        let woken = calls.map(|it| it.subscriber.wake.notified().now_or_never());
+        assert_eq!(woken, [Some(()), None]);
+        assert!(!watchers.has_changed().unwrap() && !readers.has_changed().unwrap());
     }
 
     #[test]

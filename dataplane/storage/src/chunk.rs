@@ -43,5 +43,8 @@ pub use self::{
         FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX, READABLE_VERSIONS, VERSION,
         newer_version, outline,
     },
-    reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, StartPosition, location},
+    reader::{
+        ChunkReader, FRAMES_AHEAD_MAX, FrameThreads, LocateError, ReadError, StartPosition,
+        location,
+    },
 };

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The length of the header in bytes.
-const HEADER_LEN: usize = 144;
+pub(crate) const HEADER_LEN: usize = 144;
 
 const MAGIC: &[u8; 8] = b"PYRSEAL1";
 const VERSION: u16 = 1;
@@ -322,12 +322,7 @@ impl EncryptedObject {
         if header.name != *name {
             return Err(OpenError::Damaged);
         }
-        let key = keks
-            .unwrap_chunk_key(&header.kek_id, &header.wrapped_key)
-            .map_err(|error| match error {
-                UnwrapError::UnknownKek { kek_id } => OpenError::UnknownKek { kek_id },
-                UnwrapError::WrongKey { kek_id } => OpenError::WrongKek { kek_id },
-            })?;
+        let key = header.unwrap_key(keks)?;
         let keys = key.frame_keys(name.kind.name());
         frame::verify_head(&head, &keys)?;
         let bounds = TableBounds {
@@ -400,6 +395,11 @@ pub(crate) fn peek_header(bytes: &[u8]) -> Option<(ObjectIdentity, String)> {
     (decode_format(bytes)? == FORMAT).then_some((name, kek_id))
 }
 
+/// Returns why `keks` cannot unwrap the key in a well-formed header.
+pub(crate) fn peek_key_error(bytes: &[u8], keks: &Keks) -> Option<OpenError> {
+    ObjectHeader::decode(bytes).ok()?.unwrap_key(keks).err()
+}
+
 /// Returns the version, codec and cipher in the header, or `None` if there is no header.
 fn decode_format(bytes: &[u8]) -> Option<(u16, u8, u8)> {
     let version = bytes.strip_prefix(MAGIC.as_slice())?.first_chunk::<2>()?;
@@ -420,6 +420,14 @@ impl ObjectIdentity {
 }
 
 impl ObjectHeader {
+    fn unwrap_key(&self, keks: &Keks) -> Result<ChunkKey, OpenError> {
+        keks.unwrap_chunk_key(&self.kek_id, &self.wrapped_key)
+            .map_err(|error| match error {
+                UnwrapError::UnknownKek { kek_id } => OpenError::UnknownKek { kek_id },
+                UnwrapError::WrongKey { kek_id } => OpenError::WrongKek { kek_id },
+            })
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);

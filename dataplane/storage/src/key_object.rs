@@ -22,6 +22,9 @@ use crate::{
 /// The maximum size of a key object in bytes. Request one extra byte to detect an oversized object.
 pub const KEY_OBJECT_BYTES_MAX: u64 = 128 << 10;
 
+/// The length of the header of every encrypted object, in bytes.
+pub const HEADER_BYTES: u64 = encrypted_object::HEADER_LEN as u64;
+
 /// The content of a key object.
 #[derive(Clone, Debug)]
 pub struct KeyObject {
@@ -193,6 +196,12 @@ impl KeyObject {
 #[must_use]
 pub fn peek_kek_id(bytes: &[u8]) -> Option<String> {
     encrypted_object::peek_header(bytes).map(|(_, kek_id)| kek_id)
+}
+
+/// Returns the error for an encrypted object whose header asks for a KEK that `keks` lacks.
+#[must_use]
+pub fn peek_key_error(object: &str, header: &[u8], keks: &Keks) -> Option<OpenError> {
+    encrypted_object::peek_key_error(header, keks).map(|error| OpenError::of(object, error))
 }
 
 fn name(cluster_id: ClusterId, stream_id: StreamId) -> ObjectIdentity {

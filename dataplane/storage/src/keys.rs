@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! KEK          32 bytes from a file, several by id; the newest wraps, all unwrap
+//!  ├ name      HKDF-SHA256(KEK, "pyramid name v1"); authenticates names and owner files
 //!  └ stream    generations of 32 random bytes; a rotation adds one; stored wrapped by a KEK
 //!     ├ digest     HKDF-SHA256(first generation, "pyramid digest v1")
 //!     ├ writer     HKDF-SHA256(generation, "pyramid chunk writer v1")
@@ -251,6 +252,13 @@ impl Keks {
             unwrap_into(kek, wrapped, &mut bytes)?;
             StreamKey::from_slice(&bytes)
         })
+    }
+
+    /// Derives the keys that authenticate names, newest first.
+    pub(crate) fn name_keys(&self) -> Vec<Secret> {
+        let keks = self.keys.iter().rev();
+        keks.map(|(_, kek)| derive(kek, "pyramid name v1"))
+            .collect()
     }
 
     /// Wraps a key with the newest KEK, and also returns the id of that KEK.

@@ -30,6 +30,7 @@ pub mod fuzz;
 pub mod index_page;
 pub mod key_object;
 pub mod keys;
+mod name_keys;
 pub mod object_names;
 pub mod object_store;
 pub mod owner_file;
@@ -45,6 +46,7 @@ pub use chunk::{Chunk, ChunkReader, DamagedError, EncryptedChunk};
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use fetcher::{Body, Fetcher, HttpSettings};
 pub use keys::{Keks, StreamKey};
+pub use name_keys::NameKeys;
 pub use object_names::ObjectNames;
 #[cfg(feature = "testing")]
 pub use object_store::MemoryStore;

@@ -16,7 +16,8 @@
 //!
 //! `hh` is the first byte of the SHA-256 of the stream id (8 bytes, little endian). The 256
 //! prefixes let the store spread its load. `r` is random for every upload attempt, so a delayed put
-//! can never overwrite a committed object.
+//! can never overwrite a committed object. For snapshots and archive objects, it also
+//! authenticates the name.
 
 use pyramid_protocol::{Offset, StreamId, pb::stored::v1 as stored};
 use sha2::{Digest, Sha256};

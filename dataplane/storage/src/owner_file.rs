@@ -3,7 +3,7 @@
 //!
 //! ```json
 //! {"cluster_id": "<32 hex digits>", "epoch": 1402981736455, "predecessors": [0],
-//!  "incarnation": "<32 hex digits>",
+//!  "tags": ["<16 hex digits>"], "incarnation": "<32 hex digits>",
 //!  "holder": {"place": "<64 hex digits>", "running": true, "term": 7},
 //!  "challenger": "<32 hex digits>",
 //!  "successor": {"epoch": 2918273645500, "continues": true}, "format": 1}
@@ -15,8 +15,11 @@
 //! only while another Writer is checking whether the holder is still running, and `successor` only
 //! once the epoch has ended.
 //!
-//! Every later format must keep `cluster_id`, `predecessors` and `format`, by which an older Writer
-//! recognizes that it was succeeded.
+//! The tags authenticate the epoch and its predecessors, so a planted file starts no history. The rest
+//! is a lock, which a replica must be able to read whatever keys it has.
+//!
+//! Every later format must keep `cluster_id`, `predecessors`, `tags` and `format`, by which an older
+//! Writer recognizes that it was succeeded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +29,7 @@ use serde_json::Value;
 
 use crate::{
     cluster_id::{ClusterId, decode_hex},
+    name_keys::NameKeys,
     object_names::ObjectNames,
     object_store::{self, Condition, ObjectStore, Version},
 };
@@ -34,7 +38,7 @@ use crate::{
 const FORMAT: u32 = 1;
 
 /// The maximum size of a file in bytes. Each predecessor takes up to 17, and the epoch numbers end
-/// after about 9,000 of them.
+/// after about 9,000 of them. Each KEK of the epoch takes 19.
 pub(crate) const BYTES_MAX: u64 = 256 << 10;
 
 /// The content of the owner file.
@@ -45,6 +49,8 @@ pub struct OwnerFile {
     /// All epochs that this one has succeeded, directly or not. Besides the ancestors of its log, these
     /// are interrupted recoveries, and epochs that a recovery to an earlier time has undone.
     pub predecessors: BTreeSet<u64>,
+    /// The tag of `epoch` and `predecessors` under each KEK that the epoch has used, oldest first.
+    pub tags: Vec<String>,
     /// An id that is generated each time a Writer starts or gets a new leader: a rising generation
     /// (8 bytes, big endian), and 8 random bytes.
     pub incarnation: [u8; 16],
@@ -103,6 +109,7 @@ struct OwnerFileJson {
     cluster_id: String,
     epoch: u64,
     predecessors: BTreeSet<u64>,
+    tags: Vec<String>,
     incarnation: String,
     holder: JsonHolder,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -138,6 +145,8 @@ struct JsonHeader {
     cluster_id: String,
     #[serde(default)]
     predecessors: BTreeSet<u64>,
+    #[serde(default)]
+    tags: Vec<String>,
     format: u32,
 }
 
@@ -231,12 +240,21 @@ pub async fn read(
     })
 }
 
-/// Returns the predecessors in the `content` of an [`Error::Unsupported`].
+/// Returns the predecessors in the `content` of an [`Error::Unsupported`], if they are authentic.
 #[must_use]
-pub fn predecessors_in(content: &[u8]) -> BTreeSet<u64> {
-    serde_json::from_slice::<JsonHeader>(content)
-        .map(|header| header.predecessors)
-        .unwrap_or_default()
+pub fn predecessors_in(content: &[u8], epoch: u64, keys: &NameKeys) -> Option<BTreeSet<u64>> {
+    let header = serde_json::from_slice::<JsonHeader>(content).ok()?;
+    let valid = valid_tags(keys, epoch, &header.predecessors);
+    let is_authentic = header.tags.iter().any(|tag| valid.contains(tag));
+    is_authentic.then_some(header.predecessors)
+}
+
+/// Returns the tag under each key, newest first.
+fn valid_tags(keys: &NameKeys, epoch: u64, predecessors: &BTreeSet<u64>) -> Vec<String> {
+    let line = predecessors.iter().copied().chain([epoch]).collect();
+    keys.tags(b'o', line)
+        .map(|tag| format!("{tag:016x}"))
+        .collect()
 }
 
 /// Returns whether `bytes` is a file of this cluster that has a higher format, or that is valid
@@ -250,11 +268,34 @@ fn is_from_newer_version(bytes: &[u8], cluster_id: ClusterId) -> bool {
 }
 
 impl OwnerFile {
+    /// Adds the missing tags, and moves that of the newest key to the end. Earlier tags stay, because
+    /// a predecessor may have only an old key.
+    pub fn sign(&mut self, keys: &NameKeys) {
+        let valid = valid_tags(keys, self.epoch, &self.predecessors);
+        self.tags.retain(|tag| !valid.contains(tag));
+        self.tags.extend(valid.into_iter().rev());
+    }
+
+    /// Returns whether one of the keys has signed the epoch and its predecessors.
+    #[must_use]
+    pub fn is_authentic(&self, keys: &NameKeys) -> bool {
+        let valid = valid_tags(keys, self.epoch, &self.predecessors);
+        self.tags.iter().any(|tag| valid.contains(tag))
+    }
+
+    /// Returns whether the key that the holder has used last is among `keys`.
+    #[must_use]
+    pub fn is_last_key_in(&self, keys: &NameKeys) -> bool {
+        let valid = valid_tags(keys, self.epoch, &self.predecessors);
+        self.tags.last().is_some_and(|tag| valid.contains(tag))
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let Self {
             cluster_id,
             epoch,
             predecessors,
+            tags,
             incarnation,
             holder,
             challenger,
@@ -269,6 +310,7 @@ impl OwnerFile {
             cluster_id: cluster_id.to_string(),
             epoch: *epoch,
             predecessors: predecessors.clone(),
+            tags: tags.clone(),
             incarnation: hex::encode(incarnation),
             holder: JsonHolder {
                 place: hex::encode(place),
@@ -299,6 +341,7 @@ impl OwnerFile {
             cluster_id,
             epoch,
             predecessors,
+            tags,
             incarnation,
             holder,
             challenger,
@@ -340,6 +383,7 @@ impl OwnerFile {
                 cluster_id,
                 epoch,
                 predecessors,
+                tags,
                 incarnation,
                 holder,
                 challenger,
@@ -353,6 +397,7 @@ impl OwnerFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keys::Keks;
     use crate::object_store::MemoryStore;
 
     fn names() -> ObjectNames {
@@ -364,6 +409,7 @@ mod tests {
             cluster_id: names().cluster_id(),
             epoch,
             predecessors: BTreeSet::from([0, 3]),
+            tags: Vec::new(),
             incarnation: [0xab; 16],
             holder: Holder {
                 place: [0xcd; 32],
@@ -373,6 +419,26 @@ mod tests {
             challenger: None,
             successor: None,
         }
+    }
+
+    fn keys(id: &str) -> NameKeys {
+        let keks = Keks::parse(&format!("{id} = {}", id.repeat(64))).unwrap();
+        NameKeys::new(&keks, names().cluster_id())
+    }
+
+    #[test]
+    fn tags_cover_the_descent_and_outlast_a_rotation() {
+        let mut signed = file(7);
+        for id in ["1", "2", "2"] {
+            signed.sign(&keys(id));
+        }
+        assert_eq!(signed.tags.len(), 2);
+        let found = ["1", "2", "3"]
+            .map(keys)
+            .map(|it| (signed.is_authentic(&it), signed.is_last_key_in(&it)));
+        assert_eq!(found, [(true, false), (true, true), (false, false)]);
+        signed.predecessors.insert(5);
+        assert!(!signed.is_authentic(&keys("2")));
     }
 
     fn store_error(error: Error) -> object_store::Error {
@@ -421,7 +487,8 @@ mod tests {
         let names = names();
         let version = create(&store, &names, &file(7)).await.unwrap();
         let prefix = "{\"cluster_id\":\"c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1\",\"epoch\":7,\
-                     \"predecessors\":[0,3],\"incarnation\":\"abababababababababababababababab\",";
+                     \"predecessors\":[0,3],\"tags\":[],\
+                     \"incarnation\":\"abababababababababababababababab\",";
         let place = "cd".repeat(32);
         let text = async || {
             store
@@ -496,7 +563,9 @@ mod tests {
     #[tokio::test]
     async fn invalid_file_is_distinguished_from_a_newer_one() {
         let store = MemoryStore::new();
-        create(&store, &names(), &file(7)).await.unwrap();
+        let mut signed = file(7);
+        signed.sign(&keys("1"));
+        create(&store, &names(), &signed).await.unwrap();
         let good = store.objects()[0].1.clone();
         let good = std::str::from_utf8(&good).unwrap();
         let higher_format = good.replace("\"format\":1", "\"format\":2");
@@ -508,7 +577,8 @@ mod tests {
         ] {
             let key = names().owner_file(7).to_string();
             let content = Bytes::from(newer);
-            assert_eq!(predecessors_in(&content), file(7).predecessors);
+            let found = [7, 8].map(|epoch| predecessors_in(&content, epoch, &keys("1")));
+            assert_eq!(found, [Some(file(7).predecessors), None]);
             store.tamper(&names().owner_file(7), content.clone());
             assert_eq!(
                 read(&store, &names(), 7).await,

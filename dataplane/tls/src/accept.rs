@@ -1,5 +1,7 @@
 //! The server side of TLS connections.
 
+mod queue;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,21 +9,30 @@ use std::{fmt, io};
 
 use pyramid_runtime::fair_limit::{FairLimit, Permit};
 use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Peer};
+use pyramid_runtime::open_files;
 use pyramid_runtime::text::error_chain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use self::queue::AddressQueue;
 use crate::leaf;
 use crate::tls::{self, ClientPolicy, Protocols, Tls};
 use crate::verifier::RefusalReason;
 
-/// The limit of concurrent handshakes, including refused clients that have not closed yet. At the
-/// limit, a new handshake evicts the oldest one of the IP address with the most handshakes.
+/// The limit of concurrent handshakes, including refused clients that have not closed yet.
 pub const HANDSHAKES_MAX: usize = 256;
+/// The limit of connections that wait for a handshake. They also take at most a quarter of the
+/// clients' file descriptors.
+const QUEUED_MAX: usize = 1024;
+/// A connection that has waited for longer is closed, because its client could time out before the
+/// handshake is complete.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time in which no handshake must have ended before a waiting connection evicts one.
+const EVICTION_DELAY: Duration = Duration::from_millis(10);
 /// The time that a client gets to complete its handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a refused client gets to read the alert and close the connection.
@@ -32,9 +43,11 @@ const LINGER_BYTES_MAX: u64 = 64 << 10;
 /// Wraps an [`Accept`] with a TLS handshake. [`Peer::identity`] is always set for a listener from
 /// [`Tls::accept`], and never for one from [`Tls::accept_anonymous`].
 ///
-/// Handshakes run concurrently, so idle clients do not block others. Above [`HANDSHAKES_MAX`], the
-/// oldest handshake of the IP address with the most handshakes is evicted. A failed handshake is
-/// counted and skipped rather than returned as an error of [`Accept::accept`].
+/// Handshakes run concurrently, so idle clients do not block others. Above [`HANDSHAKES_MAX`],
+/// connections wait, because those of a failover would evict each other before any completes. Only
+/// while no handshake ends is the oldest one of the IP address with the most handshakes evicted.
+///
+/// A failed handshake is counted and skipped rather than returned as an error of [`Accept::accept`].
 pub struct TlsAccept<A> {
     tls: Tls,
     clients: ClientPolicy,
@@ -45,6 +58,10 @@ pub struct TlsAccept<A> {
 
 struct AcceptState {
     handshakes: JoinSet<Option<AcceptedConnection>>,
+    /// The connections that wait for a handshake, and when they arrived.
+    queue: AddressQueue<(Instant, AcceptedConnection)>,
+    /// The time from which a waiting connection may evict a handshake.
+    evict_at: Instant,
     /// The pending accept on the inner listener. It is kept between calls so that cancelling
     /// `accept` does not lose a connection.
     next: Option<PendingAccept>,
@@ -77,6 +94,8 @@ impl<A> TlsAccept<A> {
     fn new(tls: Tls, clients: ClientPolicy, inner: A) -> Self {
         let state = Mutex::new(AcceptState {
             handshakes: JoinSet::new(),
+            queue: AddressQueue::new(QUEUED_MAX.min(open_files::client_descriptors() / 4)),
+            evict_at: Instant::now(),
             next: None,
         });
         Self {
@@ -101,33 +120,52 @@ impl<A: Accept> Accept for TlsAccept<A> {
     /// This method is cancel safe: the handshakes and the pending accept outlive the call.
     async fn accept(&self) -> io::Result<AcceptedConnection> {
         let mut state = self.state.lock().await;
-        let AcceptState { handshakes, next } = &mut *state;
+        let AcceptState {
+            handshakes,
+            queue,
+            evict_at,
+            next,
+        } = &mut *state;
         loop {
-            // An evicted handshake takes a moment to finish, so allow one handshake above the
-            // limit.
-            let has_capacity = handshakes.len() <= HANDSHAKES_MAX;
+            // The handshake above the limit evicts another, which takes a moment to finish.
+            while handshakes.len() < HANDSHAKES_MAX + usize::from(Instant::now() >= *evict_at)
+                && let Some((arrived_at, accepted)) = queue.pop()
+            {
+                if arrived_at.elapsed() > QUEUE_TIMEOUT {
+                    self.tls.count_refusal(RefusalReason::Overloaded);
+                    continue;
+                }
+                let permit = self.limit.grant(accepted.peer().source(), 1);
+                let handshake = handshake(self.tls.clone(), self.clients, accepted);
+                handshakes.spawn(abort_on_revocation(permit, self.tls.clone(), handshake));
+            }
+            let needs_eviction = handshakes.len() == HANDSHAKES_MAX && !queue.is_empty();
             let waiting = next.get_or_insert_with(|| {
                 let inner = Arc::clone(&self.inner);
                 Box::pin(async move { inner.accept().await })
             });
             tokio::select! {
                 biased;
-                Some(done) = handshakes.join_next() => match done {
-                    Ok(Some(accepted)) => return Ok(accepted),
-                    Ok(None) => {}
-                    Err(stopped) => {
-                        if let Ok(panic) = stopped.try_into_panic() {
-                            std::panic::resume_unwind(panic);
+                Some(done) = handshakes.join_next() => {
+                    *evict_at = Instant::now() + EVICTION_DELAY;
+                    match done {
+                        Ok(Some(accepted)) => return Ok(accepted),
+                        Ok(None) => {}
+                        Err(stopped) => {
+                            if let Ok(panic) = stopped.try_into_panic() {
+                                std::panic::resume_unwind(panic);
+                            }
                         }
                     }
-                },
-                accepted = waiting, if has_capacity => {
+                }
+                accepted = waiting => {
                     *next = None;
                     let accepted = accepted?;
-                    let permit = self.limit.grant(accepted.peer().source(), 1);
-                    let handshake = handshake(self.tls.clone(), self.clients, accepted);
-                    handshakes.spawn(abort_on_revocation(permit, self.tls.clone(), handshake));
+                    if queue.push(accepted.peer().source(), (Instant::now(), accepted)).is_some() {
+                        self.tls.count_refusal(RefusalReason::Overloaded);
+                    }
                 }
+                () = sleep_until(*evict_at), if needs_eviction => {}
             }
         }
     }

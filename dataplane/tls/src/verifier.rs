@@ -290,7 +290,7 @@ pub enum RefusalReason {
     PeerAborted,
     /// The client did not complete the handshake in time.
     Timeout,
-    /// The handshake was evicted because too many were in progress.
+    /// The handshake was evicted, or never started, because too many were in progress.
     Overloaded,
 }
 

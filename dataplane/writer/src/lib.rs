@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | [`task`] | the names of the background tasks |
 //! | [`pool`] | the rule by which tenants share every resource, and their quotas |
+//! | [`turns`] | the order in which tenants get the CPU |
 //! | [`log`] | admission, the appender, Raft and the data directory |
 //! | [`metrics`], [`memory`] | counters and histograms; the division of the memory limit |
 //! | [`objects`] | chunks, checkpoints, snapshots, the archive and deletion |
@@ -52,5 +53,6 @@ pub mod pool;
 pub mod recover;
 pub mod replica;
 pub mod task;
+mod turns;
 #[cfg(test)]
 mod unknown_field_tests;

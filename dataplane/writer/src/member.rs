@@ -41,6 +41,7 @@ use crate::metrics::Metrics;
 use crate::objects::context::handle::ShipperHandle;
 use crate::objects::store::ChunkStore;
 use crate::pool::{Pool, Share, ShareExhausted};
+use crate::turns::Turns;
 
 /// The number of tenants per pool that are reported.
 pub(crate) const REPORTED_TENANTS_MAX: usize = 10;
@@ -125,6 +126,14 @@ pub struct Member {
     pub(crate) stream_ids: StreamIds,
     /// Paces the eviction of idle producers.
     pub(crate) eviction: Eviction,
+    /// The turns for validating appends.
+    pub(crate) append_turns: Turns,
+    /// The turns for decrypting, decompressing and cutting batches for readers.
+    pub(crate) read_turns: Turns,
+    /// The turns for building responses that are large or need the disk.
+    pub(crate) bulk_turns: Turns,
+    /// The turns for the short steps of reads, watches and lists.
+    pub(crate) step_turns: Turns,
     /// The token that is cancelled on shutdown, which closes streaming calls.
     pub shutdown: CancellationToken,
 }
@@ -278,7 +287,7 @@ impl Member {
     }
 
     /// Returns for each pool the [`REPORTED_TENANTS_MAX`] tenants that are closest to their limits.
-    pub(crate) fn fullest_shares(&self) -> Vec<(Pool, Tenant, Share)> {
+    pub fn fullest_shares(&self) -> Vec<(Pool, Tenant, Share)> {
         let mut shares = self.memory.clients.shares();
         shares.extend(self.admission.shares(self.usage()));
         let state = self.view.read(|state, _| state.clone());

@@ -4,8 +4,9 @@
 //!
 //! | share | contents | enforced by |
 //! | --- | --- | --- |
-//! | calls | connections, sessions, partial and held-back requests | [`ClientMemory`] |
-//! | reads | open `Read` and `Watch` calls, and chunks read for them | [`ClientMemory`] |
+//! | calls | connections of producers, sessions, unprocessed requests | [`ClientMemory`] |
+//! | attachments | `Attach` calls, their connections and leases | [`ClientMemory`] |
+//! | reads | `Read` and `Watch` calls, their connections and chunks | [`ClientMemory`] |
 //! | responses | responses that clients have not consumed | [`ClientMemory`] |
 //! | in flight | unacknowledged appends | [`Admission`](crate::log::admission::Admission) |
 //! | cache | log entries cached for readers | the write-ahead log |
@@ -15,18 +16,19 @@
 //! | | references to chunks and index pages | the compactor, which moves chunks into pages |
 //! | pages | index pages cached for readers | the cache |
 //!
-//! A checkpoint is written in small pieces, and needs no share. A follower uploads nothing, so it
-//! installs a snapshot in the share for uploads, which is twice that for State.
+//! A checkpoint is written in small pieces, and needs no share. A follower uploads nothing and has
+//! no attachments, so it installs a snapshot in those two shares, which are twice that for State.
 //!
 //! Tenants divide the shares that they can fill by [one rule](crate::pool).
 //!
 //! The remainder is left for the program itself and for allocator overhead.
 
 mod clients;
+mod running_pods;
 
 use std::sync::Arc;
 
-use pyramid_runtime::{cgroup, net};
+use pyramid_runtime::{cgroup, open_files};
 use pyramid_state::{State, Tenant};
 
 pub use self::clients::{ClientMemory, MemoryAccount, MemoryReservation};
@@ -38,6 +40,15 @@ pub const MEMORY_BYTES_MIN: u64 = 192 << 20;
 /// The memory that does not depend on the limit: code, threads, Raft, WAL block buffers, and up to
 /// 8 MiB for conditions on keys.
 const BASE_BYTES: u64 = 64 << 20;
+
+/// The memory of a connection, mostly TLS and HTTP/2 buffers.
+const CONNECTION_BYTES: usize = 40 << 10;
+
+/// This fraction of the file descriptors for clients is left for handshakes and refusals.
+const SPARE_DESCRIPTORS_DIVISOR: usize = 8;
+
+/// Uploads get a quarter of the memory up to this size, and an eighth if that is more.
+const UPLOADS_BYTES_PREFERRED: u64 = 128 << 20;
 
 /// The maximum size of the entry cache. Older entries are read from the segments, which the page
 /// cache usually holds. A larger cache would keep the same bytes in memory twice.
@@ -67,9 +78,13 @@ const STATE_CHUNKS_PERCENT: u64 = 5;
 /// The division of a Writer's memory limit, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryShares {
-    /// The share for connections, sessions and unprocessed requests.
+    /// The number of connections that the next three shares can hold.
+    pub connections: usize,
+    /// The share for the connections of producers, their sessions and unprocessed requests.
     pub calls: u64,
-    /// The share for open `Read` and `Watch` calls, and the chunks that are read for them.
+    /// The share for `Attach` calls, their connections, leases and reports.
+    pub attachments: u64,
+    /// The share for `Read` and `Watch` calls, their connections, and the chunks that they read.
     pub reads: u64,
     /// The share for responses that clients have not consumed.
     pub responses: u64,
@@ -95,18 +110,24 @@ impl MemoryShares {
     pub fn of(memory_bytes: u64) -> Self {
         let shared = memory_bytes.saturating_sub(BASE_BYTES);
         let in_flight = (shared / 16).min(IN_FLIGHT_BYTES_MAX);
-        let cache = (shared / 8).min(CACHE_BYTES_MAX);
+        let cache = (shared / 16).min(CACHE_BYTES_MAX);
+        let uploads = UPLOADS_BYTES_PREFERRED.clamp(shared / 8, shared / 4);
+        // Clients get what the other shares leave.
+        let clients = shared / 128 * 95 - in_flight - cache - uploads;
+        let calls = shared / 32 * 5;
+        // Attachments fill first, so that every attached Pod can also read and append.
+        let attachments = (shared / 64 * 11).min(clients - calls - shared / 8);
         Self {
-            calls: shared / 16 * 3,
-            // Reads and pages get an eighth, plus whatever the two caps leave unused. Large Writers usually
-            // serve many pushers.
-            reads: shared / 16 * 5 - in_flight - cache - shared / 128,
+            connections: amount(clients) / CONNECTION_BYTES,
+            calls,
+            attachments,
+            reads: clients - calls - attachments,
             pages: shared / 128,
             responses: shared / 16,
             in_flight,
             cache,
             live_index: shared / 32,
-            uploads: shared / 4,
+            uploads,
             archive: shared / 32,
             state: (shared / 8).min(STATE_BYTES_MAX),
         }
@@ -141,7 +162,11 @@ impl Memory {
     #[must_use]
     pub fn new(shares: MemoryShares, quotas: Quotas) -> Self {
         let quotas = Arc::new(quotas);
-        let clients = ClientMemory::new(&shares, net::connections_max(), Arc::clone(&quotas));
+        let descriptors = open_files::client_descriptors();
+        let connections_max = shares
+            .connections
+            .min(descriptors - descriptors / SPARE_DESCRIPTORS_DIVISOR);
+        let clients = ClientMemory::new(&shares, connections_max, Arc::clone(&quotas));
         Self {
             shares,
             clients,
@@ -230,9 +255,13 @@ mod tests {
                 pages,
                 ..
             } = shares;
-            let of_clients = calls + reads + responses + in_flight + pages;
+            let of_clients = calls + shares.attachments + reads + responses + in_flight + pages;
             let all = BASE_BYTES + of_clients + cache + live_index + uploads + archive + state;
             assert!(all <= memory_bytes, "{all} of {memory_bytes}");
+            assert!(
+                uploads + shares.attachments >= 2 * state,
+                "a snapshot must fit"
+            );
         }
     }
 

@@ -39,9 +39,11 @@ const RATE_RESEND_WAIT_MS: u32 = 21_000;
 pub enum Pool {
     /// The number of open connections.
     Connections,
-    /// The memory of connections, sessions, unprocessed requests, attached pushers and their leases.
+    /// The memory of the connections of producers, their sessions and unprocessed requests.
     Calls,
-    /// The memory of open `Read` and `Watch` calls, and of the chunks that are read for them.
+    /// The memory of `Attach` calls, their connections, leases and reports.
+    Attachments,
+    /// The memory of `Read` and `Watch` calls, their connections, and the chunks that they read.
     Reads,
     /// The responses that clients have not consumed.
     Responses,
@@ -57,9 +59,10 @@ pub enum Pool {
 
 impl Pool {
     /// All pools.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Connections,
         Self::Calls,
+        Self::Attachments,
         Self::Reads,
         Self::Responses,
         Self::InFlight,
@@ -74,6 +77,7 @@ impl Pool {
         match self {
             Self::Connections => "connections",
             Self::Calls => "calls",
+            Self::Attachments => "attachments",
             Self::Reads => "reads",
             Self::Responses => "responses",
             Self::InFlight => "in_flight",
@@ -86,10 +90,12 @@ impl Pool {
     /// Returns the end of a refusal's message.
     fn advice(self) -> &'static str {
         match self {
-            Self::Connections => "; close unneeded connections",
-            Self::Calls | Self::Reads | Self::Responses => {
-                "; close unneeded calls and retry, or ask the Writer's administrator for a larger \
-                 share or more memory"
+            Self::Connections => {
+                "; run fewer Pods, or raise the Writer's open file limit (ulimit -Hn)"
+            }
+            Self::Calls | Self::Attachments | Self::Reads | Self::Responses => {
+                "; use fewer Pods or calls, or raise the Writer's memory limit \
+                 (spec.resources.limits.memory, or --max-memory-bytes) or the tenant's share"
             }
             Self::InFlight => "; retry, or use fewer sessions",
             Self::Metadata => {
@@ -109,13 +115,8 @@ impl Pool {
     fn retry_after_ms(self) -> u32 {
         match self {
             Self::InFlight => 50,
-            Self::Metadata => 5_000,
-            Self::Connections
-            | Self::Calls
-            | Self::Reads
-            | Self::Responses
-            | Self::Wal
-            | Self::Rate => 1_000,
+            Self::Connections | Self::Attachments | Self::Metadata => 5_000,
+            Self::Calls | Self::Reads | Self::Responses | Self::Wal | Self::Rate => 1_000,
         }
     }
 }

@@ -36,6 +36,7 @@ mod history;
 mod limit;
 mod listing;
 mod outlines;
+mod planted;
 mod rebuild;
 mod replay;
 mod report;
@@ -182,6 +183,15 @@ impl Recovery {
             epoch_floor: options.declared_epoch.unwrap_or(0),
         };
         let history = read_history(&scanner, options).await?;
+        let owners = &history.owners;
+        // With the wrong key file, the search for a snapshot would list the whole bucket.
+        if !options.from_chunks && !owners.epochs().iter().any(|it| owners.has_objects(*it)) {
+            Box::pin(planted::check_keys(
+                &scanner.chunks,
+                &owners.unauthentic_objects,
+            ))
+            .await?;
+        }
         let survey = survey(&scanner, &fencer, options, only, &history, None).await?;
         if history.owners.is_file_lost(history.epoch) && !options.take_over {
             return Err(Error::NoOwnerFile {
@@ -427,7 +437,7 @@ async fn survey(
         match found {
             Ok((replay, mut report)) if is_last || report.losses.iter().all(is_requested) => {
                 report.epoch = replay.state().epoch();
-                let doubt = question_history(scanner, history, replay.state(), report.newest_ms);
+                let doubt = question_history(scanner, history, replay.state());
                 let doubt = Box::pin(doubt).await?;
                 report.losses.splice(..0, doubt);
                 if only.is_none() {
@@ -450,18 +460,17 @@ async fn survey(
     }
 }
 
-/// Returns why the applications may have used another history than the one that ends at `end_ms`.
+/// Returns why the applications may have used another history than that of `state`.
 async fn question_history(
     scanner: &BucketScanner,
     history: &History,
     state: &State,
-    end_ms: u64,
 ) -> Result<Option<Loss>, Error> {
     if history.is_settled {
         return Ok(history.abandoned_successor());
     }
     let epoch = history.epoch;
-    let ancestor = replay::continued_ancestor(scanner, state, end_ms).await?;
+    let ancestor = replay::continued_ancestor(scanner, state).await?;
     Ok(ancestor.map(|ancestor| Loss::ContinuedAncestor { ancestor, epoch }))
 }
 

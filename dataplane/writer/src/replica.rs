@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use pyramid_protocol::compression;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_runtime::net::{Accept, Connect, TcpAccept, TcpConnect};
+use pyramid_runtime::net::{Accept, Connect, Dialer, SystemNetwork, TcpAccept};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
 use pyramid_storage::ObjectStore;
@@ -41,7 +41,7 @@ use pyramid_tls::Tls;
 use pyramid_wal as wal;
 use pyramid_wal::disk::{Disk, RealDisk};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -232,7 +232,7 @@ async fn serve(
             biased;
             () = shutdown.cancelled() => break Ok(()),
             error = wait_for_failure(lifecycle.running.as_mut()) => break Err(error),
-            Some(served) = servers.join_next() => break server_exited(served),
+            Some(served) = servers.join_next() => break served.map_err(Error::ServerPanic),
             () = refuse_peers(&lifecycle.parts), if is_empty => {}
             () = Box::pin(prefix::refresh(&lifecycle.parts, &lifecycle.found)), if is_empty => {}
             Some(call) = bootstrap_calls.recv() => {
@@ -280,11 +280,6 @@ fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
     })
 }
 
-/// Converts the exit of a server, which happens before shutdown only if its port has failed.
-fn server_exited(served: Result<Result<(), ports::Error>, JoinError>) -> Result<(), Error> {
-    served.map_err(Error::ServerPanic)?.map_err(Error::Serve)
-}
-
 /// Reloads the certificate on changes until `shutdown`.
 fn watch_certificate(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()> {
     let mut watches = JoinSet::new();
@@ -296,7 +291,7 @@ fn watch_certificate(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<
 }
 
 /// Waits up to [`STOP_TIMEOUT`] for open calls to finish.
-async fn drain_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
+async fn drain_connections(servers: &mut JoinSet<()>) {
     let drained = async { while servers.join_next().await.is_some() {} };
     if timeout(STOP_TIMEOUT, drained).await.is_err() {
         tracing::info!("some connections did not close in time");
@@ -454,13 +449,13 @@ async fn raft_port(
     address: SocketAddr,
     tls: Option<&Tls>,
 ) -> Result<(RaftPort, SocketAddr), Error> {
-    let (accept, address) = bind("--raft-listen", address, tls, TcpAccept::for_probes).await?;
+    let configure = |accept: TcpAccept| accept.for_probes().for_other_runtime();
+    let (accept, address) = bind("--raft-listen", address, tls, configure).await?;
+    // Unlike a client, a replica keeps resolving a silent peer without a backoff.
+    let dialer = Arc::new(Dialer::new(Arc::new(SystemNetwork)));
     let connect: Arc<dyn Connect> = match tls {
-        Some(tls) => Arc::new(
-            tls.connect(Arc::new(TcpConnect))
-                .expecting(tls.identity().clone()),
-        ),
-        None => Arc::new(TcpConnect),
+        Some(tls) => Arc::new(tls.connect(dialer).expecting(tls.identity().clone())),
+        None => dialer,
     };
     let identity = tls.map(|tls| tls.identity().clone());
     Ok((

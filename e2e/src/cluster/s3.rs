@@ -124,6 +124,21 @@ impl S3<'_> {
 
     /// Opens the bucket from the host.
     pub async fn open(&self) -> anyhow::Result<Arc<dyn ObjectStore>> {
+        self.open_bucket(BUCKET).await
+    }
+
+    /// Creates another bucket, and opens it from the host.
+    pub async fn create_bucket(&self, name: &str) -> anyhow::Result<Arc<dyn ObjectStore>> {
+        let request = Request::new(Method::PUT, format!("/{name}"));
+        let (status, body) = request.send(self.address(), &Credentials::admin()).await?;
+        ensure!(
+            status == StatusCode::OK,
+            "create bucket {name}: {status} {body:?}"
+        );
+        self.open_bucket(name).await
+    }
+
+    async fn open_bucket(&self, name: &str) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let credentials = self.layout.path("s3-credentials");
         Credentials::admin().write_files(&credentials)?;
         let options = StoreOptions {
@@ -133,7 +148,7 @@ impl S3<'_> {
             credentials_dir: Some(credentials),
         };
         Ok(Arc::new(
-            S3Store::open(&BucketSettings::s3(BUCKET, options)?).await?,
+            S3Store::open(&BucketSettings::s3(name, options)?).await?,
         ))
     }
 

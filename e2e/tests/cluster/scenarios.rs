@@ -1,4 +1,4 @@
-//! The table of all scenarios, and the tests that run them on six clusters.
+//! The table of all scenarios, and the tests that run them on seven clusters.
 //!
 //! A typical scenario creates its own namespace, appends numbered records, injects a fault, and
 //! then checks the application's table for lost, duplicated or reordered records.
@@ -237,6 +237,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
     }
     Recovery {
         recovery::writer_is_recovered_from_its_bucket,
+        recovery::writer_fails_over_to_a_lagging_bucket,
         regions::fifty_subscriptions_fail_over_and_back,
     }
 };

@@ -203,13 +203,21 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 90x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="good",pool="wal"}', values: 90x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="good",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="wal"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="wal"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 75x20}
       - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="good",pool="calls"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 76x20}
       - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="calls"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="good"}', values: 90x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="attachments"}', values: 76x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="attachments"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="reads"}', values: 76x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="reads"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="good"}', values: 75x20}
       - {series: 'pyramid_writer_tenant_max_connections{namespace="a",pod="leader",tenant="good"}', values: 100x20}
-      - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="bad"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="bad"}', values: 76x20}
       - {series: 'pyramid_writer_tenant_max_connections{namespace="a",pod="leader",tenant="bad"}', values: 100x20}
       - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 91x20}
       - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="follower",tenant="bad",pool="calls"}', values: 100x20}
@@ -219,7 +227,10 @@ tests:
       - alertname: PyramidTenantAtLimit
         eval_time: 5m
         exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: wal}
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: calls}
+          - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: attachments}
+          - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: reads}
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: connections}
   - interval: 1m
     input_series:

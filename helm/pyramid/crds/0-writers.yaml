@@ -1374,8 +1374,8 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Writer. Known types are Ready, Degraded,
-                  Progressing, StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, Drained,
-                  Paused, Deleting and Stalled.
+                  Progressing, StorageReady, ObjectStoreReady, ReplicasSpread, KeyBackedUp, NearPodLimit,
+                  Drained, Paused, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -1638,7 +1638,7 @@ spec:
               tenants:
                 description: >-
                   The namespaces that use about half of their share of the connections, calls,
-                  reads, metadata or WAL, or more. Empty without a leader.
+                  attachments, reads, metadata or WAL, or more. Empty without a leader.
                 items:
                   description: How much of its share of one pool a namespace uses.
                   properties:
@@ -1646,7 +1646,7 @@ spec:
                       description: The namespace.
                       type: string
                     pool:
-                      description: "The pool: connections, calls, reads or metadata."
+                      description: "The pool: connections, calls, attachments, reads, metadata or wal."
                       type: string
                     usedPercent:
                       description: The part of the share that is in use, to within 10 percentage points.

@@ -159,14 +159,15 @@ spec:
             runbook_url: {{ $runbooks }}#pyramidwritermetadatafilling
         - alert: PyramidTenantAtLimit
           expr: >-
-            max by (namespace, pod, tenant, pool) (pyramid_writer_tenant_used_bytes / pyramid_writer_tenant_max_bytes
-            or label_replace(pyramid_writer_tenant_connections / pyramid_writer_tenant_max_connections, "pool", "connections", "", "")) > 0.9
+            max by (namespace, pod, tenant, pool) (pyramid_writer_tenant_used_bytes / pyramid_writer_tenant_max_bytes > 0.9
+            or pyramid_writer_tenant_used_bytes{pool=~"calls|attachments|reads"} / pyramid_writer_tenant_max_bytes > 0.75
+            or label_replace(pyramid_writer_tenant_connections / pyramid_writer_tenant_max_connections, "pool", "connections", "", "") > 0.75)
             unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: A tenant uses over 90% of its share of one of a Writer's pools.
+            summary: A tenant has almost used up its share of one of a Writer's pools.
             runbook_url: {{ $runbooks }}#pyramidtenantatlimit
         - alert: PyramidStreamHalted
           expr: sum by (namespace, pod, state) (pyramid_pusher_streams{state=~"HALTED.*"}) > 0

@@ -21,7 +21,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::Full;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::PostParams;
@@ -98,7 +98,9 @@ pub async fn serve(
         issuer,
         limit,
         requests,
-    });
+    })
+    // tonic allocates the length that a request announces.
+    .max_decoding_message_size(REQUEST_BYTES_MAX);
     let incoming = net::incoming_limited(accept, ConnectionAge::default(), CONNECTIONS_MAX);
     net::server()
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
@@ -423,7 +425,7 @@ async fn buffer_request(
     let (head, body) = request.into_parts();
     let reading = timeout(
         RECEIVE_TIMEOUT,
-        Limited::new(body, REQUEST_BYTES_MAX).collect(),
+        crate::request_body::read(body, REQUEST_BYTES_MAX),
     );
     let read = tokio::select! {
         biased;
@@ -431,7 +433,7 @@ async fn buffer_request(
         read = reading => read,
     };
     match read {
-        Ok(Ok(body)) => Ok(Request::from_parts(head, Body::new(body))),
+        Ok(Ok(body)) => Ok(Request::from_parts(head, Body::new(Full::new(body)))),
         Ok(Err(_)) | Err(_) => Err(Error::Incomplete),
     }
 }

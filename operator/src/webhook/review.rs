@@ -17,7 +17,7 @@ use axum::http::header::RETRY_AFTER;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use http_body_util::LengthLimitError;
 use json_patch::Patch;
 use k8s_openapi::ByteString;
 use pyramid_runtime::fair_limit::FairLimit;
@@ -235,9 +235,9 @@ async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpReque
 }
 
 async fn read(body: Body) -> Result<Bytes, ReviewError> {
-    let read = timeout(BODY_TIMEOUT, Limited::new(body, BODY_LEN_MAX).collect()).await;
+    let read = timeout(BODY_TIMEOUT, crate::request_body::read(body, BODY_LEN_MAX)).await;
     match read.map_err(|_elapsed| ReviewError::Timeout)? {
-        Ok(read) => Ok(read.to_bytes()),
+        Ok(read) => Ok(read),
         Err(error) if error.is::<LengthLimitError>() => Err(ReviewError::TooLong),
         Err(error) => Err(ReviewError::Body(error)),
     }

@@ -17,6 +17,7 @@ mod examples;
 mod issuer;
 mod lease;
 mod program;
+mod renewal;
 mod scale;
 mod silence;
 mod test_env;

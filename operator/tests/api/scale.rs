@@ -67,7 +67,7 @@ const OF_STREAMS: &[(&str, &str)] = &[("controller", "stream")];
     clippy::disallowed_methods,
     reason = "tests are configured through the environment"
 )]
-fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 

@@ -18,6 +18,7 @@ pub(crate) const REASON_BYTES_MAX: usize = 700;
 /// Truncates an error text from the application, which is reported and logged repeatedly.
 pub(crate) fn truncate_reason(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
+    text.shrink_to_fit();
     text
 }
 

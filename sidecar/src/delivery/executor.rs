@@ -208,7 +208,7 @@ impl Executor {
         let deadline = Instant::now() + ARCHIVE_WAIT_MAX;
         let mut backoff = ARCHIVE_BACKOFF;
         while Instant::now() < deadline {
-            sleep(backoff.next_delay()).await;
+            sleep(backoff.next_jittered(client.entropy())).await;
             let stream = goal.stream.clone();
             let outcome = match client.get_stream(pb::GetStreamRequest { stream }).await {
                 Ok(stream) => goal.outcome(&stream),

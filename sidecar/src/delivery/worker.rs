@@ -196,9 +196,10 @@ impl StreamWorker {
         Inputs {
             now: Instant::now(),
             entropy: reads.client.entropy(),
+            // The lease is read first, so that the settings that arrived with it are never missed.
+            has_lease: self.lease.borrow().is_held(),
             settings: Arc::clone(&self.settings.borrow()),
             signals: self.signals.sample(),
-            has_lease: self.lease.borrow().is_held(),
             has_retry_slot: self.executor.has_retry_slot(),
             open_gate: self.group.open_gate(),
             is_memory_contended: reads.budget.is_contended(),

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, FuturesOrdered};
 use prost::Message as _;
 use pyramid_client::append;
-use pyramid_protocol::append_request::validate_encoded;
+use pyramid_protocol::bounds::APPEND_REQUEST;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_runtime::Reservation;
@@ -214,13 +214,13 @@ struct RequestStream {
     stream: String,
 }
 
-/// Returns the stream of a request, and the request unless it has an unknown field or an invalid
+/// Returns the stream of a request, and the request unless it exceeds its bounds or has an invalid
 /// cursor.
 fn decode(
     message: Bytes,
 ) -> Result<(String, Result<pb::AppendRequest, Refusal>), prost::DecodeError> {
     let RequestStream { stream } = RequestStream::decode(message.clone())?;
-    if let Err(refusal) = validate_encoded(&message) {
+    if let Err(refusal) = APPEND_REQUEST.check(&message) {
         return Ok((stream, Err(refusal)));
     }
     let request = pb::AppendRequest::decode(message)?;

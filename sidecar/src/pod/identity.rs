@@ -92,7 +92,8 @@ impl CertificateManager {
                             message,
                             retry_after,
                         }) => {
-                            wait = backoff.next_jittered(&*self.entropy).max(retry_after);
+                            // Without jitter, the refused Pods would all return together.
+                            wait = retry_after + backoff.next_jittered(&*self.entropy);
                             if last_error != message {
                                 tracing::warn!(
                                     "failed to obtain a certificate, retrying: {message}"

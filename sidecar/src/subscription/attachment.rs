@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use pyramid_client::Client;
 use pyramid_client::retry::Retry;
+use pyramid_protocol::assignment::REPORT_TEXT_BYTES_MAX;
+use pyramid_protocol::limits::NAME_BYTES_MAX;
 use pyramid_protocol::pb::v1::attach_request::Message as Request;
 use pyramid_protocol::pb::v1::attach_response::Message as Response;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::Backoff;
+use pyramid_runtime::text::truncate;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,10 +21,11 @@ use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::settings::ReceivedAssignment;
 use crate::metrics::Metrics;
 use crate::status::StatusBoard;
+use crate::subscription::report_filter::ReportFilter;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-/// The time the Writer has to send the first assignment.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time the Writer has to send the first assignment. A new leader attaches all Pods at once.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between full reports. They are sent even if nothing has changed and there are no
 /// streams, so that the Writer can tell a silent pusher from an idle one.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,12 +61,13 @@ impl AttachmentTask {
     /// Attaches and reattaches until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut retry = Retry::new(RETRY_BACKOFF);
+        let mut filter = ReportFilter::default();
         let mut last_error = String::new();
         loop {
             let writer = self.client.writer();
             let end = tokio::select! {
                 biased;
-                end = self.attach(writer.grpc_client(), &mut retry, &stop) => end,
+                end = self.attach(writer.grpc_client(), &mut retry, &mut filter, &stop) => end,
                 refusal = writer.wait_until_unresponsive() => AttachOutcome::Refused(refusal),
             };
             let refusal = match end {
@@ -75,6 +80,11 @@ impl AttachmentTask {
             };
             let refusal = retry.final_error(refusal);
             self.metrics.attach_failures.inc();
+            let is_at_limit = refusal.reason() == Reason::ResourceExhausted;
+            self.board.set_limit_error(
+                &self.subscription,
+                is_at_limit.then(|| refusal.message.clone()),
+            );
             if matches!(refusal.reason(), Reason::NotFound | Reason::Denied) {
                 // The subscription was deleted, or this pod has lost its permission.
                 self.publish_assignment(pb::Assignment::default());
@@ -109,16 +119,19 @@ impl AttachmentTask {
         &self,
         mut calls: pb::writer_client::WriterClient<tonic::transport::Channel>,
         retry: &mut Retry,
+        filter: &mut ReportFilter,
         stop: &CancellationToken,
     ) -> AttachOutcome {
         let (requests, outgoing) = mpsc::channel(REQUESTS_LEN_MAX);
         let hello = pb::AttachHello {
             subscription: self.subscription.to_string(),
-            pod: self.pod.clone(),
+            pod: truncate(&self.pod, NAME_BYTES_MAX).to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             leases: self.lease_claims(),
         };
-        send(&requests, Request::Hello(hello));
+        let message = Some(Request::Hello(hello));
+        // The channel is empty and open.
+        requests.try_send(pb::AttachRequest { message }).ok();
         let mut changes = self.board.changes();
         let opening = async {
             let mut messages = calls
@@ -138,7 +151,7 @@ impl AttachmentTask {
             Ok(Err(status)) => return AttachOutcome::Refused(Refusal::from_status(&status)),
             Err(_elapsed) => return AttachOutcome::Refused(connection_lost("request timed out")),
         };
-        if let Err(refusal) = self.handle_message(first) {
+        if let Err(refusal) = self.handle_message(first, filter) {
             return AttachOutcome::Refused(refusal);
         }
         retry.reset();
@@ -151,28 +164,30 @@ impl AttachmentTask {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {
-                    self.report(&requests, 0);
+                    self.report(&requests, filter, 0);
                     drop(requests);
                     detach(&mut messages).await;
                     return AttachOutcome::Stopped;
                 }
                 message = messages.message() => {
                     let message = message.map_err(|status| Refusal::from_status(&status));
-                    if let Err(refusal) = message.and_then(|message| self.handle_message(message)) {
-                        return AttachOutcome::Refused(refusal);
+                    match message.and_then(|message| self.handle_message(message, filter)) {
+                        Ok(true) => reported = 0,
+                        Ok(false) => {}
+                        Err(refusal) => return AttachOutcome::Refused(refusal),
                     }
                     // Report even if the streams are idle. The Writer renews leases based on the
                     // pusher's last message, and grants none to a standby that does not report.
                     if self.is_exclusive() {
-                        reported = self.report(&requests, reported).unwrap_or(0);
+                        reported = self.report(&requests, filter, reported).unwrap_or(0);
                         report_at = Instant::now() + REPORT_INTERVAL_MIN;
                     }
                 }
-                _ = full_reports.tick() => reported = self.report(&requests, 0).unwrap_or(0),
+                _ = full_reports.tick() => reported = self.report(&requests, filter, 0).unwrap_or(0),
                 // A delayed report loses no change, because the next one includes everything after
                 // `version`.
                 () = self.wait_for_change(&mut changes, report_at) => {
-                    reported = self.report(&requests, reported).unwrap_or(0);
+                    reported = self.report(&requests, filter, reported).unwrap_or(0);
                     report_at = Instant::now() + REPORT_INTERVAL_MIN;
                 }
             }
@@ -231,34 +246,67 @@ impl AttachmentTask {
             .is_some_and(|one| one.assignment.mode() == pb::DeliveryMode::Exclusive)
     }
 
-    /// Handles a message from the Writer.
-    fn handle_message(&self, message: Option<pb::AttachResponse>) -> Result<(), Refusal> {
-        match message
-            .ok_or_else(|| connection_lost("the Writer closed the subscription's connection"))?
-            .message
-        {
-            Some(Response::Assignment(assignment)) => {
-                self.publish_assignment(assignment);
-                Ok(())
+    /// Handles a message from the Writer. Returns whether the next report must be a full one.
+    fn handle_message(
+        &self,
+        message: Option<pb::AttachResponse>,
+        filter: &mut ReportFilter,
+    ) -> Result<bool, Refusal> {
+        let message = message
+            .ok_or_else(|| connection_lost("the Writer closed the subscription's connection"))?;
+        let assignment = match message.message {
+            Some(Response::Assignment(mut assignment)) => {
+                assignment.fill_shards();
+                Some(assignment)
             }
-            Some(Response::Refused(refusal)) => Err(refusal),
+            Some(Response::Leases(leases)) => self.with_leases(leases),
+            Some(Response::Refused(refusal)) => return Err(refusal),
             // A newer Writer may send other messages. Each assignment is complete without them.
-            None => Ok(()),
+            None => None,
+        };
+        let Some(assignment) = assignment else {
+            return Ok(false);
+        };
+        let needs_full_report = filter.follow(&assignment);
+        self.publish_assignment(assignment);
+        Ok(needs_full_report)
+    }
+
+    /// Returns the last assignment with these leases, or `None` if the pusher continues to stand by.
+    fn with_leases(&self, leases: pb::Leases) -> Option<pb::Assignment> {
+        let received = self.assignment.borrow();
+        let last = &received.as_ref()?.assignment;
+        if leases.streams.is_empty() && !last.streams.iter().any(|it| it.leased) {
+            return None;
         }
+        let mut assignment = last.clone();
+        assignment.set_leases(leases);
+        Some(assignment)
     }
 
     /// Reports the changes after `version` and returns the new version, or `None` if the send
     /// buffer is full.
-    fn report(&self, requests: &mpsc::Sender<pb::AttachRequest>, version: u64) -> Option<u64> {
-        let (streams, version) = self.board.reports(&self.subscription, version);
-        let health = self.application_health.health().into();
-        let append_error = self.board.appends().error().unwrap_or_default();
-        let report = pb::AttachReport {
+    fn report(
+        &self,
+        requests: &mpsc::Sender<pb::AttachRequest>,
+        filter: &mut ReportFilter,
+        version: u64,
+    ) -> Option<u64> {
+        let permit = requests.try_reserve().ok()?;
+        let (mut streams, version) = self.board.reports(&self.subscription, version);
+        streams.retain(|report| filter.admit(report));
+        let mut append_error = self.board.appends().error().unwrap_or_default();
+        let messages = streams.iter_mut().map(|report| &mut report.message);
+        for text in messages.chain([&mut append_error]) {
+            text.truncate(text.floor_char_boundary(REPORT_TEXT_BYTES_MAX));
+        }
+        let message = Some(Request::Report(pb::AttachReport {
             streams,
-            health,
+            health: self.application_health.health().into(),
             append_error,
-        };
-        send(requests, Request::Report(report)).then_some(version)
+        }));
+        permit.send(pb::AttachRequest { message });
+        Some(version)
     }
 }
 
@@ -267,14 +315,6 @@ async fn detach(messages: &mut tonic::Streaming<pb::AttachResponse>) {
     let ended = async { while let Ok(Some(_)) = messages.message().await {} };
     // An unreachable Writer lets the leases expire instead.
     drop(timeout(DETACH_TIMEOUT, ended).await);
-}
-
-fn send(requests: &mpsc::Sender<pb::AttachRequest>, message: Request) -> bool {
-    requests
-        .try_send(pb::AttachRequest {
-            message: Some(message),
-        })
-        .is_ok()
 }
 
 fn connection_lost(message: &str) -> Refusal {

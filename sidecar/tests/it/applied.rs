@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use pyramid_client::fake_writer::FakeWriter;
 use pyramid_protocol::ShardCount;
+use pyramid_protocol::assignment::STANDBY_REPORTS_MAX;
 use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason, Refusal};
 use tokio::time::{Instant, sleep};
@@ -31,7 +32,10 @@ async fn start(shards: u32, leased: &[&str]) -> (FakeWriter, FakeApplication, Te
     let last = if shards == 1 {
         "a".to_owned()
     } else {
-        format!("a#{}/{shards}", shards - 1)
+        format!(
+            "a#{}/{shards}",
+            STANDBY_REPORTS_MAX.min(shards as usize) - 1
+        )
     };
     wait_for_state(&writer, &last, PushState::Standby).await;
     (writer, application, pusher)

@@ -122,6 +122,21 @@ async fn refusal_is_neither_resent_nor_passed_on() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn pod_beyond_the_limit_backs_off_and_returns_429() {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let full = refusal(Reason::ResourceExhausted).with_retry_after_ms(5_000);
+    writer.change(|state| state.refuse_sessions = vec![full.clone(); 100].into());
+    let pusher = TestPusher::start_with(&writer, config(&writer, &[])).await;
+    let (status, text) = exchange(&pusher, &post("a", "", "x")).await;
+    assert_eq!(
+        (status, text.contains(&full.message)),
+        (429, true),
+        "{text}"
+    );
+    assert_eq!(calls(&writer).await.0, 6);
+}
+
 /// By default, HTTP/2 closes a connection after late frames for 1,024 dropped calls.
 #[tokio::test(start_paused = true)]
 async fn many_refusals_do_not_fail_an_append_in_flight() {

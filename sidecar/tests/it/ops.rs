@@ -124,6 +124,20 @@ async fn unattached_pusher_is_only_ready_in_local_mode() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pod_beyond_the_limit_shows_the_refusal() {
+    let writer = writer_with_stream().await;
+    let full = Refusal::new(Reason::ResourceExhausted, "raise the memory limit");
+    writer.change(|state| state.refuse_calls = Some(full));
+    let application = FakeApplication::start().await;
+    let pusher = start(Readiness::Connected, &writer, &application).await;
+    let text = "no: 1 of 1 subscriptions are not attached: raise the memory limit\n";
+    wait_for_response(&pusher, "/readyz", (503, text)).await;
+    writer.change(|state| state.refuse_calls = None);
+    wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
+    pusher.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn connected_mode_ignores_an_unreachable_application() {
     let writer = writer_with_stream().await;
     let mut application = FakeApplication::start().await;

@@ -28,7 +28,7 @@ const POOL_ADVICE = {
   wal: "Its appends are refused until more records are shipped. Check the object store, or have it send less.",
   in_flight: "Its appends are refused. Have it use fewer sessions, or raise its share or the Writer's memory.",
 };
-const CALLS_ADVICE = "Its new connections and calls are refused. Have it close unneeded ones, or raise its share or the Writer's memory.";
+const CALLS_ADVICE = "Its calls are refused, and its new Pods already from 90%. Raise its share or the Writer's memory.";
 
 const isFailing = (row) => /^(HALTED|RETRYING)/.test(row.state);
 const hasBadRecord = (row) => row.state === "HALTED_REJECTED" || row.record_fails;

@@ -27,7 +27,7 @@ const STATUS_DELAY_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NO_LEADER: &str = "the Writer has no leader; see `pyramid replica list`";
 /// The type, status and title of the conditions that can need attention while a Writer is ready.
-const WARNINGS: [(&str, &str, &str); 7] = [
+const WARNINGS: [(&str, &str, &str); 8] = [
     (types::STALLED, "True", "The Writer is stalled"),
     (types::KEY_BACKED_UP, "False", "The key is not backed up"),
     (types::STORAGE_READY, "False", "A volume needs attention"),
@@ -35,6 +35,11 @@ const WARNINGS: [(&str, &str, &str); 7] = [
         types::REPLICAS_SPREAD,
         "False",
         "The replicas are not spread",
+    ),
+    (
+        types::NEAR_POD_LIMIT,
+        "True",
+        "The Writer is near its limit of Pods",
     ),
     (types::DRAINED, "False", "The drain has not finished"),
     (types::PAUSED, "True", "The Writer is paused"),
@@ -49,7 +54,8 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
         let status = writer.status.clone().unwrap_or_default();
-        let notes = problems(&status);
+        let mut notes = problems(&status);
+        notes.extend(find(&status.conditions, types::NEAR_POD_LIMIT).map(format_condition));
         ensure!(
             !status.members.is_empty(),
             "Writer {} has no members yet; {}",

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use nix::sys::signal::Signal;
+use pyramid_storage::object_names::ArchiveName;
+use pyramid_storage::{Keks, NameKeys, ObjectNames};
 
 use crate::cursors::{assert_fails, cursors, stream};
 use crate::harness::{CommandOutput, DevProcess, path_str, run, shell};
@@ -431,9 +433,19 @@ fn damaged_archive_fails_the_dry_run_and_the_recovery() {
     let dev = stopped_dev();
     delete_log(&dev.data_dir());
     let name = dev.objects("pya").pop().unwrap();
-    let directory = name.parent().unwrap();
-    let later = format!("{:016}-{:020}-{:020}-{:020}-{:016x}.pya", 0, 900, 900, 1, 1);
-    std::fs::write(directory.join(later), "damaged").unwrap();
+    let root = name.ancestors().nth(2).unwrap();
+    let cluster_id = root.file_name().unwrap().to_str().unwrap().parse().unwrap();
+    let keks = Keks::load(&dev.data_dir().join("kek")).unwrap();
+    let later = ArchiveName {
+        epoch: 0,
+        first: 900,
+        last: 900,
+        term: 1,
+        r: 0,
+    };
+    let later = NameKeys::new(&keks, cluster_id).sign_archive(later);
+    let later = ObjectNames::new("", cluster_id).unwrap().archive(&later);
+    std::fs::write(root.parent().unwrap().join(later.as_str()), "damaged").unwrap();
     let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
     let before = owner();
     for outcome in [dev.run(["recover", "--dry-run"]), dev.run(["recover"])] {

@@ -29,6 +29,7 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 const BATCHES_PER_MESSAGE: usize = 3;
 
 fn ensure_leader(state: &FakeWriterState) -> Result<(), Refusal> {
+    state.refuse_calls.clone().map_or(Ok(()), Err)?;
     match &state.leader {
         None => Ok(()),
         Some(address) => {
@@ -298,8 +299,11 @@ impl Writer for FakeWriterService {
         &self,
         _request: Request<pb::GetMembersRequest>,
     ) -> Result<Response<pb::GetMembersResponse>, Status> {
-        let state = self.0.lock();
+        let mut state = self.0.lock();
+        state.member_queries += 1;
+        state.refuse_calls.clone().map_or(Ok(()), Err)?;
         Ok(Response::new(pb::GetMembersResponse {
+            check_interval_ms: state.check_interval_ms,
             addresses: state.members.clone(),
             own_address: String::new(),
             leader: state.leader.is_none(),

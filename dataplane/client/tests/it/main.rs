@@ -11,6 +11,7 @@ mod abandoned_call;
 mod age;
 mod append;
 mod connection;
+mod load;
 mod members;
 mod producer;
 mod read;

@@ -11,12 +11,16 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::backoff::Backoff;
+use crate::environment::Entropy;
 use crate::net::{BoxIo, Connect};
 
 /// How long a connection waits for a lookup before it uses the name's last addresses.
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 /// How often a name is resolved again while its addresses do not respond.
 const RESOLVE_INTERVAL: Duration = Duration::from_millis(250);
+/// The same intervals for [`Dialer::with_backoff`].
+const RESOLVE_BACKOFF: Backoff = Backoff::new(RESOLVE_INTERVAL, Duration::from_secs(2));
 /// The maximum number of names whose addresses are remembered.
 const NAMES_MAX: usize = 4096;
 /// The timeout of the TCP handshake with one address. It is short because the peer's kernel
@@ -54,6 +58,8 @@ pub trait Network: Send + Sync + 'static {
 pub struct Dialer {
     network: Arc<dyn Network>,
     names: Arc<Mutex<BTreeMap<String, ResolvedName>>>,
+    /// The source of jitter, if lookups back off.
+    entropy: Option<Arc<dyn Entropy>>,
 }
 
 #[derive(Clone, Default)]
@@ -61,6 +67,8 @@ struct ResolvedName {
     addresses: Vec<SocketAddr>,
     /// Allows one lookup at a time, because each blocks a thread for as long as DNS is silent.
     lookup: Arc<tokio::sync::Mutex<()>>,
+    /// Paces the lookups of all connections to the name, until one of them succeeds.
+    backoff: Option<Backoff>,
 }
 
 impl Dialer {
@@ -70,6 +78,32 @@ impl Dialer {
         Self {
             network,
             names: Arc::default(),
+            entropy: None,
+        }
+    }
+
+    /// Resolves a silent name less and less often. Clients need this, because thousands of them lose
+    /// their leader at once. Replicas are few, and must find a restarted peer before a handover.
+    #[must_use]
+    pub fn with_backoff(self, entropy: Arc<dyn Entropy>) -> Self {
+        Self {
+            entropy: Some(entropy),
+            ..self
+        }
+    }
+
+    /// Returns the time until `name` is resolved again, and advances its backoff.
+    fn next_resolve_delay(&self, name: &str) -> Duration {
+        let Some(entropy) = &self.entropy else {
+            return RESOLVE_INTERVAL;
+        };
+        match self.names.lock().get_mut(name) {
+            Some(known) => known
+                .backoff
+                .get_or_insert(RESOLVE_BACKOFF)
+                .next_jittered(&**entropy),
+            // The name no longer exists, so the next connection looks for it.
+            None => ATTEMPT_TIMEOUT,
         }
     }
 
@@ -83,7 +117,10 @@ impl Dialer {
             return Ok(vec![address]);
         }
         let known = self.names.lock().get(name).cloned();
-        let Some(ResolvedName { addresses, lookup }) = known else {
+        let Some(ResolvedName {
+            addresses, lookup, ..
+        }) = known
+        else {
             return self.look_up(name).await;
         };
         let dialer = self.clone();
@@ -135,7 +172,7 @@ impl Dialer {
     /// Waits until `name` has an address besides the `tried` ones that accepts a connection.
     async fn open_moved(&self, name: &str, tried: &[SocketAddr]) -> BoxIo {
         loop {
-            sleep(RESOLVE_INTERVAL).await;
+            sleep(self.next_resolve_delay(name)).await;
             let mut addresses = self.resolve(name).await.unwrap_or_default();
             addresses.retain(|address| !tried.contains(address));
             if let Ok(io) = self.open_any(addresses).await {
@@ -150,11 +187,15 @@ impl Connect for Dialer {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         let resolved = self.resolve(address).await?;
         // The address of a deleted Pod drops packets, and its replacement gets another one.
-        tokio::select! {
+        let io = tokio::select! {
             biased;
-            result = self.open_any(resolved.clone()) => result,
-            io = self.open_moved(address, &resolved) => Ok(io),
+            result = self.open_any(resolved.clone()) => result?,
+            io = self.open_moved(address, &resolved) => io,
+        };
+        if let Some(known) = self.names.lock().get_mut(address) {
+            known.backoff = None;
         }
+        Ok(io)
     }
 }
 
@@ -226,6 +267,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::SeededEntropy;
 
     /// The behaviour of an address.
     #[derive(Clone, Copy)]
@@ -418,6 +460,24 @@ mod tests {
         };
         let (outcome, ()) = tokio::join!(connect_with(&dialer, &network, Resolves(GONE, 0)), moves);
         assert_eq!(outcome, (true, 750));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lookups_of_a_silent_name_back_off_until_it_responds() {
+        let (dialer, network) = new_dialer();
+        let dialer = dialer.with_backoff(Arc::new(SeededEntropy::new(1)));
+        let lookups_with = async |port| {
+            connect_with(&dialer, &network, Resolves(port, 0)).await;
+            std::mem::take(&mut *network.lookups.lock())
+        };
+        for _ in 0..2 {
+            // Without a backoff, each connection makes 12 lookups.
+            assert!((4..=6).contains(&lookups_with(GONE).await));
+            for _ in 0..5 {
+                assert!((2..=3).contains(&lookups_with(GONE).await));
+            }
+            assert_eq!(lookups_with(LIVE).await, 1);
+        }
     }
 
     #[tokio::test(start_paused = true)]

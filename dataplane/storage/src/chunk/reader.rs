@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::Threads;
 use tokio::{
-    sync::mpsc,
+    sync::{Semaphore, mpsc},
     task::{JoinHandle, JoinSet},
 };
 
@@ -80,6 +80,24 @@ pub struct ChunkReader {
     _task: JoinSet<()>,
 }
 
+/// Where the frames of a stored chunk are decrypted.
+#[derive(Debug)]
+pub struct FrameThreads {
+    /// The threading mode.
+    pub threads: Threads,
+    /// If set, each frame holds a permit while it occupies a thread.
+    pub turns: Option<Arc<Semaphore>>,
+}
+
+impl From<Threads> for FrameThreads {
+    fn from(threads: Threads) -> Self {
+        Self {
+            threads,
+            turns: None,
+        }
+    }
+}
+
 /// The source of a chunk's bytes.
 enum ChunkSource {
     Url {
@@ -93,6 +111,7 @@ enum ChunkSource {
         chunk: stored::ChunkRef,
         stream_key: StreamKey,
         threads: Threads,
+        turns: Option<Arc<Semaphore>>,
     },
 }
 
@@ -119,8 +138,9 @@ impl ChunkReader {
         chunk: stored::ChunkRef,
         stream_key: &StreamKey,
         start: StartPosition,
-        threads: Threads,
+        threads: impl Into<FrameThreads>,
     ) -> Self {
+        let FrameThreads { threads, turns } = threads.into();
         let names = names.clone();
         let stream_key = stream_key.clone();
         let source = ChunkSource::Store {
@@ -130,6 +150,7 @@ impl ChunkReader {
             chunk,
             stream_key,
             threads,
+            turns,
         };
         Self::spawn(source, start)
     }
@@ -241,7 +262,16 @@ async fn read(
             return Ok(());
         };
         let chunk = Arc::clone(&chunk);
-        let open = move || Ok(chunk.open_frame(frame, &ciphertext)?);
+        let turn = match source {
+            ChunkSource::Store {
+                turns: Some(turns), ..
+            } => Arc::clone(turns).acquire_owned().await.ok(),
+            ChunkSource::Store { .. } | ChunkSource::Url { .. } => None,
+        };
+        let open = move || {
+            let _turn = turn;
+            Ok(chunk.open_frame(frame, &ciphertext)?)
+        };
         slot.send(Ok(source.threads().spawn_blocking(open)));
     }
     Ok(())

@@ -224,6 +224,45 @@ async fn excess_handshake_evicts_the_oldest() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn burst_of_handshakes_waits_instead_of_evicting() {
+    let pki = TestPki::new();
+    let writer = pki.writer();
+    let (pipes, _serving) = greet_over_pipes(&writer);
+    let mut burst = Vec::new();
+    for _ in 0..HANDSHAKES_MAX + 32 {
+        burst.push(open_idle(&pipes).await);
+    }
+    sleep(Duration::from_millis(1)).await;
+    let connector = TlsConnector::from(Arc::new(pki.raw_client(Some(pki.client_cert()))));
+    let mut clients = JoinSet::new();
+    for io in burst {
+        let handshake = connector.connect(ServerName::try_from("localhost").unwrap(), io);
+        clients.spawn(async move { read_greeting(handshake.await?).await });
+    }
+    // Until the first handshake ends, the burst looks like idle connections.
+    let results = clients.join_all().await;
+    assert_eq!(results.iter().filter(|it| it.is_err()).count(), 1);
+    assert_eq!(refused(&writer), [(RefusalReason::Overloaded, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_flood_is_evicted_slowly_and_waits_at_most_2_s() {
+    // The length of the queue depends on this limit.
+    pyramid_runtime::open_files::raise_limit();
+    let pki = TestPki::new();
+    let writer = pki.writer();
+    let (pipes, _serving) = greet_over_pipes(&writer);
+    let mut flood = Vec::new();
+    for _ in 0..HANDSHAKES_MAX + 220 {
+        flood.push(open_idle(&pipes).await);
+    }
+    for (wait_ms, closed) in [(5, 1), (10, 2), (1_990, 201), (10, 220)] {
+        sleep(Duration::from_millis(wait_ms)).await;
+        assert_eq!(refused(&writer), [(RefusalReason::Overloaded, closed)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn completed_handshakes_release_their_slot() {
     let pki = TestPki::new();
     let writer = pki.writer();

@@ -901,6 +901,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     }
     for stream in &content.streams {
         let parsed: Result<StreamName, _> = stream.parse();
+        let stream = truncate(stream, QUOTED_BYTES_MAX);
         parsed.map_err(|error| bad_request(format!("stream {stream:?}: {error}")))?;
     }
     check_identities("service_accounts", &put.service_accounts)?;
@@ -977,6 +978,7 @@ enum PageStart<'a> {
 }
 
 fn invalid_page_token(after: &str) -> Refusal {
+    let after = truncate(after, QUOTED_BYTES_MAX);
     bad_request(format!(
         "invalid page token {after:?}; pass the `next` value of the previous page, or omit the \
          token"

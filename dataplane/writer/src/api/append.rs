@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use pyramid_protocol::append_request::validate_encoded;
-use pyramid_protocol::compression::Frame;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Position, Records, StreamId};
@@ -17,7 +15,7 @@ use pyramid_state::entry::{Append, Expectation, Producer};
 use pyramid_state::{
     AppendOutcome, AppendRefusal, State, Stream as StoredStream, Tenant, is_ended,
 };
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -26,19 +24,19 @@ use crate::api::cursors::{self, AppendCursor};
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
 use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
-use crate::log::appender::{AppendReply, AppendResult, AppenderFailure, Leadership, SessionStream};
+use crate::log::appender::{AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::Call;
 use crate::pool::Pool;
+use crate::turns::INLINE_BYTES_MAX;
 
-/// The maximum bytes in flight per session. A single larger append is accepted on its own.
-const SESSION_BYTES_MAX: usize = 16 << 20;
+/// The memory that a session needs for each stream, and for each request that is not admitted.
+const ITEM_BYTES: usize = 512;
 
-/// The same limit while the tenant is congested. The rest waits in the producers, so that its share
-/// suffices for many sessions.
-const CONGESTED_SESSION_BYTES_MAX: usize = 128 << 10;
+/// The number of such items that the reservation of the call covers.
+const PREPAID_ITEMS: usize = 4;
 
 /// The maximum number of appends in flight per session.
 const SESSION_APPENDS_MAX: usize = 4096;
@@ -57,10 +55,12 @@ const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 /// of permissions. Until then, its appends learn the reason.
 const UNAUTHORIZED_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Handling a request counts as validating this many bytes of records.
+const REQUEST_WORK_BYTES: usize = 256;
+
 /// One `Append` call. It reads requests and yields responses in request order, without a task of
-/// its own. It stops reading at [`SESSION_BYTES_MAX`] or [`SESSION_APPENDS_MAX`] in flight, or at
-/// [`CONGESTED_SESSION_BYTES_MAX`], and HTTP/2 flow control then blocks the producer. While the tenant
-/// exceeds its rate, it takes one append at a time, unless too many sessions of its connection do so.
+/// its own. It stops reading while its [window](crate::log::admission::Admission::window_bytes) is
+/// full, and HTTP/2 flow control then blocks the producer.
 ///
 /// After a refusal, no later append of the session is written to the same stream. Appends are only
 /// pipelined if the refusal of one implies the refusal of its successors. Otherwise (see
@@ -96,8 +96,10 @@ pub(super) struct Session {
     queued: VecDeque<QueuedAppend>,
     in_flight_bytes: usize,
     held_bytes: usize,
-    /// The slot that the session holds while its tenant's rate keeps it from reading.
-    pacing_slot: Option<OwnedSemaphorePermit>,
+    /// The work on the serving thread since the last turn, in plain bytes.
+    inline_bytes: usize,
+    /// A reservation for each item beyond [`PREPAID_ITEMS`].
+    item_memory: Vec<MemoryReservation>,
     streams: HashMap<String, StreamState>,
     /// The name hashes of the streams for which an append was refused before it reached the
     /// appender.
@@ -210,7 +212,8 @@ impl Session {
             queued: VecDeque::new(),
             in_flight_bytes: 0,
             held_bytes: 0,
-            pacing_slot: None,
+            inline_bytes: 0,
+            item_memory: Vec::new(),
             streams: HashMap::new(),
             broken_streams: HashSet::new(),
             hasher: RandomState::new(),
@@ -235,7 +238,9 @@ impl Session {
                 }
                 return Some(Ok(result));
             }
-            self.update_pacing();
+            if self.responses.is_empty() {
+                self.release_memory();
+            }
             let can_read = self.can_read();
             if self.responses.is_empty() && !can_read {
                 return self.final_status.take().map(Err);
@@ -243,19 +248,12 @@ impl Session {
             let may_be_revoked = can_read && self.queued.is_empty() && !self.tenant.is_local();
             tokio::select! {
                 biased;
-                result = oldest_result(&mut self.queued) => self.complete(result),
+                result = oldest_result(&mut self.queued) => self.complete(result).await,
                 // The appender completes in-flight appends and refuses the rest.
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
                 () = self.permission_check.due(), if may_be_revoked => self.close_if_unauthorized(),
-                read = self.requests.message(validate_encoded), if can_read => match read {
-                    Ok(Some((request, memory))) => {
-                        let number = self.returned_count + self.responses.len();
-                        self.responses.push_back(None);
-                        let arrived_at = Instant::now();
-                        let mut new = IncomingAppend { number, arrived_at, request, memory };
-                        self.in_flight_bytes += new.request.payload_len();
-                        self.submit(&mut new).unwrap_or_else(|refusal| self.refuse(&new, refusal));
-                    }
+                read = self.requests.message(), if can_read => match read {
+                    Ok(Some((request, memory))) => self.receive(request, memory).await,
                     Ok(None) => self.is_closing = true,
                     Err(status) => self.close_on_read_error(status),
                 }
@@ -263,29 +261,43 @@ impl Session {
         }
     }
 
-    /// Takes or frees the slot that lets the session wait for its tenant's rate. Without one it reads
-    /// on, because it would be [closed as stalled](super::stalls), and the rate's queue bounds it.
-    fn update_pacing(&mut self) {
-        if self.queued.is_empty() || !self.member.admission.is_rate_limited(&self.tenant) {
-            self.pacing_slot = None;
-        } else if self.pacing_slot.is_none() {
-            self.pacing_slot = self.account.pacing_slot();
-        }
-    }
-
     /// Returns whether the session may take another request.
     fn can_read(&self) -> bool {
-        let admission = &self.member.admission;
-        let tenant = &self.tenant;
         let charged_bytes = self.in_flight_bytes + self.queued.len() * APPEND_OVERHEAD_BYTES;
         !self.is_closing
             && self.responses.len() < SESSION_APPENDS_MAX
-            && self.in_flight_bytes < SESSION_BYTES_MAX
             && self.held_bytes < SESSION_HELD_BYTES_MAX
-            && self.pacing_slot.is_none()
-            && (charged_bytes < CONGESTED_SESSION_BYTES_MAX
-                || !admission.is_congested(tenant)
-                || admission.is_rate_limited(tenant))
+            && charged_bytes < self.member.admission.window_bytes(&self.tenant)
+    }
+
+    async fn receive(&mut self, request: pb::AppendRequest, memory: Option<MemoryReservation>) {
+        let items = self.streams.len() + self.responses.len() - self.queued.len();
+        if items >= PREPAID_ITEMS + self.item_memory.len() {
+            match self.account.reserve(Pool::Calls, ITEM_BYTES) {
+                Ok(reserved) => self.item_memory.push(reserved),
+                Err(exhausted) => return self.close_on_read_error(Refusal::from(exhausted).into()),
+            }
+        }
+        self.in_flight_bytes += request.payload_len();
+        let mut incoming = IncomingAppend {
+            number: self.returned_count + self.responses.len(),
+            arrived_at: Instant::now(),
+            request,
+            memory,
+        };
+        self.responses.push_back(None);
+        if let Err(refusal) = self.submit(&mut incoming).await {
+            self.refuse(&incoming, refusal);
+        }
+    }
+
+    /// Frees what earlier requests have needed, once all of them are answered.
+    fn release_memory(&mut self) {
+        let items = self.streams.len().saturating_sub(PREPAID_ITEMS);
+        self.item_memory.truncate(items);
+        self.item_memory.shrink_to(2 * items);
+        self.responses.shrink_to(PREPAID_ITEMS);
+        self.queued.shrink_to(PREPAID_ITEMS);
     }
 
     /// Frees the memory of a session that has named streams, and may append to none of them.
@@ -330,7 +342,7 @@ impl Session {
     }
 
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
-    fn complete(&mut self, result: AppendResult) {
+    async fn complete(&mut self, result: AppendResult) {
         let Some(queued) = self.queued.pop_front() else {
             return;
         };
@@ -379,8 +391,9 @@ impl Session {
             .and_then(StreamState::next_held)
         {
             self.held_bytes -= held.request.payload_len();
-            self.submit(&mut held)
-                .unwrap_or_else(|refusal| self.refuse(&held, refusal));
+            if let Err(refusal) = self.submit(&mut held).await {
+                self.refuse(&held, refusal);
+            }
         }
     }
 
@@ -402,9 +415,17 @@ impl Session {
         }
     }
 
-    /// Validates an append and passes it to the appender, or holds it back until earlier appends to
-    /// its stream complete. `incoming` is unchanged on error.
-    fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
+    /// Authorizes, admits and queues an append, or holds it back until earlier appends to its stream
+    /// complete. The request is unchanged on error.
+    async fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
+        // Small appends add up, and a tenant can have thousands of sessions.
+        if incoming.request.records_len() <= INLINE_BYTES_MAX {
+            self.inline_bytes += incoming.request.payload_len() + REQUEST_WORK_BYTES;
+            if self.inline_bytes > INLINE_BYTES_MAX {
+                self.inline_bytes = 0;
+                self.member.append_turns.pass(&self.tenant).await;
+            }
+        }
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
@@ -446,51 +467,49 @@ impl Session {
             }
         };
         state.check(member, caller, version, request)?;
-        let StreamState {
-            stream_id,
-            revision: stream_revision,
-            ..
-        } = *state;
+        let stream_id = state.stream_id;
         let cursor = AppendCursor::parse(request, caller, &self.account)?;
         let expectation = parse_expectation(request, stream_id)?;
         let producer = request.producer.map(parse_producer).transpose()?;
         member
             .view
             .read(|view, _| check_writable(view, caller, request, stream_id))?;
-        // A tiny frame can take milliseconds to decompress, so its tenant is charged first.
-        let is_compressed = Frame::parse(request.compressed_records.clone()).is_ok();
-        let admitted = is_compressed
-            .then(|| admit(member, &self.tenant, bytes))
-            .transpose()?;
-        let records = validate_records(request)?;
-        let condition = parse_condition(member, caller, stream_id, request, records.as_ref())?;
-        let record_count = records.as_ref().map_or(0, Records::count);
-        let (result, memory) = if let Some(check) = cursor.as_ref().filter(|it| it.is_check()) {
+        let check = cursor.as_ref().filter(|it| it.is_check());
+        let (result, record_count) = if let Some(check) = check {
+            validate_records(request)?;
+            *memory = None;
             let check = check.check(&self.member, &self.leadership, &state.shared, stream_id);
-            (PendingResult::Check(check), None)
+            (PendingResult::Check(check), 0)
         } else {
-            let cursor = cursor.as_ref().map(|it| Arc::clone(&it.update));
             let append = Append {
                 stream_id,
-                stream_revision,
+                stream_revision: state.revision,
                 expectation,
                 producer,
-                records,
-                cursor,
+                records: None,
+                cursor: cursor.as_ref().map(|it| Arc::clone(&it.update)),
             };
-            let permit = reserve(member, &self.tenant, &append, admitted)?;
-            let memory = if permit.exceeds_share && is_compressed {
+            // A tiny frame can take milliseconds to validate, so its plain size is charged first.
+            let plain_bytes = request.records_len() + append.plain_len();
+            let permit = admit(member, &self.tenant, plain_bytes)?;
+            if !permit.exceeds_share {
+                *memory = None;
+            } else if !request.compressed_records.is_empty() {
                 // The reservation of the request covers only its frame.
                 drop(memory.take());
-                Some(self.account.reserve(Pool::Calls, bytes)?)
+                *memory = Some(self.account.reserve(Pool::Calls, bytes)?);
+            }
+            let session = state.shared.clone();
+            if request.records_len() <= INLINE_BYTES_MAX {
+                enqueue(member, caller, request, append, session, permit)?
             } else {
-                memory.take().filter(|_| permit.exceeds_share)
-            };
-            let (reply, result) = AppendReply::new(state.shared.clone(), permit);
-            member
-                .appender
-                .append(append, reply.with_condition(condition));
-            (PendingResult::Appender(result), memory)
+                // The job also queues the append, so a client that stalls this call holds no permit.
+                let member = Arc::clone(&self.member);
+                let caller = caller.clone();
+                let request = request.clone();
+                let job = move || enqueue(&member, &caller, &request, append, session, permit);
+                self.member.append_turns.run(&self.tenant, job).await?
+            }
         };
         state.record_queued(is_conditional(request), request.producer, record_count);
         let stream = mem::take(&mut request.stream);
@@ -504,7 +523,7 @@ impl Session {
             bytes,
             cursor,
             result,
-            _memory: memory,
+            _memory: memory.take(),
         });
         Ok(())
     }
@@ -663,21 +682,28 @@ fn admit(member: &Member, tenant: &Tenant, plain_bytes: usize) -> Result<Permit,
     Ok(member.admission.admit(tenant, plain_bytes, usage)?)
 }
 
-/// Admits an append unless it is `admitted` already, and reserves the memory of new cursors.
-fn reserve(
+/// Adds the records of `request` to an admitted append, and passes it to the appender. Returns its
+/// result and its number of records.
+fn enqueue(
     member: &Member,
-    tenant: &Tenant,
-    append: &Append,
-    admitted: Option<Permit>,
-) -> Result<Permit, Refusal> {
-    let mut permit = admitted.map_or_else(|| admit(member, tenant, append.plain_len()), Ok)?;
-    if let Some(records) = &append.records {
+    caller: &Caller,
+    request: &pb::AppendRequest,
+    mut append: Append,
+    session: SessionStream,
+    mut permit: Permit,
+) -> Result<(PendingResult, u32), Refusal> {
+    append.records = validate_records(request)?;
+    let records = append.records.as_ref();
+    let record_count = records.map_or(0, Records::count);
+    let condition = parse_condition(member, caller, append.stream_id, request, records)?;
+    if let Some(records) = records {
         permit.discount_compression(&records.to_stored());
     }
     if let Some(update) = &append.cursor {
         cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
     }
-    Ok(permit)
+    let result = member.appender.append(append, condition, session, permit);
+    Ok((PendingResult::Appender(result), record_count))
 }
 
 /// Validates the encoded records. This is the only place on the append path that decompresses and

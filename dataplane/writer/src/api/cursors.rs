@@ -192,6 +192,9 @@ pub(super) async fn list(
 ) -> Result<pb::ListCursorsResponse, Refusal> {
     let name = parse_name(&request.stream)?;
     member.ensure_readable().await?;
+    let tenant = caller.tenant();
+    let turns = &member.step_turns;
+    let _turn = turns.take_for(&tenant, CURSORS_PER_PAGE_MAX).await;
     let stored = member.view.read(|state, _| {
         let stream = state
             .stream_by_name(&name)

@@ -1,7 +1,8 @@
 //! A gRPC layer that limits the size, duration and memory of requests.
 //!
 //! [`LimitedService`] reassembles requests itself, so that the memory of a partial request is known
-//! and bounded. It sends responses in parts, which are accounted for until they leave the process.
+//! and bounded. It checks the [`bounds`] of each, and charges what decoding it will allocate.
+//! It sends responses in parts, which are accounted for until they leave the process.
 //!
 //! tonic keeps one buffer per direction of a call, as large as the longest message, until the call
 //! finishes. With many open calls these buffers would add up to gigabytes. Streaming calls
@@ -18,14 +19,15 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::stream::{self, BoxStream, Empty};
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt as _};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use prost::Message;
+use pyramid_protocol::bounds::{self, Schema};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use pyramid_runtime::net::{Peer, SERVER_STREAM_WINDOW_BYTES};
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
@@ -33,23 +35,36 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::api::stalls::SessionBody;
-use crate::memory::{ClientMemory, MemoryAccount, MemoryReservation};
+use crate::api::stalls::{ConnectionWindow, SessionBody};
+use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::pool::{Pool, ShareExhausted};
 
-/// The memory of an open call: its HTTP/2 state, its service state and its tasks.
+/// The memory of an open call: its HTTP/2 state, its service state and its task.
 const CALL_BYTES: usize = 8 << 10;
 
-/// Requests up to this size are covered by the reservation of their call.
+/// The same for a session, which also has a [`SessionBody`].
+const SESSION_BYTES: usize = 10 << 10;
+
+/// A call reserves this much while it holds received bytes, which covers a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
+
+/// A small request that decodes to at most this many bytes needs no reservation of its own.
+const SMALL_DECODED_BYTES: usize = 1 << 10;
+
+/// A longer request of a session is read only if its head passes the [`Precheck`].
+const UNCHECKED_BYTES_MAX: usize = 16 << 10;
+
+/// The length of the head of a request, which fits the longest name.
+const HEAD_BYTES: usize = 1 << 10;
+
+/// tokio makes a task yield after 128 units of work. A request counts as this many, and one more for
+/// each [`WORK_UNIT_BYTES`] that it has or decodes to. `yield_now` would not do: it is pending only
+/// once, and the task polls again at once if it has a response to send.
+const REQUEST_WORK_UNITS: usize = 2;
+const WORK_UNIT_BYTES: usize = 2 << 10;
 
 /// A partial request uses at most this multiple of the bytes that have arrived.
 const PARTIAL_REQUEST_FACTOR: usize = 8;
-
-/// The amount of data that HTTP/2 buffers for a session while the service is not reading. It is
-/// reserved from the first request on, because a client that does not consume its responses stops
-/// the service from reading.
-const RECEIVE_WINDOW_BYTES: usize = SERVER_STREAM_WINDOW_BYTES as usize;
 
 /// The size of the parts in which responses are sent, equal to the default HTTP/2 frame size.
 /// HTTP/2 buffers a whole part as soon as the client's window allows one byte of it.
@@ -59,16 +74,9 @@ const PART_BYTES: usize = 16 << 10;
 /// stall.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The bidirectional streaming methods.
-const SESSION_METHODS: [&str; 2] = ["/pyramid.v1.Writer/Append", "/pyramid.v1.Writer/Attach"];
-
-/// The server streaming methods.
-const READ_METHODS: [&str; 2] = ["/pyramid.v1.Writer/Read", "/pyramid.v1.Writer/Watch"];
-
 #[derive(Clone)]
 pub(super) struct LimitedService<S> {
     pub(super) service: S,
-    pub(super) memory: Arc<ClientMemory>,
 }
 
 impl<S: NamedService> NamedService for LimitedService<S> {
@@ -90,16 +98,29 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
-        let is_session = SESSION_METHODS.contains(&parts.uri.path());
-        let pool = if READ_METHODS.contains(&parts.uri.path()) {
-            Pool::Reads
-        } else {
-            Pool::Calls
+        let Some(schema) = bounds::of_method(parts.uri.path()) else {
+            let text = "this version of the Writer does not implement this call; upgrade it";
+            let status = Refusal::new(Reason::Unimplemented, text).into_status();
+            return Box::pin(ready(Ok(status.into_http())));
         };
-        // The service refuses calls without a peer.
-        let peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
-        let account = self.memory.account(&peer);
-        let open = match account.reserve(pool, CALL_BYTES) {
+        let (pool, is_session) = match parts.uri.path().strip_prefix("/pyramid.v1.Writer/") {
+            Some("Append") => (Pool::Calls, true),
+            Some("Attach") => (Pool::Attachments, true),
+            Some("Read" | "Watch") => (Pool::Reads, false),
+            _ => (Pool::Calls, false),
+        };
+        let account = parts.extensions.get::<MemoryAccount>().cloned();
+        let Some((account, window)) = account.zip(parts.extensions.remove::<ConnectionWindow>())
+        else {
+            let refusal = Refusal::new(Reason::Internal, "the call has no memory account attached");
+            return Box::pin(ready(Ok(refusal.into_status().into_http())));
+        };
+        let call_bytes = if is_session {
+            SESSION_BYTES
+        } else {
+            CALL_BYTES
+        };
+        let open = match account.open_call(pool, call_bytes) {
             Ok(reservation) => reservation,
             Err(exhausted) => {
                 let status = Refusal::from(exhausted).into_status();
@@ -107,22 +128,30 @@ where
             }
         };
         let body = if is_session {
-            Body::new(SessionBody::new(body, account.stall_slots()))
+            Body::new(SessionBody::new(body, window, account.clone(), pool))
         } else {
             body
         };
-        let requests = RequestReader::new(body, is_session, account.clone()).into_stream();
+        let requests = RequestReader::new(body, schema, is_session, account.clone(), pool);
+        let request_memory = Arc::new(Mutex::new(None));
         let body = if is_session {
-            parts.extensions.insert(MessageStream::new(requests));
+            parts
+                .extensions
+                .insert(SessionReader(Arc::new(Mutex::new(Some(requests)))));
             Body::empty()
         } else {
-            let frames = requests.map(|request| request.map(|request| Frame::data(request.bytes)));
+            let memory = Arc::clone(&request_memory);
+            let frames = requests.into_stream().map_ok(move |request| {
+                *memory.lock() = request.memory;
+                Frame::data(request.bytes)
+            });
             Body::new(StreamBody::new(frames))
         };
-        parts.extensions.insert(account.clone());
         let response = self.service.call(Request::from_parts(parts, body));
         Box::pin(async move {
             let (mut parts, body) = response.await?.into_parts();
+            // The handler has had the decoded request until now.
+            drop(request_memory);
             let body = match parts.extensions.remove::<EncodedResponses>() {
                 Some(responses) => {
                     // Read responses are large, so each is produced only on demand.
@@ -235,31 +264,70 @@ impl http_body::Body for ResponseBody {
     }
 }
 
+/// Decides on a large request from its first [`HEAD_BYTES`], and from whether it is the first of its
+/// call. A refusal ends the call.
+pub(crate) type Precheck = Box<dyn Fn(&[u8], bool) -> Result<PrecheckOutcome, Refusal> + Send>;
+
+pub(crate) enum PrecheckOutcome {
+    /// The request is read.
+    Read,
+    /// The request is discarded as it arrives. The service gets this message, with its prefix, instead.
+    Replace(Vec<u8>),
+}
+
+/// The extension from which the service takes the reader of a session.
+#[derive(Clone)]
+struct SessionReader(Arc<Mutex<Option<RequestReader>>>);
+
 /// Reassembles the requests of one call from body frames.
 struct RequestReader {
     frames: BodyStream<Body>,
+    schema: &'static Schema,
+    precheck: Option<Precheck>,
+    /// Whether no request is complete yet.
+    is_first: bool,
+    /// The work of the last request, which is counted before the next one is read.
+    work_units: usize,
+    /// The bytes that follow the head of `message`, while only the head is being read.
+    tail_len: usize,
+    /// The bytes of a replaced request that have yet to arrive.
+    discard_len: usize,
     is_session: bool,
     started_at: Instant,
     account: MemoryAccount,
-    /// The reservation for receiving requests, or `None` until the first byte arrives.
+    pool: Pool,
+    /// The reservation of [`SMALL_REQUEST_BYTES`], or `None` while `data` and `message` are empty.
     memory: Option<MemoryReservation>,
     /// Received bytes that have not been copied into a message yet.
     data: Bytes,
     /// The partial next message, including its prefix.
     message: Vec<u8>,
-    /// The full length of `message`, or the prefix length until the prefix is complete.
+    /// The length of `message` at the next step: the end of its prefix, of its head, or of all of it.
     message_len: usize,
     /// The reservation for the part of `message` that exceeds [`SMALL_REQUEST_BYTES`].
     message_memory: Option<MemoryReservation>,
 }
 
 impl RequestReader {
-    fn new(body: Body, is_session: bool, account: MemoryAccount) -> Self {
+    fn new(
+        body: Body,
+        schema: &'static Schema,
+        is_session: bool,
+        account: MemoryAccount,
+        pool: Pool,
+    ) -> Self {
         Self {
             frames: BodyStream::new(body),
+            schema,
+            precheck: None,
+            is_first: true,
+            work_units: 0,
+            tail_len: 0,
+            discard_len: 0,
             is_session,
             started_at: Instant::now(),
             account,
+            pool,
             memory: None,
             data: Bytes::new(),
             message: Vec::new(),
@@ -279,12 +347,20 @@ impl RequestReader {
     }
 
     async fn next(&mut self) -> Option<Result<RawRequest, Status>> {
+        for _ in 0..take(&mut self.work_units) {
+            consume_budget().await;
+        }
         loop {
-            match self.assemble() {
+            let assembled = self.assemble();
+            if self.data.is_empty() && self.message.is_empty() {
+                self.memory = None;
+            }
+            match assembled {
                 Ok(None) => {}
                 Ok(Some(request)) => return Some(Ok(request)),
                 Err(refusal) => return Some(Err(self.abort(refusal.into()))),
             }
+            consume_budget().await;
             let frame = match self.deadline() {
                 Some(deadline) => match timeout_at(deadline, self.frames.next()).await {
                     Ok(frame) => frame,
@@ -331,16 +407,10 @@ impl RequestReader {
 
     /// Copies received bytes into the message, and returns the message once it is complete.
     fn assemble(&mut self) -> Result<Option<RawRequest>, Refusal> {
+        let discarded = self.discard_len.min(self.data.len());
+        self.discard_len -= self.data.split_to(discarded).len();
         if self.memory.is_none() && !self.data.is_empty() {
-            let unread = if self.is_session {
-                RECEIVE_WINDOW_BYTES
-            } else {
-                0
-            };
-            self.memory = Some(
-                self.account
-                    .reserve(Pool::Calls, SMALL_REQUEST_BYTES + unread)?,
-            );
+            self.memory = Some(self.account.reserve(self.pool, SMALL_REQUEST_BYTES)?);
         }
         while !self.data.is_empty() {
             let missing = self.message_len - self.message.len();
@@ -353,19 +423,44 @@ impl RequestReader {
             if let [flag, a, b, c, d] = self.message[..] {
                 let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
                 self.check(flag, len)?;
-                self.message_len += len;
-                if len > 0 {
-                    continue;
+                if len > UNCHECKED_BYTES_MAX && self.precheck.is_some() {
+                    self.tail_len = len - HEAD_BYTES;
+                }
+                self.message_len += len - self.tail_len;
+            } else if self.tail_len > 0
+                && let Some(precheck) = &self.precheck
+            {
+                let tail_len = take(&mut self.tail_len);
+                match precheck(without_prefix(&self.message), self.is_first)? {
+                    PrecheckOutcome::Read => self.message_len += tail_len,
+                    PrecheckOutcome::Replace(message) => {
+                        self.discard_len = tail_len;
+                        self.message_len = message.len();
+                        self.message = message;
+                    }
                 }
             }
-            self.message_len = PREFIX_LEN;
-            let bytes = take(&mut self.message).into();
-            return Ok(Some(RawRequest {
-                bytes,
-                memory: self.message_memory.take(),
-            }));
+            if self.message.len() == self.message_len {
+                return self.finish().map(Some);
+            }
         }
         Ok(None)
+    }
+
+    /// Checks the bounds of the complete message, and charges what decoding it will allocate.
+    fn finish(&mut self) -> Result<RawRequest, Refusal> {
+        let decoded_bytes = self.schema.check(without_prefix(&self.message))?;
+        let bytes = self.message.len() + decoded_bytes;
+        if self.message_memory.is_some() || decoded_bytes > SMALL_DECODED_BYTES {
+            self.charge_message(bytes)?;
+        }
+        self.work_units = REQUEST_WORK_UNITS + bytes / WORK_UNIT_BYTES;
+        self.is_first = false;
+        self.message_len = PREFIX_LEN;
+        Ok(RawRequest {
+            bytes: take(&mut self.message).into(),
+            memory: self.message_memory.take(),
+        })
     }
 
     /// Validates the prefix of a message.
@@ -373,10 +468,12 @@ impl RequestReader {
         let len_max = if self.is_session {
             MESSAGE_BYTES_MAX
         } else {
-            REQUEST_BYTES_MAX
+            REQUEST_BYTES_MAX.min(self.schema.encoded_len_max())
         };
         let text = if flag != 0 {
             "requests must not be compressed".to_owned()
+        } else if !self.is_session && !self.is_first {
+            "the call takes only one request".to_owned()
         } else if len > len_max && self.is_session {
             format!(
                 "the request has {len} bytes; the limit is {len_max}; an append may contain at most \
@@ -399,13 +496,18 @@ impl RequestReader {
         }
         let is_near = len + missing <= (len + part_len) * PARTIAL_REQUEST_FACTOR;
         let more = if is_near { missing } else { part_len.max(len) };
-        let counted = (len + more).saturating_sub(SMALL_REQUEST_BYTES);
-        if let Some(memory) = &mut self.message_memory {
-            memory.grow(counted)?;
-        } else if counted > 0 {
-            self.message_memory = Some(self.account.reserve(Pool::Calls, counted)?);
-        }
+        self.charge_message((len + more).saturating_sub(SMALL_REQUEST_BYTES))?;
         self.message.reserve_exact(more);
+        Ok(())
+    }
+
+    /// Grows the reservation of the message to `bytes`.
+    fn charge_message(&mut self, bytes: usize) -> Result<(), ShareExhausted> {
+        if let Some(memory) = &mut self.message_memory {
+            memory.grow(bytes)?;
+        } else if bytes > 0 {
+            self.message_memory = Some(self.account.reserve(self.pool, bytes)?);
+        }
         Ok(())
     }
 }
@@ -431,7 +533,7 @@ pub(crate) type EncodedResponses = MessageStream<Vec<u8>>;
 pub(crate) struct RawRequest {
     /// The message, including its prefix.
     pub(crate) bytes: Bytes,
-    /// The reservation for the message, or `None` if the call's own reservation covers it.
+    /// The reservation for the message and its decoded form, or `None` if both are small.
     pub(crate) memory: Option<MemoryReservation>,
 }
 
@@ -461,14 +563,19 @@ impl MessageStream<RawRequest> {
     /// # Errors
     ///
     /// Fails if the call did not pass through [`LimitedService`], which is a bug.
-    pub(crate) fn of<T>(request: &mut tonic::Request<T>) -> Result<Self, Refusal> {
-        request.extensions_mut().remove().ok_or_else(|| {
+    pub(crate) fn of<T>(
+        request: &mut tonic::Request<T>,
+        precheck: Precheck,
+    ) -> Result<Self, Refusal> {
+        let reader = request.extensions_mut().remove::<SessionReader>();
+        let mut reader = reader.and_then(|it| it.0.lock().take()).ok_or_else(|| {
             Refusal::new(Reason::Internal, "the call has no request stream attached")
-        })
+        })?;
+        reader.precheck = Some(precheck);
+        Ok(Self::new(reader.into_stream()))
     }
 
-    /// Returns the next request and its reservation, or `None` at the end of the stream. `validate`
-    /// sees its bytes before they are decoded.
+    /// Returns the next request and its reservation, or `None` at the end of the stream.
     ///
     /// # Errors
     ///
@@ -479,14 +586,12 @@ impl MessageStream<RawRequest> {
     /// No request is lost if the future is dropped.
     pub(crate) async fn message<T: Message + Default>(
         &mut self,
-        validate: fn(&[u8]) -> Result<(), Refusal>,
     ) -> Result<Option<(T, Option<MemoryReservation>)>, Status> {
         let Some(received) = self.next().await else {
             return Ok(None);
         };
         let RawRequest { mut bytes, memory } = received?;
         bytes.advance(PREFIX_LEN);
-        validate(&bytes)?;
         let message = T::decode(bytes).map_err(|error| {
             Refusal::new(
                 Reason::Invalid,
@@ -533,7 +638,11 @@ fn is_not_leader(refusal: &Refusal) -> bool {
     refusal.reason() == Reason::NotLeader
 }
 
-fn with_prefix(message: &impl Message) -> Vec<u8> {
+fn without_prefix(message: &[u8]) -> &[u8] {
+    message.get(PREFIX_LEN..).unwrap_or_default()
+}
+
+pub(super) fn with_prefix(message: &impl Message) -> Vec<u8> {
     let len = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_LEN + len);
     bytes.put_u8(0);
@@ -546,15 +655,21 @@ fn with_prefix(message: &impl Message) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::memory::MemoryShares;
+    use pyramid_protocol::pb::v1::{AppendRequest, WatchRequest};
 
-    /// Returns a gRPC-framed message with `len` bytes of payload.
+    use pyramid_runtime::net::Peer;
+
+    use super::*;
+    use crate::memory::{ClientMemory, MemoryShares};
+
+    /// Returns a gRPC-framed append with `len` bytes of payload, which is 0 or at least 5.
     fn framed_message(len: usize) -> Vec<u8> {
-        let mut bytes = vec![0];
-        bytes.extend(u32::try_from(len).unwrap().to_be_bytes());
-        bytes.resize(bytes.len() + len, 7);
-        bytes
+        let with_records = |records_len| AppendRequest {
+            records: vec![7; records_len].into(),
+            ..AppendRequest::default()
+        };
+        let mut requests = (len.saturating_sub(5)..=len).map(with_records);
+        with_prefix(&requests.find(|it| it.encoded_len() == len).unwrap())
     }
 
     /// Returns a client memory with 1 MiB each for calls and responses.
@@ -585,7 +700,13 @@ mod tests {
         let body = Body::new(StreamBody::new(
             stream::iter(frames).chain(stream::pending()),
         ));
-        RequestReader::new(body, is_session, memory.account(&Peer::default()))
+        RequestReader::new(
+            body,
+            &bounds::APPEND_REQUEST,
+            is_session,
+            memory.account(&Peer::default()),
+            Pool::Calls,
+        )
     }
 
     async fn refusal(memory: &Arc<ClientMemory>, is_session: bool, bytes: &[u8]) -> Refusal {
@@ -600,7 +721,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_are_reassembled_from_any_fragmentation() {
-        let all = [framed_message(0), framed_message(300), framed_message(2)];
+        let all = [framed_message(0), framed_message(300), framed_message(5)];
         let bytes = all.concat();
         let memory = memory();
         for part_len in 1..bytes.len() {
@@ -618,17 +739,61 @@ mod tests {
         let memory = memory();
         let mut requests = reader_with_input(&memory, true, &framed_message(500_000), 16_000);
         let request = requests.next().await.unwrap().ok().unwrap();
-        let session = SMALL_REQUEST_BYTES + RECEIVE_WINDOW_BYTES;
-        assert_eq!(
-            used_bytes(&memory),
-            [session + PREFIX_LEN + 500_000 - SMALL_REQUEST_BYTES, 0]
-        );
+        assert_eq!(used_bytes(&memory), [PREFIX_LEN + 500_000, 0]);
         drop(request);
-        assert_eq!(
-            used_bytes(&memory),
-            [session, 0],
-            "the request must be released"
-        );
+        assert_eq!(used_bytes(&memory), [0, 0], "the request must be released");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn decoded_size_of_a_short_request_is_charged() {
+        let memory = memory();
+        let streams = vec![String::new(); 2_000];
+        let bytes = with_prefix(&WatchRequest { streams });
+        let mut requests = reader_with_input(&memory, false, &bytes.repeat(2), 16_000);
+        requests.schema = &bounds::WATCH_REQUEST;
+        let _request = requests.next().await.unwrap().ok().unwrap();
+        let second = requests.next().await.unwrap().err().unwrap();
+        assert_eq!(second.message(), "the call takes only one request");
+        assert!(used_bytes(&memory)[0] >= bytes.len() + 2_000 * size_of::<String>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_large_requests_are_prechecked() {
+        let [empty, small, large] =
+            [0, UNCHECKED_BYTES_MAX, UNCHECKED_BYTES_MAX + 1].map(framed_message);
+        let bytes = [&large[..], &large, &small].concat();
+        for part_len in [1, PREFIX_LEN + HEAD_BYTES, large.len(), bytes.len()] {
+            let mut requests = reader_with_input(&memory(), true, &bytes, part_len);
+            requests.precheck = Some(Box::new(|head, is_first| {
+                assert_eq!(head.len(), HEAD_BYTES);
+                Ok(if is_first {
+                    PrecheckOutcome::Read
+                } else {
+                    PrecheckOutcome::Replace(framed_message(0))
+                })
+            }));
+            for expected in [&large, &empty, &small] {
+                let request = requests.next().await.unwrap().ok().unwrap();
+                assert_eq!(request.bytes, expected, "{part_len}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn buffered_requests_yield_in_batches() {
+        for (len, count, expected) in [(0, 1_000, 32..=64), (300_000, 2, 1..=1)] {
+            let bytes = framed_message(len).repeat(count);
+            let requests = reader_with_input(&memory(), true, &bytes, bytes.len());
+            let mut requests = requests.into_stream().boxed();
+            tokio::task::yield_now().await;
+            // Polling again does not help before the task has yielded.
+            let ready = std::future::poll_fn(|cx| {
+                let polls = (0..count).filter(|_| requests.poll_next_unpin(cx).is_ready());
+                Poll::Ready(polls.count())
+            })
+            .await;
+            assert!(expected.contains(&ready), "{ready} requests of {len} bytes");
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -655,7 +820,7 @@ mod tests {
             refusal(&memory, false, &long[..100]).await.reason(),
             Reason::Invalid
         );
-        let mut compressed = framed_message(1);
+        let mut compressed = framed_message(5);
         compressed[0] = 1;
         assert_eq!(
             refusal(&memory, true, &compressed).await.reason(),

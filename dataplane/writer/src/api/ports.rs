@@ -2,18 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
-use pyramid_protocol::SpiffeId;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::Refusal;
 use pyramid_protocol::pb::v1::admin_server::AdminServer;
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
-use pyramid_runtime::net::{self, Accept, AcceptedConnection};
+use pyramid_runtime::net::Accept;
 use pyramid_tls::Tls;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -22,17 +19,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::api::admin::{AdminService, Bootstrapper};
+use crate::api::connections::PortServer;
 use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
 use crate::log::raft::health_service_name;
 use crate::member::{MemberPhase, permissions};
-use crate::memory::{ClientMemory, Memory};
+use crate::memory::Memory;
 use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
 
@@ -41,14 +40,6 @@ const HEALTH_BYTES_MAX: usize = 1 << 10;
 
 /// How often the gRPC health status is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A server has failed. The process must exit.
-#[derive(Debug, thiserror::Error)]
-#[error("serve {port}")]
-pub struct Error {
-    port: &'static str,
-    source: tonic::transport::Error,
-}
 
 /// Serves both ports in every phase. After `shutdown`, the servers drain their open calls.
 pub(crate) fn serve(
@@ -59,21 +50,18 @@ pub(crate) fn serve(
     tls: Option<Tls>,
     memory: &Memory,
     shutdown: &CancellationToken,
-) -> JoinSet<Result<(), Error>> {
+) -> JoinSet<()> {
     let writer_service = WriterServer::new(WriterService::new(phase.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (health, health_service) = health_reporter();
     let health_service = health_service.max_decoding_message_size(HEALTH_BYTES_MAX);
-    // The Admin port needs no limits because it only accepts requests from the operator.
-    let clients = &memory.clients;
+    // The Admin port charges no requests, because it reads only those of the operator.
     let writer_service = LimitedService {
         service: writer_service,
-        memory: Arc::clone(clients),
     };
     let health_service = LimitedService {
         service: health_service,
-        memory: Arc::clone(clients),
     };
     let reporting = report_health(phase.clone(), health, shutdown.clone());
     let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
@@ -96,55 +84,23 @@ pub(crate) fn serve(
         service: admin_service,
         metrics,
     };
-    let writer = incoming(Port::Writer, writer, Arc::clone(clients));
-    let admin = incoming(Port::Admin, admin, Arc::clone(clients));
     let mut servers = JoinSet::new();
-    servers.spawn(async move {
-        reporting.await;
-        Ok(())
-    });
-    let serve = net::server()
-        .add_service(writer_service)
-        .add_service(health_service);
-    let stop = shutdown.clone().cancelled_owned();
-    servers.spawn(async move {
-        let served = serve.serve_with_incoming_shutdown(writer, stop).await;
-        served.map_err(|source| Error {
-            port: "the Writer service",
-            source,
-        })
-    });
-    let serve = net::server().add_service(admin_service);
-    let stop = shutdown.clone().cancelled_owned();
-    servers.spawn(async move {
-        let served = serve.serve_with_incoming_shutdown(admin, stop).await;
-        served.map_err(|source| Error {
-            port: "the Admin service",
-            source,
-        })
-    });
+    servers.spawn(reporting);
+    let writer_routes = Routes::new(writer_service).add_service(health_service);
+    for (port, routes, accept) in [
+        (Port::Writer, writer_routes, writer),
+        (Port::Admin, Routes::new(admin_service), admin),
+    ] {
+        let server = PortServer {
+            port,
+            routes: routes.prepare(),
+            clients: Arc::clone(&memory.clients),
+            metrics: Arc::clone(&ops.metrics),
+            shutdown: shutdown.clone(),
+        };
+        servers.spawn(server.run(accept));
+    }
     servers
-}
-
-/// Returns the connections of a port, each charged to its tenant. Administrators on the Admin port use
-/// no pool, so that no tenant can keep them out.
-fn incoming(
-    port: Port,
-    accept: Box<dyn Accept>,
-    clients: Arc<ClientMemory>,
-) -> impl Stream<Item = io::Result<AcceptedConnection>> {
-    net::incoming(accept).map(move |accepted| {
-        let accepted = accepted?;
-        let is_administrator = accepted
-            .peer()
-            .identity
-            .as_ref()
-            .is_none_or(SpiffeId::is_operator);
-        if port == Port::Admin && is_administrator {
-            return Ok(accepted);
-        }
-        clients.accept(accepted).map_err(io::Error::other)
-    })
 }
 
 /// A layer that counts the calls that are refused with a status. Refusals within a streaming call

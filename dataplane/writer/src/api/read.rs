@@ -18,6 +18,7 @@
 
 mod archived;
 mod failures;
+mod form;
 mod start;
 
 use std::collections::VecDeque;
@@ -37,7 +38,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StoredBatch, StreamId, StreamName, batch};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
-use pyramid_state::{State, Stream as StreamState};
+use pyramid_state::{State, Stream as StreamState, Tenant};
 use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition as ChunkStart};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -47,6 +48,7 @@ use self::archived::ArchivedEnd;
 use self::failures::{
     known_loss_refusal, member_refusal, read_refusal, store_refusal, trimmed_refusal,
 };
+use self::form::BatchForm;
 use self::start::start_offset;
 use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
@@ -58,6 +60,7 @@ use crate::metrics::{Call, ReadSource};
 use crate::objects::store::page_cache::CachedPage;
 use crate::objects::store::{self, index};
 use crate::pool::Pool;
+use crate::turns::INLINE_BYTES_MAX;
 
 /// The maximum size of the batches in one item; a larger batch is sent alone. A stalled reader
 /// holds one or two items in memory, in buffers of up to twice their size.
@@ -184,6 +187,7 @@ impl IdleChunks {
 struct ReadSession {
     member: Arc<Member>,
     caller: Caller,
+    tenant: Tenant,
     account: MemoryAccount,
     /// The period of leadership in which the read runs, or `None` for a stale read.
     leadership: Option<Leadership>,
@@ -306,6 +310,8 @@ async fn open_session(
     name: StreamName,
     leadership: Option<Leadership>,
 ) -> Result<(pb::ReadStart, ReadSession), Refusal> {
+    let tenant = caller.tenant();
+    drop(member.step_turns.take(&tenant).await);
     let configuration = member.view.configuration();
     let subscriptions = member.view.subscriptions();
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
@@ -370,6 +376,7 @@ async fn open_session(
         subscriptions,
         leadership,
         caller,
+        tenant,
         account,
         member,
     };
@@ -398,6 +405,7 @@ fn open_bytes(chunk: &ChunkRef) -> usize {
 
 fn open(
     member: &Member,
+    tenant: &Tenant,
     account: &MemoryAccount,
     stream: &StreamState,
     chunk: ChunkRef,
@@ -406,7 +414,7 @@ fn open(
     let reservation = account.reserve(Pool::Reads, open_bytes(&chunk))?;
     let reader = member
         .chunks
-        .read(stream, chunk.clone(), start)
+        .read(stream, chunk.clone(), start, member.read_turns.of(tenant))
         .map_err(|error| {
             tracing::error!(
                 stream = %stream.id,
@@ -486,7 +494,7 @@ impl ReadSession {
                 })));
             }
             if let Some(batches) = self.read_chunk().await? {
-                if let Some(item) = self.send(ReadSource::ObjectStore, batches)? {
+                if let Some(item) = Box::pin(self.send_shipped(batches)).await? {
                     return Ok(Some(item));
                 }
                 continue;
@@ -509,8 +517,11 @@ impl ReadSession {
                     self.open_chunks(&stream, chunk, page)?;
                 }
                 NextSource::Live { end } => {
-                    let batches = self.read_live(end).await?;
-                    if let Some(item) = self.send(ReadSource::Wal, batches)? {
+                    let item = match self.read_tail(end) {
+                        Some(batches) => self.send(ReadSource::Wal, batches)?,
+                        None => Box::pin(self.send_live(end)).await?,
+                    };
+                    if let Some(item) = item {
                         return Ok(Some(item));
                     }
                     // The replica may have purged these records without having applied, since its
@@ -538,6 +549,8 @@ impl ReadSession {
                         // The view outlives the reader, so this cannot fail.
                         _ = self.subscriptions.changed() => {}
                     }
+                    // One append may wake thousands of readers.
+                    drop(self.member.step_turns.take(&self.tenant).await);
                 }
             }
         }
@@ -576,6 +589,7 @@ impl ReadSession {
             self.ahead.clear();
             open(
                 &self.member,
+                &self.tenant,
                 &self.account,
                 stream,
                 chunk,
@@ -607,7 +621,14 @@ impl ReadSession {
         {
             let start = ChunkStart::Offset(Offset::new(end));
             // A failure is reported if it recurs when the read reaches the chunk.
-            let Ok(opened) = open(&self.member, &self.account, stream, next.clone(), start) else {
+            let Ok(opened) = open(
+                &self.member,
+                &self.tenant,
+                &self.account,
+                stream,
+                next.clone(),
+                start,
+            ) else {
                 break;
             };
             self.ahead.push_back(OpenChunk {
@@ -705,6 +726,7 @@ impl ReadSession {
                 next_batch_bytes: 0,
             }));
         }
+        drop(self.member.step_turns.take(&self.tenant).await);
         let location = self
             .member
             .chunks
@@ -788,8 +810,8 @@ impl ReadSession {
         Refusal::new(Reason::Unavailable, message)
     }
 
-    async fn read_live(&self, end: Offset) -> Result<Vec<StoredBatch>, Refusal> {
-        let Member { view, wal, .. } = &*self.member;
+    /// Returns the size limit of the next item from the log.
+    fn item_bytes_max(&self) -> usize {
         let bytes_max = if self.account.unsent_bytes() > UNSENT_BYTES_MAX {
             FIRST_ITEM_BYTES_MAX
         } else {
@@ -799,7 +821,19 @@ impl ReadSession {
         let window_bytes = self
             .window_bytes
             .and_then(|left| usize::try_from(left).ok());
-        let bytes_max = window_bytes.map_or(bytes_max, |left| bytes_max.min(left).max(1));
+        window_bytes.map_or(bytes_max, |left| bytes_max.min(left).max(1))
+    }
+
+    /// Returns all batches up to `end` if they are cheap to send.
+    fn read_tail(&self, end: Offset) -> Option<Vec<StoredBatch>> {
+        let Member { view, wal, .. } = &*self.member;
+        let bytes_max = self.item_bytes_max().min(INLINE_BYTES_MAX);
+        live::read_tail(view, wal, self.stream_id, self.position, end, bytes_max)
+    }
+
+    async fn read_live(&self, end: Offset) -> Result<Vec<StoredBatch>, Refusal> {
+        let Member { view, wal, .. } = &*self.member;
+        let bytes_max = self.item_bytes_max();
         let read = live::read(view, wal, self.stream_id, self.position, end, bytes_max);
         match read.await {
             Ok(batches) => Ok(batches),
@@ -819,15 +853,52 @@ impl ReadSession {
         }
     }
 
+    async fn send_live(&mut self, end: Offset) -> Result<Option<Item>, Refusal> {
+        // The turn comes first, so that waiting reads hold no records.
+        let _turn = self.member.bulk_turns.take(&self.tenant).await;
+        let batches = self.read_live(end).await?;
+        self.send_bulk(ReadSource::Wal, batches).await
+    }
+
+    async fn send_shipped(&mut self, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
+        let _turn = self.member.bulk_turns.take(&self.tenant).await;
+        let batches = batches.into_iter().map(Into::into).collect();
+        self.send_bulk(ReadSource::ObjectStore, batches).await
+    }
+
+    /// Works like [`Self::send`], but converts expensive batches outside the serving threads.
+    async fn send_bulk(
+        &mut self,
+        from: ReadSource,
+        mut batches: Vec<StoredBatch>,
+    ) -> Result<Option<Item>, Refusal> {
+        let form = self.form();
+        if form.is_expensive(&batches) {
+            let convert = move || form.convert_all(batches);
+            let converting = self.member.read_turns.run(&self.tenant, convert);
+            batches = converting.await;
+        }
+        // The permission may have been revoked while the read waited.
+        self.check_permission()?;
+        self.send(from, batches)
+    }
+
+    fn form(&self) -> BatchForm {
+        BatchForm {
+            from: self.position,
+            accept_compressed: self.accept_compressed,
+        }
+    }
+
     /// Builds an item from `batches` and advances the position. Records before the position and
     /// batches beyond the limits or the window are dropped.
     fn send(
         &mut self,
         from: ReadSource,
-        batches: Vec<impl Into<StoredBatch>>,
+        batches: Vec<StoredBatch>,
     ) -> Result<Option<Item>, Refusal> {
         let mut encoded = Vec::with_capacity(batches.len());
-        for batch in batches.into_iter().map(Into::<StoredBatch>::into) {
+        for batch in batches {
             if batch.next_offset() <= self.position {
                 continue;
             }
@@ -837,6 +908,7 @@ impl ReadSession {
                 break;
             }
             let batch = self
+                .form()
                 .prepare(batch)
                 .map_err(|error| self.corruption_refusal(&error))?;
             if batch.base_offset != self.position {
@@ -863,19 +935,6 @@ impl ReadSession {
             .inc_by(from, encoded.iter().map(|batch| batch.len() as u64).sum());
         let batches = pb::ReadBatches { batches: encoded };
         Ok((!batches.batches.is_empty()).then_some(Item::Batches(batches)))
-    }
-
-    /// Returns the batch from the position on, in a form that the caller accepts. A frame was
-    /// verified when it was read from the log.
-    fn prepare(&self, batch: StoredBatch) -> Result<StoredBatch, batch::Error> {
-        if batch.base_offset < self.position {
-            return batch.to_plain()?.skip_to(self.position).map(Into::into);
-        }
-        if self.accept_compressed && batch.is_compressed() {
-            return Ok(batch);
-        }
-        let plain = batch.to_plain()?;
-        plain.verify().map(|()| plain.into())
     }
 
     /// Reports a gap in the offsets, which indicates a bug. Only this read fails; the process

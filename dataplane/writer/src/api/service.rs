@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures::stream::{self, Empty};
-use pyramid_protocol::limits::WATCH_STREAMS_MAX;
+use pyramid_protocol::limits::{CHECK_INTERVAL_MS_MAX, CHECK_INTERVAL_MS_MIN, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1::writer_server::Writer;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use tokio::sync::watch;
@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::append::Session;
 use crate::api::limits::{MessageStream, respond, until_interrupted};
-use crate::api::{attach, cursors, read, streams};
+use crate::api::{attach, cursors, precheck, read, streams};
 use crate::member::permissions::Caller;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryAccount;
@@ -24,6 +24,13 @@ use crate::pool::Pool;
 /// The memory that a `Watch` call needs per stream: several copies of the name and the last
 /// position sent.
 const WATCHED_STREAM_BYTES: usize = 1 << 10;
+
+/// Returns the interval at which clients should check a replica. A millisecond per connection keeps
+/// the total rate of checks constant, and spreads the reconnections after a silent leader.
+fn check_interval_ms(connections: usize) -> u32 {
+    let interval_ms = u32::try_from(connections).unwrap_or(u32::MAX);
+    interval_ms.clamp(CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX)
+}
 
 /// A placeholder for a response stream, which bypasses tonic. See [`limits`](super::limits).
 type ResponsePlaceholder<T> = Empty<Result<T, Status>>;
@@ -59,7 +66,8 @@ impl Writer for WriterService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
         let account = MemoryAccount::of(&request)?;
-        let requests = MessageStream::of(&mut request)?;
+        let precheck = precheck::append(Arc::clone(&member), caller.clone());
+        let requests = MessageStream::of(&mut request, precheck)?;
         let open = member.metrics.open_calls.hold(Call::Append);
         let leadership = member.leadership().await?;
         let session = Session::new(member, caller, account, requests, leadership);
@@ -107,7 +115,8 @@ impl Writer for WriterService {
     ) -> Result<Response<Self::AttachStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
         let account = MemoryAccount::of(&request)?;
-        let requests = MessageStream::of(&mut request)?;
+        let precheck = precheck::attach(Arc::clone(&member), caller.clone());
+        let requests = MessageStream::of(&mut request, precheck)?;
         let open = member.metrics.open_calls.hold(Call::Attach);
         let leadership = member.ensure_leader().await?;
         Ok(respond(
@@ -243,6 +252,18 @@ impl Writer for WriterService {
                 .unwrap_or_default(),
             leader: member.check_serving().is_ok(),
             fenced: member.consensus.out_of_service().is_some(),
+            check_interval_ms: check_interval_ms(member.memory.clients.used(Pool::Connections).0),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_interval_grows_with_the_connections() {
+        let intervals_ms = [0, 1_001, 4_999, 5_001, usize::MAX].map(check_interval_ms);
+        assert_eq!(intervals_ms, [1_000, 1_001, 4_999, 5_000, 5_000]);
     }
 }

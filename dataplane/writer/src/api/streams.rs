@@ -17,7 +17,7 @@ use crate::member::{Member, refusals};
 const LIST_LEN_MAX: usize = 1_000;
 
 /// The maximum number of streams that `ListStreams` scans while it holds the state lock.
-const SCAN_LEN_MAX: usize = 1_000;
+const SCAN_LEN_MAX: usize = 250;
 
 /// The WAL space that a tenant is charged for a command, which may get a block to itself.
 const COMMAND_WAL_BYTES: usize = 4096;
@@ -159,7 +159,12 @@ pub(super) async fn list(
     };
     let mut streams = Vec::new();
     let recovery_point_ms = member.shipper.recovery_point_ms().await;
+    let tenant = caller.tenant();
+    // Only a few calls hold a partial page, whose memory is not charged.
+    let _page = member.bulk_turns.take(&tenant).await;
     loop {
+        // The last slice is followed by encoding a whole page.
+        let _turn = member.step_turns.take_for(&tenant, LIST_LEN_MAX).await;
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
             let mut scanned = 0;
@@ -183,7 +188,6 @@ pub(super) async fn list(
             Some(last) => after = Some(last),
             None => return Ok(pb::ListStreamsResponse { streams, more }),
         }
-        tokio::task::yield_now().await;
     }
 }
 
@@ -244,7 +248,13 @@ pub(super) async fn remove_producers(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, None)?;
+    let tenant = caller.tenant();
+    let turn = member
+        .step_turns
+        .take_for(&tenant, stream.producers.len())
+        .await;
     let producers = select_producers(&stream, request)?;
+    drop(turn);
     if producers.is_empty() {
         return Ok(pb::RemoveProducersResponse { removed: 0 });
     }
@@ -253,7 +263,7 @@ pub(super) async fn remove_producers(
         only_idle: false,
     };
     let outcome = member
-        .command_of(&caller.tenant(), Command::RemoveProducers(command))
+        .command_of(&tenant, Command::RemoveProducers(command))
         .await?;
     let ControlOutcome::ProducersRemoved { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
@@ -325,7 +335,9 @@ pub(super) async fn seal(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
-    let sealed = member.shipper.seal(stream.id, stream.next).await;
+    let tenant = caller.tenant();
+    let slot = || member.admission.command_slot(&tenant);
+    let sealed = member.shipper.seal(stream.id, stream.next, slot).await;
     let sealed = sealed.map_err(|failure| member.refusal(failure))?;
     Ok(pb::SealResponse {
         sealed_offset: Offset::get(sealed),

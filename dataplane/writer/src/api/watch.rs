@@ -10,8 +10,9 @@ use futures::{Stream, stream};
 use pyramid_protocol::limits::WATCH_STREAMS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Position, StreamId, StreamName};
+use pyramid_state::Tenant;
 use pyramid_state::view::Subscription;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::Status;
 
 use crate::api::streams::parse_name;
@@ -22,6 +23,7 @@ use crate::memory::MemoryAccount;
 struct WatchCall {
     member: Arc<Member>,
     caller: Caller,
+    tenant: Tenant,
     account: MemoryAccount,
     /// The watched names, sorted and deduplicated. The other fields hold indexes into this slice.
     names: Box<[StreamName]>,
@@ -63,6 +65,7 @@ pub(super) fn responses(
     let config_version = *configuration.borrow_and_update();
     let watcher = WatchCall {
         member,
+        tenant: caller.tenant(),
         caller,
         account,
         dirty: (0..names.len()).collect(),
@@ -83,32 +86,43 @@ impl WatchCall {
     /// Returns `None` when the process shuts down.
     async fn next(&mut self) -> Option<Vec<pb::WatchedStream>> {
         loop {
-            if self.watched_streams.is_none() {
-                self.watched_streams = Some(self.follow());
-            }
+            let _turn = self.wait_for_update().await?;
             let changes = self.changes();
             if !changes.is_empty() {
                 return Some(changes);
             }
-            let Some(watched_streams) = &self.watched_streams else {
-                continue;
-            };
-            tokio::select! {
-                changed = self.configuration.changed() => {
-                    changed.ok()?;
-                    let config_version = *self.configuration.borrow_and_update();
-                    let before = std::mem::replace(&mut self.config_version, config_version);
-                    match self.member.view.configured_since(before) {
-                        Some(changed) => self.refresh(&changed),
-                        None => self.refresh_all(),
-                    }
-                }
-                grown = watched_streams.subscription.changed() => {
-                    let grown = grown.iter().filter_map(|id| watched_streams.indexes.get(id));
-                    self.dirty.extend(grown);
-                }
+        }
+    }
+
+    /// Waits until streams may have changed, and marks them as dirty. Returns the turn in which to
+    /// check them.
+    async fn wait_for_update(&mut self) -> Option<OwnedSemaphorePermit> {
+        let Some(watched_streams) = &self.watched_streams else {
+            let turn = self.take_turn(self.names.len()).await;
+            self.watched_streams = Some(self.follow());
+            return Some(turn);
+        };
+        tokio::select! {
+            changed = self.configuration.changed() => changed.ok()?,
+            grown = watched_streams.subscription.changed() => {
+                let turn = self.take_turn(grown.len()).await;
+                let grown = grown.iter().filter_map(|id| watched_streams.indexes.get(id));
+                self.dirty.extend(grown);
+                return Some(turn);
             }
         }
+        let turn = self.take_turn(self.names.len()).await;
+        let config_version = *self.configuration.borrow_and_update();
+        let before = std::mem::replace(&mut self.config_version, config_version);
+        match self.member.view.configured_since(before) {
+            Some(changed) => self.refresh(&changed),
+            None => self.refresh_all(),
+        }
+        Some(turn)
+    }
+
+    async fn take_turn(&self, streams: usize) -> OwnedSemaphorePermit {
+        self.member.step_turns.take_for(&self.tenant, streams).await
     }
 
     /// Refreshes the watched streams that were created, deleted or reconfigured.
@@ -151,13 +165,16 @@ impl WatchCall {
 
     /// Resolves the names to the streams that are currently visible to the caller.
     fn indexes(&self) -> BTreeMap<StreamId, usize> {
-        self.member.view.read(|state, _| {
-            let named = self.names.iter().enumerate();
-            let found =
-                named.filter_map(|(index, name)| Some((state.stream_by_name(name)?, index)));
-            let found = found.filter(|(stream, _)| self.caller.can_see(stream, state));
-            found.map(|(stream, index)| (stream.id, index)).collect()
-        })
+        // Each name takes the lock separately, because long permission lists would delay appends.
+        let found = self.names.iter().enumerate().filter_map(|(index, name)| {
+            self.member.view.read(|state, _| {
+                let stream = state.stream_by_name(name)?;
+                self.caller
+                    .can_see(stream, state)
+                    .then_some((stream.id, index))
+            })
+        });
+        found.collect()
     }
 
     /// Subscribes to the streams that the names currently refer to. Read the state after this call

@@ -8,20 +8,29 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::StoredRecords;
+use pyramid_runtime::Threads;
 use pyramid_state::{Ledger, Tenant};
 use pyramid_wal::WalUsage;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::pool::{Pool, Quota, Quotas, RATE_WAIT_MAX, Share, ShareExhausted, amount};
+use crate::turns::Turns;
 
 /// The memory that an append needs in addition to its records.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = 512;
+
+/// The bytes in flight at which a session stops reading.
+const WINDOW_BYTES: usize = 16 << 20;
+
+/// The same limit while the tenant is congested. The rest waits in the producers, so that its share
+/// suffices for many sessions.
+const CONGESTED_WINDOW_BYTES: usize = 128 << 10;
 
 /// Records count against the WAL with at least their plain size, divided by this. Shipping takes time
 /// for each plain byte, so records that compress a thousandfold must also cause backpressure.
@@ -47,6 +56,7 @@ const THROUGHPUT_SECONDS: u64 = 10;
 pub struct Admission {
     bytes_max: usize,
     quotas: Arc<Quotas>,
+    command_slots: Turns,
     state: Mutex<AdmissionState>,
 }
 
@@ -58,7 +68,6 @@ struct AdmissionState {
     /// When each tenant with a rate may send its next append.
     rate_clocks: BTreeMap<Tenant, Instant>,
     throughput: Throughput,
-    command_slots: BTreeMap<Tenant, Weak<Semaphore>>,
     /// This is `None` while the WAL is not under pressure.
     wal: Option<WalGrowth>,
 }
@@ -128,6 +137,7 @@ impl Admission {
         Arc::new(Self {
             bytes_max: amount(bytes_max),
             quotas,
+            command_slots: Turns::new(Threads::Inline, TENANT_COMMANDS_MAX),
             state: Mutex::default(),
         })
     }
@@ -138,22 +148,18 @@ impl Admission {
         (self.state.lock().in_flight.total(), self.bytes_max)
     }
 
-    /// Returns whether so many of a tenant's appends wait that its sessions should not add more than
-    /// they must.
-    #[must_use]
-    pub fn is_congested(&self, tenant: &Tenant) -> bool {
-        self.in_flight_share(&self.state.lock(), tenant)
-            .is_congested()
-    }
-
-    /// Returns whether a tenant's next append would wait for its rate.
-    #[must_use]
-    pub fn is_rate_limited(&self, tenant: &Tenant) -> bool {
-        self.state
-            .lock()
-            .rate_clocks
-            .get(tenant)
-            .is_some_and(|ready| *ready > Instant::now())
+    /// Returns the bytes in flight at which a session of this tenant stops reading. Above the
+    /// tenant's rate, that leaves room for one append at a time.
+    pub(crate) fn window_bytes(&self, tenant: &Tenant) -> usize {
+        let state = self.state.lock();
+        let ready_at = state.rate_clocks.get(tenant);
+        if ready_at.is_some_and(|at| *at > Instant::now()) {
+            APPEND_OVERHEAD_BYTES
+        } else if self.in_flight_share(&state, tenant).is_congested() {
+            CONGESTED_WINDOW_BYTES
+        } else {
+            WINDOW_BYTES
+        }
     }
 
     /// Reserves the bytes of one append. A tenant that has nothing in flight always has room for it.
@@ -198,8 +204,7 @@ impl Admission {
 
     /// Waits for one of the tenant's [`TENANT_COMMANDS_MAX`] slots. The result is never `None`.
     pub(crate) async fn command_slot(&self, tenant: &Tenant) -> Option<OwnedSemaphorePermit> {
-        let slots = self.state.lock().command_slots_of(tenant);
-        slots.acquire_owned().await.ok()
+        self.command_slots.of(tenant).acquire_owned().await.ok()
     }
 
     /// Charges a tenant for `bytes` that enter the WAL now, and returns how many more it may add
@@ -282,18 +287,6 @@ impl Admission {
 }
 
 impl AdmissionState {
-    fn command_slots_of(&mut self, tenant: &Tenant) -> Arc<Semaphore> {
-        if let Some(slots) = self.command_slots.get(tenant).and_then(Weak::upgrade) {
-            return slots;
-        }
-        self.command_slots
-            .retain(|_, slots| slots.strong_count() > 0);
-        let slots = Arc::new(Semaphore::new(TENANT_COMMANDS_MAX));
-        self.command_slots
-            .insert(tenant.clone(), Arc::downgrade(&slots));
-        slots
-    }
-
     /// Returns when the tenant's rate allows its next append, and charges it for that append.
     fn schedule(
         &mut self,
@@ -486,8 +479,8 @@ mod tests {
         let _quiet = admit(&admission, "quiet").unwrap();
         assert_eq!(loud.len(), 48);
         assert_eq!(admit(&admission, "loud").unwrap_err(), Pool::InFlight);
-        let congested = ["loud", "quiet"].map(|name| admission.is_congested(&Tenant::named(name)));
-        assert_eq!(congested, [true, false]);
+        let windows = ["loud", "quiet"].map(|name| admission.window_bytes(&Tenant::named(name)));
+        assert_eq!(windows, [CONGESTED_WINDOW_BYTES, WINDOW_BYTES]);
         assert_eq!(fill(&admission, "quiet").len(), 11);
     }
 

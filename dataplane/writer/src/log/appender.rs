@@ -1,30 +1,21 @@
-//! The appender orders appends and commands, and proposes them to Raft.
+//! The appender proposes appends and commands to Raft, and delivers their results in order.
 //!
-//! A single task packs queued work into entries, stamps and proposes them, and delivers the results
-//! in order. It decides only [`Conditions`] on keys. At most two entries with appends are proposed but
-//! not yet flushed locally. The queue fills while they are in flight, and the next entry drains it.
-//! This is the group commit; it uses no timer. Each command has an entry of its own, so many of those
-//! may be unflushed and share a sync. The [`Backlog`] decides the order of the work that waits.
-//!
-//! While several tenants append, only one such entry is unflushed, and small appends get small entries
-//! beside it. They thus wait for at most one large block of other tenants.
+//! It is a single task that follows the leadership, and does the I/O for the [`Scheduler`], which
+//! decides what each entry contains.
 //!
 //! Entries are numbered within a term, and the state machine accepts only the next number. An entry
 //! that Raft dropped therefore cannot be overtaken by its successor. In that case the appender
 //! drains all in-flight entries and continues from the applied state.
 //!
-//! After an append fails, the appender refuses all unproposed appends of the same session and
-//! stream, so that a session never has gaps.
-//!
 //! When the leader's lease lapses, the entries in flight may still commit, or may stay undecided for
 //! as long as a majority is unreachable. Clients learn at once that the outcome is unknown. The
 //! leader's own tasks wait for the outcome until the term ends.
 
-mod backlog;
 mod conditions;
 mod fair_queue;
 mod feature_level;
 mod gate;
+mod scheduler;
 
 use std::collections::VecDeque;
 use std::iter;
@@ -34,24 +25,23 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
-use pyramid_protocol::{LogId, Position, PositionToken, Records};
-use pyramid_state::entry::{self, Append, Entry, Stamp};
+use pyramid_protocol::{LogId, Position, PositionToken};
+use pyramid_state::entry::{Append, Stamp};
 use pyramid_state::view::View;
-use pyramid_state::{AppendOutcome, ApplyResult, StateChange};
+use pyramid_state::{AppendOutcome, ApplyResult};
 use pyramid_wal::{self as wal, WalUsage};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::backlog::{Backlog, SmallAppends};
 pub(crate) use self::conditions::Condition;
-use self::conditions::{Conditions, ProposedAppend, Verdict};
+use self::conditions::ProposedAppend;
 pub(crate) use self::gate::EntryClass;
-use self::gate::{Capacity, CapacityCheck, ProposalGate, SMALL_ENTRY_BYTES};
+use self::scheduler::{AppendReply, LogStatus, Scheduler, Step, WaitingAppend};
 use crate::log::admission::Permit;
 use crate::log::log_time::LogTime;
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
-use crate::metrics::{ConditionResult, Metrics};
+use crate::metrics::Metrics;
 
 /// The number of commands that may be queued. The callers of further ones wait.
 const QUEUED_COMMANDS_MAX: usize = 16_384;
@@ -66,45 +56,11 @@ const LOG_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a command that was not written is proposed again within its term.
 const REPROPOSE_DELAY: Duration = Duration::from_millis(50);
 
-/// The way back from the appender to a session. Every result is delivered through this type.
-pub struct AppendReply {
-    session: SessionStream,
-    sender: oneshot::Sender<AppendResult>,
-    /// The admission permit. It is released just before the result is sent, so that the client's
-    /// next append is admitted.
-    permit: Permit,
-    /// The condition on the append's keys. It never enters the log.
-    condition: Option<Box<Condition>>,
-    /// The append's place in the log, once it is part of an entry.
-    proposed: Option<ProposedAppend>,
-}
+/// The way back from the appender to a session.
+type AppendSender = oneshot::Sender<AppendResult>;
 
-impl AppendReply {
-    /// Creates the reply to an append that holds `permit`, and the receiver of its result.
-    #[must_use]
-    pub fn new(session: SessionStream, permit: Permit) -> (Self, oneshot::Receiver<AppendResult>) {
-        let (sender, receiver) = oneshot::channel();
-        (
-            Self {
-                session,
-                sender,
-                permit,
-                condition: None,
-                proposed: None,
-            },
-            receiver,
-        )
-    }
-
-    /// Makes the append conditional. Later appends may overtake it, so its session must hold back
-    /// those to the same stream.
-    pub(crate) fn with_condition(self, condition: Option<Condition>) -> Self {
-        Self {
-            condition: condition.map(Box::new),
-            ..self
-        }
-    }
-
+impl AppendReply<AppendSender> {
+    /// Sends the result. The permit is released first, so that the client's next append is admitted.
     fn send(self, result: AppendResult) {
         if !matches!(
             result,
@@ -211,18 +167,12 @@ impl SessionStream {
     }
 }
 
-/// Work in the appender's queue, and the way back for its result.
-enum AppenderRequest {
-    Append(Append, AppendReply),
-    Command(Command, CommandReply),
-}
-
 /// The way back from the appender to the caller of a command.
 struct CommandReply {
     sender: oneshot::Sender<CommandResult>,
     /// Whether the caller keeps waiting for a proposed command when the lease lapses.
     outlasts_lease: bool,
-    /// The command's place among those of its tenant.
+    /// The command's slot from admission.
     _slot: Option<OwnedSemaphorePermit>,
 }
 
@@ -242,16 +192,6 @@ impl CommandReply {
     }
 }
 
-impl AppenderRequest {
-    /// Fails work that has not been proposed, and so is definitely not written.
-    fn refuse(self, failure: AppenderFailure) {
-        match self {
-            Self::Append(_, reply) => reply.send(Err(failure)),
-            Self::Command(_, reply) => reply.send(Err(failure)),
-        }
-    }
-}
-
 /// The result of a command.
 pub type CommandResult = Result<(LogId, Arc<ApplyResult>), AppenderFailure>;
 
@@ -259,8 +199,8 @@ pub type CommandResult = Result<(LogId, Arc<ApplyResult>), AppenderFailure>;
 #[derive(Clone)]
 pub struct AppenderHandle {
     /// Admission limits this queue. Both queues are closed once the appender has stopped.
-    appends: mpsc::UnboundedSender<AppenderRequest>,
-    commands: mpsc::Sender<AppenderRequest>,
+    appends: mpsc::UnboundedSender<WaitingAppend<AppendSender>>,
+    commands: mpsc::Sender<(Command, CommandReply)>,
     transfers: mpsc::Sender<TransferRequest>,
     time: watch::Receiver<Option<LogTime>>,
     leadership: watch::Receiver<Option<Leadership>>,
@@ -268,11 +208,29 @@ pub struct AppenderHandle {
 }
 
 impl AppenderHandle {
-    /// Queues an append. Its result, or its refusal, goes to `reply`.
-    pub(crate) fn append(&self, append: Append, reply: AppendReply) {
-        if let Err(closed) = self.appends.send(AppenderRequest::Append(append, reply)) {
-            closed.0.refuse(AppenderFailure::NotLeader);
+    /// Queues an append, and returns the receiver of its result. Later appends may overtake one with
+    /// a `condition`, so its session must hold back those to the same stream.
+    pub(crate) fn append(
+        &self,
+        append: Append,
+        condition: Option<Condition>,
+        session: SessionStream,
+        permit: Permit,
+    ) -> oneshot::Receiver<AppendResult> {
+        let (sender, result) = oneshot::channel();
+        let waiting = WaitingAppend {
+            append,
+            condition: condition.map(Box::new),
+            reply: AppendReply {
+                session,
+                permit,
+                sender,
+            },
+        };
+        if let Err(closed) = self.appends.send(waiting) {
+            closed.0.reply.send(Err(AppenderFailure::NotLeader));
         }
+        result
     }
 
     /// Queues a command and waits for its result. Waits for capacity if the queue is full.
@@ -321,10 +279,7 @@ impl AppenderHandle {
             outlasts_lease,
             _slot: slot,
         };
-        let queued = self
-            .commands
-            .send(AppenderRequest::Command(command, reply))
-            .await;
+        let queued = self.commands.send((command, reply)).await;
         queued.map_err(|_| AppenderFailure::NotLeader)?;
         result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
@@ -420,8 +375,8 @@ async fn wait_for_some(mut leadership: watch::Receiver<Option<Leadership>>) -> L
 
 /// The appender task.
 pub struct Appender {
-    appends: mpsc::UnboundedReceiver<AppenderRequest>,
-    commands: mpsc::Receiver<AppenderRequest>,
+    appends: mpsc::UnboundedReceiver<WaitingAppend<AppendSender>>,
+    commands: mpsc::Receiver<(Command, CommandReply)>,
     transfers: mpsc::Receiver<TransferRequest>,
     cluster_id: [u8; 16],
     consensus: Consensus,
@@ -434,17 +389,14 @@ pub struct Appender {
     flushed: watch::Receiver<Stamp>,
     status: watch::Receiver<RaftStatus>,
     progress: watch::Receiver<Option<LogId>>,
-    gate: ProposalGate,
+    space: watch::Receiver<wal::AvailableSpace>,
     /// The current term. It is set while this replica is the leader and has applied an entry of its
     /// own term.
     term: Option<LeaderTerm>,
     /// The proposed entries that have no result yet, oldest first.
     in_flight: VecDeque<InFlightEntry>,
-    backlog: Backlog,
-    conditions: Conditions,
+    scheduler: Scheduler<AppendSender, CommandReply>,
     metrics: Arc<Metrics>,
-    /// The first work of the next entry, while it cannot be proposed yet.
-    carried_over: Option<AppenderRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -467,7 +419,7 @@ type EntryResult = Result<(LogId, Arc<ApplyResult>), ProposeError>;
 struct InFlightEntry {
     proposal: Result<Proposal, ProposeError>,
     /// The replies to the entry's appends, in order.
-    replies: Vec<AppendReply>,
+    replies: Vec<(ProposedAppend, AppendReply<AppendSender>)>,
     command_reply: Option<CommandReply>,
 }
 
@@ -475,7 +427,7 @@ impl InFlightEntry {
     fn fail(&mut self, failure: AppenderFailure) {
         self.replies
             .drain(..)
-            .for_each(|reply| reply.send(Err(failure)));
+            .for_each(|(_, reply)| reply.send(Err(failure)));
         if let Some(reply) = self.command_reply.take() {
             reply.send(Err(failure));
         }
@@ -518,7 +470,7 @@ impl Appender {
             flushed: consensus.flushed(),
             status: consensus.watch_status(),
             progress: view.progress(),
-            gate: ProposalGate::new(space),
+            space,
             consensus,
             view,
             time,
@@ -527,10 +479,8 @@ impl Appender {
             lapsed_ms: 0,
             term: None,
             in_flight: VecDeque::new(),
-            backlog: Backlog::new(),
-            conditions: Conditions::new(),
+            scheduler: Scheduler::new(),
             metrics,
-            carried_over: None,
         };
         (appender, handle)
     }
@@ -541,10 +491,9 @@ impl Appender {
         self.follow_leadership();
         let mut fences = self.consensus.watch_fences();
         loop {
-            self.propose_queued(&usage).await;
-            let capacity = self.capacity();
-            let throttled_until = self.backlog.ready_at().filter(|_| capacity.appends);
-            let needs_command = capacity.commands && self.backlog.needs_command();
+            let ready_at = self.propose_queued(&usage).await;
+            let has_work = self.scheduler.has_work();
+            let takes_appends = self.scheduler.append_lane(Instant::now()).is_some();
             let is_elected = self.term.is_none() && self.consensus.leader_term().is_some();
             tokio::select! {
                 biased;
@@ -559,8 +508,8 @@ impl Appender {
                 }
                 result = oldest_result(&mut self.in_flight) => self.complete(result),
                 // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
-                Ok(()) = self.flushed.changed(), if capacity != Capacity::ALL => {}
-                Ok(()) = self.gate.log.changed(), if self.carried_over.is_some() => {}
+                Ok(()) = self.flushed.changed(), if has_work || !takes_appends => {}
+                Ok(()) = self.space.changed(), if has_work => {}
                 Ok(()) = self.status.changed() => self.follow_leadership(),
                 Ok(()) = self.progress.changed(), if is_elected => self.follow_leadership(),
                 Some((node_id, reply)) = self.transfers.recv() => {
@@ -568,12 +517,14 @@ impl Appender {
                     // The caller may have stopped waiting.
                     reply.send(result).ok();
                 }
-                Some(work) = self.commands.recv(), if needs_command => self.backlog.push(work),
-                work = self.appends.recv(), if capacity.takes_appends() => match work {
-                    Some(work) => self.backlog.push(work),
+                Some((command, reply)) = self.commands.recv(), if self.scheduler.needs_command() => {
+                    self.scheduler.push_command(command, reply);
+                }
+                waiting = self.appends.recv(), if takes_appends => match waiting {
+                    Some(waiting) => self.scheduler.push_append(waiting, Instant::now()),
                     None => break,
                 },
-                () = sleep_until_some(throttled_until) => {}
+                () = sleep_until_some(ready_at) => {}
             }
         }
         if self.save_time() {
@@ -618,16 +569,6 @@ impl Appender {
         self.consensus.start_transfer(term, node_id).await;
         self.follow_leadership();
         Ok(())
-    }
-
-    /// Returns which queued work the appender can process now. Without a term, it refuses all work.
-    fn capacity(&self) -> Capacity {
-        if self.carried_over.is_some() || self.term.is_some_and(|term| term.draining) {
-            return Capacity::NONE;
-        }
-        self.term.map_or(Capacity::ALL, |_| {
-            self.gate.capacity(self.backlog.is_shared())
-        })
     }
 
     /// Starts serving a term once one of its entries is applied locally, and stops while the lease
@@ -685,20 +626,13 @@ impl Appender {
             draining,
             is_bootstrapped,
         });
-        self.gate.reset();
-        self.reset_conditions();
-    }
-
-    /// Forgets all keys, because the appender may have missed the outcome of an append.
-    fn reset_conditions(&mut self) {
-        self.conditions.clear();
-        self.backlog.unblock(u64::MAX);
+        self.scheduler.reset();
     }
 
     /// Ends the calls of clients, and stops the clocks.
     fn end_leadership(&mut self) {
         self.term = None;
-        self.reset_conditions();
+        self.scheduler.reset();
         if let Some(time) = self.time.send_replace(None) {
             self.lapsed_ms = time.running_ms(Instant::now());
         }
@@ -728,83 +662,35 @@ impl Appender {
             .for_each(|entry| entry.fail(AppenderFailure::Unknown));
     }
 
-    /// Proposes entries until the queue is empty or the next entry must wait. An entry holds as many
-    /// queued appends as fit, or a single command.
-    async fn propose_queued(&mut self, usage: &(impl Fn() -> WalUsage + Sync)) {
-        if self.term.is_none() {
-            self.refuse_queued();
-        }
-        while let Some(term) = self.term
-            && let Some(stamp) = self.next_stamp(&term)
-        {
-            let mut command = (!term.is_bootstrapped).then(|| self.bootstrap());
-            if command.is_none() && !self.has_work() {
-                return;
-            }
-            let usage = usage();
-            let mut appends = Vec::new();
-            let mut replies = Vec::new();
-            let mut data_len = 0;
-            self.receive_work();
-            let capacity = self.gate.capacity(self.backlog.is_shared());
-            while command.is_none()
-                && let Some(work) = self.next_work(capacity, appends.len(), data_len, usage)
-            {
-                match (self.fits(&work, appends.len(), data_len), work) {
-                    (_, AppenderRequest::Append(_, reply)) if reply.session.is_broken() => {
-                        reply.send(Err(AppenderFailure::SessionBroken));
-                    }
-                    // The log has filled while the append waited.
-                    (_, AppenderRequest::Append(_, reply)) if usage.is_over_budget() => {
-                        reply.send(Err(AppenderFailure::LogFull));
-                    }
-                    (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
-                        let accepted = self.accept(append, reply, appends.is_empty(), usage);
-                        let Some((append, reply)) = accepted else {
-                            continue;
-                        };
-                        data_len += append.plain_len();
-                        appends.push(append);
-                        replies.push(reply);
-                    }
-                    (CapacityCheck::Fits, AppenderRequest::Command(queued, reply)) => {
-                        // The level never falls, so the applied one is safe to use.
-                        let level = self.view.read(|state, _| state.feature_level());
-                        match feature_level::check(&queued, level) {
-                            Ok(()) => command = Some((queued, reply)),
-                            Err(failure) => reply.send(Err(failure)),
-                        }
-                    }
-                    (CapacityCheck::FitsLater, AppenderRequest::Append(append, reply))
-                        if !appends.is_empty() =>
-                    {
-                        self.backlog.put_back(append, reply);
-                        break;
-                    }
-                    (CapacityCheck::FitsLater, work) => {
-                        self.carried_over = Some(work);
-                        break;
-                    }
-                    (CapacityCheck::LogFull, work) => work.refuse(AppenderFailure::LogFull),
-                }
-            }
-            let (payload, command_reply) = match command {
-                Some((command, reply)) => (Entry::Control { stamp, command }.encode(), Some(reply)),
-                None if appends.is_empty() => return,
-                None => (entry::encode_appends(stamp, appends), None),
-            };
-            if command_reply.is_some() {
-                self.gate.record_command(stamp.number, payload.len());
+    /// Proposes entries until the scheduler waits. Returns the time that it waits for, if any.
+    async fn propose_queued(&mut self, usage: &(impl Fn() -> WalUsage + Sync)) -> Option<Instant> {
+        while let Some(term) = self.term {
+            let now = Instant::now();
+            let stamp = self.next_stamp(&term, now)?;
+            self.receive_work(now);
+            let step = if !term.is_bootstrapped {
+                // If the entry is dropped, it is built again.
+                let cluster_id = self.cluster_id.to_vec().into();
+                let command = Command::Bootstrap(Bootstrap { cluster_id });
+                self.scheduler
+                    .command_entry(stamp, command, CommandReply::ignored())
+            } else if self.scheduler.has_work() {
+                self.next_step(stamp, usage(), now)
             } else {
-                let tenants = replies.iter().map(|reply| &reply.permit.tenant);
-                self.gate
-                    .record_appends(stamp.number, payload.len(), capacity, tenants);
-            }
-            let next_number = stamp.number + 1;
-            let saved_ms = stamp.running_ms;
+                return None;
+            };
+            let (payload, replies, command_reply) = match step {
+                Step::Appends(payload, replies) => (payload, replies, None),
+                Step::Command(payload, reply) => (payload, Vec::new(), Some(reply)),
+                Step::RefuseCommand(reply, failure) => {
+                    reply.send(Err(failure));
+                    continue;
+                }
+                Step::Wait => return self.scheduler.ready_at(now),
+            };
             self.term = Some(LeaderTerm {
-                next_number,
-                saved_ms,
+                next_number: stamp.number + 1,
+                saved_ms: stamp.running_ms,
                 is_bootstrapped: true,
                 ..term
             });
@@ -815,95 +701,46 @@ impl Appender {
                 command_reply,
             });
         }
-    }
-
-    /// Checks the condition of an append that fits in the entry, and charges it. Returns it if it is
-    /// the next append of the log. Otherwise it has been refused, or waits in the backlog.
-    fn accept(
-        &mut self,
-        append: Append,
-        mut reply: AppendReply,
-        is_first: bool,
-        usage: WalUsage,
-    ) -> Option<(Append, AppendReply)> {
-        let failure = match self.check_condition(&append, &mut reply) {
-            Verdict::Passed => {
-                if self.backlog.charge(&reply.permit, is_first, usage) {
-                    let keys = append.records.iter().flat_map(Records::keys);
-                    reply.proposed = Some(self.conditions.propose(append.stream_id, keys));
-                    return Some((append, reply));
-                }
-                AppenderFailure::LogFull
-            }
-            Verdict::Wait { number } => {
-                self.backlog.block(number, append, reply);
-                return None;
-            }
-            Verdict::Refused { wait_for, .. } => AppenderFailure::KeyChanged { wait_for },
-            Verdict::Undecided => AppenderFailure::Dropped,
-        };
-        reply.send(Err(failure));
+        self.refuse_queued();
         None
     }
 
-    fn check_condition(&mut self, append: &Append, reply: &mut AppendReply) -> Verdict {
-        let Some(condition) = &mut reply.condition else {
-            return Verdict::Passed;
-        };
-        let end = self
-            .view
-            .read(|state, _| state.stream(append.stream_id).map(|it| it.next));
-        // State refuses an append to a deleted stream.
-        let Some(end) = end else {
-            return Verdict::Passed;
-        };
-        let verdict = self
-            .conditions
-            .check(condition, &reply.permit.tenant, end, Instant::now());
-        let result = match verdict {
-            Verdict::Passed => ConditionResult::Passed,
-            Verdict::Refused {
-                is_certain: true, ..
-            } => ConditionResult::Changed,
-            Verdict::Refused {
-                is_certain: false, ..
-            } => ConditionResult::Unknown,
-            Verdict::Wait { .. } | Verdict::Undecided => return verdict,
-        };
-        self.metrics.key_condition_checks.inc(result);
-        verdict
-    }
-
-    /// Updates the tables of keys with an applied entry, and unblocks the appends that waited for it.
-    fn complete_conditions(&mut self, replies: &[AppendReply], applied: &ApplyResult) {
-        for (reply, outcome) in replies.iter().zip(&applied.outcomes) {
-            let Some(proposed) = reply.proposed else {
-                continue;
-            };
-            let written = if let AppendOutcome::Appended(position) = outcome {
-                Some(position.first..position.next)
-            } else {
-                None
-            };
-            self.conditions.complete(proposed, written);
-            self.backlog.unblock(proposed.number);
+    /// Asks the scheduler for a decision, and replies to the appends that it refuses.
+    fn next_step(
+        &mut self,
+        stamp: Stamp,
+        usage: WalUsage,
+        now: Instant,
+    ) -> Step<AppendSender, CommandReply> {
+        let view = &self.view;
+        let space = *self.space.borrow_and_update();
+        let decision = self.scheduler.next_entry(&LogStatus {
+            now,
+            stamp,
+            usage,
+            space,
+            has_entries_in_flight: !self.in_flight.is_empty(),
+            feature_level: view.read(|state, _| state.feature_level()),
+            stream_end: &|id| view.read(|state, _| state.stream(id).map(|it| it.next)),
+        });
+        for result in decision.checks {
+            self.metrics.key_condition_checks.inc(result);
         }
-        if let Some(StateChange::StreamDeleted { stream_id, .. }) = &applied.change {
-            self.conditions.remove(*stream_id);
+        for (reply, failure) in decision.refused {
+            reply.send(Err(failure));
         }
-        self.conditions.expire(Instant::now());
+        decision.step
     }
 
     /// Returns the stamp of the next entry, or `None` if it must wait for the entries in flight.
-    fn next_stamp(&mut self, term: &LeaderTerm) -> Option<Stamp> {
+    fn next_stamp(&mut self, term: &LeaderTerm, now: Instant) -> Option<Stamp> {
         let flushed = *self.flushed.borrow();
         if flushed.term == term.term && flushed.number < term.next_number {
-            self.gate.flushed(flushed.number);
+            self.scheduler.flushed(flushed.number);
         }
         if term.draining {
             return None;
         }
-        let now = Instant::now();
         let time = self.resync_clock(now)?;
         let time_ms = time.log_ms(now);
         let running_ms = time.running_ms(now);
@@ -913,15 +750,6 @@ impl Appender {
             time_ms,
             running_ms,
         })
-    }
-
-    /// Builds the command that records the cluster id.
-    fn bootstrap(&self) -> (Command, CommandReply) {
-        let command = Command::Bootstrap(Bootstrap {
-            cluster_id: self.cluster_id.to_vec().into(),
-        });
-        // If the entry is dropped, it is built again.
-        (command, CommandReply::ignored())
     }
 
     /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
@@ -935,8 +763,8 @@ impl Appender {
         Some(time)
     }
 
-    /// Schedules a time-only entry ahead of queued work if the newest entry is old and
-    /// the log has space for appends. Returns whether it was scheduled.
+    /// Returns whether an entry should save the time, because the newest one is old and the log has
+    /// space for appends. Queues a time-only command then, unless another command waits.
     fn save_time(&mut self) -> bool {
         let (Some(term), Some(time)) = (self.term, *self.time.borrow()) else {
             return false;
@@ -945,100 +773,35 @@ impl Appender {
             .running_ms(Instant::now())
             .saturating_sub(term.saved_ms);
         let is_due = Duration::from_millis(unsaved_ms) >= SAVE_TIME_AT_STOP_AFTER
-            && self.carried_over.is_none()
-            && self.gate.fits_append(0) == CapacityCheck::Fits;
-        if is_due {
-            let reply = CommandReply::ignored();
-            self.carried_over = Some(AppenderRequest::Command(
-                Command::SetTime(SetTime {}),
-                reply,
-            ));
+            && self.scheduler.has_space_for_appends(*self.space.borrow());
+        if is_due && self.scheduler.needs_command() {
+            self.scheduler
+                .push_command(Command::SetTime(SetTime {}), CommandReply::ignored());
         }
         is_due
     }
 
-    /// Returns whether any work waits for which the gate has capacity.
-    fn has_work(&self) -> bool {
-        let capacity = self.gate.capacity(self.backlog.is_shared());
-        self.carried_over.is_some()
-            || (capacity.takes_appends()
-                && (self.backlog.has_appends() || !self.appends.is_empty()))
-            || (capacity.commands && !(self.backlog.needs_command() && self.commands.is_empty()))
-    }
-
-    fn receive_work(&mut self) {
-        while let Ok(work) = self.appends.try_recv() {
-            self.backlog.push(work);
+    fn receive_work(&mut self, now: Instant) {
+        while let Ok(waiting) = self.appends.try_recv() {
+            self.scheduler.push_append(waiting, now);
         }
-        if self.backlog.needs_command()
-            && let Ok(work) = self.commands.try_recv()
+        if self.scheduler.needs_command()
+            && let Ok((command, reply)) = self.commands.try_recv()
         {
-            self.backlog.push(work);
+            self.scheduler.push_command(command, reply);
         }
     }
 
-    /// Returns the next work for an entry that has `op_count` appends with `data_len` bytes so far.
-    fn next_work(
-        &mut self,
-        mut capacity: Capacity,
-        op_count: usize,
-        data_len: usize,
-        usage: WalUsage,
-    ) -> Option<AppenderRequest> {
-        self.receive_work();
-        // A command needs an entry of its own.
-        capacity.commands &= op_count == 0;
-        let bytes_max = SMALL_ENTRY_BYTES.saturating_sub(entry::batch_len(op_count, data_len));
-        let small = SmallAppends {
-            bytes_max,
-            unflushed: &self.gate.tenants,
-        };
-        self.carried_over
-            .take()
-            .or_else(|| self.backlog.pop(capacity, small, usage))
-    }
-
+    /// Fails all work that has not been proposed, and so is definitely not written.
     fn refuse_queued(&mut self) {
-        let waiting = iter::from_fn(|| self.backlog.pop_any());
-        let queued = iter::from_fn(|| {
-            self.appends
-                .try_recv()
-                .or_else(|_| self.commands.try_recv())
-                .ok()
-        });
-        for work in self
-            .carried_over
-            .take()
-            .into_iter()
-            .chain(waiting)
-            .chain(queued)
-        {
-            work.refuse(AppenderFailure::NotLeader);
+        let (mut appends, command) = self.scheduler.take_all();
+        appends.extend(iter::from_fn(|| self.appends.try_recv().ok()));
+        for waiting in appends {
+            waiting.reply.send(Err(AppenderFailure::NotLeader));
         }
-    }
-
-    /// Checks whether `work` fits in the log, and in an entry that already has `op_count` appends
-    /// with `data_len` bytes of plain records.
-    fn fits(&self, work: &AppenderRequest, op_count: usize, data_len: usize) -> CapacityCheck {
-        let (in_log, fits_entry) = match work {
-            AppenderRequest::Append(append, _) => {
-                let data_len = data_len + append.plain_len();
-                let in_log = self.gate.fits_append(entry::batch_len(op_count, data_len));
-                (in_log, entry::fits_one_entry(op_count + 1, data_len))
-            }
-            // The appends that a drain refuses must break their sessions before it is undone.
-            // Otherwise their successors would be written after a gap.
-            AppenderRequest::Command(Command::SetDrained(_), _) if !self.in_flight.is_empty() => {
-                return CapacityCheck::FitsLater;
-            }
-            AppenderRequest::Command(command, _) => {
-                (self.gate.fits_command(command), op_count == 0)
-            }
-        };
-        if in_log == CapacityCheck::Fits && !fits_entry {
-            CapacityCheck::FitsLater
-        } else {
-            in_log
+        let commands = iter::from_fn(|| self.commands.try_recv().ok());
+        for (_, reply) in command.into_iter().chain(commands) {
+            reply.send(Err(AppenderFailure::NotLeader));
         }
     }
 
@@ -1058,10 +821,13 @@ impl Appender {
                     entry.replies.is_empty() || entry.replies.len() == applied.outcomes.len(),
                     "each append must have an outcome"
                 );
-                self.complete_conditions(&entry.replies, &applied);
-                for (reply, outcome) in entry.replies.into_iter().zip(&applied.outcomes) {
+                for ((proposed, reply), outcome) in entry.replies.into_iter().zip(&applied.outcomes)
+                {
+                    self.scheduler.complete(proposed, outcome);
                     reply.send(Ok(*outcome));
                 }
+                self.scheduler
+                    .expire_keys(applied.change.as_ref(), Instant::now());
                 if let Some(reply) = entry.command_reply {
                     reply.send(Ok((at, applied)));
                 }

@@ -8,6 +8,8 @@
 //! Every replica announces its faults. A leader hands over only to a voter whose worst fault is
 //! less severe than its own, so nothing happens when all replicas have the same problem.
 
+mod watchdog;
+
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -16,12 +18,14 @@ use pyramid_protocol::LogId;
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_runtime::millis;
 use pyramid_wal::{Wal, WalUsage};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
+use self::watchdog::Watchdog;
 use crate::log::appender::{AppenderHandle, TransferError};
 use crate::log::raft::{Consensus, Members, PeerStatus, SLOW_FLUSH_MIN, Severity, severity};
 
-/// How often a replica checks its disk, and a leader its fitness.
+/// How often a replica checks its disk and its serving threads, and a leader its fitness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The disk counts as stalled when a flush takes this long.
@@ -224,12 +228,13 @@ fn with_faster_disk(own: Severity, own_ms: u64, peers: &[PeerStatus]) -> Option<
     })
 }
 
-/// Announces the faults of this replica's disk, and hands over leadership whenever a follower would
-/// do better.
+/// Announces the faults of this replica's disk and serving threads, and hands over leadership
+/// whenever a follower would do better. It runs on the Raft thread, and needs no serving thread.
 pub struct LeadershipMonitor {
     consensus: Consensus,
     appender: AppenderHandle,
     wal: Wal,
+    watchdog: Option<Watchdog>,
     /// The last flushed entry, and when the log was last seen to make progress or to be idle.
     flushed: (Option<LogId>, Instant),
     /// The severity of this replica's faults, and from when on it may be this replica's alone.
@@ -241,15 +246,22 @@ pub struct LeadershipMonitor {
 }
 
 impl LeadershipMonitor {
-    /// Creates the monitor of one replica.
+    /// Creates the monitor of one replica. `serving` is the runtime of the clients, unless Raft
+    /// shares it.
     #[must_use]
-    pub fn new(consensus: Consensus, appender: AppenderHandle, wal: Wal) -> Self {
+    pub fn new(
+        consensus: Consensus,
+        appender: AppenderHandle,
+        wal: Wal,
+        serving: Option<Handle>,
+    ) -> Self {
         let now = Instant::now();
         Self {
             consensus,
             appender,
             flushed: (*wal.flushed().borrow(), now),
             wal,
+            watchdog: serving.map(Watchdog::new),
             severity: (Severity::Healthy, now),
             slow_since: None,
             penalty_ends_at: None,
@@ -261,6 +273,7 @@ impl LeadershipMonitor {
         loop {
             sleep(CHECK_INTERVAL).await;
             self.check_disk();
+            self.check_serving_threads();
             self.forget_faults();
             let own = severity(&self.consensus.report().faults);
             if own != self.severity.0 {
@@ -289,6 +302,13 @@ impl LeadershipMonitor {
         let flush_ms = millis(self.consensus.flush_time().average()) / 10 * 10;
         self.consensus
             .update_report(|report| report.flush_ms = flush_ms);
+    }
+
+    fn check_serving_threads(&mut self) {
+        let is_stuck = self.watchdog.as_mut().is_some_and(Watchdog::check);
+        let fault = "the threads that serve its clients are stuck; restart it, and report a bug";
+        self.consensus
+            .set_fault(FaultKind::Stuck, is_stuck.then(|| fault.to_owned()));
     }
 
     /// Clears the faults that only a leader can observe, some time after this replica has led.

@@ -67,6 +67,25 @@ pub async fn read(
     read_log(view, wal, stream_id, locations, None).await
 }
 
+/// Returns all batches from `from` to `end` if they are cached and have at most `bytes_max` plain
+/// bytes, as is usual for a reader that keeps up.
+pub(crate) fn read_tail(
+    view: &View,
+    wal: &Wal,
+    stream_id: StreamId,
+    from: Offset,
+    end: Offset,
+    bytes_max: usize,
+) -> Option<Vec<StoredBatch>> {
+    let locations = find_batches(view, stream_id, from, end, bytes_max).ok()?;
+    // Only a batch that is alone can exceed the limit.
+    let last = locations.last()?;
+    if last.next() < end || usize::try_from(last.len_bytes).ok()? > bytes_max {
+        return None;
+    }
+    cached_batches(wal, &locations)
+}
+
 /// Reads all batches from `from` to `end` for a chunk.
 ///
 /// Small batches are copied so that they do not pin large entries in memory. That takes

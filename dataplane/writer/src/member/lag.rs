@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use self::backlog::{Backlog, Lag};
 use crate::member::Member;
-use crate::member::attachments::{
+use crate::member::attachments::reports::{
     DepartedPositions, FinalReports, Pusher, VANISHED_FOR, VanishedPod, is_failure,
 };
 use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
@@ -70,6 +70,10 @@ struct SubscriptionLag<'a> {
     subscription: &'a Subscription,
     /// The newest attachment of each Pod. A Pod that reconnects is briefly attached twice.
     pushers: Vec<&'a Pusher>,
+    /// The pushers that have a report on each cursor, if the subscription is Exclusive.
+    reporters: Option<BTreeMap<&'a str, Vec<&'a Pusher>>>,
+    /// The distinct callers among the pushers.
+    callers: BTreeSet<&'a Caller>,
     final_reports: Option<&'a FinalReports>,
 }
 
@@ -102,17 +106,17 @@ impl LagSnapshot {
     pub(crate) fn take(member: &Member) -> Option<Self> {
         // The reports are read first, so that no position is ahead of the State, and a final report
         // that is missing here has been applied.
-        let (pushers, final_reports) = member.attachments.by_subscription();
+        let attachments = member.attachments.snapshot();
         let image = member.view.image();
         Some(Self {
             state: image.state,
             live: image.live,
             archived_ends: member.shipper.archived_ends(),
             archive_interval_ms: millis(member.shipper.archive_interval()),
-            pushers,
-            final_reports,
-            vanished: member.attachments.vanished_pods(),
-            departed: member.attachments.departed_positions(),
+            pushers: attachments.pushers,
+            final_reports: attachments.final_reports,
+            vanished: attachments.vanished,
+            departed: attachments.departed,
             now: Instant::now(),
             time_ms: member.appender.log_time_ms()?,
             running_ms: member.appender.running_ms()?,
@@ -169,18 +173,39 @@ impl LagSnapshot {
             .final_reports
             .get(&subscription.name)
             .filter(|it| it.uid == uid);
-        let pushers = pushers.collect();
+        let pushers: Vec<_> = pushers.collect();
+        let is_exclusive = subscription.mode() == DeliveryMode::Exclusive;
         let final_reports = final_reports.map(Arc::as_ref);
         SubscriptionLag {
             snapshot: self,
             subscription,
+            reporters: is_exclusive.then(|| by_cursor(&pushers)),
+            callers: pushers.iter().map(|it| &it.caller).collect(),
             pushers,
             final_reports,
         }
     }
 }
 
+fn by_cursor<'a>(pushers: &[&'a Pusher]) -> BTreeMap<&'a str, Vec<&'a Pusher>> {
+    let mut reporters: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for &pusher in pushers {
+        for cursor in pusher.reports.keys() {
+            reporters.entry(cursor.as_str()).or_default().push(pusher);
+        }
+    }
+    reporters
+}
+
 impl<'a> SubscriptionLag<'a> {
+    /// Returns the pushers that matter to a cursor, so that no shard visits all standbys.
+    fn pushers_of(&self, cursor: &str) -> &[&'a Pusher] {
+        match &self.reporters {
+            Some(reporters) => reporters.get(cursor).map(Vec::as_slice).unwrap_or_default(),
+            None => &self.pushers,
+        }
+    }
+
     /// Sums up all streams and pushers, and then lists the worst `streams_max` entries.
     fn stats(&self, streams_max: usize, per_pusher: bool) -> pb::SubscriptionStats {
         let Subscription {
@@ -339,8 +364,7 @@ impl<'a> SubscriptionLag<'a> {
             }
             .check_report(self, pusher, stream)
         };
-        let mut all: Vec<_> = self.pushers.iter().map(of_pusher).collect();
-        all.retain(|it| it.report.is_some() || !it.is_standby);
+        let mut all: Vec<_> = self.pushers_of(&cursor).iter().map(of_pusher).collect();
         if all.iter().all(|it| it.is_standby) {
             all.push(fallback);
         }
@@ -391,7 +415,10 @@ impl<'a> SubscriptionLag<'a> {
     fn parked(&self, stream: &Stream, shard: Shard) -> (u64, u64) {
         let last = self.last_position(stream, shard).unwrap_or_default();
         let cursor = cursor_name(stream.name.as_str(), shard.to_field());
-        let reports = self.pushers.iter().filter_map(|it| it.reports.get(&cursor));
+        let reports = self
+            .pushers_of(&cursor)
+            .iter()
+            .filter_map(|it| it.reports.get(&cursor));
         reports.fold(
             (last.parked_records, last.parked_time_ms),
             |(records, time_ms), report| {
@@ -409,7 +436,7 @@ impl<'a> SubscriptionLag<'a> {
             let stream = self.stream(name)?;
             let cursor = cursor_name(name, shard.to_field());
             let backlog = self.backlog(stream, shard);
-            let current = self.pushers.iter().filter(|it| {
+            let current = self.pushers_of(&cursor).iter().filter(|it| {
                 !it.is_silent(self.snapshot.now) && !self.is_standby(it.reports.get(&cursor))
             });
             // A position that the stream does not contain counts as the furthest behind.
@@ -428,10 +455,7 @@ impl<'a> SubscriptionLag<'a> {
     fn stream(&self, name: &str) -> Option<&'a Stream> {
         let stream = self.snapshot.state.stream_by_name(&name.parse().ok()?)?;
         let is_readable = subscription_may_read(self.subscription, stream)
-            || self
-                .pushers
-                .iter()
-                .any(|pusher| self.may_read(&pusher.caller, stream));
+            || self.callers.iter().any(|it| self.may_read(it, stream));
         is_readable.then_some(&**stream)
     }
 

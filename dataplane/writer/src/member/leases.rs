@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -49,6 +50,10 @@ const PROBATION_MAX: Duration = Duration::from_secs(32 * 60);
 /// The table is updated every second, so a longer gap means that the leader itself was paused.
 const UPDATE_GAP_MAX: Duration = Duration::from_secs(2);
 
+/// The number of standbys that are polled every second, so that they can take over at once. All
+/// standbys are polled while fewer than half as many respond.
+pub(super) const SPARES_MAX: usize = 4;
+
 /// An attached pusher.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate<'a> {
@@ -59,6 +64,8 @@ pub(super) struct Candidate<'a> {
     pub(super) last_message_at: Instant,
     pub(super) health: ApplicationHealth,
     pub(super) reports: &'a BTreeMap<String, pb::StreamReport>,
+    /// Whether its first report has arrived. From then on, it stands by where it has no report.
+    pub(super) has_reported: bool,
     /// The number of streams that its pod has in other subscriptions.
     pub(super) load_elsewhere: usize,
 }
@@ -112,6 +119,8 @@ pub(super) struct Changes {
     pub(super) moves: Vec<Move>,
     /// The number of streams of each active pusher, once all moves are complete.
     pub(super) loads: BTreeMap<u64, usize>,
+    /// The pushers that must be polled every second, or `None` for all.
+    pub(super) polled: Option<BTreeSet<u64>>,
 }
 
 /// The leases of one Exclusive subscription.
@@ -123,6 +132,7 @@ pub(super) struct Changes {
 pub(super) struct LeaseTable {
     /// An expired lease remains until its stream is granted again, and passes on its failovers.
     leases: BTreeMap<String, Lease>,
+    holders: HolderIndex,
     /// When streams last started to move for balance.
     balanced_at: Option<Instant>,
     /// The subscription's retry token at the last update.
@@ -132,6 +142,43 @@ pub(super) struct LeaseTable {
     updated_at: Option<Instant>,
     /// The end of the leader's last pause. It could not receive the pushers' messages until then.
     resumed_at: Option<Instant>,
+}
+
+/// The streams of all leases by pod and holder, so that a pusher's message touches only its own.
+#[derive(Debug, Default)]
+struct HolderIndex(BTreeMap<String, BTreeMap<u64, BTreeSet<String>>>);
+
+impl HolderIndex {
+    fn insert(&mut self, stream: &str, holder: &Candidate<'_>) {
+        let holders = self.0.entry(holder.pod.to_owned()).or_default();
+        holders
+            .entry(holder.id)
+            .or_default()
+            .insert(stream.to_owned());
+    }
+
+    fn remove(&mut self, stream: &str, lease: &Lease) {
+        let Some(holders) = self.0.get_mut(&lease.pod) else {
+            return;
+        };
+        if let Some(streams) = holders.get_mut(&lease.holder)
+            && streams.remove(stream)
+            && streams.is_empty()
+        {
+            holders.remove(&lease.holder);
+        }
+        if holders.is_empty() {
+            self.0.remove(&lease.pod);
+        }
+    }
+
+    fn streams(&self, pod: &str, id: u64) -> impl Iterator<Item = &String> {
+        self.0
+            .get(pod)
+            .and_then(|it| it.get(&id))
+            .into_iter()
+            .flatten()
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -204,7 +251,7 @@ impl Lease {
         &mut self,
         holder: &Candidate<'_>,
         report: Option<&pb::StreamReport>,
-        heard_at: Instant,
+        resumed_at: Option<Instant>,
         now: Instant,
     ) {
         if self.revocation.is_none() {
@@ -214,15 +261,15 @@ impl Lease {
             }
             self.failovers
                 .take_if(|it| report.is_some_and(|report| has_recovered(report, *it)));
-        } else if report
-            .is_some_and(|it| [PushState::Standby, PushState::Paused].contains(&it.state()))
-        {
+        } else if report.map_or(holder.has_reported, pb::StreamReport::has_stopped) {
             self.until = self.until.min(now);
             return;
         } else if holder.health == ApplicationHealth::Down {
             // The holder's push may hang for a long time, so the lease expires instead.
             return;
         }
+        let heard_at =
+            resumed_at.map_or(holder.last_message_at, |at| at.max(holder.last_message_at));
         self.until = heard_at + LEASE_DURATION;
     }
 
@@ -283,7 +330,7 @@ impl Workload<'_> {
     }
 
     /// The pusher with the smallest rank receives the next stream.
-    fn rank(&self) -> (u8, bool, usize, usize, u64) {
+    fn rank(&self) -> Rank {
         let health = match self.pusher.health {
             ApplicationHealth::Healthy => 0,
             ApplicationHealth::Recovering => 1,
@@ -303,6 +350,38 @@ impl Workload<'_> {
 /// The active pushers by id.
 type Workloads<'a> = BTreeMap<u64, Workload<'a>>;
 
+/// The result of [`Workload::rank`]. It ends with the pusher's id.
+type Rank = (u8, bool, usize, usize, u64);
+
+/// The healthy pushers in the order of their ranks.
+#[derive(Default)]
+struct FailoverTargets {
+    all: BTreeSet<Rank>,
+    without_trial: BTreeSet<Rank>,
+}
+
+impl FailoverTargets {
+    fn new(workloads: &Workloads<'_>) -> Self {
+        let mut targets = Self::default();
+        workloads.values().for_each(|it| targets.insert(it));
+        targets
+    }
+
+    fn insert(&mut self, workload: &Workload<'_>) {
+        if workload.is_healthy() {
+            self.all.insert(workload.rank());
+            if !workload.is_on_trial {
+                self.without_trial.insert(workload.rank());
+            }
+        }
+    }
+
+    fn remove(&mut self, workload: &Workload<'_>) {
+        self.all.remove(&workload.rank());
+        self.without_trial.remove(&workload.rank());
+    }
+}
+
 impl LeaseTable {
     /// Renews and expires leases. If `may_grant` is set, also grants the free streams and starts
     /// moves. `candidates` must be sorted by id.
@@ -317,7 +396,13 @@ impl LeaseTable {
             .cursors()
             .map(|(stream, shard)| cursor_name(stream, shard.to_field()));
         let cursors: BTreeSet<String> = cursors.collect();
-        self.leases.retain(|cursor, _| cursors.contains(cursor));
+        self.leases.retain(|cursor, lease| {
+            let is_current = cursors.contains(cursor);
+            if !is_current {
+                self.holders.remove(cursor, lease);
+            }
+            is_current
+        });
         self.renew(now, subscription, candidates);
         let mut workloads = self.workloads(now, candidates);
         let mut changes = Changes::default();
@@ -332,7 +417,63 @@ impl LeaseTable {
             .iter()
             .map(|(id, workload)| (*id, workload.load))
             .collect();
+        changes.polled = self.polled(&workloads);
         changes
+    }
+
+    /// Returns the pushers that have or await a lease and the best standbys, unless those are too few.
+    fn polled(&self, workloads: &Workloads<'_>) -> Option<BTreeSet<u64>> {
+        let standbys = workloads.values().filter(|it| it.load == 0);
+        let mut spares: Vec<_> = standbys.map(Workload::rank).collect();
+        if spares.len() < SPARES_MAX / 2 {
+            return None;
+        }
+        spares.sort_unstable();
+        let spares = spares.into_iter().take(SPARES_MAX).map(|(.., id)| id);
+        let holders = self.leases.values().flat_map(|it| [it.holder, it.owner()]);
+        Some(spares.chain(holders).collect())
+    }
+
+    fn detect_pause(&mut self, now: Instant) {
+        if self
+            .updated_at
+            .replace(now)
+            .is_some_and(|before| now > before + UPDATE_GAP_MAX)
+        {
+            self.resumed_at = Some(now);
+        }
+    }
+
+    /// Applies a pusher's report on a stream, if it has the lease. Returns whether that is revoked.
+    pub(super) fn observe(&mut self, pusher: &Candidate<'_>, stream: &str, now: Instant) -> bool {
+        let Some(lease) = self
+            .leases
+            .get_mut(stream)
+            .filter(|it| it.holder == pusher.id)
+        else {
+            return false;
+        };
+        lease.renew(pusher, pusher.reports.get(stream), self.resumed_at, now);
+        lease.revocation.is_some()
+    }
+
+    /// Renews the leases of one pusher, and returns those that it holds. The table thus knows of
+    /// every expiry that a pusher is promised.
+    pub(super) fn renew_own(
+        &mut self,
+        pusher: &Candidate<'_>,
+        now: Instant,
+    ) -> Vec<(String, Grant)> {
+        self.detect_pause(now);
+        let mut held = Vec::new();
+        for stream in self.holders.streams(pusher.pod, pusher.id) {
+            if let Some(lease) = self.leases.get_mut(stream) {
+                lease.renew(pusher, pusher.reports.get(stream), self.resumed_at, now);
+            }
+            let grant = self.held(stream, pusher.id, now);
+            held.extend(grant.map(|grant| (stream.clone(), grant)));
+        }
+        held
     }
 
     fn renew(
@@ -343,21 +484,12 @@ impl LeaseTable {
     ) {
         let token = self.retry_token.replace(subscription.retry_token.clone());
         let is_retried = token.is_some_and(|token| token != subscription.retry_token);
-        if self
-            .updated_at
-            .replace(now)
-            .is_some_and(|before| now > before + UPDATE_GAP_MAX)
-        {
-            self.resumed_at = Some(now);
-        }
+        self.detect_pause(now);
         let find = |id: u64| candidates.get(candidates.binary_search_by_key(&id, |it| it.id).ok()?);
         for (stream, lease) in &mut self.leases {
             lease.failovers.take_if(|_| is_retried);
             if let Some(holder) = find(lease.holder) {
-                let heard_at = self
-                    .resumed_at
-                    .map_or(holder.last_message_at, |at| at.max(holder.last_message_at));
-                lease.renew(holder, holder.reports.get(stream), heard_at, now);
+                lease.renew(holder, holder.reports.get(stream), self.resumed_at, now);
             }
         }
         self.probations.retain(|id, probation| {
@@ -416,6 +548,7 @@ impl LeaseTable {
         workloads: &mut Workloads<'_>,
         changes: &mut Changes,
     ) {
+        let mut ranks: Option<BTreeSet<Rank>> = None;
         for stream in streams {
             let old = self.leases.get(stream);
             if old.is_some_and(|lease| now < lease.until) {
@@ -426,15 +559,25 @@ impl LeaseTable {
             let pusher = if let Some(planned) = planned.filter(|it| it.is_healthy()) {
                 planned.pusher
             } else {
-                let Some(best) = workloads.values_mut().min_by_key(|it| it.rank()) else {
+                let ranks =
+                    ranks.get_or_insert_with(|| workloads.values().map(Workload::rank).collect());
+                let Some(best) = ranks
+                    .pop_first()
+                    .and_then(|(.., id)| workloads.get_mut(&id))
+                else {
                     return;
                 };
                 best.load += 1;
+                ranks.insert(best.rank());
                 best.pusher
             };
             let mut lease = Lease::new(&pusher, old.and_then(|lease| lease.failovers), now);
             lease.is_unproven = revocation.is_some_and(|it| it.reason == MoveReason::Balance);
             changes.pushers.insert(pusher.id);
+            if let Some(old) = old {
+                self.holders.remove(stream, old);
+            }
+            self.holders.insert(stream, &pusher);
             if let Some(old) = self.leases.insert(stream.clone(), lease)
                 && old.holder != pusher.id
             {
@@ -451,6 +594,7 @@ impl LeaseTable {
 
     /// Revokes the leases of pushers whose application fails, if another one is healthy.
     fn fail_over(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
+        let mut targets = None;
         for (stream, lease) in &mut self.leases {
             let Some(holder) = workloads.get(&lease.holder).map(|it| it.pusher) else {
                 continue;
@@ -464,10 +608,14 @@ impl LeaseTable {
             // A stream makes its last failover alone. Otherwise, it could remain on a pod that
             // another stream keeps crashing.
             let is_last = count == FAILOVERS_MAX;
-            let targets = workloads.values_mut().filter(|it| {
-                it.is_healthy() && it.pusher.id != holder.id && !(is_last && it.is_on_trial)
-            });
-            let Some(target) = targets.min_by_key(|it| it.rank()) else {
+            let targets = targets.get_or_insert_with(|| FailoverTargets::new(workloads));
+            let ranks = if is_last {
+                &targets.without_trial
+            } else {
+                &targets.all
+            };
+            let best = ranks.iter().map(|(.., id)| *id).find(|id| *id != holder.id);
+            let Some(target) = best.and_then(|id| workloads.get_mut(&id)) else {
                 continue;
             };
             // Without a position, the holder has pushed no record that could be the cause.
@@ -489,16 +637,20 @@ impl LeaseTable {
                     reason = MoveReason::LastFailover;
                 }
             }
+            targets.remove(target);
             target.load += 1;
             target.is_on_trial |= lease.failovers.is_some();
+            targets.insert(target);
             lease.revocation = Some(Revocation {
                 to: target.pusher.id,
                 reason,
             });
             changes.pushers.insert(holder.id);
             if let Some(workload) = workloads.get_mut(&holder.id) {
+                targets.remove(workload);
                 workload.load = workload.load.saturating_sub(1);
                 workload.is_on_probation = true;
+                targets.insert(workload);
             }
             let probation = Probation::after(self.probations.get(&holder.id).copied(), now);
             self.probations.insert(holder.id, probation);
@@ -577,46 +729,43 @@ impl LeaseTable {
         now: Instant,
     ) {
         for claim in claims {
-            let lease = || Lease::new(pusher, claim.failovers, now);
-            self.leases
-                .entry(cursor_name(&claim.stream, claim.shard))
-                .or_insert_with(lease);
+            if let Entry::Vacant(free) = self.leases.entry(cursor_name(&claim.stream, claim.shard))
+            {
+                self.holders.insert(free.key(), pusher);
+                free.insert(Lease::new(pusher, claim.failovers, now));
+            }
         }
     }
 
     /// Transfers the leases of a reconnecting pod to its new attachment. A pusher without a pod
-    /// name is always treated as new.
-    pub(super) fn take_over(&mut self, pod: &str, id: u64, now: Instant) {
-        if pod.is_empty() {
-            return;
+    /// name is always treated as new. Returns the pushers that have lost the leases.
+    pub(super) fn take_over(&mut self, pod: &str, id: u64, now: Instant) -> Vec<u64> {
+        let Some(holders) = self.holders.0.get_mut(pod).filter(|_| !pod.is_empty()) else {
+            return Vec::new();
+        };
+        let former = holders.keys().copied().collect();
+        let streams: BTreeSet<_> = std::mem::take(holders).into_values().flatten().collect();
+        for stream in &streams {
+            if let Some(lease) = self.leases.get_mut(stream) {
+                lease.holder = id;
+                lease.until = now + LEASE_DURATION;
+            }
         }
-        for lease in self.leases.values_mut().filter(|lease| lease.pod == pod) {
-            lease.holder = id;
-            lease.until = now + LEASE_DURATION;
-        }
+        holders.insert(id, streams);
+        former
     }
 
-    /// Ends all leases of a pusher that has left, and returns whether there were any.
-    pub(super) fn release(&mut self, holder: u64, now: Instant) -> bool {
-        let mut has_released = false;
-        for lease in self
-            .leases
-            .values_mut()
-            .filter(|lease| lease.holder == holder)
-        {
-            lease.until = now;
-            has_released = true;
+    /// Ends all leases of a pusher that has left.
+    pub(super) fn release(&mut self, pod: &str, id: u64, now: Instant) {
+        for stream in self.holders.streams(pod, id) {
+            if let Some(lease) = self.leases.get_mut(stream) {
+                lease.until = now;
+            }
         }
-        has_released
-    }
-
-    /// Forgets all leases, and returns whether there were any.
-    pub(super) fn clear(&mut self) -> bool {
-        !std::mem::take(self).leases.is_empty()
     }
 
     /// Returns the stream's lease if the pusher `by` holds it.
-    pub(super) fn held(&self, stream: &str, by: u64, now: Instant) -> Option<Grant> {
+    fn held(&self, stream: &str, by: u64, now: Instant) -> Option<Grant> {
         let lease = self
             .leases
             .get(stream)

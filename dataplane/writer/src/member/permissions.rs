@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 const LOCAL_IDENTITY: &str = "local";
 
 /// The client of a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     /// A loopback connection without TLS, which has all permissions.
     Local,

@@ -10,7 +10,6 @@ use pyramid_wal::WalUsage;
 
 use crate::log::appender::AppenderFailure;
 use crate::log::raft::PeerStatus;
-use crate::member::attachments::TooManyPushers;
 
 /// Wraps the result of an append in a response.
 pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
@@ -255,14 +254,6 @@ pub(crate) fn stream_closed() -> Refusal {
     )
 }
 
-/// How long a pusher should wait before it retries a full subscription.
-const ATTACH_RETRY_AFTER_MS: u32 = 5_000;
-
-pub(crate) fn attachments_full(full: TooManyPushers) -> Refusal {
-    Refusal::new(Reason::ResourceExhausted, full.to_string())
-        .with_retry_after_ms(ATTACH_RETRY_AFTER_MS)
-}
-
 /// How long a producer should wait before it retries while the log is full.
 const WAL_RETRY_AFTER_MS: u32 = 1_000;
 
@@ -389,20 +380,5 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             Reason::Internal,
             format!("the command was refused: {refused:?}"),
         ),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn full_subscription_refusal_is_retryable() {
-        let refusal = attachments_full(TooManyPushers);
-        assert_eq!(
-            (refusal.reason(), refusal.retry),
-            (Reason::ResourceExhausted, true)
-        );
-        assert_eq!(refusal.retry_after_ms, ATTACH_RETRY_AFTER_MS);
     }
 }

@@ -1,31 +1,40 @@
 //! [`ClientMemory`] accounts for the connections of each tenant, and for the memory of their calls.
+//!
+//! A pusher has three connections. Each starts in [`Pool::Calls`], and those of a consumer move to
+//! [`Pool::Attachments`] or [`Pool::Reads`] with their first such call. Consumers thus take nothing
+//! from producers, and Pods that attach take nothing from those that already read.
+//!
+//! The end of each share is kept for running Pods:
+//!
+//! ```text
+//! 0 ── connections of new Pods ── 90% ── of running Pods ── 95% ── requests ── 100%
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
-use pyramid_runtime::net::{
-    AcceptedConnection, Peer, SERVER_CONNECTION_WINDOW_BYTES, SERVER_STREAM_WINDOW_BYTES,
-};
+use pyramid_runtime::net::Peer;
 use pyramid_state::{Ledger, Tenant};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use super::MemoryShares;
+use super::running_pods::RunningPods;
+use super::{CONNECTION_BYTES, MemoryShares};
 use crate::pool::{Pool, Quota, Quotas, Share, ShareExhausted, amount};
 
-/// The memory of an idle connection, mostly TLS and HTTP/2 buffers.
-const CONNECTION_BYTES: usize = 64 << 10;
+/// The connections of a new Pod are refused once its tenant uses this percentage of its share.
+const NEW_POD_PERCENT: usize = 90;
 
-/// A tenant's connections may exceed its share of the memory for calls by this percentage of the
-/// pool. Only a call can be refused with a message.
-const CONNECTION_EXTRA_PERCENT: usize = 5;
+/// The same limit for a running Pod, and for `Attach` calls. The rest is left for requests.
+const RUNNING_POD_PERCENT: usize = 95;
 
 /// A tenant loses connections to one that is at its limit with less than this fraction of its usage.
 /// With default quotas, each of two tenants can therefore always get 30% of a pool.
@@ -42,16 +51,11 @@ const UNAUTHORIZED_RECLAIM_DIVISOR: usize = 64;
 /// largest message.
 const SHARE_BYTES_MIN: usize = MESSAGE_BYTES_MAX + (1 << 20);
 
-/// The number of sessions per connection whose requests may stay unread. They leave a quarter of
-/// its receive window to the other calls.
-const STALLED_SESSIONS_MAX: usize =
-    (SERVER_CONNECTION_WINDOW_BYTES / SERVER_STREAM_WINDOW_BYTES * 3 / 4) as usize;
-
 /// The minimum interval between log messages about closed connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Accounts for the pools [`Pool::Connections`], [`Pool::Calls`], [`Pool::Reads`] and
-/// [`Pool::Responses`].
+/// Accounts for the pools [`Pool::Connections`], [`Pool::Calls`], [`Pool::Attachments`],
+/// [`Pool::Reads`] and [`Pool::Responses`].
 ///
 /// Usage is also counted per connection, because only a connection can always be closed: HTTP/2
 /// cannot terminate a call whose client is not consuming responses. Before a tenant is refused, it
@@ -61,47 +65,66 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub struct ClientMemory {
     capacities: Ledger<Pool>,
     quotas: Arc<Quotas>,
+    next_connection_id: AtomicU64,
     state: Mutex<ClientUsage>,
 }
+
+type ConnectionId = u64;
 
 #[derive(Debug, Default)]
 struct ClientUsage {
     pools: BTreeMap<Pool, Ledger>,
-    /// The connections of each tenant, keyed by address and port.
-    tenants: BTreeMap<Tenant, BTreeMap<Arc<str>, ConnectionUsage>>,
-    /// When a closed connection was last logged.
+    /// The connections that use anything.
+    connections: BTreeMap<ConnectionId, ConnectionUsage>,
+    /// The same connections by size, so that a refusal scans none of them.
+    ranking: BTreeSet<Rank>,
+    /// The number of authorized connections of each tenant.
+    authorized: Ledger,
+    running: RunningPods,
+    /// When a closed or refused connection was last logged.
     logged_at: Option<Instant>,
+}
+
+/// What a connection uses of one pool. The fields are in sort order.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    pool: Pool,
+    is_authorized: bool,
+    tenant: Tenant,
+    used: usize,
+    id: ConnectionId,
 }
 
 #[derive(Debug)]
 struct ConnectionUsage {
+    client: Arc<Client>,
     used: Ledger<Pool>,
-    identity: Option<SpiffeId>,
-    is_authorized: bool,
-    closed: CancellationToken,
-    slots: SessionSlots,
+    /// The pool that is charged [`CONNECTION_BYTES`], while the connection is open.
+    pool: Option<Pool>,
+    /// The pool in which the connection was when its last call was authorized.
+    authorized_in: Option<Pool>,
 }
 
-/// The [`STALLED_SESSIONS_MAX`] places of a connection for sessions that do not read.
-#[derive(Clone, Debug)]
-struct SessionSlots {
-    /// The places of sessions that have unread requests.
-    stalled: Arc<Semaphore>,
-    /// The places of sessions that wait for their tenant's rate, and so may become stalled.
-    paced: Arc<Semaphore>,
+/// The owner of an account.
+#[derive(Debug)]
+struct Client {
+    peer: Peer,
+    source: IpAddr,
+    tenant: Tenant,
+    quota: Quota,
+    /// The token that is cancelled when the connection is evicted.
+    closed: CancellationToken,
+    /// The token that is cancelled when the connection should take no further calls.
+    retired: CancellationToken,
 }
 
 /// The memory account of one connection. Clones share the account.
 #[derive(Clone, Debug)]
 pub struct MemoryAccount {
     memory: Arc<ClientMemory>,
-    identity: Option<SpiffeId>,
-    tenant: Tenant,
-    quota: Quota,
-    address: Arc<str>,
-    /// The token that is cancelled when the connection is evicted.
-    closed: CancellationToken,
-    slots: SessionSlots,
+    client: Arc<Client>,
+    /// The connection, or `None` for memory that outlives it.
+    id: Option<ConnectionId>,
 }
 
 /// A reservation in a pool, which is released on drop.
@@ -112,6 +135,10 @@ pub struct MemoryReservation {
     bytes: usize,
 }
 
+/// The charge for an open connection, which is released on drop.
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit(MemoryAccount);
+
 impl ClientMemory {
     /// Creates the accounting with nothing reserved.
     #[must_use]
@@ -119,11 +146,13 @@ impl ClientMemory {
         let mut capacities = Ledger::default();
         capacities.add(&Pool::Connections, connections_max);
         capacities.add(&Pool::Calls, amount(shares.calls));
+        capacities.add(&Pool::Attachments, amount(shares.attachments));
         capacities.add(&Pool::Reads, amount(shares.reads));
         capacities.add(&Pool::Responses, amount(shares.responses));
         Arc::new(Self {
             capacities,
             quotas,
+            next_connection_id: AtomicU64::new(0),
             state: Mutex::default(),
         })
     }
@@ -160,95 +189,44 @@ impl ClientMemory {
         quota.at_least((SHARE_BYTES_MIN * 100).div_ceil(self.capacities.get(&pool).max(1)))
     }
 
-    /// Charges a connection for as long as it is open, and closes it if it is evicted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the tenant has used up its share of the connections, or of the memory for calls.
-    pub fn accept(
-        self: &Arc<Self>,
-        accepted: AcceptedConnection,
-    ) -> Result<AcceptedConnection, ShareExhausted> {
-        let mut account = self.account(accepted.peer());
-        let reserved = account.reserve(Pool::Connections, 1).and_then(|slot| {
-            account.quota = self
-                .quota_in(Pool::Calls, account.quota)
-                .raised_by(CONNECTION_EXTRA_PERCENT);
-            Ok((slot, account.reserve(Pool::Calls, CONNECTION_BYTES)?))
-        });
-        let reservations = reserved.inspect_err(|error| {
-            if self.state.lock().may_log() {
-                let client = &*account.address;
-                tracing::warn!(
-                    client,
-                    "refused a connection: {error} (logged once a minute)"
-                );
-            }
-        })?;
-        let closed = account.closed;
-        Ok(accepted.close_when(async move {
-            closed.cancelled().await;
-            drop(reservations);
-        }))
-    }
-
-    /// Returns the account of a connection.
+    /// Creates the account of a new connection.
     #[must_use]
     pub fn account(self: &Arc<Self>, peer: &Peer) -> MemoryAccount {
         let tenant = Tenant::of_identity(peer.identity.as_ref());
-        let quota = self.quotas.of(&tenant);
-        let state = self.state.lock();
-        let connections = state.tenants.get(&tenant);
-        let known = connections.and_then(|all| all.get_key_value(peer.address.as_str()));
-        let (address, closed, slots) = match known {
-            Some((address, ConnectionUsage { closed, slots, .. })) => {
-                (Arc::clone(address), closed.clone(), slots.clone())
-            }
-            None => {
-                let new = || Arc::new(Semaphore::new(STALLED_SESSIONS_MAX));
-                let slots = SessionSlots {
-                    stalled: new(),
-                    paced: new(),
-                };
-                (
-                    peer.address.as_str().into(),
-                    CancellationToken::new(),
-                    slots,
-                )
-            }
-        };
-        let memory = Arc::clone(self);
-        let identity = peer.identity.clone();
-        MemoryAccount {
-            memory,
-            identity,
+        let client = Client {
+            peer: peer.clone(),
+            source: peer.source(),
+            quota: self.quotas.of(&tenant),
             tenant,
-            quota,
-            address,
-            closed,
-            slots,
+            closed: CancellationToken::new(),
+            retired: CancellationToken::new(),
+        };
+        MemoryAccount {
+            memory: Arc::clone(self),
+            client: Arc::new(client),
+            id: Some(self.next_connection_id.fetch_add(1, Ordering::Relaxed)),
         }
     }
 
     /// Returns the identities of the connections on which a call was authorized.
     pub(crate) fn authorized(&self) -> BTreeSet<SpiffeId> {
         let state = self.state.lock();
-        let connections = state.tenants.values().flat_map(BTreeMap::values);
-        connections
-            .filter(|it| it.is_authorized)
-            .filter_map(|it| it.identity.clone())
+        state
+            .connections
+            .values()
+            .filter(|it| it.is_authorized())
+            .filter_map(|it| it.client.peer.identity.clone())
             .collect()
     }
 
     /// Closes the connections of an identity.
     pub(crate) fn close_all(&self, identity: &SpiffeId) {
-        let tenant = Tenant::of_identity(Some(identity));
         let mut state = self.state.lock();
-        let connections = state.tenants.get(&tenant).into_iter().flatten();
-        let own = connections.filter(|(_, it)| it.identity.as_ref() == Some(identity));
-        let addresses: Vec<_> = own.map(|(address, _)| Arc::clone(address)).collect();
-        for address in &addresses {
-            state.close(&tenant, address);
+        let connections = state.connections.iter();
+        let own = connections.filter(|(_, it)| it.client.peer.identity.as_ref() == Some(identity));
+        let ids: Vec<_> = own.map(|(id, _)| *id).collect();
+        for id in ids {
+            state.close(id);
         }
     }
 }
@@ -263,6 +241,70 @@ impl MemoryAccount {
         request.extensions().get().cloned().ok_or_else(|| {
             Refusal::new(Reason::Internal, "the call has no memory account attached")
         })
+    }
+
+    /// Charges the connection itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tenant has used up its share of the connections, or of the memory for calls.
+    pub(crate) fn open_connection(&self) -> Result<ConnectionPermit, ShareExhausted> {
+        let mut state = self.memory.state.lock();
+        state.admit(self, Pool::Calls)?;
+        state.add(self, Pool::Connections, 1);
+        state.move_connection(self, Some(Pool::Calls));
+        Ok(ConnectionPermit(self.clone()))
+    }
+
+    /// Reserves the memory of a new call. The first call of a consumer moves its connection to `pool`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tenant has used up its share. A connection that cannot move is
+    /// [retired](Self::retired) unless it is in use, so that refused consumers do not fill the
+    /// producers' pool.
+    pub(crate) fn open_call(
+        &self,
+        pool: Pool,
+        bytes: usize,
+    ) -> Result<MemoryReservation, ShareExhausted> {
+        if pool != Pool::Calls {
+            let mut state = self.memory.state.lock();
+            // A pusher watches and attaches on the same connection, in any order.
+            let movable = state.connection(self).filter(|it| {
+                it.pool
+                    .is_some_and(|from| from != pool && from != Pool::Attachments)
+            });
+            if let Some(is_in_use) = movable.map(ConnectionUsage::is_authorized) {
+                state.admit(self, pool).inspect_err(|_| {
+                    if !is_in_use {
+                        self.client.retired.cancel();
+                    }
+                })?;
+                state.move_connection(self, Some(pool));
+            } else if pool == Pool::Attachments {
+                // Pushers that are attached need the rest for their reports.
+                state.make_space(self, pool, bytes, RUNNING_POD_PERCENT)?;
+            }
+        }
+        self.reserve(pool, bytes)
+    }
+
+    /// Returns the token that is cancelled when the connection should take no further calls.
+    pub(crate) fn retired(&self) -> &CancellationToken {
+        &self.client.retired
+    }
+
+    /// Returns an empty reservation of the tenant, which stays charged if the connection is evicted.
+    pub(crate) fn for_tenant(&self, pool: Pool) -> MemoryReservation {
+        MemoryReservation {
+            account: Self {
+                id: None,
+                ..self.clone()
+            },
+            pool,
+            bytes: 0,
+        }
     }
 
     /// Reserves memory before it is allocated.
@@ -286,7 +328,7 @@ impl MemoryAccount {
     pub fn track(&self, pool: Pool, bytes: usize) -> MemoryReservation {
         let mut state = self.memory.state.lock();
         // The memory of an evicted connection is about to be freed and does not count.
-        let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
+        let bytes = if self.is_evicted() { 0 } else { bytes };
         state.add(self, pool, bytes);
         MemoryReservation {
             account: self.clone(),
@@ -302,21 +344,11 @@ impl MemoryAccount {
         let reservation = self.track(Pool::Responses, bytes);
         let mut state = self.memory.state.lock();
         while !state.share(self, Pool::Responses).fits(0)
-            && let Some((tenant, address)) = state.slowest_connection(self)
+            && let Some(id) = state.slowest_connection(self)
         {
-            state.evict(&tenant, &address, Pool::Responses);
+            state.evict(id, Pool::Responses);
         }
         reservation
-    }
-
-    /// Returns the connection's [`STALLED_SESSIONS_MAX`] slots for stalled sessions.
-    pub(crate) fn stall_slots(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.slots.stalled)
-    }
-
-    /// Returns a slot for a session that stops reading because of its tenant's rate, if one is free.
-    pub(crate) fn pacing_slot(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.slots.paced).try_acquire_owned().ok()
     }
 
     /// Returns the bytes of responses that the client has not consumed.
@@ -332,11 +364,25 @@ impl MemoryAccount {
     /// being evicted before those without one.
     pub(crate) fn mark_authorized(&self) {
         let mut state = self.memory.state.lock();
-        if let Some(connections) = state.tenants.get_mut(&self.tenant)
-            && let Some(connection) = connections.get_mut(&self.address)
+        if let Some(id) = self.id
+            && state
+                .connection(self)
+                .is_some_and(|it| !it.is_authorized() || it.authorized_in != it.pool)
+            && let Some(mut connection) = state.take(id)
         {
-            connection.is_authorized = true;
+            let pool = connection.pool.unwrap_or(Pool::Calls);
+            connection.authorized_in = Some(pool);
+            state.authorized.add(&self.client.tenant, 1);
+            state
+                .running
+                .add(&self.client.tenant, self.client.source, pool);
+            state.ranking.extend(connection.ranks(id));
+            state.connections.insert(id, connection);
         }
+    }
+
+    fn is_evicted(&self) -> bool {
+        self.id.is_some() && self.client.closed.is_cancelled()
     }
 
     /// Returns whether the tenant could use `amount` of a pool if it were alone.
@@ -345,9 +391,11 @@ impl MemoryAccount {
     }
 
     fn share(&self, pool: Pool, used: usize, total: usize) -> Share {
-        self.memory
-            .quota_in(pool, self.quota)
-            .share(self.memory.capacities.get(&pool), used, total)
+        self.memory.quota_in(pool, self.client.quota).share(
+            self.memory.capacities.get(&pool),
+            used,
+            total,
+        )
     }
 }
 
@@ -363,98 +411,194 @@ impl MemoryReservation {
             return Ok(());
         }
         let mut state = self.account.memory.state.lock();
-        state.make_space(&self.account, self.pool, more)?;
+        state.make_space(&self.account, self.pool, more, 100)?;
         state.add(&self.account, self.pool, more);
         self.bytes += more;
         Ok(())
+    }
+
+    /// Shrinks the reservation to at most `bytes`.
+    pub fn shrink(&mut self, bytes: usize) {
+        let less = self.bytes.saturating_sub(bytes);
+        if less > 0 {
+            let mut state = self.account.memory.state.lock();
+            state.remove(&self.account, self.pool, less);
+            self.bytes = bytes;
+        }
     }
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        let mut state = self.account.memory.state.lock();
-        // An evicted connection has already released its memory.
-        if self.bytes > 0 && !self.account.closed.is_cancelled() {
-            state.remove(&self.account, self.pool, self.bytes);
+        self.shrink(0);
+    }
+}
+
+impl ConnectionPermit {
+    /// Waits until the connection is evicted. The holder must then close it.
+    pub(crate) async fn evicted(&self) {
+        self.0.client.closed.cancelled().await;
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut state = self.0.memory.state.lock();
+        state.move_connection(&self.0, None);
+        state.remove(&self.0, Pool::Connections, 1);
+    }
+}
+
+impl ConnectionUsage {
+    fn is_authorized(&self) -> bool {
+        self.authorized_in.is_some()
+    }
+
+    fn rank(&self, id: ConnectionId, pool: Pool) -> Rank {
+        Rank {
+            pool,
+            is_authorized: self.is_authorized(),
+            tenant: self.client.tenant.clone(),
+            used: self.used.get(&pool),
+            id,
         }
+    }
+
+    fn ranks(&self, id: ConnectionId) -> impl Iterator<Item = Rank> {
+        self.used.iter().map(move |(pool, _)| self.rank(id, *pool))
     }
 }
 
 impl ClientUsage {
     fn connection(&self, account: &MemoryAccount) -> Option<&ConnectionUsage> {
-        self.tenants.get(&account.tenant)?.get(&account.address)
+        self.connections.get(&account.id?)
     }
 
     fn share(&self, account: &MemoryAccount, pool: Pool) -> Share {
+        let tenant = &account.client.tenant;
         let tenants = self.pools.get(&pool);
-        let (used, total) = tenants.map_or((0, 0), |all| (all.get(&account.tenant), all.total()));
+        let (used, total) = tenants.map_or((0, 0), |all| (all.get(tenant), all.total()));
         account.share(pool, used, total)
     }
 
     fn add(&mut self, account: &MemoryAccount, pool: Pool, bytes: usize) {
-        if bytes == 0 {
-            return;
+        if bytes > 0 {
+            let tenants = self.pools.entry(pool).or_default();
+            tenants.add(&account.client.tenant, bytes);
+            self.update_connection(account, pool, |used| used.add(&pool, bytes));
         }
-        let connections = self.tenants.entry(account.tenant.clone()).or_default();
-        let connection = connections.entry(Arc::clone(&account.address));
-        let connection = connection.or_insert_with(|| ConnectionUsage {
-            used: Ledger::default(),
-            identity: account.identity.clone(),
-            is_authorized: false,
-            closed: account.closed.clone(),
-            slots: account.slots.clone(),
-        });
-        connection.used.add(&pool, bytes);
-        self.pools
-            .entry(pool)
-            .or_default()
-            .add(&account.tenant, bytes);
     }
 
     fn remove(&mut self, account: &MemoryAccount, pool: Pool, bytes: usize) {
-        let Some(connections) = self.tenants.get_mut(&account.tenant) else {
-            return;
-        };
-        let Some(connection) = connections.get_mut(&account.address) else {
-            return;
-        };
-        connection.used.remove(&pool, bytes);
-        self.pools
-            .entry(pool)
-            .or_default()
-            .remove(&account.tenant, bytes);
-        if connection.used.total() == 0 {
-            connections.remove(&account.address);
-        }
-        if connections.is_empty() {
-            self.tenants.remove(&account.tenant);
+        // An evicted connection has already released its memory.
+        if !account.is_evicted() {
+            let tenants = self.pools.entry(pool).or_default();
+            tenants.remove(&account.client.tenant, bytes);
+            self.update_connection(account, pool, |used| used.remove(&pool, bytes));
         }
     }
 
-    /// Evicts connections until `bytes` more fit in the share of the account's tenant.
+    /// Changes what the account's connection uses of `pool`, and its rank.
+    fn update_connection(
+        &mut self,
+        account: &MemoryAccount,
+        pool: Pool,
+        change: impl FnOnce(&mut Ledger<Pool>),
+    ) {
+        let Some(id) = account.id else {
+            return;
+        };
+        let connection = self
+            .connections
+            .entry(id)
+            .or_insert_with(|| ConnectionUsage {
+                client: Arc::clone(&account.client),
+                used: Ledger::default(),
+                pool: None,
+                authorized_in: None,
+            });
+        self.ranking.remove(&connection.rank(id, pool));
+        change(&mut connection.used);
+        if connection.used.get(&pool) > 0 {
+            self.ranking.insert(connection.rank(id, pool));
+        } else if connection.used.total() == 0 {
+            self.take(id);
+        }
+    }
+
+    /// Moves the charge of [`CONNECTION_BYTES`] to another pool, or releases it.
+    fn move_connection(&mut self, account: &MemoryAccount, to: Option<Pool>) {
+        let Some(connection) = account.id.and_then(|id| self.connections.get_mut(&id)) else {
+            return;
+        };
+        if let Some(from) = std::mem::replace(&mut connection.pool, to) {
+            self.remove(account, from, CONNECTION_BYTES);
+        }
+        if let Some(to) = to {
+            self.add(account, to, CONNECTION_BYTES);
+        }
+    }
+
+    /// Makes space for the account's connection in `pool`.
+    fn admit(&mut self, account: &MemoryAccount, pool: Pool) -> Result<(), ShareExhausted> {
+        let client = &*account.client;
+        let is_new = !self.running.contains(&client.tenant, client.source, pool);
+        let percent = if is_new {
+            NEW_POD_PERCENT
+        } else {
+            RUNNING_POD_PERCENT
+        };
+        let needs = [
+            Some((pool, CONNECTION_BYTES)),
+            (pool == Pool::Calls).then_some((Pool::Connections, 1)),
+            // A Pod that attaches will also read.
+            (pool == Pool::Attachments && is_new).then_some((Pool::Reads, CONNECTION_BYTES)),
+        ];
+        let mut needs = needs.into_iter().flatten();
+        let admitted =
+            needs.try_for_each(|(pool, amount)| self.make_space(account, pool, amount, percent));
+        if let Err(error) = &admitted
+            && self.may_log()
+        {
+            let client = client.peer.address.as_str();
+            tracing::warn!(
+                client,
+                "refused a connection: {error} (logged once a minute)"
+            );
+        }
+        admitted
+    }
+
+    /// Evicts connections until the account's tenant uses less than `percent` of its share, and
+    /// `bytes` more fit in it.
     fn make_space(
         &mut self,
         account: &MemoryAccount,
         pool: Pool,
         bytes: usize,
+        percent: usize,
     ) -> Result<(), ShareExhausted> {
         loop {
             let share = self.share(account, pool);
-            let is_open = !account.closed.is_cancelled();
-            if is_open && share.fits(bytes) {
+            let wanted = share
+                .used
+                .saturating_add(bytes)
+                .max(share.used * 100 / percent + 1);
+            let is_open = !account.is_evicted();
+            if is_open && wanted <= share.limit {
                 return Ok(());
             }
             let victim = self
                 .own_victim(account, pool, bytes)
-                .or_else(|| self.foreign_victim(account, pool, share.used + bytes));
-            let Some((tenant, address)) = victim.filter(|_| is_open) else {
+                .or_else(|| self.foreign_victim(account, pool, wanted));
+            let Some(id) = victim.filter(|_| is_open) else {
                 return Err(ShareExhausted {
                     pool,
-                    tenant: account.tenant.clone(),
+                    tenant: account.client.tenant.clone(),
                     amount: share.used,
                 });
             };
-            self.evict(&tenant, &address, pool);
+            self.evict(id, pool);
         }
     }
 
@@ -467,13 +611,13 @@ impl ClientUsage {
         account: &MemoryAccount,
         pool: Pool,
         bytes: usize,
-    ) -> Option<(Tenant, Arc<str>)> {
+    ) -> Option<ConnectionId> {
         let used_min = match self.connection(account) {
-            Some(own) if own.is_authorized => 0,
+            Some(own) if own.is_authorized() => 0,
             own => 2 * (own.map_or(0, |own| own.used.get(&pool)) + bytes),
         };
-        let is_victim = |it: &ConnectionUsage| !it.is_authorized && it.used.get(&pool) > used_min;
-        self.largest_connection(&account.tenant, pool, is_victim)
+        let largest = self.highest_rank(&account.client.tenant, pool, false)?;
+        (largest.used > used_min).then_some(largest.id)
     }
 
     /// Chooses a connection of another tenant, so that the account's tenant can use `wanted` in total.
@@ -483,12 +627,12 @@ impl ClientUsage {
         account: &MemoryAccount,
         pool: Pool,
         wanted: usize,
-    ) -> Option<(Tenant, Arc<str>)> {
+    ) -> Option<ConnectionId> {
         if !account.is_within_quota(pool, wanted) {
             return None;
         }
         let capacity = account.memory.capacities.get(&pool);
-        let is_authorized = self.is_authorized(&account.tenant);
+        let is_authorized = self.is_authorized(&account.client.tenant);
         let kept = wanted.saturating_mul(RECLAIM_FACTOR);
         let kept_unauthorized = if is_authorized {
             capacity / UNAUTHORIZED_KEPT_DIVISOR
@@ -496,77 +640,96 @@ impl ClientUsage {
             kept
         };
         let may_reclaim = is_authorized || wanted <= capacity / UNAUTHORIZED_RECLAIM_DIVISOR;
-        let tenants = self.pools.get(&pool)?.iter();
-        let (tenant, _) = tenants
-            .filter(|(tenant, used)| *used > kept_unauthorized && !self.is_authorized(tenant))
-            .max_by_key(|(_, used)| *used)
-            .or_else(|| {
-                self.largest_tenant(pool)
-                    .filter(|(_, used)| may_reclaim && *used > kept)
-            })?;
-        self.largest_connection(tenant, pool, |_| true)
+        let unauthorized = self.largest_tenants_connection(pool, |tenant, used| {
+            used > kept_unauthorized && !self.is_authorized(tenant)
+        });
+        unauthorized
+            .or_else(|| self.largest_tenants_connection(pool, |_, used| may_reclaim && used > kept))
     }
 
     fn is_authorized(&self, tenant: &Tenant) -> bool {
-        self.tenants
-            .get(tenant)
-            .is_some_and(|all| all.values().any(|it| it.is_authorized))
+        self.authorized.get(tenant) > 0
     }
 
     /// Chooses the connection to close because the account's tenant has too many unsent responses.
-    fn slowest_connection(&self, account: &MemoryAccount) -> Option<(Tenant, Arc<str>)> {
+    fn slowest_connection(&self, account: &MemoryAccount) -> Option<ConnectionId> {
         let pool = Pool::Responses;
         let is_crowded_out = account.is_within_quota(pool, self.share(account, pool).used);
-        let tenant = if is_crowded_out {
-            self.largest_tenant(pool)?.0
+        if is_crowded_out {
+            self.largest_tenants_connection(pool, |_, _| true)
         } else {
-            &account.tenant
-        };
-        self.largest_connection(tenant, pool, |_| true)
+            self.largest_connection(&account.client.tenant, pool)
+        }
     }
 
-    fn largest_tenant(&self, pool: Pool) -> Option<(&Tenant, usize)> {
-        self.pools.get(&pool)?.iter().max_by_key(|(_, used)| *used)
-    }
-
-    fn largest_connection(
+    /// Returns the largest connection of the largest tenant that has one and passes the filter.
+    fn largest_tenants_connection(
         &self,
-        tenant: &Tenant,
         pool: Pool,
-        filter: impl Fn(&ConnectionUsage) -> bool,
-    ) -> Option<(Tenant, Arc<str>)> {
-        let connections = self
-            .tenants
-            .get(tenant)?
-            .iter()
-            .filter(|&(_, it)| filter(it));
-        let (address, _) =
-            connections.max_by_key(|(_, it)| (it.used.get(&pool), !it.is_authorized))?;
-        Some((tenant.clone(), Arc::clone(address)))
+        filter: impl Fn(&Tenant, usize) -> bool,
+    ) -> Option<ConnectionId> {
+        let tenants = self.pools.get(&pool)?.iter();
+        let (_, id) = tenants
+            .filter(|&(tenant, used)| filter(tenant, used))
+            .filter_map(|(tenant, used)| Some((used, self.largest_connection(tenant, pool)?)))
+            .max()?;
+        Some(id)
     }
 
-    /// Closes a connection, and releases all that it uses.
-    fn close(&mut self, tenant: &Tenant, address: &str) -> Option<ConnectionUsage> {
-        let connections = self.tenants.get_mut(tenant)?;
-        let connection = connections.remove(address)?;
-        if connections.is_empty() {
-            self.tenants.remove(tenant);
+    fn largest_connection(&self, tenant: &Tenant, pool: Pool) -> Option<ConnectionId> {
+        let ranks =
+            [false, true].map(|is_authorized| self.highest_rank(tenant, pool, is_authorized));
+        let largest = ranks
+            .into_iter()
+            .flatten()
+            .max_by_key(|it| (it.used, !it.is_authorized))?;
+        Some(largest.id)
+    }
+
+    fn highest_rank(&self, tenant: &Tenant, pool: Pool, is_authorized: bool) -> Option<&Rank> {
+        let bound = |used| Rank {
+            pool,
+            is_authorized,
+            tenant: tenant.clone(),
+            used,
+            id: 0,
+        };
+        self.ranking.range(bound(0)..bound(usize::MAX)).next_back()
+    }
+
+    /// Removes a connection from all indexes. What it uses stays charged to its tenant.
+    fn take(&mut self, id: ConnectionId) -> Option<ConnectionUsage> {
+        let connection = self.connections.remove(&id)?;
+        for rank in connection.ranks(id) {
+            self.ranking.remove(&rank);
         }
-        for (pool, used) in connection.used.iter() {
-            self.pools.entry(*pool).or_default().remove(tenant, used);
+        if let Some(pool) = connection.authorized_in {
+            let client = &connection.client;
+            self.authorized.remove(&client.tenant, 1);
+            self.running.remove(&client.tenant, client.source, pool);
         }
-        connection.closed.cancel();
         Some(connection)
     }
 
-    fn evict(&mut self, tenant: &Tenant, address: &str, exhausted: Pool) {
-        let Some(connection) = self.close(tenant, address) else {
+    /// Closes a connection, and releases all that it uses.
+    fn close(&mut self, id: ConnectionId) -> Option<ConnectionUsage> {
+        let connection = self.take(id)?;
+        for (pool, used) in connection.used.iter() {
+            let tenants = self.pools.entry(*pool).or_default();
+            tenants.remove(&connection.client.tenant, used);
+        }
+        connection.client.closed.cancel();
+        Some(connection)
+    }
+
+    fn evict(&mut self, id: ConnectionId, exhausted: Pool) {
+        let Some(connection) = self.close(id) else {
             return;
         };
         if self.may_log() {
             tracing::warn!(
-                %tenant,
-                client = address,
+                tenant = %connection.client.tenant,
+                client = connection.client.peer.address.as_str(),
                 used = connection.used.get(&exhausted),
                 "the pool {exhausted} is exhausted; closed the connection that used the most memory \
                  (logged once a minute)"
@@ -587,248 +750,4 @@ impl ClientUsage {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::iter;
-
-    use super::*;
-
-    /// Returns a client memory with this many bytes per pool, and four connections.
-    fn memory(bytes: u64, quotas: Quotas) -> Arc<ClientMemory> {
-        let shares = MemoryShares {
-            calls: bytes,
-            reads: bytes,
-            responses: bytes,
-            ..MemoryShares::of(0)
-        };
-        ClientMemory::new(&shares, 4, Arc::new(quotas))
-    }
-
-    fn peer(namespace: &str, port: u16) -> Peer {
-        let identity = Some(
-            format!("spiffe://td/ns/{namespace}/sa/app")
-                .parse()
-                .unwrap(),
-        );
-        Peer {
-            address: format!("10.0.0.1:{port}"),
-            identity,
-            namespace_uid: None,
-        }
-    }
-
-    fn accept(memory: &Arc<ClientMemory>, peer: Peer) -> Result<AcceptedConnection, Pool> {
-        let accepted = AcceptedConnection::new(Box::new(tokio::io::duplex(1).0), peer);
-        memory.accept(accepted).map_err(|error| error.pool)
-    }
-
-    fn used(memory: &ClientMemory) -> [usize; 3] {
-        [Pool::Calls, Pool::Reads, Pool::Responses].map(|pool| memory.used(pool).0)
-    }
-
-    fn closed<const N: usize>(accounts: &[MemoryAccount; N]) -> [bool; N] {
-        accounts
-            .each_ref()
-            .map(|account| account.closed.is_cancelled())
-    }
-
-    #[test]
-    fn tenant_evicts_its_own_unauthorized_connections() {
-        let memory = memory(1_000, Quotas::default());
-        let accounts = [("a", 1), ("a", 2), ("a", 3), ("b", 4)];
-        let accounts = accounts.map(|(namespace, port)| memory.account(&peer(namespace, port)));
-        let reservations: Vec<_> = iter::zip(&accounts, [100, 200, 300, 200])
-            .map(|(account, bytes)| account.reserve(Pool::Calls, bytes).unwrap())
-            .collect();
-        let refused = accounts[0].reserve(Pool::Calls, 50).unwrap_err();
-        let tenant = Tenant::named("a");
-        assert_eq!(
-            refused,
-            ShareExhausted {
-                pool: Pool::Calls,
-                tenant,
-                amount: 600
-            }
-        );
-        let _more = accounts[0].reserve(Pool::Calls, 49).unwrap();
-        assert_eq!(closed(&accounts), [false, false, true, false]);
-        assert!(
-            accounts[2].reserve(Pool::Reads, 1).is_err(),
-            "it is evicted"
-        );
-        accounts[0].mark_authorized();
-        accounts[1].mark_authorized();
-        accounts[3].mark_authorized();
-        assert!(accounts[0].reserve(Pool::Calls, 252).is_err());
-        assert_eq!(closed(&accounts), [false, false, true, false]);
-        drop(reservations);
-        assert_eq!(
-            used(&memory),
-            [49, 0, 0],
-            "evicted memory must be released only once"
-        );
-    }
-
-    /// Reserves memory for a read that is then authorized.
-    fn authorized_read(account: &MemoryAccount, bytes: usize) -> MemoryReservation {
-        let reservation = account.reserve(Pool::Reads, bytes).unwrap();
-        account.mark_authorized();
-        reservation
-    }
-
-    #[test]
-    fn many_full_tenants_leave_room_for_a_first_call() {
-        let memory = memory(6_400, Quotas::default());
-        let accounts = ["a", "b", "c", "d"].map(|namespace| memory.account(&peer(namespace, 1)));
-        let _full: Vec<_> = iter::zip(&accounts, [4_800, 1_200, 300])
-            .map(|(account, bytes)| authorized_read(account, bytes))
-            .collect();
-        assert!(accounts[3].reserve(Pool::Reads, 101).is_err());
-        assert_eq!(closed(&accounts), [false; 4]);
-        let _reclaimed = accounts[3].reserve(Pool::Reads, 100).unwrap();
-        assert_eq!(closed(&accounts), [true, false, false, false]);
-    }
-
-    #[test]
-    fn lasting_leak_leaves_thirty_percent_to_another_tenant() {
-        let memory = memory(1_000, Quotas::default());
-        let shop = memory.account(&peer("shop", 1));
-        let mut leaked = Vec::new();
-        let mut leak = |ports: std::ops::Range<u16>| {
-            for account in ports.map(|port| memory.account(&peer("leaky", port))) {
-                leaked.extend(account.reserve(Pool::Reads, 10));
-                account.mark_authorized();
-            }
-        };
-        leak(0..100);
-        let mut held = authorized_read(&shop, 1);
-        held.grow(300).unwrap();
-        leak(100..200);
-        assert!(held.grow(301).is_err());
-        assert_eq!(used(&memory), [0, 900, 0]);
-    }
-
-    #[test]
-    fn tenant_without_permissions_keeps_a_sixteenth() {
-        let memory = memory(1_600, Quotas::default());
-        let accounts = [("nobody", 1), ("nobody", 2), ("shop", 3)];
-        let accounts = accounts.map(|(namespace, port)| memory.account(&peer(namespace, port)));
-        let _held =
-            [(0, 101), (1, 100)].map(|(it, bytes)| accounts[it].reserve(Pool::Reads, bytes));
-        let mut held = authorized_read(&accounts[2], 1);
-        held.grow(1_125).unwrap();
-        assert!(held.grow(1_126).is_err());
-        assert_eq!(closed(&accounts), [true, false, false]);
-    }
-
-    #[test]
-    fn tenants_without_permissions_evict_each_other() {
-        let memory = memory(6_400, Quotas::default());
-        let accounts = ["big", "b", "c", "d"].map(|namespace| memory.account(&peer(namespace, 1)));
-        let _big = authorized_read(&accounts[0], 4_800);
-        let _held = [(1, 1_200), (2, 300), (3, 100)]
-            .map(|(it, bytes)| accounts[it].reserve(Pool::Reads, bytes).unwrap());
-        assert_eq!(closed(&accounts), [false, true, false, false]);
-    }
-
-    #[test]
-    fn tenant_at_its_quota_evicts_no_other() {
-        let quota = Quota {
-            rate: None,
-            share_percent: Some(1),
-        };
-        let memory = memory(
-            1_000 << 20,
-            Quotas::from_iter([(Some(Tenant::named("b")), quota)]),
-        );
-        let accounts = ["a", "b"].map(|namespace| memory.account(&peer(namespace, 1)));
-        let large = 500 << 20;
-        let limit = 10 << 20;
-        let _large = (
-            accounts[0].reserve(Pool::Reads, large),
-            accounts[0].track_response(large),
-        );
-        let fits = [limit, limit + 1].map(|it| accounts[1].reserve(Pool::Reads, it).is_ok());
-        assert_eq!(fits, [true, false]);
-        drop(accounts[1].track_response(limit + 1));
-        assert_eq!(closed(&accounts), [false, true]);
-    }
-
-    #[test]
-    fn smallest_quota_holds_the_largest_message() {
-        let quota = Quota {
-            rate: None,
-            share_percent: Some(1),
-        };
-        let memory = memory(
-            10 * SHARE_BYTES_MIN as u64,
-            Quotas::from_iter([(None, quota)]),
-        );
-        let account = memory.account(&peer("a", 1));
-        let _response = account.track_response(SHARE_BYTES_MIN);
-        let _request = account.reserve(Pool::Calls, SHARE_BYTES_MIN).unwrap();
-        assert!(account.reserve(Pool::Calls, 1).is_err());
-    }
-
-    #[test]
-    fn unsent_responses_close_the_largest_tenants_connection() {
-        let memory = memory(100, Quotas::default());
-        let accounts = [("a", 1), ("a", 2), ("b", 3)];
-        let accounts = accounts.map(|(namespace, port)| memory.account(&peer(namespace, port)));
-        let _slow = [
-            accounts[0].track_response(35),
-            accounts[1].track_response(25),
-        ];
-        drop(accounts[2].track_response(30));
-        assert_eq!(
-            accounts.each_ref().map(MemoryAccount::unsent_bytes),
-            [35, 25, 0]
-        );
-        let _response = accounts[2].track_response(36);
-        assert_eq!(closed(&accounts), [true, false, false]);
-        assert_eq!(used(&memory), [0, 0, 61]);
-    }
-
-    #[test]
-    fn reservation_is_released_on_drop() {
-        let memory = memory(100, Quotas::default());
-        let account = memory.account(&peer("a", 1));
-        let mut reservation = account.reserve(Pool::Calls, 10).unwrap();
-        reservation.grow(75).unwrap();
-        assert!(reservation.grow(76).is_err());
-        let kept = account.track(Pool::Calls, 1);
-        assert_eq!(used(&memory), [76, 0, 0]);
-        drop(reservation);
-        assert!(
-            account.reserve(Pool::Calls, 75).is_err(),
-            "tracked memory must count"
-        );
-        drop(kept);
-        assert_eq!(used(&memory), [0; 3]);
-        assert!(memory.state.lock().tenants.is_empty());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn connections_are_counted_while_they_are_open() {
-        let memory = memory(1 << 20, Quotas::default());
-        let open = [1, 2, 3].map(|port| accept(&memory, peer("a", port)).unwrap());
-        assert_eq!(
-            accept(&memory, peer("a", 4)).unwrap_err(),
-            Pool::Connections
-        );
-        drop(open);
-        assert_eq!(
-            (memory.used(Pool::Connections), used(&memory)),
-            ((0, 4), [0; 3])
-        );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn tenant_without_memory_for_calls_can_connect_to_learn_that() {
-        let memory = memory(20 * CONNECTION_BYTES as u64, Quotas::default());
-        let account = memory.account(&peer("a", 1));
-        let _full = account.reserve(Pool::Calls, 15 * CONNECTION_BYTES).unwrap();
-        account.mark_authorized();
-        let _open = accept(&memory, peer("a", 2)).unwrap();
-        assert_eq!(accept(&memory, peer("a", 3)).unwrap_err(), Pool::Calls);
-    }
-}
+mod tests;

@@ -25,6 +25,7 @@ pub(crate) mod log_listing;
 pub(super) mod offsets;
 pub(crate) mod outcomes;
 pub(crate) mod replay;
+pub(crate) mod unauthentic;
 pub(super) mod window;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -42,9 +42,9 @@ use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_state::entry::Entry;
 use pyramid_state::view::{ChunkCommit, View};
-use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;
+use pyramid_storage::{DamagedError, NameKeys};
 use pyramid_wal::{LogEntry, ReadError, Wal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -591,6 +591,7 @@ impl ArchiveUploader {
             .read(|state, _| self.chunks.keks.active(state))
             .map_err(Error::Key)?;
         let cluster_id = self.chunks.names.cluster_id();
+        let name = NameKeys::new(&keks, cluster_id).sign_archive(name);
         let entropy = Arc::clone(&self.entropy);
         let wal = self.wal.clone();
         let interval_ms = millis(self.settings.archive_interval);

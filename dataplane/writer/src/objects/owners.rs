@@ -7,17 +7,25 @@
 //! Each succession is recorded twice: in the file of the new epoch, and in that of its predecessor.
 //! Either record is enough, because a recovery may be killed between its two writes, and replication
 //! delivers files in any order and may overwrite that of the predecessor.
+//!
+//! A file counts if it is authentic, if its epoch has an authentic object, or if a file that counts
+//! names its epoch. The last two cover damaged files, and keys that the key file lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pyramid_protocol::epoch::number;
 use pyramid_storage::object_store::{self, Version};
 use pyramid_storage::owner_file::{self, Error, OwnerFile, Successor};
 
-use crate::objects::archive::log_listing::{self, Directory};
+use crate::objects::archive::log_listing::{self, Directory, LogObjects, UnauthenticObject};
 use crate::objects::store::ChunkStore;
 
 /// The maximum number of reads to get two identical results in a row.
 const READS_MAX: u32 = 10;
+
+/// How many epoch numbers a successor may be ahead of every authentic epoch. It is named before its
+/// own file exists, and in a member that is not authenticated, so it could otherwise use them all up.
+const UNPROVEN_NUMBERS_MAX: u64 = 100;
 
 /// The contents and version of an owner file, or `None` if the file does not exist.
 pub(crate) type FileVersion = Option<(OwnerFile, Version)>;
@@ -28,6 +36,10 @@ pub(crate) struct Owners {
     files: BTreeMap<u64, OwnerFile>,
     /// The epochs that have a snapshot or an archive object.
     with_objects: BTreeSet<u64>,
+    /// The epochs whose files do not count.
+    pub(crate) unauthentic_files: BTreeSet<u64>,
+    /// The newest objects of the epochs that have no authentic one.
+    pub(crate) unauthentic_objects: Vec<UnauthenticObject>,
 }
 
 impl Owners {
@@ -36,21 +48,115 @@ impl Owners {
         let mut owners = Self::default();
         // A file is written before the objects of its epoch, so in this order none seems to be lost.
         for directory in [Directory::Archive, Directory::Snapshots] {
-            let epochs = log_listing::epochs(chunks, directory).await;
-            owners.with_objects.extend(epochs.map_err(Error::Store)?);
+            Box::pin(owners.add_objects(chunks, directory))
+                .await
+                .map_err(Error::Store)?;
         }
         let listed = owner_file::list(&*chunks.store, &chunks.names).await;
         // A listing may be stale, unlike a read.
         let mut unread = owners.epochs();
         unread.extend(listed.map_err(Error::Store)?);
+        let keys = chunks.name_keys();
+        let mut unproven = BTreeMap::new();
         while let Some(epoch) = unread.pop_last() {
             match read_confirmed(chunks, epoch).await {
-                Ok(found) => owners.files.extend(found.map(|(file, _)| (epoch, file))),
-                Err(Error::InvalidFile { .. }) if owners.is_listed_as_predecessor(epoch) => {}
-                Err(error) => return Err(error),
+                Ok(Some((file, _))) if file.is_authentic(&keys) => {
+                    owners.files.insert(epoch, file);
+                }
+                Err(Error::Unsupported { key, content })
+                    if owner_file::predecessors_in(&content, epoch, &keys).is_some() =>
+                {
+                    return Err(Error::Unsupported { key, content });
+                }
+                Err(error @ Error::Store(_)) => return Err(error),
+                found => unproven.extend(
+                    found
+                        .transpose()
+                        .map(|it| (epoch, it.map(|(file, _)| file))),
+                ),
             }
         }
-        Ok(owners)
+        let proven = owners
+            .files
+            .keys()
+            .chain(&owners.with_objects)
+            .copied()
+            .max();
+        owners.add_unproven(unproven)?;
+        match owners.implausible_file(proven.unwrap_or(0)) {
+            Some(epoch) => Err(Error::InvalidFile {
+                key: chunks.names.owner_file(epoch).to_string(),
+            }),
+            None => Ok(owners),
+        }
+    }
+
+    async fn add_objects(
+        &mut self,
+        chunks: &ChunkStore,
+        directory: Directory,
+    ) -> Result<(), object_store::Error> {
+        for (epoch, oldest) in log_listing::first_pages(chunks, directory).await? {
+            if self.has_objects(epoch) {
+                continue;
+            }
+            let mut objects = LogObjects::authenticate(chunks, oldest);
+            // The key of the oldest objects may be retired.
+            if !objects.has_authentic() {
+                let newest = log_listing::last_page(chunks, directory, (epoch, 0)).await?;
+                objects = LogObjects::authenticate(chunks, newest);
+            }
+            if objects.has_authentic() {
+                self.with_objects.insert(epoch);
+            } else {
+                self.unauthentic_objects.extend(objects.unauthentic);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds those of the files without a valid tag whose epochs are known from elsewhere.
+    fn add_unproven(
+        &mut self,
+        mut files: BTreeMap<u64, Result<OwnerFile, Error>>,
+    ) -> Result<(), Error> {
+        while let Some((epoch, file)) = self
+            .epochs()
+            .iter()
+            .rev()
+            .find_map(|it| files.remove_entry(it))
+        {
+            match file {
+                Err(Error::InvalidFile { .. }) if self.is_listed_as_predecessor(epoch) => {}
+                file => {
+                    self.files.insert(epoch, file?);
+                }
+            }
+        }
+        for (epoch, file) in files.into_iter().rev() {
+            // An abandoned history may outlast its key. Its file then shows only that it has ended.
+            if let Ok(mut file) = file
+                && let Some(successor) = &mut file.successor
+                && self.files.contains_key(&successor.epoch)
+            {
+                successor.continues = false;
+                file.predecessors.clear();
+                self.files.insert(epoch, file);
+            } else {
+                self.unauthentic_files.insert(epoch);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the epoch of a file whose successor is too far beyond the highest `proven` epoch.
+    fn implausible_file(&self, proven: u64) -> Option<u64> {
+        let is_too_far = |it: Successor| number(it.epoch) > number(proven) + UNPROVEN_NUMBERS_MAX;
+        let file = self
+            .files
+            .values()
+            .find(|file| file.successor.is_some_and(is_too_far));
+        file.map(|file| file.epoch)
     }
 
     pub(crate) fn file(&self, epoch: u64) -> Option<&OwnerFile> {
@@ -178,7 +284,7 @@ impl Owners {
 
 /// Returns whether the numbers of two epochs allow that the first one succeeds the second.
 pub(crate) fn may_succeed(epoch: u64, other: u64) -> bool {
-    pyramid_protocol::epoch::number(epoch) > pyramid_protocol::epoch::number(other)
+    number(epoch) > number(other)
 }
 
 /// Reads the owner file of an epoch once.
@@ -243,6 +349,7 @@ mod tests {
                 cluster_id: ClusterId::new([1; 16]),
                 epoch,
                 predecessors: predecessors.iter().copied().collect(),
+                tags: Vec::new(),
                 incarnation: [1; 16],
                 holder: Holder {
                     place: [1; 32],
@@ -285,6 +392,33 @@ mod tests {
         assert!(!owners.is_file_lost(LATER));
         owners.with_objects.insert(LATER);
         assert!(owners.is_file_lost(LATER));
+    }
+
+    #[test]
+    fn successor_cannot_use_up_the_epoch_numbers() {
+        let found = [0, 1].map(|excess| {
+            let mut owners = bucket(&[&[0, WEST]]);
+            let successor = WEST + (UNPROVEN_NUMBERS_MAX + excess) * EPOCHS_PER_NUMBER;
+            end(&mut owners, WEST, successor, true);
+            owners.implausible_file(WEST)
+        });
+        assert_eq!(found, [None, Some(WEST)]);
+    }
+
+    #[test]
+    fn file_without_a_valid_tag_needs_another_trace() {
+        for (is_named, head) in [(false, WEST), (true, LATER)] {
+            let mut owners = bucket(&[&[0, WEST]]);
+            if is_named {
+                end(&mut owners, WEST, LATER, true);
+            }
+            let mut others = bucket(&[&[0, WEST, EAST], &[0, WEST, LATER]]);
+            end(&mut others, EAST, LATER, false);
+            let files = others.files.into_iter().map(|(epoch, it)| (epoch, Ok(it)));
+            owners.add_unproven(files.collect()).unwrap();
+            assert_eq!(owners.heads(), [head]);
+            assert_eq!(owners.unauthentic_files.is_empty(), is_named);
+        }
     }
 
     #[test]

@@ -31,18 +31,18 @@
 //! that, but it no longer leads or counts towards a majority. The fence ends when a later process
 //! finds an owner file that belongs to its log, and with which it did not find the conflict.
 //!
-//! An owner file of a newer version is such a conflict, because it may record a takeover. The file
-//! is not authenticated, but a client that can write it could also name a successor.
+//! An owner file of a newer version is such a conflict, because it may record a takeover. Only the
+//! descent in the file is authenticated, so a client that can overwrite it can stop the Writer.
 
 pub(crate) mod claim;
 mod contents;
 mod error;
 mod follower;
+mod holder;
 mod startup;
 pub(crate) mod successor;
 pub(crate) mod volume;
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -55,7 +55,7 @@ use pyramid_runtime::text::error_chain;
 use pyramid_state::view::View;
 use pyramid_state::{INCARNATION_LEN, Incarnation, generation};
 use pyramid_storage::object_store::Version;
-use pyramid_storage::owner_file::{self, Holder, OwnerFile};
+use pyramid_storage::owner_file::{self, OwnerFile};
 use pyramid_wal::Wal;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -183,8 +183,9 @@ pub struct Ownership {
     claim: Mutex<ClaimProgress>,
     /// The incarnation of the last completed claim.
     claimed: parking_lot::Mutex<Option<RandomId>>,
-    /// The predecessors in the file at the claim. A single later read may have a flipped bit.
-    predecessors: parking_lot::Mutex<BTreeSet<u64>>,
+    /// The file at the claim or at the last write, for its predecessors and tags. A single read may
+    /// have a flipped bit.
+    confirmed_file: parking_lot::Mutex<Option<OwnerFile>>,
     /// When the last successful ownership check started.
     last_checked_at: watch::Sender<Option<Instant>>,
     /// The number of reads that [`Self::check_before_commit`] has started.
@@ -198,7 +199,7 @@ pub struct Ownership {
 /// The process that claims the objects.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
-    /// The hash that identifies this data directory and machine; see [`Holder::place`].
+    /// The hash that identifies this data directory and machine; see [`owner_file::Holder::place`].
     pub place: [u8; 32],
     /// The id of the volume.
     pub disk_id: [u8; 16],
@@ -270,8 +271,10 @@ impl BucketParts {
     fn fence(&self, why: StopReason) {
         let is_newer = |why: &StopReason| matches!(why, StopReason::NewerVersion { .. });
         // A newer version that finds this log's incarnation in the file must be able to end the fence.
+        // So must another key file.
+        let is_proven = !is_newer(&why) && !matches!(why, StopReason::MissingKey(_));
         let found = self.findings.file.lock().clone();
-        let found = found.filter(|file| self.is_own(file) && !is_newer(&why));
+        let found = found.filter(|file| self.is_own(file) && is_proven);
         let store_incarnation = found
             .map(|it| it.incarnation.to_vec().into())
             .unwrap_or_default();
@@ -397,7 +400,7 @@ impl Ownership {
             leadership,
             claim: Mutex::default(),
             claimed: parking_lot::Mutex::default(),
-            predecessors: parking_lot::Mutex::default(),
+            confirmed_file: parking_lot::Mutex::default(),
             last_checked_at: watch::Sender::new(None),
             commit_checks: AtomicU64::new(0),
             passed_commit_check: watch::Sender::new(0),
@@ -454,29 +457,34 @@ impl Ownership {
                 let is_running = is_running_elsewhere(file.holder, self.parts.claimant.place);
                 return self.stop_for_other_writer(is_running).await;
             }
-            if file.challenger.is_none() {
+            if file.challenger.is_none() && self.has_announced_key() {
                 self.last_checked_at.send_replace(Some(started));
                 return Ok(());
             }
-            self.ensure_volume().await?;
+            if file.challenger.is_some() {
+                self.ensure_volume().await?;
+            }
             // The challenger may be the next leader, which a response would lock out forever.
             self.read_barrier().await?;
-            tracing::warn!(
-                "rejecting another Writer's claim on the objects of this cluster; is there a copy \
-                 of this volume?"
-            );
+            if file.challenger.is_some() {
+                tracing::warn!(
+                    "rejecting another Writer's claim on the objects of this cluster; is there a \
+                     copy of this volume?"
+                );
+            }
             found = self
                 .write(self.owner_file_as_holder(file.incarnation), Some(version))
                 .await?;
         }
     }
 
-    /// Checks, without the log, that the objects were last claimed in this period.
+    /// Checks, without the log, that the objects were last claimed in this period, and that the
+    /// owner file has the tag of the current KEK.
     pub(super) async fn check_after_leadership(&self) -> Result<(), Error> {
         let ended = || Error::Log(AppenderFailure::NotLeader);
         let claimed = self.claimed.lock().ok_or_else(ended)?;
         let (file, _) = self.parts.read_once().await?.ok_or(Error::OtherStore)?;
-        if file.incarnation == claimed {
+        if file.incarnation == claimed && self.has_announced_key() {
             Ok(())
         } else {
             Err(ended())
@@ -695,7 +703,7 @@ impl Ownership {
         loop {
             let file = found.as_ref().map(|(file, _)| file);
             if let Some(file) = file {
-                self.predecessors.lock().clone_from(&file.predecessors);
+                *self.confirmed_file.lock() = Some(file.clone());
             }
             let step = self.next_step(claim, file, started).await;
             // A Writer serves with a missing or outdated file, so that must not hide a rollback.
@@ -927,30 +935,6 @@ impl Ownership {
         id
     }
 
-    /// Returns the contents of the owner file that name this process as the owner.
-    fn owner_file_as_holder(&self, incarnation: RandomId) -> OwnerFile {
-        let epoch = self.parts.epoch();
-        let mut predecessors = self.predecessors.lock().clone();
-        // If the file was lost, only State knows them.
-        self.parts
-            .view
-            .read(|state, _| predecessors.extend(state.lineage()));
-        predecessors.remove(&epoch);
-        OwnerFile {
-            cluster_id: self.parts.chunks.names.cluster_id(),
-            epoch,
-            predecessors,
-            incarnation,
-            holder: Holder {
-                place: self.parts.claimant.place,
-                running: true,
-                term: Some(self.leadership.term),
-            },
-            challenger: None,
-            successor: None,
-        }
-    }
-
     /// Commits an incarnation to the log. With `force`, it replaces any other incarnation.
     async fn log_incarnation(&self, incarnation: Incarnation, force: bool) -> Result<(), Error> {
         let (incarnation, before) = incarnation.to_bytes();
@@ -978,6 +962,7 @@ impl Ownership {
             .map_err(Error::WriteOwnerFile)?
         {
             Some(version) => {
+                *self.confirmed_file.lock() = Some(file.clone());
                 self.parts.record(Some(&file));
                 self.parts.end_refuted_fence(&file).await;
                 Ok(Some((file, version)))

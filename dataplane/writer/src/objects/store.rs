@@ -16,9 +16,10 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::Threads;
 use pyramid_state::Stream;
-use pyramid_storage::chunk::{ChunkReader, LocateError, StartPosition, location};
+use pyramid_storage::chunk::{ChunkReader, FrameThreads, LocateError, StartPosition, location};
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
+use pyramid_storage::{NameKeys, ObjectNames, ObjectStore, StreamKey};
+use tokio::sync::Semaphore;
 
 use self::keks::SharedKeks;
 use self::page_cache::PageCache;
@@ -52,6 +53,11 @@ pub enum Error {
 }
 
 impl ChunkStore {
+    /// Returns the keys that authenticate names and owner files.
+    pub(crate) fn name_keys(&self) -> NameKeys {
+        NameKeys::new(&self.keks.loaded(), self.names.cluster_id())
+    }
+
     /// Returns the unwrapped stream key.
     ///
     /// # Errors
@@ -85,7 +91,7 @@ impl ChunkStore {
         .map_err(Error::Locate)
     }
 
-    /// Reads a chunk on behalf of a reader that cannot fetch it itself.
+    /// Reads a chunk on behalf of a reader that cannot fetch it itself, in the `turns` of its tenant.
     ///
     /// # Errors
     ///
@@ -95,10 +101,14 @@ impl ChunkStore {
         stream: &Stream,
         chunk: ChunkRef,
         start: StartPosition,
+        turns: Arc<Semaphore>,
     ) -> Result<ChunkReader, Error> {
         let key = self.stream_key(stream).map_err(Error::Key)?;
         let store = Arc::clone(&self.store);
-        let threads = self.threads;
+        let threads = FrameThreads {
+            threads: self.threads,
+            turns: Some(turns),
+        };
         Ok(ChunkReader::stored(
             store,
             &self.names,

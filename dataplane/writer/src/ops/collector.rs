@@ -22,7 +22,7 @@ use crate::pool::Pool;
 const SERIES_MAX: usize = 1_000;
 
 /// The label of each kind of fault.
-const FAULT_KINDS: [(&str, FaultKind); 9] = [
+const FAULT_KINDS: [(&str, FaultKind); 10] = [
     ("disk", FaultKind::Disk),
     ("memory", FaultKind::Memory),
     ("replication", FaultKind::Replication),
@@ -32,6 +32,7 @@ const FAULT_KINDS: [(&str, FaultKind); 9] = [
     ("upload", FaultKind::Upload),
     ("address", FaultKind::Address),
     ("writer_address", FaultKind::WriterAddress),
+    ("stuck", FaultKind::Stuck),
 ];
 
 /// Collects the gauges of a replica.
@@ -160,7 +161,7 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
         "fault",
         None,
         "1 if this replica should not lead, by kind: disk, memory, replication, keys, other_store, \
-         store_unreachable, upload, address or writer_address. Labels: kind. Stable",
+         store_unreachable, upload, address, writer_address or stuck. Labels: kind. Stable",
         FAULT_KINDS
             .into_iter()
             .filter_map(|(name, kind)| Some(([("kind", name)], has_fault(kind)?))),
@@ -275,19 +276,23 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
     let in_flight = member.map(|member| member.admission.in_flight_bytes());
     let share = |pool| member.map(|member| member.memory.clients.used(pool));
     let calls = share(Pool::Calls);
-    let reads = share(Pool::Reads).zip(share(Pool::Responses));
+    let reads = [Pool::Attachments, Pool::Reads, Pool::Responses]
+        .into_iter()
+        .try_fold((0, 0), |(used, max), pool| {
+            share(pool).map(|it| (used + it.0, max + it.1))
+        });
     gauges! { scrape;
         "in_flight" in Bytes = in_flight.map(|(used, _)| count(used)),
             "Size of the appends that are waiting for a response";
         "in_flight_max" in Bytes = in_flight.map(|(_, max)| count(max)),
             "Limit on the size of in-flight appends of all tenants";
         "call_memory" in Bytes = calls.map(|(used, _)| count(used)),
-            "Memory used by connections, sessions and partial requests";
+            "Memory used by producers: their connections, sessions and partial requests";
         "call_memory_max" in Bytes = calls.map(|(_, max)| count(max)),
             "Limit on call memory; further calls are refused";
-        "read_memory" in Bytes = reads.map(|((reads, _), (unsent, _))| count(reads + unsent)),
-            "Memory used by open reads and by responses that clients have not consumed";
-        "read_memory_max" in Bytes = reads.map(|((_, reads), (_, unsent))| count(reads + unsent)),
+        "read_memory" in Bytes = reads.map(|(used, _)| count(used)),
+            "Memory used by consumers: their connections, attachments, reads and unconsumed responses";
+        "read_memory_max" in Bytes = reads.map(|(_, max)| count(max)),
             "Limit on read memory; further reads are refused";
     }
     Ok(())

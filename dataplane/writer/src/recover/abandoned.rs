@@ -202,7 +202,15 @@ impl<'a> AbandonedSearch<'a> {
     }
 
     async fn add_chunks(&mut self, names: Vec<ChunkName>) -> Result<(), Error> {
+        let start = self.state.epoch_starts().last().map_or(0, |it| it.index);
         for (name, header) in self.scanner.headers(names).await? {
+            // The audit authenticates no chunk that is named before this epoch, so it disproves no drain.
+            if header.epoch == self.state.epoch()
+                && name.intent < start
+                && self.state.drained_index().is_some()
+            {
+                continue;
+            }
             self.add(
                 header.epoch,
                 name.stream_id,

@@ -154,7 +154,7 @@ struct StreamAudit {
     ignored: Vec<SkippedObject>,
     /// The names of the later chunks, and of those from other epochs.
     unused: Vec<ChunkName>,
-    /// The highest log index in the name of a chunk.
+    /// The highest log index in an authentic chunk that State does not refer to.
     intent_max: u64,
 }
 
@@ -387,7 +387,6 @@ async fn audit_stream(
         .iter()
         .filter_map(|it| names.parse_chunk(&it.key))
         .collect();
-    audit.intent_max = listed.iter().map(|name| name.intent).max().unwrap_or(0);
     audit
         .check_unknown(scanner, history, state, id, &listed)
         .await?;
@@ -466,6 +465,9 @@ impl StreamAudit {
         let (next, generation) = stream.map_or((0, 0), |it| (it.next.get(), it.key_generation()));
         for (name, head) in heads {
             let key = names.chunk(&name);
+            if head.is_ok() {
+                self.intent_max = self.intent_max.max(name.intent);
+            }
             match head.map(|link| link.chunk) {
                 Err(error) => self.ignored.push(SkippedObject {
                     key,

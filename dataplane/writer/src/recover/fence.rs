@@ -114,10 +114,11 @@ impl Fencer {
         // The generation exceeds those of all predecessors even if their files are lost.
         let incarnation = new_incarnation(epoch::number(epoch) << 32, &*self.entropy);
         let fence = RecoveryFence { incarnation, epoch };
-        let own = OwnerFile {
+        let mut own = OwnerFile {
             cluster_id: self.chunks.names.cluster_id(),
             epoch,
             predecessors: takeover.owners.line(takeover.parent),
+            tags: Vec::new(),
             incarnation,
             // The holder counts as stopped, so the new Writer need not challenge it.
             holder: Holder {
@@ -128,6 +129,7 @@ impl Fencer {
             challenger: None,
             successor: None,
         };
+        own.sign(&self.chunks.name_keys());
 
         // No epoch ends unless all holders are silent.
         let mut challenges = Vec::new();
@@ -153,7 +155,9 @@ impl Fencer {
         // If replication has undone the first write of another recovery, both get this far.
         let listed = owner_file::list(&*self.chunks.store, &self.chunks.names).await;
         let mut listed = listed.map_err(Error::Store)?.into_iter();
-        if let Some(other) = listed.find(|it| *it != epoch && !known.contains(it)) {
+        let is_new =
+            |it: &u64| !known.contains(it) && !takeover.owners.unauthentic_files.contains(it);
+        if let Some(other) = listed.find(|it| *it != epoch && is_new(it)) {
             return Err(self.superseded_error(other));
         }
         if (was_running && takeover.challenges_max == 0) || takeover.follows_interruption() {
@@ -174,6 +178,7 @@ impl Fencer {
         let mut ended = OwnerFile {
             epoch: challenge.epoch,
             predecessors: takeover.owners.line(challenge.epoch),
+            tags: Vec::new(),
             successor: Some(Successor {
                 epoch: own.epoch,
                 continues: challenge.epoch == takeover.parent,
@@ -181,6 +186,7 @@ impl Fencer {
             ..own.clone()
         };
         ended.predecessors.remove(&challenge.epoch);
+        ended.sign(&self.chunks.name_keys());
         let mut was_running = false;
         loop {
             let found = self
@@ -192,6 +198,7 @@ impl Fencer {
                 // The term still shows that a Writer has run in the epoch.
                 ended.holder.term = file.holder.term;
                 ended.predecessors.clone_from(&file.predecessors);
+                ended.tags.clone_from(&file.tags);
             }
             // The response to the last write may have been lost.
             if file.as_ref() == Some(&ended) || self.write(&ended, version.as_ref()).await? {

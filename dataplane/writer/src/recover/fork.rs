@@ -19,7 +19,8 @@ use tokio::sync::watch;
 
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{self, RecoveryProgress};
-use crate::objects::archive::{self, EntryDigest, log_listing};
+use crate::objects::archive::log_listing::{self, Directory};
+use crate::objects::archive::{self, EntryDigest};
 use crate::objects::store::ChunkStore;
 
 /// The maximum bytes of entries that are read at a time.
@@ -45,6 +46,8 @@ pub(super) struct Fork {
     pub(super) other_archive: Option<ObjectKey>,
     /// The snapshots of the other history.
     pub(super) other_snapshots: Vec<ObjectKey>,
+    /// The later snapshots whose names do not authenticate. Another key file may accept them.
+    pub(super) unauthentic_snapshots: Vec<ObjectKey>,
 }
 
 impl Fork {
@@ -113,9 +116,11 @@ impl Fork {
             .spawn_blocking(move || count_records(&wal, range));
         let later_records = counting.await.map_err(io::Error::other)??;
         let epoch = epochs.last().copied().unwrap_or(0);
-        let later = log_listing::snapshots_in(chunks, (epoch, archive_from)..(epoch, u64::MAX));
+        let range = (epoch, archive_from)..(epoch, u64::MAX);
+        let later = log_listing::objects_in(chunks, Directory::Snapshots, range);
         let later = later.await.map_err(types::Error::Store)?;
         let other_snapshots = later
+            .snapshots
             .iter()
             .map(|(name, _)| scanner.snapshot_key(name))
             .collect();
@@ -124,6 +129,7 @@ impl Fork {
             later_records,
             other_archive,
             other_snapshots,
+            unauthentic_snapshots: later.unauthentic.into_iter().map(|it| it.key).collect(),
         })
     }
 }

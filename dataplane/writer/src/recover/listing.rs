@@ -6,7 +6,9 @@ use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use super::history::History;
 use super::types::Error;
 use crate::objects::archive::ListedArchive;
-use crate::objects::archive::log_listing::{self, LOOKBACK_OBJECTS_MIN, LogPosition, START};
+use crate::objects::archive::log_listing::{
+    self, Directory, LOOKBACK_OBJECTS_MIN, LogObjects, LogPosition, START, UnauthenticObject,
+};
 use crate::objects::store::ChunkStore;
 
 /// The names of the newest snapshots and archive objects of one history.
@@ -15,7 +17,9 @@ pub(super) struct BucketListing {
     /// The snapshots and their lengths, oldest first.
     pub(super) snapshots: Vec<(SnapshotName, u64)>,
     pub(super) archive: Vec<ListedArchive>,
-    /// The highest log index in the name of a chunk that was listed.
+    /// The objects that the two lists leave out, because their names prove nothing.
+    pub(super) unauthentic: Vec<UnauthenticObject>,
+    /// The highest log index in an authentic chunk that was read.
     pub(super) intent_max: u64,
     /// The chunks near the ends of the streams that may have records which the replay lacks.
     pub(super) unused_chunks: Vec<ChunkName>,
@@ -32,6 +36,7 @@ impl BucketListing {
             history: history.clone(),
             snapshots: Vec::new(),
             archive: Vec::new(),
+            unauthentic: Vec::new(),
             intent_max: 0,
             unused_chunks: Vec::new(),
             snapshots_from: end,
@@ -70,6 +75,13 @@ impl BucketListing {
         self.drop_foreign();
     }
 
+    fn prepend(&mut self, older: LogObjects) {
+        self.snapshots.splice(..0, older.snapshots);
+        self.archive.splice(..0, older.archive);
+        self.unauthentic.splice(..0, older.unauthentic);
+        self.drop_foreign();
+    }
+
     fn drop_foreign(&mut self) {
         let history = &self.history;
         self.snapshots.retain(|(it, _)| history.includes(it.epoch));
@@ -93,11 +105,12 @@ impl BucketListing {
 
     /// Extends the list of snapshots backwards by up to one page.
     pub(super) async fn add_older_snapshots(&mut self, chunks: &ChunkStore) -> Result<(), Error> {
-        let listed = log_listing::snapshots_before(chunks, self.snapshots_from).await;
-        let (older, from) = listed.map_err(Error::Store)?;
-        self.snapshots.splice(..0, older);
+        let end = self.snapshots_from;
+        let from = log_listing::seek(chunks, Directory::Snapshots, end).await;
+        let from = from.map_err(Error::Store)?;
+        let older = log_listing::objects_in(chunks, Directory::Snapshots, from..end).await;
+        self.prepend(older.map_err(Error::Store)?);
         self.snapshots_from = from;
-        self.drop_foreign();
         Ok(())
     }
 
@@ -115,10 +128,10 @@ impl BucketListing {
                 .await
                 .map_err(Error::Store)?;
             let from = from.min(self.archive_from);
-            let older = log_listing::archive_in(chunks, from..self.archive_from).await;
-            self.archive.splice(..0, older.map_err(Error::Store)?);
+            let older =
+                log_listing::objects_in(chunks, Directory::Archive, from..self.archive_from).await;
+            self.prepend(older.map_err(Error::Store)?);
             self.archive_from = from;
-            self.drop_foreign();
         }
         Ok(())
     }
@@ -133,11 +146,8 @@ impl BucketListing {
             .list(&prefix, last.as_ref())
             .await
             .map_err(Error::Store)?;
-        Ok(page
-            .objects
-            .iter()
-            .filter_map(|it| names.parse_archive(&it.key))
-            .any(|it| self.history.includes(it.epoch)))
+        let later = LogObjects::authenticate(chunks, page.objects).archive;
+        Ok(later.iter().any(|it| self.history.includes(it.name.epoch)))
     }
 
     /// Returns the newest epoch in the names.

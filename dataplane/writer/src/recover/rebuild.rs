@@ -31,6 +31,8 @@ struct FoundStream {
     stream: stored::Stream,
     /// The latest epoch in which the stream is known to have existed.
     last_epoch: u64,
+    /// The highest log index in its authentic objects.
+    intent_max: u64,
     former_name: Option<String>,
     /// Whether an authentic chunk of another history reaches beyond the chosen one.
     has_other_history: bool,
@@ -43,8 +45,7 @@ pub(super) async fn run(
     listing: &mut BucketListing,
     entropy: &dyn Entropy,
 ) -> Result<(RecoveredLog, RecoveryReport), Error> {
-    let (streams, intent_max) = scanner.list_streams().await?;
-    listing.intent_max = intent_max;
+    let streams = scanner.list_streams().await?;
     scanner.start(RecoveryPhase::Checking, streams.len());
     let ids: Vec<StreamId> = streams.keys().copied().collect();
     let history = &listing.history;
@@ -75,6 +76,7 @@ pub(super) async fn run(
         let prefix = scanner.chunks.names.all_key_objects_prefix();
         return Err(key_error.map_or(Error::Empty { prefix }, Error::Key));
     }
+    listing.intent_max = found.iter().map(|it| it.intent_max).max().unwrap_or(0);
     rename_duplicates(&mut found);
     let image = stored::State {
         cluster_id: scanner.chunks.names.cluster_id().as_bytes().to_vec().into(),
@@ -175,6 +177,8 @@ async fn read_stream(
     scanner.count_step();
     let epochs = links.iter().map(|link| link.chunk.epoch);
     let last_epoch = epochs.fold(key.object.origin.stored_epoch, u64::max);
+    let intents = links.iter().map(|link| link.chunk.intent);
+    let intent_max = intents.fold(key.object.origin.created_index, u64::max);
     let next_max = links
         .iter()
         .map(|link| link.chunk.next_offset)
@@ -197,6 +201,7 @@ async fn read_stream(
     Ok(Ok(FoundStream {
         stream,
         last_epoch,
+        intent_max,
         former_name: None,
         has_other_history,
         rejected,

@@ -24,6 +24,7 @@ use super::abandoned;
 use super::archived::{ArchivedChunk, ChunkId};
 use super::limit::Limit;
 use super::listing::BucketListing;
+use super::planted;
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
@@ -111,6 +112,13 @@ pub(super) async fn run(
         newest_ms: replay.newest_ms.max(replay.state().time_ms()),
         ..RecoveryReport::default()
     };
+    Box::pin(planted::report_newer(
+        &scanner.chunks,
+        listing,
+        replay.state(),
+        &mut report,
+    ))
+    .await?;
     replay
         .report_rest(scanner, listing, rest, &mut report)
         .await?;
@@ -307,6 +315,9 @@ async fn start(
     }
     if let Some((_, loss)) = mismatch {
         return Err(Error::OutcomeMismatch(loss));
+    }
+    if !has_opened && unreadable.is_empty() {
+        Box::pin(planted::check_keys(&scanner.chunks, &listing.unauthentic)).await?;
     }
     let mut errors = unreadable.into_iter().map(|(_, _, error)| error);
     let first = errors.next();
@@ -593,12 +604,11 @@ impl RecoveredLog {
     }
 }
 
-/// Returns an ancestor of `state` with abandoned records whose Writer was still running after
-/// `end_ms`. The clocks may be wrong, so they only raise the question of which history to follow.
+/// Returns an ancestor of `state` with abandoned records whose Writer the recovery has not fenced. A
+/// trial in a copy and a failover to it leave the same objects, whichever Writer has run last.
 pub(super) async fn continued_ancestor(
     scanner: &BucketScanner,
     state: &State,
-    end_ms: u64,
 ) -> Result<Option<u64>, Error> {
     let chunks = &scanner.chunks;
     let mut ancestors: Vec<_> = state.lineage().zip(state.epoch_starts()).collect();
@@ -606,20 +616,13 @@ pub(super) async fn continued_ancestor(
     for (epoch, successor) in ancestors {
         let from = (epoch, successor.previous_index.saturating_add(1));
         let listed = log_listing::newest(chunks, Directory::Archive, from).await;
-        let mut late = Vec::new();
-        for object in listed.map_err(Error::Store)? {
-            let name = chunks.names.parse_archive(&object.key);
-            late.extend(name.map(|name| ListedArchive {
-                name,
-                len: object.len,
-            }));
-        }
+        let late = listed.map_err(Error::Store)?.archive;
         let Some((first, later)) = late.split_first() else {
             continue;
         };
         // A fenced Writer confirms none of its late uploads.
         let summary = inspect(scanner, later).await?;
-        if summary.unconfirmed_index > first.name.last && summary.newest_ms > end_ms {
+        if summary.unconfirmed_index > first.name.last {
             let found = Box::pin(abandoned::find(scanner, state, Vec::new())).await?;
             if found.iter().any(|it| it.epoch == epoch) {
                 return Ok(Some(epoch));

@@ -219,10 +219,11 @@ pub enum Loss {
          archive objects are missing: restore them"
     )]
     MissingEpoch { epoch: u64 },
-    /// A succeeded Writer has run for longer than its successor, which may have been only a trial.
+    /// A succeeded Writer has continued in another bucket, so its successor may have been only a trial.
     #[error(
-        "the Writer of epoch {ancestor} has stored records and run for longer than its successor in \
-         epoch {epoch}, which may have been a trial in this copy of the bucket"
+        "the Writer of epoch {ancestor} has stored records that its successor in epoch {epoch} lacks, \
+         which may have been a trial in this copy of the bucket; if it was not, export them and run \
+         `pyramid discard {ancestor}`"
     )]
     ContinuedAncestor { ancestor: u64, epoch: u64 },
     /// The requested epoch was recovered before, and a Writer has run since.

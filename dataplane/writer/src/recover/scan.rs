@@ -138,29 +138,23 @@ impl BucketScanner {
         self.progress.send_modify(|progress| progress.done += 1);
     }
 
-    /// Lists all chunks and key objects. Also returns the highest log index in their names.
-    pub(super) async fn list_streams(
-        &self,
-    ) -> Result<(BTreeMap<StreamId, StreamObjects>, u64), Error> {
+    /// Lists all chunks and key objects.
+    pub(super) async fn list_streams(&self) -> Result<BTreeMap<StreamId, StreamObjects>, Error> {
         let names = &self.chunks.names;
-        let mut intent_max = 0;
         let mut streams = BTreeMap::<StreamId, StreamObjects>::new();
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = ListPaginator::new(&*self.chunks.store, &prefix);
             while let Some(page) = pages.next().await.map_err(Error::Store)? {
                 for ListedObject { key, .. } in page {
                     if let Some(name) = names.parse_chunk(&key) {
-                        intent_max = name.intent.max(intent_max);
                         streams.entry(name.stream_id).or_default().chunks.push(name);
-                    } else if let Some(name) = names.parse_page(&key) {
-                        intent_max = name.intent.max(intent_max);
                     } else if let Some((id, r)) = names.parse_key_object_name(&key) {
                         streams.entry(id).or_default().key_objects.push(r);
                     }
                 }
             }
         }
-        Ok((streams, intent_max))
+        Ok(streams)
     }
 
     pub(super) fn snapshot_key(&self, name: &SnapshotName) -> ObjectKey {

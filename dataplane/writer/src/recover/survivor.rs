@@ -24,15 +24,17 @@ use pyramid_runtime::Entropy;
 use pyramid_state::State;
 use pyramid_state::entry::{Entry, Stamp};
 use pyramid_state::view::View;
+use pyramid_storage::key_object::OpenError;
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{ListedObject, RetryingStore};
-use pyramid_storage::{ObjectKey, ObjectNames, chunk};
+use pyramid_storage::{ObjectKey, ObjectNames};
 use pyramid_wal::{LogEntry, Vote, Wal, WalIdentity};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::log::raft::Members;
-use crate::objects::archive::log_listing;
+use crate::objects::archive::log_listing::{self, LogObjects};
+use crate::objects::archive::{ListedArchive, unauthentic};
 use crate::objects::archiver::ArchiveUploader;
 use crate::objects::owners::Owners;
 use crate::objects::ownership::claim::FileOwner;
@@ -45,8 +47,7 @@ use crate::objects::store::retry::ListPaginator;
 use crate::recover;
 use crate::recover::fence::{Fencer, RecoveryFence};
 use crate::recover::fork::{self, Fork, READ_BYTES_MAX};
-use crate::recover::scan::GETS_MAX;
-use crate::recover::scan::TRIES_MAX;
+use crate::recover::scan::{BucketScanner, GETS_MAX, RejectedChunk, TRIES_MAX};
 
 /// The reason why a survivor cannot continue. It is then still a member of the old epoch.
 #[derive(Debug, thiserror::Error)]
@@ -201,6 +202,7 @@ impl Survivor {
             later_records,
             other_archive,
             other_snapshots,
+            unauthentic_snapshots,
             ..
         }) = fork
         {
@@ -209,7 +211,7 @@ impl Survivor {
                 tracing::warn!(%key, "giving up the archive of another history from this object on");
             }
             // A later recovery would start from these snapshots. They hold no records.
-            for key in &other_snapshots {
+            for key in other_snapshots.iter().chain(&unauthentic_snapshots) {
                 tracing::warn!(%key, "deleting a snapshot of another history");
                 fencer
                     .chunks
@@ -281,24 +283,7 @@ impl Survivor {
         log: &SurvivingLog,
     ) -> Result<(), Error> {
         let ChunkStore { store, names, .. } = chunks;
-        let lacks_entry = |(epoch, index, term): (u64, u64, u64)| {
-            let entry = LogId { term, index };
-            epoch == log.whole.epoch()
-                && compare(entry, term_at(&self.wal, index), Some(log.last))
-                    != Comparison::Contained
-        };
-        let is_unknown = |key: &ObjectKey| {
-            let snapshot = names
-                .parse_snapshot(key)
-                .map(|it| (it.epoch, it.index, it.term));
-            let archived = names
-                .parse_archive(key)
-                .map(|it| (it.epoch, it.last, it.term));
-            snapshot.or(archived).is_some_and(lacks_entry)
-                || names
-                    .parse_chunk(key)
-                    .is_some_and(|name| !log.has_chunk(&name))
-        };
+        let scanner = BucketScanner::new(chunks.clone(), watch::Sender::default());
         let mut other_epochs = owners.epochs();
         other_epochs.remove(&log.whole.epoch());
         let accepts_loss = log.is_single() && self.allow_loss;
@@ -324,12 +309,16 @@ impl Survivor {
         let mut pages = ListPaginator::new(&**store, &prefix);
         while let Some(page) = pages.next().await.map_err(recover::Error::Store)? {
             let mut checks = Vec::new();
-            for ListedObject { key, .. } in page {
-                missing.remove(&key);
-                if !accepts_loss && is_unknown(&key) {
-                    checks.push(log.check_unknown_object(chunks, &other_epochs, key));
+            for ListedObject { key, .. } in &page {
+                missing.remove(key);
+                if let Some(name) = names.parse_chunk(key).filter(|it| !log.has_chunk(it)) {
+                    checks.push(log.check_unknown_chunk(&scanner, &other_epochs, name));
                 }
             }
+            if accepts_loss {
+                continue;
+            }
+            Box::pin(self.check_log_objects(chunks, log, page)).await?;
             stream::iter(checks)
                 .buffered(GETS_MAX)
                 .try_collect::<()>()
@@ -338,6 +327,40 @@ impl Survivor {
         missing
             .pop_first()
             .map_or(Ok(()), |key| Err(Error::MissingObject { key }))
+    }
+
+    /// Checks that the log has the last entry of each listed snapshot and archive object of its epoch.
+    async fn check_log_objects(
+        &self,
+        chunks: &ChunkStore,
+        log: &SurvivingLog,
+        page: Vec<ListedObject>,
+    ) -> Result<(), Error> {
+        let names = &chunks.names;
+        let lacks = |epoch: u64, index: u64, term: u64| {
+            let entry = LogId { term, index };
+            epoch == log.whole.epoch()
+                && compare(entry, term_at(&self.wal, index), Some(log.last))
+                    != Comparison::Contained
+        };
+        let mut listed = LogObjects::authenticate(chunks, page);
+        for ListedArchive { name, .. } in &listed.archive {
+            if lacks(name.epoch, name.last, name.term) {
+                return Err(log.unknown_object(names.archive(name)));
+            }
+        }
+        for (it, _) in &listed.snapshots {
+            if lacks(it.epoch, it.index, it.term) {
+                return Err(log.unknown_object(names.snapshot(it.epoch, it.index, it.term, it.r)));
+            }
+        }
+        // This log has neither used nor retired such a key, so the position does not matter.
+        listed
+            .unauthentic
+            .retain(|it| it.epoch == log.whole.epoch());
+        let found = unauthentic::find_missing_key(chunks, &log.whole, &listed.unauthentic).await;
+        let found = found.map_err(recover::Error::Store)?;
+        found.map_or(Ok(()), |(it, _)| Err(log.unknown_object(it.key)))
     }
 
     /// Returns the entries that start the epoch, in a term of their own.
@@ -544,27 +567,50 @@ impl SurvivingLog {
             ))
     }
 
-    /// Refuses an object that this log does not know, unless it is a chunk of one of `other_epochs`.
-    async fn check_unknown_object(
+    /// Refuses a chunk that this log does not know, unless it is from one of `other_epochs`, or no
+    /// recovery could use it either.
+    async fn check_unknown_chunk(
         &self,
-        chunks: &ChunkStore,
+        scanner: &BucketScanner,
         other_epochs: &BTreeSet<u64>,
-        key: ObjectKey,
+        name: ChunkName,
     ) -> Result<(), Error> {
-        if !other_epochs.is_empty() && chunks.names.parse_chunk(&key).is_some() {
-            let head = chunks.store.get(&key, 0..chunk::HEAD_LEN_MAX as u64).await;
-            let head = head.map_err(recover::Error::Store)?.bytes;
-            if chunk::outline(key.as_str(), &head)
-                .is_ok_and(|it| other_epochs.contains(&it.header.epoch))
-            {
-                return Ok(());
-            }
+        let key = scanner.chunks.names.chunk(&name);
+        let header = scanner.headers(vec![name]).await?.pop();
+        if header.is_some_and(|(_, it)| other_epochs.contains(&it.epoch)) {
+            return Ok(());
         }
-        Err(if self.is_single() {
+        let id = name.stream_id;
+        let own = self
+            .whole
+            .stream(id)
+            .and_then(|it| scanner.chunks.stream_key(it).ok());
+        let stored = scanner
+            .stream_key(id, &scanner.key_objects(id).await?)
+            .await?;
+        let mut may_be_genuine = matches!(
+            stored,
+            Err(Some(
+                OpenError::UnknownKek { .. } | OpenError::WrongKek { .. }
+            ))
+        );
+        for stream_key in own.into_iter().chain(stored.ok().map(|it| it.object.key)) {
+            let head = scanner.head(&name, &stream_key).await?;
+            may_be_genuine |= !matches!(head, Err(RejectedChunk::Unauthentic));
+        }
+        if may_be_genuine {
+            return Err(self.unknown_object(key));
+        }
+        tracing::warn!(%key, "ignoring a chunk that is damaged or was not written by a Writer");
+        Ok(())
+    }
+
+    fn unknown_object(&self, key: ObjectKey) -> Error {
+        if self.is_single() {
             Error::Loss { key }
         } else {
             Error::OtherHistory { key }
-        })
+        }
     }
 
     fn safe_offset(&self, id: StreamId) -> Offset {

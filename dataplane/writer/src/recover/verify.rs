@@ -1,8 +1,9 @@
 //! Checks a backup: plans a recovery, and then reads the objects that it would rely on.
 //!
 //! The log pins the head of each chunk, so a chunk is either the committed one or a finding. Objects
-//! that the log does not refer to are ignored, unless they are [`abandoned`].
+//! that the log does not refer to are ignored, unless they are [`abandoned`] or [`planted`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
@@ -20,11 +21,11 @@ use super::earlier::{Removal, WindowReplay};
 use super::limit::Limit;
 use super::listing::BucketListing;
 use super::replay;
-use super::report::{AbandonedEpoch, Loss};
+use super::report::{AbandonedEpoch, Loss, SkippedObject};
 use super::scan::{ArchiveReader, GETS_MAX};
 use super::types::{Error, RecoveryPhase};
 use super::window_log::{MissingLog, WindowLog};
-use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX, abandoned};
+use super::{Recovery, SURVEY_RETRY_DELAY, SURVEYS_MAX, abandoned, planted};
 use crate::objects::cleanup::gaps::is_intact;
 use crate::objects::store::index::{self, sections};
 
@@ -240,16 +241,32 @@ impl Recovery {
         } else {
             result.findings.extend(late);
         }
-        for ignored in &report.ignored_objects {
-            let problem = format!("is ignored: {}", ignored.reason);
-            result.notes.push(Finding::of(&ignored.key, &problem));
-        }
+        Box::pin(self.verify_names(options.reads_all, &mut result)).await?;
         let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
         result
             .findings
             .extend(Box::pin(self.confirm(failed)).await?);
         result.abandoned = Box::pin(abandoned::find_all(&self.scanner, self.state())).await?;
         Ok(result)
+    }
+
+    /// Adds a finding for each planted object, and a note for each other one that a recovery ignores.
+    async fn verify_names(&self, lists_all: bool, result: &mut Verification) -> Result<(), Error> {
+        let listing = &self.survey.listing;
+        let found = planted::find(&self.scanner.chunks, listing, self.state(), lists_all).await?;
+        let keys: BTreeSet<_> = found.iter().map(|it| &it.key).collect();
+        let describe =
+            |it: &SkippedObject| Finding::of(&it.key, &format!("is ignored: {}", it.reason));
+        // The check of the window has taken them for damaged objects.
+        result
+            .findings
+            .retain(|it| it.object.as_ref().is_none_or(|key| !keys.contains(key)));
+        result.findings.extend(found.iter().map(describe));
+        let ignored = self.report().ignored_objects.iter();
+        result
+            .notes
+            .extend(ignored.filter(|it| !keys.contains(&it.key)).map(describe));
+        Ok(())
     }
 
     /// Only a rebuild from chunks needs the key objects.

@@ -15,7 +15,7 @@ use super::epoch::INDEX_GAP;
 use super::listing::BucketListing;
 use super::types::Error;
 use crate::objects::archive::ListedArchive;
-use crate::objects::archive::log_listing;
+use crate::objects::archive::log_listing::{self, Directory};
 use crate::objects::store::ChunkStore;
 
 /// An object that a recovery to an earlier time would need.
@@ -57,13 +57,14 @@ impl WindowLog {
             .first()
             .map_or(state.next_index(), |it| it.saturating_sub(1));
         let range = (epoch, from)..(epoch, state.next_index());
-        let mut snapshots = log_listing::snapshots_in(chunks, range.clone())
-            .await
-            .map_err(Error::Store)?;
+        // The objects of a retired key are not missing, and `verify` opens all others.
+        let listed = log_listing::unchecked_in(chunks, Directory::Snapshots, range.clone()).await;
+        let mut snapshots = listed.map_err(Error::Store)?.snapshots;
         snapshots.retain(|(it, _)| starts.indexes.contains(&it.index.saturating_add(1)));
-        let mut archive = log_listing::archive_around(chunks, range)
-            .await
-            .map_err(Error::Store)?;
+        let start = log_listing::archive_start(chunks, range.start).await;
+        let range = start.map_err(Error::Store)?..range.end;
+        let listed = log_listing::unchecked_in(chunks, Directory::Archive, range).await;
+        let mut archive = listed.map_err(Error::Store)?.archive;
         archive.retain(|it| it.name.epoch == epoch && it.name.last >= from);
         let stored: Vec<_> = snapshots
             .iter()
@@ -106,10 +107,14 @@ impl ReplayStarts {
         let origin = state.epoch_starts().last().map_or(Some(0), |start| {
             (start.index.saturating_sub(start.previous_index) > INDEX_GAP).then_some(start.index)
         });
-        // The log has released the origin if it has released a later snapshot.
+        // The log has released the origin if it has released a later snapshot. No replay can start
+        // there either once a key of the epoch has left the key file.
+        let has_removed_key =
+            state.has_retired_keks() && listing.unauthentic.iter().any(|it| it.epoch == epoch);
         let origin = origin.filter(|origin| {
             indexes.first().is_none_or(|oldest| {
-                listing.has_snapshots_from((epoch, *origin))
+                !has_removed_key
+                    && listing.has_snapshots_from((epoch, *origin))
                     && !listed.iter().any(|it| origin < it && it < oldest)
             })
         });

@@ -4,7 +4,6 @@ use pyramid_protocol::ExitCode;
 use pyramid_wal as wal;
 use tokio::task::JoinError;
 
-use crate::api::ports;
 use crate::log::{data_dir, raft};
 use crate::objects::checkpoint;
 use crate::objects::ownership;
@@ -62,9 +61,6 @@ pub enum Error {
     /// Raft could not start, or stopped unexpectedly.
     #[error(transparent)]
     Raft(raft::Error),
-    /// A gRPC server failed.
-    #[error(transparent)]
-    Serve(#[from] ports::Error),
     /// The task of a gRPC server panicked.
     #[error("a gRPC server stopped unexpectedly")]
     ServerPanic(#[source] JoinError),
@@ -102,9 +98,7 @@ impl Error {
             | Self::FeatureLevel { .. }
             | Self::Raft(raft::Error::Unsupported(_)) => ExitCode::Unsupported,
             Self::Ownership(_) => ExitCode::Fenced,
-            Self::Raft(raft::Error::Other(_)) | Self::Serve(_) | Self::ServerPanic(_) => {
-                ExitCode::Internal
-            }
+            Self::Raft(raft::Error::Other(_)) | Self::ServerPanic(_) => ExitCode::Internal,
         };
         code as u8
     }

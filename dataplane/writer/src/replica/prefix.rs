@@ -166,11 +166,13 @@ async fn read_archive_end(
     chunks: &ChunkStore,
     line: Option<BTreeSet<u64>>,
 ) -> Option<Result<u64, OpenError>> {
-    let epochs = log_listing::epochs(chunks, Directory::Archive).await.ok()?;
+    let epochs = log_listing::unchecked_epochs(chunks, Directory::Archive)
+        .await
+        .ok()?;
     let epoch = epochs
         .into_iter()
         .rfind(|epoch| line.as_ref().is_none_or(|line| line.contains(epoch)))?;
-    let listed = log_listing::newest(chunks, Directory::Archive, (epoch, 0))
+    let listed = log_listing::last_page(chunks, Directory::Archive, (epoch, 0))
         .await
         .ok()?;
     let (name, len) = listed

@@ -324,8 +324,10 @@ fn shorten(stream_count: usize, mut streams: Vec<pb::RecoveredStream>) -> pb::Re
     }
     streams.sort_by_key(|stream| stream.loss.is_empty());
     streams.truncate(SUMMARY_STREAMS_MAX);
+    streams.shrink_to_fit();
     for pb::RecoveredStream { loss, .. } in &mut streams {
         loss.truncate(loss.floor_char_boundary(LOSS_TEXT_LEN_MAX));
+        loss.shrink_to_fit();
     }
     pb::Recovery {
         stream_count: stream_count as u64,

@@ -14,6 +14,7 @@ use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
 use pyramid_wal::disk::Disk;
 use pyramid_wal::{self as wal, Wal, WalIdentity, WalUsage};
 use sha2::{Digest as _, Sha256};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
@@ -47,6 +48,7 @@ use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::replica::monitor;
 use crate::task::Task;
+use crate::turns::{BULK_TURNS, STEP_TURNS, Turns};
 
 /// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
@@ -365,6 +367,10 @@ impl RunningMember {
             entropy: Arc::clone(entropy),
             stream_ids: StreamIds::new(entropy.u64()),
             eviction: Eviction::default(),
+            append_turns: Turns::new(*threads, threads.cores()),
+            read_turns: Turns::new(*threads, threads.cores()),
+            bulk_turns: Turns::new(*threads, BULK_TURNS),
+            step_turns: Turns::new(*threads, STEP_TURNS),
             shutdown,
         });
         let mut running = Self {
@@ -443,6 +449,7 @@ impl RunningMember {
                 .clone()
                 .follow_leadership(appender.clone()),
         );
+        self.spawn(member.attachments.clone().run_updates());
         self.spawn(revocation::run(Arc::clone(&member)));
         if tasks.contains(&Task::PositionRecorder) {
             self.spawn(recorder::run(Arc::clone(&member)));
@@ -456,9 +463,11 @@ impl RunningMember {
             self.spawn(monitor::complete_changes(Arc::clone(&member)));
             self.spawn(monitor::record_budgets(Arc::clone(&member)));
             self.spawn(consensus.clone().watch_writer_address());
-            self.spawn(
-                LeadershipMonitor::new(consensus.clone(), appender.clone(), wal.clone()).run(),
-            );
+            let serving = (*threads == Threads::Dedicated).then(Handle::current);
+            let leadership =
+                LeadershipMonitor::new(consensus.clone(), appender.clone(), wal.clone(), serving);
+            let monitoring = shutdown.clone().run_until_cancelled_owned(leadership.run());
+            drop(self.raft_thread.spawn(monitoring));
             self.spawn(Arc::clone(&shipper.parts).follow_store());
         }
         if !tasks.contains(&Task::Checkpointer) {

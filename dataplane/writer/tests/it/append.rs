@@ -532,7 +532,7 @@ async fn held_back_append_does_not_block_other_streams() {
 async fn held_back_appends_count_against_memory() {
     let machine = Machine::new(&[]);
     let mut config = machine.dir.config(&[]);
-    config.memory.calls = 1300 << 10;
+    config.memory.calls = 1000 << 10;
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
     let start = writer.position("a", 0).await;

@@ -147,6 +147,8 @@ struct Pusher {
     from_writer: Streaming<pb::AttachResponse>,
     /// The health that [`Pusher::renew`] reports.
     health: ApplicationHealth,
+    /// The last assignment with the latest leases.
+    assignment: pb::Assignment,
 }
 
 impl Pusher {
@@ -162,6 +164,7 @@ impl Pusher {
             to_writer,
             from_writer,
             health: ApplicationHealth::Unspecified,
+            assignment: pb::Assignment::default(),
         }
     }
 
@@ -442,9 +445,15 @@ impl Pusher {
     /// Receives the next assignment and renews its leases with a report. Returns the leased streams
     /// with their lease durations.
     async fn renew(&mut self) -> Vec<(String, u32)> {
-        let Some(FromWriter::Assignment(received)) = self.receive().await else {
-            panic!("no assignment")
-        };
+        match self.receive().await.expect("the call stays open") {
+            FromWriter::Assignment(assignment) => {
+                self.assignment = assignment;
+                self.assignment.fill_shards();
+            }
+            FromWriter::Leases(leases) => self.assignment.set_leases(leases),
+            FromWriter::Refused(refusal) => panic!("{refusal:?}"),
+        }
+        let received = self.assignment.clone();
         assert_eq!(received.mode(), pb::DeliveryMode::Exclusive);
         let report = |stream: &pb::AssignedStream| pb::StreamReport {
             stream: stream.stream.clone(),
@@ -588,8 +597,8 @@ async fn leases_are_balanced_and_follow_the_subscription() {
         .unwrap();
     let broadcast = async {
         loop {
-            let Some(FromWriter::Assignment(received)) = first.receive().await else {
-                panic!("ended")
+            let FromWriter::Assignment(received) = first.receive().await.expect("ended") else {
+                continue;
             };
             if received.mode() == pb::DeliveryMode::Broadcast {
                 return received.streams[0].leased;
@@ -715,5 +724,31 @@ async fn raised_shards_are_leased_and_reported_at_once() {
     });
     let expected = ["a#0/4 pod-1", "a#1/4 pod-2", "a#2/4 pod-1", "a#3/4 pod-2"];
     assert_eq!(rows.collect::<Vec<_>>(), expected);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pusher_is_sent_only_its_own_shards() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let put = pb::PutSubscription {
+        shards: 64,
+        ..exclusive_subscription(1, &["a", "b"])
+    };
+    writer.put_subscription(put).await.unwrap();
+    tokio::time::sleep(2 * LEASE_DURATION).await;
+    let mut holder = attach(&mut writer, "pod-1").await;
+    assert_eq!(holder.renew().await.len(), 128);
+
+    let mut standby = attach(&mut writer, "pod-2").await;
+    let Some(FromWriter::Assignment(first)) = standby.receive().await else {
+        panic!("no assignment")
+    };
+    let listed = first
+        .streams
+        .iter()
+        .map(|it| cursor_name(&it.stream, it.shard));
+    assert_eq!(listed.collect::<Vec<_>>(), ["a#0/64", "b#0/64"]);
+    let no_leases = FromWriter::Leases(pb::Leases::default());
+    assert_eq!(standby.receive().await, Some(no_leases));
     writer.stop().await;
 }

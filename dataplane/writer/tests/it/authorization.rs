@@ -1012,6 +1012,10 @@ pub(crate) struct AttachedPusher {
 
 impl AttachedPusher {
     pub(crate) async fn open(tenant: &mut Tenant, subscription: &str) -> Self {
+        Self::try_open(tenant, subscription).await.unwrap()
+    }
+
+    pub(crate) async fn try_open(tenant: &mut Tenant, subscription: &str) -> Result<Self, Refusal> {
         let (to, requests) = mpsc::channel(1);
         let hello = pb::AttachHello {
             subscription: subscription.into(),
@@ -1023,12 +1027,12 @@ impl AttachedPusher {
             .calls
             .attach(ReceiverStream::new(requests))
             .await
-            .unwrap()
+            .map_err(|status| Refusal::from_status(&status))?
             .into_inner();
-        Self {
+        Ok(Self {
             _requests: to,
             from,
-        }
+        })
     }
 
     /// Returns the ids of the assigned streams. `None` means that the pusher cannot see the stream.
@@ -1060,6 +1064,7 @@ impl AttachedPusher {
                 .into_iter()
                 .map(|stream| stream.stream)
                 .collect()),
+            FromWriter::Leases(leases) => panic!("{leases:?}"),
             FromWriter::Refused(refusal) => {
                 assert_eq!(self.from.message().await.unwrap(), None);
                 Err(refusal)

@@ -169,7 +169,7 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     const CALLS_MAX: u32 = 4_096;
     const STEP: u32 = 64;
     let dir = TestDir::new();
-    let process = WriterProcess::start(&dir).await;
+    let process = WriterProcess::with_memory(&dir, "512MiB").await;
     let calls = |numbers: Range<u32>| -> Vec<u8> {
         let one = |number: u32| frame(HEADERS, END_HEADERS, 2 * number + 1, &call(APPEND_PATH));
         numbers.flat_map(one).collect()
@@ -298,7 +298,7 @@ async fn open_calls_release_request_memory() {
     let records = vec![0; REQUEST_BYTES].into();
     let request = pb::AppendRequest {
         records,
-        ..append("missing", &["x"])
+        ..append(STREAM, &["x"])
     };
     let mut calls = WriterClient::new(channel(Arc::new(TcpConnect), &process.writer).unwrap());
     let attack = async {
@@ -306,7 +306,7 @@ async fn open_calls_release_request_memory() {
         for _ in 0..CALLS {
             let mut session = Session::open(&mut calls).await;
             let refused = session.append(request.clone()).await.unwrap_err();
-            assert_eq!(refused.reason(), Reason::NotFound, "{refused:?}");
+            assert_eq!(refused.reason(), Reason::Invalid, "{refused:?}");
             sessions.push(session);
         }
         sessions
@@ -325,7 +325,7 @@ async fn unread_requests_stay_within_their_memory_share() {
     /// Each call nearly fills its HTTP/2 window. All calls together send 140,000 KiB.
     const FRAMES: usize = 15;
     const FRAME_BYTES: usize = 16_000;
-    /// The share is 36 MiB, and the allocator retains more.
+    /// The share is 30 MiB, and the allocator retains more.
     const SHARE_KIB_MAX: u64 = 100 << 10;
     let dir = TestDir::new();
     let process = WriterProcess::start(&dir).await;
@@ -594,8 +594,12 @@ struct WriterProcess {
 
 impl WriterProcess {
     async fn start(dir: &TestDir) -> Self {
+        Self::with_memory(dir, "256MiB").await
+    }
+
+    async fn with_memory(dir: &TestDir, limit: &str) -> Self {
         let errors = dir.path().join("errors");
-        let mut child = Command::from(dir.command(&["--max-memory-bytes", "268435456"]))
+        let mut child = Command::from(dir.command(&["--max-memory-bytes", limit]))
             .env(
                 "LD_PRELOAD",
                 many_cores::build_library(dir.path()).await.unwrap(),

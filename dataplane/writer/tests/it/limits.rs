@@ -158,6 +158,8 @@ async fn waiting_sessions_do_not_block_their_connection() {
         timeout(Duration::from_secs(3), unary).await.is_ok(),
         "the call is blocked"
     );
+    // The sessions that lost their windows fill their buffers.
+    sleep(Duration::from_secs(2)).await;
     machine.disk.set_stalled(false);
 
     let mut written = 0;

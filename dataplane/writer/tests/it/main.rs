@@ -8,9 +8,11 @@
 )]
 
 mod admin;
+mod allocations;
 mod append;
 mod attach;
 mod authorization;
+mod capacity;
 mod chunk_rate;
 mod compression;
 mod conditions;
@@ -35,6 +37,7 @@ mod shipping;
 mod skips;
 mod store;
 mod tenants;
+mod turns;
 
 /// Prints a test's statistics to standard error, bypassing the output capture.
 fn print_stats(text: &str) {

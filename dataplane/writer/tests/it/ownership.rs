@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pyramid_protocol::pb::v1::{DataState, Reason};
 use pyramid_runtime::SystemEntropy;
 use pyramid_runtime::text::error_chain;
-use pyramid_storage::object_names::ArchiveName;
+use pyramid_storage::object_names::{ArchiveName, SnapshotName};
 use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, owner_file};
 use pyramid_wal::disk::Disk as _;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::harness::{CLUSTER, Writer, wait_until};
 use crate::machine::Machine;
-use crate::store::{STORE_DOWN, names};
+use crate::store::{STORE_DOWN, name_keys, names};
 
 /// The store monitor responds to challenges, and the shipper shows that a Writer owns the objects.
 const TASKS: &[Task] = &[StoreMonitor, Shipper];
@@ -553,7 +553,7 @@ async fn missing_or_outdated_owner_file_hides_no_rollback() {
         let mut writer = machine.start(&[]).await;
         let backup = machine.disk.after_kill();
         writer.append("a", &["1"]).await;
-        publish_snapshot(&mut writer, &machine.store).await;
+        publish_snapshot(&mut writer, &machine).await;
         writer.stop().await;
 
         machine.disk = backup;
@@ -676,9 +676,7 @@ async fn right_store_ends_the_fence_from_a_wrong_one() {
     let (mut machine, writer) = with_shipped_record(ARCHIVING_TASKS).await;
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
-    machine
-        .store
-        .tamper(&names().snapshot(0, 1_000, 1, 7), Bytes::new());
+    store_snapshot(&machine, 1_000, 1);
     assert_eq!(failure(try_start(&machine).await).0, 83);
 
     machine.store = right;
@@ -713,10 +711,24 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
 }
 
 /// Simulates publishing a snapshot of everything that the Writer has applied.
-async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
+async fn publish_snapshot(writer: &mut Writer, machine: &Machine) -> String {
     let info = writer.get_info().await;
-    let key = names().snapshot(info.epoch, info.applied_index, info.term, 7);
-    store.tamper(&key, Bytes::from_static(b"a snapshot"));
+    store_snapshot(machine, info.applied_index, info.term)
+}
+
+/// Stores a damaged snapshot under an authentic name.
+fn store_snapshot(machine: &Machine, index: u64, term: u64) -> String {
+    let name = SnapshotName {
+        epoch: 0,
+        index,
+        term,
+        r: 0,
+    };
+    let r = name_keys(&machine.dir).sign_snapshot(name).r;
+    let key = names().snapshot(0, index, term, r);
+    machine
+        .store
+        .tamper(&key, Bytes::from_static(b"a snapshot"));
     key.to_string()
 }
 
@@ -733,7 +745,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
         // An older backup would not know the incarnation of the last start.
         backup = machine.disk.after_kill();
         writer.append("a", &[value]).await;
-        key = publish_snapshot(&mut writer, &machine.store).await;
+        key = publish_snapshot(&mut writer, &machine).await;
         writer.stop().await;
     }
     let objects = machine.store.objects();
@@ -757,7 +769,7 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     let (mut machine, mut writer) = with_shipped_record(Task::ALL).await;
     let backup = machine.disk.after_kill();
     writer.append("a", &["1"]).await;
-    publish_snapshot(&mut writer, &machine.store).await;
+    publish_snapshot(&mut writer, &machine).await;
     writer.stop().await;
 
     machine.disk = backup;

@@ -15,6 +15,7 @@ mod keys;
 mod losses;
 mod outcomes;
 mod owners;
+mod planted;
 mod prefix;
 mod refused;
 mod siblings;

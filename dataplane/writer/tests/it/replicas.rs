@@ -13,6 +13,7 @@ mod members;
 mod objects;
 mod raft;
 mod restarts;
+mod stuck;
 mod survivor;
 mod upgrade;
 
@@ -379,7 +380,12 @@ impl Cluster {
             number,
             killed,
         };
-        Arc::new(Dialer::new(Arc::new(host)))
+        let dialer = Dialer::new(Arc::new(host));
+        Arc::new(if number == CLIENT {
+            dialer.with_backoff(Arc::new(pyramid_runtime::SeededEntropy::new(1)))
+        } else {
+            dialer
+        })
     }
 }
 

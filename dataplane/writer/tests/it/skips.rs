@@ -53,6 +53,7 @@ async fn next_assignment(responses: &mut Streaming<pb::AttachResponse>) -> pb::A
         .unwrap()
     {
         attach_response::Message::Assignment(assignment) => assignment,
+        attach_response::Message::Leases(leases) => panic!("{leases:?}"),
         attach_response::Message::Refused(refusal) => panic!("{refusal:?}"),
     }
 }

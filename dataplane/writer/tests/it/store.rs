@@ -1,9 +1,9 @@
 //! Helpers that inspect the object store and make it fail.
 
 use pyramid_storage::object_store::FaultRates;
-use pyramid_storage::{ClusterId, MemoryStore, ObjectNames};
+use pyramid_storage::{ClusterId, Keks, MemoryStore, NameKeys, ObjectNames};
 
-use crate::harness::CLUSTER;
+use crate::harness::{CLUSTER, TestDir};
 
 /// Fault rates with which every request fails.
 pub(crate) const STORE_DOWN: FaultRates = FaultRates {
@@ -18,6 +18,12 @@ pub(crate) const STORE_DOWN: FaultRates = FaultRates {
 /// Returns the object naming scheme of the test cluster.
 pub(crate) fn names() -> ObjectNames {
     ObjectNames::new("", ClusterId::new(CLUSTER)).unwrap()
+}
+
+/// Returns the keys with which a Writer in `dir` signs its names.
+pub(crate) fn name_keys(dir: &TestDir) -> NameKeys {
+    let keks = Keks::load(&dir.path().join("kek")).unwrap();
+    NameKeys::new(&keks, names().cluster_id())
 }
 
 /// Returns the base offsets of the chunks in the store, in key order.

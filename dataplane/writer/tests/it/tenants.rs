@@ -52,8 +52,9 @@ impl SharedWriter {
     /// Starts a Writer whose `pool` is small enough to exhaust.
     async fn with_small(pool: Pool) -> Self {
         match pool {
-            Pool::Connections => Self::start(&[], |memory| memory.calls = 1 << 30).await,
-            Pool::Calls => Self::start(&[], |memory| memory.calls = 8 << 20).await,
+            Pool::Connections => Self::start(&[], |memory| memory.connections = 200).await,
+            Pool::Calls => Self::start(&[], |memory| memory.calls = 2 << 20).await,
+            Pool::Attachments => Self::start(&[], |memory| memory.attachments = 2 << 20).await,
             Pool::Reads => Self::start(&[], |memory| memory.reads = 1 << 20).await,
             Pool::Responses => Self::start(&[], |memory| memory.responses = 2 << 20).await,
             // The rate keeps the appends in flight for seconds.
@@ -88,6 +89,10 @@ impl SharedWriter {
                         Err(refused) => return (Box::new(sessions), Some(refused)),
                     }
                 }
+            }
+            Pool::Attachments => {
+                let (pushers, refused) = self.attach_until_refused(&[LOUD_STREAM]).await;
+                (Box::new(pushers), Some(refused))
             }
             Pool::Reads => {
                 let mut reads = Vec::new();
@@ -125,11 +130,28 @@ impl SharedWriter {
         }
     }
 
-    /// Opens more connections than a port takes, half of them to the Admin port.
+    /// Attaches pushers of A to `a/app`, which has these streams.
+    async fn attach_until_refused(&self, streams: &[&str]) -> (Vec<AttachedPusher>, Refusal) {
+        let mut loud = self.tenants.tenant(TENANT_A);
+        let mut pushers = Vec::new();
+        loop {
+            let attached = async {
+                let mut pusher = AttachedPusher::try_open(&mut loud, "a/app").await?;
+                assert_eq!(pusher.receive().await?, streams);
+                Ok::<_, Refusal>(pusher)
+            };
+            match attached.await {
+                Ok(pusher) => pushers.push(pusher),
+                Err(refused) => return (pushers, refused),
+            }
+        }
+    }
+
+    /// Opens more connections than the Writer takes, half of them to the Admin port.
     async fn open_connections(&self) -> impl Any + use<> {
         let mut open = Vec::new();
         for port in self.tenants.ports_for(TENANT_A) {
-            for _ in 0..2_100 {
+            for _ in 0..200 {
                 open.push(port.open(64).await.unwrap());
             }
         }
@@ -267,6 +289,10 @@ fn producer(stream: &str, number: u32) -> pb::InitProducerRequest {
 async fn tenant_that_exhausts_a_pool_stops_no_other() {
     for pool in Pool::ALL {
         let mut shared = SharedWriter::with_small(pool).await;
+        if pool == Pool::Attachments {
+            let subscription = subscription_of("a/app", &[LOUD_STREAM], &[TENANT_A]);
+            shared.writer.put_subscription(subscription).await.unwrap();
+        }
         let (held, refused) = shared.exhaust(pool).await;
         if let Some(refused) = refused {
             let text = if pool == Pool::Rate {
@@ -331,7 +357,9 @@ async fn every_limit_of_the_writer_has_an_owner() {
         uploads: _,
         archive: _,
         // These are pools. The live index counts as part of the WAL.
+        connections: _,
         calls: _,
+        attachments: _,
         reads: _,
         responses: _,
         in_flight: _,
@@ -373,7 +401,7 @@ async fn revocation_frees_idle_sessions() {
     wait_for_metric(
         &shared.writer,
         CALLS_OF_LOUD,
-        f64::from((64 + 2 * 280) << 10),
+        f64::from((40 + 2 * 10) << 10),
     )
     .await;
 
@@ -382,7 +410,7 @@ async fn revocation_frees_idle_sessions() {
         .put_permissions(LOUD_STREAM, permissions(&[TENANT_B], &[], &[]))
         .await;
     // Only the connection is left.
-    wait_for_metric(&shared.writer, CALLS_OF_LOUD, f64::from(64 << 10)).await;
+    wait_for_metric(&shared.writer, CALLS_OF_LOUD, f64::from(40 << 10)).await;
     for session in [&mut revoked, &mut never_allowed] {
         let closed = refusal(session.responses.message().await.unwrap_err());
         assert_eq!(
@@ -666,7 +694,7 @@ async fn rate_refuses_no_session_of_a_busy_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
-    let mut shared = SharedWriter::with_small(Pool::Calls).await;
+    let mut shared = SharedWriter::with_small(Pool::Attachments).await;
     let names: Vec<_> = (0..100).map(|number| format!("a/s{number:02}")).collect();
     shared.writer.put_streams(&names).await;
     let streams: Vec<_> = names.iter().map(String::as_str).collect();
@@ -676,19 +704,10 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
         .await
         .unwrap();
 
-    let mut loud = shared.tenants.tenant(TENANT_A);
-    let mut pushers = Vec::new();
-    let refused = loop {
-        let mut pusher = AttachedPusher::open(&mut loud, "a/app").await;
-        match pusher.receive().await {
-            Ok(assigned) => assert_eq!(assigned, names),
-            Err(refused) => break refused,
-        }
-        pushers.push(pusher);
-    };
-    // Each needs 280 KiB for its call, and 25 KiB for its leases. Without those, 21 would fit.
-    assert_eq!(pushers.len(), 19);
-    let text = "tenant a has used up its share of the Writer's pool calls";
+    let (pushers, refused) = shared.attach_until_refused(&streams).await;
+    // Without their leases and reports, over 100 would fit.
+    assert!((15..30).contains(&pushers.len()), "{}", pushers.len());
+    let text = "tenant a has used up its share of the Writer's pool attachments";
     assert!(refused.message.starts_with(text), "{refused:?}");
     shared.use_as_quiet_tenant("tea").await;
     drop(pushers);
@@ -719,5 +738,69 @@ async fn small_append_stays_behind_large_ones_of_its_session() {
     for offset in [2, 4, 5, 6, 7, 8] {
         assert_eq!(offsets(loud.response().await).0, offset);
     }
+    shared.writer.stop().await;
+}
+
+/// The frames have wrong checksums, so they never reach the fair queue of the log.
+#[tokio::test(start_paused = true)]
+async fn frames_of_many_sessions_take_turns_with_another_tenant() {
+    let shared = SharedWriter::start(&[], |_| {}).await;
+    let mut frame = of_len(20_000);
+    frame.compress();
+    frame.records_crc32c = Some(1);
+    let mut sessions = Vec::new();
+    for identity in [TENANT_A; 100].into_iter().chain([TENANT_B]) {
+        let mut session = shared.session(identity).await;
+        session.append(of_len(1)).await.unwrap();
+        sessions.push((identity, session));
+    }
+    let responses = FuturesUnordered::new();
+    for (identity, mut session) in sessions {
+        session.send(frame.clone()).await;
+        responses.push(async move {
+            let refused = session.response().await.unwrap_err();
+            assert_eq!(refused.reason(), Reason::Invalid);
+            identity
+        });
+    }
+    let order: Vec<_> = responses.collect().await;
+    let place = order.iter().position(|it| *it == TENANT_B).unwrap();
+    assert!(place < 25, "{place} frames came first");
+    shared.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_records_count_against_the_rate() {
+    for is_compressed in [false, true] {
+        let shared = SharedWriter::start(&["--quota=rate=10kB"], |_| {}).await;
+        let mut request = of_len(300_000);
+        if is_compressed {
+            request.compress();
+        }
+        request.records_crc32c = Some(1);
+        for reason in [Reason::Invalid, Reason::ResourceExhausted] {
+            let result = shared.session(TENANT_A).await.append(request.clone()).await;
+            assert_eq!(result.unwrap_err().reason(), reason);
+        }
+        shared.writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_pays_for_each_stream_after_the_fourth() {
+    let mut shared = SharedWriter::start(&[], |_| {}).await;
+    let mut session = shared.session(TENANT_A).await;
+    let mut used = Vec::new();
+    for number in 0..6 {
+        let name = format!("a/s{number}");
+        let granted = permissions(&[TENANT_A], &[], &[]);
+        shared.writer.put_permissions(&name, granted).await;
+        session.append(append(&name, &["x"])).await.unwrap();
+        // The metrics are cached briefly.
+        sleep(Duration::from_secs(1)).await;
+        used.push(scrape(&shared.writer).await[CALLS_OF_LOUD]);
+    }
+    let grown: Vec<_> = used.iter().map(|bytes| bytes - used[0]).collect();
+    assert_eq!(grown, [0.0, 0.0, 0.0, 0.0, 512.0, 1024.0]);
     shared.writer.stop().await;
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::metrics::PodMetrics;
-use super::recovery::KEYS_DOC;
+use super::recovery::{CHUNK_SUFFIX, KEYS_DOC, wait_for_uploads};
 use super::replicas::ReplicatedWriter;
 use super::shop::{Shop, TIMEOUT_FLAG};
 use super::timed;
@@ -28,8 +28,6 @@ use super::upgrade::{
     UPGRADE_DOC, UPGRADE_SCRIPT, check_failed_appends, tag_next_version, wait_as_documented,
 };
 use crate::quickstart::shell_blocks;
-
-const CHUNK_SUFFIX: &str = ".pyc";
 
 /// The time after which a phase fails. The longest one replaces three replicas.
 const PHASE_TIME_MAX: Duration = Duration::from_secs(300);
@@ -417,7 +415,7 @@ impl<'a> UpgradeTrial<'a> {
     /// level, and that the applications have not been disturbed since the last check.
     async fn check_load(&self, level: u32) -> anyhow::Result<()> {
         // The first chunk may have been built before this phase.
-        wait_for_chunks(self.cluster, 2).await?;
+        wait_for_uploads(self.cluster, CHUNK_SUFFIX, 2).await?;
         self.shop.wait_more_orders(RATE).await?;
         let now = self.feature_level().await?;
         ensure!(
@@ -544,16 +542,4 @@ async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
     let output = cluster.shell(&script).await?;
     log_line(&format!("  {}", output.lines().last().unwrap_or_default()));
     Ok(())
-}
-
-/// Waits until the Writer's bucket has `count` more chunks.
-async fn wait_for_chunks(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
-    let before = cluster.s3().list("").await?;
-    let has_grown = async || {
-        let mut added = cluster.s3().list("").await?;
-        added.retain(|key| key.as_str().ends_with(CHUNK_SUFFIX) && !before.contains(key));
-        Ok(added.len() >= count)
-    };
-    let what = format!("{count} more chunks");
-    cluster.wait_for(&what, DEADLINE, has_grown).await
 }

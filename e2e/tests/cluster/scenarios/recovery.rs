@@ -1,19 +1,23 @@
 //! Recovers a Writer from its bucket with the commands of `docs/guides/recover-a-writer.md`.
 //!
-//! The scenario removes the whole installation, so it has its own cluster.
+//! Each scenario removes the whole installation, so it has its own cluster.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::process::{DEADLINE, TestDir, program};
+use pyramid_storage::object_store::{self, Condition};
+use pyramid_storage::{ObjectKey, ObjectStore};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::metrics::PodMetrics;
 use super::remote::bootstrap;
 use super::replicas::ReplicatedWriter;
-use super::shop::{CONSUMER_DEPLOYMENT, Shop, consumer_with_claim, dedicated_writer, example};
+use super::shop::{
+    CONSUMER_DEPLOYMENT, Shop, consumer_with_claim, dedicated_writer, example, is_complete, orders,
+};
 use crate::quickstart::shell_blocks;
 
 const RECOVERY_DOC: &str = include_str!("../../../../docs/guides/recover-a-writer.md");
@@ -39,6 +43,16 @@ helm uninstall pyramid --namespace pyramid-system --wait
 kubectl delete crd writers.pyramid.dev streams.pyramid.dev subscriptions.pyramid.dev
 kubectl delete namespace pyramid-system shop --timeout=600s
 ";
+
+/// The bucket in the other region.
+const REPLICA_BUCKET: &str = "pyramid-replica";
+
+/// An upper bound for the length of the objects that are copied.
+const OBJECT_BYTES_MAX: u64 = 64 << 20;
+
+/// The suffixes of archive objects and of chunks.
+const ARCHIVE_SUFFIX: &str = ".pya";
+pub(super) const CHUNK_SUFFIX: &str = ".pyc";
 
 /// A user with a shell and a home directory outside the cluster.
 struct ShellUser<'a> {
@@ -383,4 +397,137 @@ pub(crate) async fn writer_is_recovered_from_its_bucket(cluster: &Cluster) -> an
     recover_from_lost_volumes(&user).await?;
     Box::pin(recover_from_lost_namespace(&user)).await?;
     Box::pin(start_empty(cluster)).await
+}
+
+/// Waits until the Writer's bucket has `count` more objects with this suffix, and returns all keys.
+pub(super) async fn wait_for_uploads(
+    cluster: &Cluster,
+    suffix: &str,
+    count: usize,
+) -> anyhow::Result<Vec<ObjectKey>> {
+    let before = cluster.s3().list("").await?;
+    let has_grown =
+        async || Ok(added(&before, &cluster.s3().list("").await?, suffix).len() >= count);
+    cluster
+        .wait_for(
+            &format!("{count} more {suffix} objects"),
+            DEADLINE,
+            has_grown,
+        )
+        .await?;
+    cluster.s3().list("").await
+}
+
+/// Returns the keys with this suffix that only `after` has.
+fn added(before: &[ObjectKey], after: &[ObjectKey], suffix: &str) -> Vec<ObjectKey> {
+    let is_added = |key: &&ObjectKey| key.as_str().ends_with(suffix) && !before.contains(key);
+    after.iter().filter(is_added).cloned().collect()
+}
+
+/// Fills the second bucket like a replication that lags: of the last seconds, it lacks the first
+/// chunk and an archive object, but has later ones. Returns the number of orders before that.
+async fn replicate_with_lag(shop: &Shop<'_>) -> anyhow::Result<u64> {
+    let cluster = shop.cluster;
+    let source = cluster.s3().open().await?;
+    let target = cluster.s3().create_bucket(REPLICA_BUCKET).await?;
+    let replicated = shop.orders().await?;
+    // The first upload may have started before those orders, and the last may seal the late chunk.
+    let complete = wait_for_uploads(cluster, ARCHIVE_SUFFIX, 3).await?;
+    wait_for_uploads(cluster, CHUNK_SUFFIX, 2).await?;
+    let mut keys = wait_for_uploads(cluster, ARCHIVE_SUFFIX, 2).await?;
+    let late = [
+        added(&complete, &keys, CHUNK_SUFFIX).into_iter().next(),
+        added(&complete, &keys, ARCHIVE_SUFFIX)
+            .into_iter()
+            .nth_back(1),
+    ];
+    keys.retain(|key| !late.iter().flatten().any(|it| it == key));
+    for key in &keys {
+        copy_object(&*source, &*target, key).await?;
+    }
+    Ok(replicated)
+}
+
+/// Copies an object unless it has been deleted.
+async fn copy_object(
+    source: &dyn ObjectStore,
+    target: &dyn ObjectStore,
+    key: &ObjectKey,
+) -> anyhow::Result<()> {
+    let found = source.get(key, 0..OBJECT_BYTES_MAX).await;
+    if !matches!(found, Err(object_store::Error::NotFound { .. })) {
+        target.put(key, found?.bytes, Condition::None).await?;
+    }
+    Ok(())
+}
+
+/// Recovers from a copy that was replicated while a producer was running. The recovery needs no option,
+/// and a consumer with an empty database gets every order up to its end, and then the new ones.
+pub(crate) async fn writer_fails_over_to_a_lagging_bucket(cluster: &Cluster) -> anyhow::Result<()> {
+    let dir = TestDir::new()?;
+    let user = ShellUser {
+        cluster,
+        home: dir.join("home"),
+    };
+    let Guide {
+        keep,
+        install,
+        approve,
+        declare,
+        ..
+    } = &guide()?;
+    let small_chunks = "--set defaultWriter.spec.chunks.maxAgeSeconds=5";
+    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {small_chunks}"))
+        .await?;
+    let shop = Shop::new(cluster, "shop").await?;
+    shop.apply_examples(&["stream", "subscription"]).await?;
+    shop.wait_subscribed().await?;
+    user.shell(keep).await?;
+    shop.apply_examples(&["consumer", "producer"]).await?;
+    shop.wait_orders(50).await?;
+    let replicated = replicate_with_lag(&shop).await?;
+    shop.wait_more_orders(10).await?;
+    let consumed = shop.orders().await?;
+
+    // The old Writer is gone, and the replication is blocked.
+    user.shell(DISASTER_SCRIPT).await?;
+    let old_bucket = cluster.s3().list("").await?;
+
+    // The new Writer names the copy, with the same prefix.
+    let shop = Shop::new(cluster, "shop").await?;
+    user.shell(&format!("S3_BUCKET={REPLICA_BUCKET}\n{install}"))
+        .await?;
+    user.shell(approve).await?;
+    let recovery = recovery_status(&user.shell(declare).await?)?;
+    let streams = recovery["streams"]
+        .as_array()
+        .context("the status has no streams")?;
+    let next_offset = streams
+        .iter()
+        .find(|stream| stream["name"] == "shop/orders");
+    let recovered = next_offset
+        .and_then(|stream| stream["nextOffset"].as_u64())
+        .unwrap_or(0);
+    ensure!(
+        (replicated..consumed).contains(&recovered),
+        "{replicated} to {consumed}: {recovery}"
+    );
+    let is_reported = streams.iter().any(|stream| stream["loss"].is_string());
+    ensure!(
+        is_reported,
+        "the status does not say what was left out: {recovery}"
+    );
+
+    shop.apply_examples(&["consumer"]).await?;
+    shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", recovered)
+        .await?;
+    shop.apply_examples(&["producer"]).await?;
+    shop.wait_more_orders(20).await?;
+    let checked = shop.check(CONSUMER_DEPLOYMENT).await?;
+    is_complete(&checked, orders(&checked)?).with_context(|| checked.to_string())?;
+    ensure!(
+        cluster.s3().list("").await? == old_bucket,
+        "the new Writer has used the old bucket"
+    );
+    Ok(())
 }

@@ -68,9 +68,8 @@ async fn try_bootstrap(
     subscribed: &[&str],
     others: &[&str],
 ) -> anyhow::Result<bool> {
-    let cluster_id = CLUSTER_ID.to_vec();
     let bootstrap = BootstrapRequest {
-        cluster_id: cluster_id.clone().into(),
+        cluster_id: CLUSTER_ID.to_vec().into(),
         ..Default::default()
     };
     if admin.bootstrap(bootstrap).await.is_err() {
@@ -94,18 +93,32 @@ async fn try_bootstrap(
         .map(|&name| put(name, None))
         .collect();
     streams.push(put(RETENTION_STREAM, Some(visits)));
-    let streams = PutStreamsRequest {
-        cluster_id: cluster_id.into(),
-        streams,
-    };
-    let Ok(response) = admin.put_streams(streams).await else {
-        return Ok(false);
-    };
-    let is_put = |put: &PutStreamResult| matches!(put.result, Some(PutOutcome::Stream(_)));
-    if !response.into_inner().results.iter().all(is_put) {
+    if !try_declare_streams(admin, streams).await {
         return Ok(false);
     }
     try_declare(admin, subscription(mode, subscribed, 1)).await
+}
+
+/// Declares streams as soon as the Writer is available.
+pub(super) async fn declare_streams(
+    network: &SimNetwork,
+    streams: Vec<PutStream>,
+) -> anyhow::Result<()> {
+    let mut admin = admin(network)?;
+    while !try_declare_streams(&mut admin, streams.clone()).await {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn try_declare_streams(admin: &mut AdminClient<Channel>, streams: Vec<PutStream>) -> bool {
+    let request = PutStreamsRequest {
+        cluster_id: CLUSTER_ID.to_vec().into(),
+        streams,
+    };
+    let is_put = |put: &PutStreamResult| matches!(put.result, Some(PutOutcome::Stream(_)));
+    let response = admin.put_streams(request).await;
+    response.is_ok_and(|it| it.get_ref().results.iter().all(is_put))
 }
 
 /// Returns this generation of the subscription, without shards and skips.

@@ -231,6 +231,12 @@ impl SimMachine {
         })
     }
 
+    /// Sets the `--quota` of the next start.
+    pub(super) fn set_quotas(&mut self, quotas: &str) -> anyhow::Result<()> {
+        self.config.quotas = parse_config(&["--quota", quotas])?.quotas;
+        Ok(())
+    }
+
     /// Sets the WAL budget of the next start.
     pub(super) fn set_wal_budget(&mut self, bytes: u64) {
         self.config.wal_bytes_max = Some(bytes);
@@ -641,12 +647,15 @@ impl StoreLayer for StoreClient {
     }
 }
 
-fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
+fn parse_config(flags: &[&str]) -> anyhow::Result<Config> {
     let line = "pyramid-writer --data-dir data --object-store file:objects --kek-file kek \
                 --max-memory-bytes 201326592 --recovery-window 10s";
-    let mut config = Args::try_parse_from(line.split_whitespace())?
-        .replica
-        .into_config()?;
+    let args = Args::try_parse_from(line.split_whitespace().chain(flags.iter().copied()))?;
+    Ok(args.replica.into_config()?)
+}
+
+fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
+    let mut config = parse_config(&[])?;
     config.segment_bytes = sizes.segment_bytes;
     config.cache_bytes_max = sizes.cache_bytes;
     config.checkpoint_bytes = sizes.checkpoint_bytes;

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_protocol::SpiffeId;
 use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Connect, Peer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, split};
 use tokio::sync::{self, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -46,7 +47,7 @@ pub(super) enum Host {
 pub(super) struct SimNetwork(Arc<Mutex<NetworkState>>);
 
 struct NetworkState {
-    listeners: BTreeMap<String, (Host, mpsc::Sender<DuplexStream>)>,
+    listeners: BTreeMap<String, (Host, mpsc::Sender<AcceptedConnection>)>,
     /// The addresses that are routed to the listener of another address.
     routes: BTreeMap<String, String>,
     links: watch::Sender<LinkFaults>,
@@ -128,8 +129,14 @@ impl SimNetwork {
 
     /// Returns a connector for the current process of `host`.
     pub(super) fn connector(&self, host: Host) -> Arc<dyn Connect> {
+        self.connector_as(host, None)
+    }
+
+    /// Returns a connector whose connections have this identity, as if from a certificate.
+    pub(super) fn connector_as(&self, host: Host, identity: Option<SpiffeId>) -> Arc<dyn Connect> {
         Arc::new(SimConnector {
             host,
+            identity,
             incarnation: self.0.lock().incarnation(host),
             network: self.clone(),
         })
@@ -300,6 +307,7 @@ impl SimNetwork {
 
 struct SimConnector {
     host: Host,
+    identity: Option<SpiffeId>,
     /// The number of the host's processes that died before the caller's.
     incarnation: u64,
     network: SimNetwork,
@@ -323,7 +331,7 @@ impl Connect for SimConnector {
         }
         let (here, near) = duplex(PIPE_BYTES);
         let (far, there) = duplex(PIPE_BYTES);
-        {
+        let number = {
             let network = self.network.clone();
             let mut inner = self.network.0.lock();
             while inner.relays.try_join_next().is_some() {}
@@ -342,25 +350,26 @@ impl Connect for SimConnector {
                 address: address.to_owned(),
                 relay,
             });
-        }
-        listener.send(there).await.map_err(|_| refused())?;
+            number
+        };
+        let peer = Peer {
+            address: format!("connection {number}"),
+            identity: self.identity.clone(),
+            ..Peer::default()
+        };
+        let accepted = AcceptedConnection::new(Box::new(there), peer);
+        listener.send(accepted).await.map_err(|_| refused())?;
         Ok(Box::new(here))
     }
 }
 
-struct SimListener(sync::Mutex<mpsc::Receiver<DuplexStream>>);
+struct SimListener(sync::Mutex<mpsc::Receiver<AcceptedConnection>>);
 
 #[tonic::async_trait]
 impl Accept for SimListener {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self.0.lock().await.recv().await {
-            Some(io) => {
-                let peer = Peer {
-                    address: "in memory".to_owned(),
-                    ..Peer::default()
-                };
-                Ok(AcceptedConnection::new(Box::new(io), peer))
-            }
+            Some(accepted) => Ok(accepted),
             // Another listener has replaced this one.
             None => std::future::pending().await,
         }

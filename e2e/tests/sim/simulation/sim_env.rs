@@ -8,6 +8,7 @@ mod keys;
 mod members;
 mod pods;
 mod replication;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::disasters::Disasters;
 pub(crate) use self::incidents::IncidentCounts;
 use self::pods::PodFaults;
+use self::tenants::{QUOTAS, Tenants};
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{ApplicationDefect, SimApplication};
 use super::leaks::LeakedKeys;
@@ -120,6 +122,7 @@ pub(super) struct SimEnv {
     /// The pusher of each pod.
     pushers: Vec<SimPusher>,
     application: SimApplication,
+    tenants: Tenants,
     /// The records of [`Scenario::MaxAge`].
     retention: RetentionTracker,
     pub(super) leaked: LeakedKeys,
@@ -163,6 +166,7 @@ impl SimEnv {
         let network = SimNetwork::new(rng.random(), plan.latency_max);
         let recorder = Arc::new(HistoryRecorder::start());
         let mut machine = SimMachine::new(&plan.sizes, &network, rng.random())?;
+        machine.set_quotas(QUOTAS)?;
         if matches!(
             plan.scenario,
             Scenario::CopiedVolume
@@ -207,6 +211,7 @@ impl SimEnv {
             writer,
             pushers,
             application,
+            tenants: Tenants::default(),
             retention: RetentionTracker::default(),
             leaked: LeakedKeys::default(),
             recorder,
@@ -234,6 +239,7 @@ impl SimEnv {
         self.start_scenario();
         (0..self.plan.replicas).for_each(|index| self.start_writer(index));
         self.bootstrap().await?;
+        self.start_tenants().await?;
         self.application.start();
         self.pushers.iter_mut().try_for_each(SimPusher::start)?;
         self.start_appenders();
@@ -261,6 +267,7 @@ impl SimEnv {
             }
         }
         self.heal().await?;
+        self.stop_tenants().await?;
         self.check_objects()?;
         let scenario = self.plan.scenario;
         self.finish_scenario()
@@ -1021,6 +1028,7 @@ impl SimEnv {
         }
         self.check_local_reader().await?;
         self.read_all(&[ReadPath::Writer]).await?;
+        self.check_tenant_accounts().await?;
         // Acknowledged records must survive the loss of the page cache.
         self.writer.restart(CrashKind::LostCache);
         self.read_all(&[ReadPath::Writer]).await?;

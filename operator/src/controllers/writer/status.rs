@@ -43,7 +43,19 @@ const ESTIMATE_DRIFT_MAX: SignedDuration = SignedDuration::from_mins(5);
 const TENANTS_MAX: usize = 16;
 const TENANT_NAME_BYTES_MAX: usize = 63;
 /// The pools that the status reports. The usage of the others differs in every response.
-const STEADY_POOLS: [&str; 5] = ["connections", "calls", "reads", "metadata", "wal"];
+const STEADY_POOLS: [&str; 6] = [
+    "connections",
+    "calls",
+    "attachments",
+    "reads",
+    "metadata",
+    "wal",
+];
+/// The pools that limit the number of Pods.
+const POD_POOLS: [&str; 4] = ["connections", "calls", "attachments", "reads"];
+/// The usage of one of them at which `NearPodLimit` is set, and the usage below which it is cleared.
+const POD_WARNING_PERCENT: u32 = 75;
+const POD_WARNING_END_PERCENT: u32 = 70;
 /// The usage from which a share is listed, and how far it must move before the status follows it.
 const TENANT_PERCENT_MIN: i64 = 50;
 const TENANT_PERCENT_DRIFT: i64 = 10;
@@ -285,6 +297,13 @@ impl StatusInputs<'_> {
                 spread_condition(members, &self.live.zones),
             ),
             (types::KEY_BACKED_UP, self.backup_condition()),
+            (
+                types::NEAR_POD_LIMIT,
+                pod_limit_condition(
+                    self.observed.leader().map(|it| &*it.info.tenant_shares),
+                    find(context.previous, types::NEAR_POD_LIMIT),
+                ),
+            ),
             (types::DRAINED, self.drained_condition()),
             (types::PAUSED, self.observed.is_paused.then(paused)),
             (
@@ -704,6 +723,28 @@ fn tenants(shares: &[pb::TenantShare], previous: &[TenantStatus]) -> Vec<TenantS
     let mut tenants: Vec<_> = listed.take(TENANTS_MAX).collect();
     tenants.sort();
     tenants
+}
+
+/// Warns before the Writer refuses new Pods. Without the `shares` of a leader, a warning remains.
+fn pod_limit_condition(
+    shares: Option<&[pb::TenantShare]>,
+    previous: Option<&Condition>,
+) -> Option<ConditionValue> {
+    let Some(shares) = shares else {
+        return previous.map(|it| (True, reasons::SHARE_FILLING, it.message.clone()));
+    };
+    let percent_min = previous.map_or(POD_WARNING_PERCENT, |_| POD_WARNING_END_PERCENT);
+    let filling = shares
+        .iter()
+        .filter(|it| POD_POOLS.contains(&it.pool.as_str()) && it.used_percent >= percent_min);
+    // Unlike the fullest tenant, the first name does not change with every response.
+    let tenant = truncate(filling.map(|it| &it.tenant).min()?, TENANT_NAME_BYTES_MAX);
+    let message = format!(
+        "Namespace {tenant} is near or at the limit beyond which its new Pods are refused; raise \
+         spec.resources.limits.memory, or the namespace's quota if it has one; status.tenants shows \
+         the usage"
+    );
+    Some((True, reasons::SHARE_FILLING, message))
 }
 
 /// Returns the status of the newest keys.

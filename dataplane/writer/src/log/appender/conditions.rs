@@ -4,7 +4,7 @@
 //! for the last change of any key, so it may refuse needlessly, but never misses a conflict. Dropping
 //! a key or a table is therefore always safe. See `docs/decisions/0039-conditions-on-keys.md`.
 //!
-//! The appender reports every append that it proposes, and later its outcome, in the order of the
+//! The scheduler reports every append that it selects, and later its outcome, in the order of the
 //! log. If it cannot, it calls [`Conditions::clear`], and checks nothing until no entry is in flight.
 
 mod table;
@@ -189,6 +189,11 @@ impl Conditions {
             table.keys.complete(append.number, written);
             self.put(append.stream_id, table);
         }
+    }
+
+    /// Returns whether [`Self::propose`] reads the keys of this stream.
+    pub(super) fn has_table(&self, stream_id: StreamId) -> bool {
+        self.tables.contains_key(&stream_id)
     }
 
     /// Drops the table of a deleted stream.

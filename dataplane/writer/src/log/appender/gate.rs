@@ -1,17 +1,15 @@
 //! Limits the unflushed entries, and keeps proposals within the free space of the log.
+//!
+//! The queue fills while entries are unflushed, and the next entry drains it. This is the group
+//! commit; it uses no timer.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_state::{Ledger, Tenant};
-use pyramid_wal as wal;
-use tokio::sync::watch;
+use pyramid_wal::AvailableSpace;
 
 /// The maximum number of unflushed entries with appends: one being flushed and one ready.
 pub(super) const UNFLUSHED_APPENDS_MAX: usize = 2;
-
-/// The size of an entry with which small appends pass the appends that wait.
-pub(super) const SMALL_ENTRY_BYTES: usize = 64 << 10;
 
 /// Small appends no longer pass while their unflushed entries count for this many bytes.
 const UNFLUSHED_SMALL_BYTES_MAX: u64 = 256 << 10;
@@ -24,31 +22,13 @@ const UNFLUSHED_COMMAND_BYTES_MAX: u64 = 1 << 20;
 /// may get a block of the log to itself.
 pub(super) const PADDING_BYTES: u64 = 4096;
 
-/// The kinds of work that the log can take now.
+/// The kinds of entries. Each has its own limit, so that none holds up another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Capacity {
-    pub(super) appends: bool,
-    /// Whether small appends may pass the others, if those have to wait.
-    pub(super) small_appends: bool,
-    pub(super) commands: bool,
-}
-
-impl Capacity {
-    /// With this capacity no work waits, so nothing needs to pass.
-    pub(super) const ALL: Self = Self {
-        appends: true,
-        small_appends: false,
-        commands: true,
-    };
-    pub(super) const NONE: Self = Self {
-        appends: false,
-        small_appends: false,
-        commands: false,
-    };
-
-    pub(super) fn takes_appends(self) -> bool {
-        self.appends || self.small_appends
-    }
+pub(super) enum Lane {
+    Appends,
+    /// Small appends that pass the others, while those have to wait.
+    SmallAppends,
+    Commands,
 }
 
 /// The effect of an entry on log space, which determines how much of the reserve it may use.
@@ -127,15 +107,11 @@ impl EntryClass {
 /// those that would free space. The appender therefore never proposes an entry that might wait
 /// forever. It also leaves space for the vote of the next startup, without which the replica could
 /// not even serve reads.
+#[derive(Default)]
 pub(super) struct ProposalGate {
-    pub(super) log: watch::Receiver<wal::AvailableSpace>,
     appends: UnflushedEntries,
     small_appends: UnflushedEntries,
     commands: UnflushedEntries,
-    /// The number of unflushed entries in which each tenant has appends.
-    pub(super) tenants: Ledger,
-    /// The entry numbers for `tenants`, oldest first.
-    tenant_entries: VecDeque<(u64, Tenant)>,
 }
 
 /// The entries of one kind that may be unflushed.
@@ -164,47 +140,21 @@ impl UnflushedEntries {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CapacityCheck {
     Fits,
-    /// The work may fit in the next entry, after a flush, or once the next segment has been created.
+    /// The work may fit after a flush, or once the next segment has been created.
     FitsLater,
     /// The work does not fit until space is freed.
     LogFull,
 }
 
 impl ProposalGate {
-    pub(super) fn new(log: watch::Receiver<wal::AvailableSpace>) -> Self {
-        Self {
-            log,
-            appends: UnflushedEntries::default(),
-            small_appends: UnflushedEntries::default(),
-            commands: UnflushedEntries::default(),
-            tenants: Ledger::default(),
-            tenant_entries: VecDeque::new(),
+    /// Records that an entry was proposed.
+    pub(super) fn record(&mut self, lane: Lane, number: u64, len_bytes: usize) {
+        let bytes = len_bytes as u64;
+        match lane {
+            Lane::Appends => self.appends.push(number, bytes),
+            Lane::SmallAppends => self.small_appends.push(number, bytes + PADDING_BYTES),
+            Lane::Commands => self.commands.push(number, bytes + PADDING_BYTES),
         }
-    }
-
-    /// Records that an entry with appends of `tenants` was proposed within `capacity`.
-    pub(super) fn record_appends<'a>(
-        &mut self,
-        number: u64,
-        len_bytes: usize,
-        capacity: Capacity,
-        tenants: impl Iterator<Item = &'a Tenant>,
-    ) {
-        if capacity.small_appends && len_bytes <= SMALL_ENTRY_BYTES {
-            self.small_appends
-                .push(number, len_bytes as u64 + PADDING_BYTES);
-        } else {
-            self.appends.push(number, len_bytes as u64);
-        }
-        for tenant in tenants.collect::<BTreeSet<_>>() {
-            self.tenants.add(tenant, 1);
-            self.tenant_entries.push_back((number, tenant.clone()));
-        }
-    }
-
-    /// Records that an entry with a command was proposed.
-    pub(super) fn record_command(&mut self, number: u64, len_bytes: usize) {
-        self.commands.push(number, len_bytes as u64 + PADDING_BYTES);
     }
 
     /// Records that all entries up to number `upto` are flushed.
@@ -212,44 +162,37 @@ impl ProposalGate {
         self.appends.remove_upto(upto);
         self.small_appends.remove_upto(upto);
         self.commands.remove_upto(upto);
-        while let Some((_, tenant)) = self.tenant_entries.pop_front_if(|(at, _)| *at <= upto) {
-            self.tenants.remove(&tenant, 1);
-        }
     }
 
-    /// Forgets all unflushed entries, because entry numbers may restart.
-    pub(super) fn reset(&mut self) {
-        self.flushed(u64::MAX);
-    }
-
-    /// Returns of which kinds another entry may be in flight. `is_shared` tells whether several tenants
-    /// append.
-    pub(super) fn capacity(&self, is_shared: bool) -> Capacity {
+    /// Returns the lane that is open for appends. A shared log takes only one large entry, so that a
+    /// small append waits for at most one large block.
+    pub(super) fn append_lane(&self, is_shared: bool) -> Option<Lane> {
         let entries_max = if is_shared { 1 } else { UNFLUSHED_APPENDS_MAX };
-        let appends = self.appends.entries.len() < entries_max;
-        let has_small_space = self.small_appends.bytes < UNFLUSHED_SMALL_BYTES_MAX;
-        Capacity {
-            appends,
-            small_appends: is_shared && !appends && has_small_space,
-            commands: self.commands.bytes < UNFLUSHED_COMMAND_BYTES_MAX,
+        if self.appends.entries.len() < entries_max {
+            return Some(Lane::Appends);
         }
+        let has_small_space = self.small_appends.bytes < UNFLUSHED_SMALL_BYTES_MAX;
+        (is_shared && has_small_space).then_some(Lane::SmallAppends)
     }
 
-    pub(super) fn fits_append(&self, len_bytes: usize) -> CapacityCheck {
-        self.fits(EntryClass::AddsData, len_bytes)
+    pub(super) fn takes_commands(&self) -> bool {
+        self.commands.bytes < UNFLUSHED_COMMAND_BYTES_MAX
     }
 
-    pub(super) fn fits_command(&self, command: &Command) -> CapacityCheck {
+    pub(super) fn fits_append(&self, len_bytes: usize, log: AvailableSpace) -> CapacityCheck {
+        self.fits(EntryClass::AddsData, len_bytes, log)
+    }
+
+    pub(super) fn fits_command(&self, command: &Command, log: AvailableSpace) -> CapacityCheck {
         let class = EntryClass::of(command);
         if class == EntryClass::Bootstrap {
             CapacityCheck::Fits
         } else {
-            self.fits(class, command.encoded_len())
+            self.fits(class, command.encoded_len(), log)
         }
     }
 
-    fn fits(&self, class: EntryClass, len_bytes: usize) -> CapacityCheck {
-        let log = *self.log.borrow();
+    fn fits(&self, class: EntryClass, len_bytes: usize, log: AvailableSpace) -> CapacityCheck {
         let reserved_bytes = log.reserve_bytes / 16 * class.reserved_sixteenths();
         let bytes = if class == EntryClass::AddsData {
             log.append_bytes
@@ -269,14 +212,13 @@ impl ProposalGate {
 
 #[cfg(test)]
 mod tests {
-    use std::iter;
-
     use pyramid_protocol::pb::stored::v1 as stored;
 
+    use super::CapacityCheck::{Fits, FitsLater, LogFull};
     use super::*;
 
-    fn log(bytes: u64, is_exhausted: bool) -> wal::AvailableSpace {
-        wal::AvailableSpace {
+    fn log(bytes: u64, is_exhausted: bool) -> AvailableSpace {
+        AvailableSpace {
             bytes,
             append_bytes: bytes,
             reserve_bytes: 80,
@@ -284,107 +226,63 @@ mod tests {
         }
     }
 
+    /// Checks appends of `len` bytes, and of one more.
+    fn edge(gate: &ProposalGate, len: usize, log: AvailableSpace) -> [CapacityCheck; 2] {
+        [len, len + 1].map(|len| gate.fits_append(len, log))
+    }
+
     #[test]
     fn append_waits_for_flushes_and_pending_segments() {
-        let (files, receiver) = watch::channel(log(180, true));
-        let mut gate = ProposalGate::new(receiver);
-        let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
-        assert_eq!(
-            fits(&gate, [100, 101]),
-            [CapacityCheck::Fits, CapacityCheck::LogFull]
-        );
-        gate.record_appends(7, 60, Capacity::ALL, iter::empty());
-        assert_eq!(
-            fits(&gate, [40, 41]),
-            [CapacityCheck::Fits, CapacityCheck::FitsLater]
-        );
-        gate.record_appends(8, 10, Capacity::ALL, iter::empty());
-        assert_eq!(
-            gate.capacity(false),
-            Capacity {
-                appends: false,
-                ..Capacity::ALL
-            }
-        );
-        assert_eq!(
-            fits(&gate, [30, 31]),
-            [CapacityCheck::Fits, CapacityCheck::FitsLater]
-        );
+        let mut gate = ProposalGate::default();
+        assert_eq!(edge(&gate, 100, log(180, true)), [Fits, LogFull]);
+        gate.record(Lane::Appends, 7, 60);
+        assert_eq!(edge(&gate, 40, log(180, true)), [Fits, FitsLater]);
+        gate.record(Lane::Appends, 8, 10);
+        assert_eq!(gate.append_lane(false), None);
+        assert!(gate.takes_commands());
+        assert_eq!(edge(&gate, 30, log(180, true)), [Fits, FitsLater]);
         gate.flushed(7);
-        assert_eq!(
-            fits(&gate, [90, 91]),
-            [CapacityCheck::Fits, CapacityCheck::FitsLater]
-        );
+        assert_eq!(edge(&gate, 90, log(180, true)), [Fits, FitsLater]);
         gate.flushed(8);
-        files.send_replace(log(120, false));
-        assert_eq!(
-            fits(&gate, [40, 41]),
-            [CapacityCheck::Fits, CapacityCheck::FitsLater]
-        );
-        files.send_replace(log(120, true));
-        assert_eq!(
-            fits(&gate, [40, 41]),
-            [CapacityCheck::Fits, CapacityCheck::LogFull]
-        );
+        assert_eq!(edge(&gate, 40, log(120, false)), [Fits, FitsLater]);
+        assert_eq!(edge(&gate, 40, log(120, true)), [Fits, LogFull]);
     }
 
     #[test]
     fn unflushed_commands_are_limited_by_bytes_and_hold_up_no_append() {
-        let (_files, receiver) = watch::channel(log(UNFLUSHED_COMMAND_BYTES_MAX + 180, true));
-        let mut gate = ProposalGate::new(receiver);
-        (1..256).for_each(|number| gate.record_command(number, 0));
-        assert_eq!(gate.capacity(false), Capacity::ALL);
-        gate.record_command(256, 0);
-        assert_eq!(
-            gate.capacity(false),
-            Capacity {
-                commands: false,
-                ..Capacity::ALL
-            }
-        );
-        let fits = [100, 101].map(|len| gate.fits_append(len));
-        assert_eq!(fits, [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        let mut gate = ProposalGate::default();
+        (1..256).for_each(|number| gate.record(Lane::Commands, number, 0));
+        assert!(gate.takes_commands());
+        gate.record(Lane::Commands, 256, 0);
+        assert!(!gate.takes_commands());
+        assert_eq!(gate.append_lane(false), Some(Lane::Appends));
+        let log = log(UNFLUSHED_COMMAND_BYTES_MAX + 180, true);
+        assert_eq!(edge(&gate, 100, log), [Fits, FitsLater]);
         gate.flushed(256);
-        gate.record_command(257, (1 << 20) - 4097);
-        assert_eq!(gate.capacity(false), Capacity::ALL);
-        gate.reset();
-        gate.record_command(1, (1 << 20) - 4096);
-        assert!(!gate.capacity(false).commands);
+        gate.record(Lane::Commands, 257, (1 << 20) - 4097);
+        assert!(gate.takes_commands());
+        gate.flushed(u64::MAX);
+        gate.record(Lane::Commands, 1, (1 << 20) - 4096);
+        assert!(!gate.takes_commands());
     }
 
     #[test]
     fn shared_log_takes_one_large_entry_and_small_ones_beside_it() {
-        let (_files, receiver) = watch::channel(log(0, true));
-        let mut gate = ProposalGate::new(receiver);
-        let tenant = Tenant::named("a");
-        let mut record = |number, len_bytes| {
-            gate.record_appends(
-                number,
-                len_bytes,
-                gate.capacity(true),
-                [&tenant; 2].into_iter(),
-            );
-            gate.capacity(true)
-        };
-        let only_small = Capacity {
-            appends: false,
-            small_appends: true,
-            commands: true,
-        };
-        assert_eq!(record(1, 1 << 20), only_small);
-        assert!((2..65).all(|number| record(number, 0) == only_small));
-        assert!(!record(65, 0).takes_appends());
+        let mut gate = ProposalGate::default();
+        gate.record(Lane::Appends, 1, 1 << 20);
+        for number in 2..=65 {
+            assert_eq!(gate.append_lane(true), Some(Lane::SmallAppends));
+            gate.record(Lane::SmallAppends, number, 0);
+        }
+        assert_eq!(gate.append_lane(true), None);
+        assert!(gate.takes_commands());
         gate.flushed(1);
-        assert_eq!(
-            (gate.capacity(true), gate.tenants.get(&tenant)),
-            (Capacity::ALL, 64)
-        );
+        assert_eq!(gate.append_lane(true), Some(Lane::Appends));
     }
 
     #[test]
     fn entries_that_free_space_use_most_of_the_reserve() {
-        let (files, receiver) = watch::channel(log(0, true));
-        let gate = ProposalGate::new(receiver);
+        let gate = ProposalGate::default();
         let commands = [
             Command::InitProducer(stored::InitProducer::default()),
             Command::Trim(stored::Trim::default()),
@@ -393,10 +291,8 @@ mod tests {
             Command::Bootstrap(stored::Bootstrap::default()),
         ];
         let reserve_left = commands.map(|command| {
-            let least = (0..=100).find(|bytes| {
-                files.send_replace(log(*bytes, true));
-                gate.fits_command(&command) == CapacityCheck::Fits
-            });
+            let least =
+                (0..=100).find(|bytes| gate.fits_command(&command, log(*bytes, true)) == Fits);
             least.unwrap().saturating_sub(command.encoded_len() as u64)
         });
         assert_eq!(reserve_left, [80, 75, 65, 20, 0]);
@@ -404,18 +300,13 @@ mod tests {
 
     #[test]
     fn appends_leave_a_spare_for_commands() {
-        let (_files, receiver) = watch::channel(wal::AvailableSpace {
+        let log = AvailableSpace {
             append_bytes: 90,
             ..log(200, true)
-        });
-        let gate = ProposalGate::new(receiver);
-        assert_eq!(
-            [10, 11].map(|len| gate.fits_append(len)),
-            [CapacityCheck::Fits, CapacityCheck::LogFull]
-        );
-        assert_eq!(
-            gate.fits_command(&Command::Trim(stored::Trim::default())),
-            CapacityCheck::Fits
-        );
+        };
+        let gate = ProposalGate::default();
+        assert_eq!(edge(&gate, 10, log), [Fits, LogFull]);
+        let trim = Command::Trim(stored::Trim::default());
+        assert_eq!(gate.fits_command(&trim, log), Fits);
     }
 }

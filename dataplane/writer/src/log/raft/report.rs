@@ -38,6 +38,7 @@ pub(crate) fn severity(faults: &[ReplicaFault]) -> Severity {
         | FaultKind::Replication
         | FaultKind::Address
         | FaultKind::WriterAddress
+        | FaultKind::Stuck
         | FaultKind::Unspecified => Severity::CannotAppend,
     });
     each.max().unwrap_or(Severity::Healthy)
@@ -71,6 +72,7 @@ impl Consensus {
             report.faults.retain(|fault| fault.kind() != kind);
             report.faults.extend(message.clone().map(|mut message| {
                 message.truncate(message.floor_char_boundary(FAULT_MESSAGE_LEN_MAX));
+                message.shrink_to_fit();
                 ReplicaFault {
                     kind: kind.into(),
                     message,

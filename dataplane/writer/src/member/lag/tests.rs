@@ -11,7 +11,7 @@ use pyramid_state::view::{StateImage, View};
 
 use super::recorder::{ENTRY_BYTES_MAX, next_round};
 use super::*;
-use crate::member::attachments::SILENCE_MAX;
+use crate::member::attachments::reports::SILENCE_MAX;
 
 fn declaration(name: &str, streams: &[&str]) -> Subscription {
     Subscription {
@@ -285,6 +285,14 @@ fn standby_and_replaced_attachments_do_not_count() {
             (Some(10), Some(10), PositionSource::Start)
         );
     }
+
+    // Standbys without a report are not even visited.
+    let pod = |number: u32| pusher("s", "", (number == 9).then(|| at(7)));
+    let snapshot = snapshot(&log, &(0..2_500).map(pod).collect::<Vec<_>>());
+    let all = snapshot.of(snapshot.state.subscription("s").unwrap());
+    assert_eq!((all.pushers_of("orders").len(), all.callers.len()), (1, 1));
+    let found = stats(&snapshot, "s");
+    assert_eq!((found.pusher_count, found.lag_records), (2_500, Some(3)));
 }
 
 #[test]
@@ -768,12 +776,9 @@ async fn outlived_pod_is_unknown_even_without_pushers() {
         let mut snapshot = snapshot(&ten_records(), &[]);
         let name = "gone".to_owned();
         let uid = "uid".to_owned();
-        let caller = Caller::Local;
         let pod = VanishedPod {
             name,
-            caller,
             uid,
-            at: snapshot.now,
             is_outlived,
         };
         snapshot.vanished.insert("s".into(), pod);
@@ -788,12 +793,9 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
         let mut snapshot = snapshot(log, &[pusher("s", "p", [at(10)])]);
         let name = "gone".to_owned();
         let uid = uid.to_owned();
-        let caller = Caller::Local;
         let pod = VanishedPod {
             name,
-            caller,
             uid,
-            at: snapshot.now,
             is_outlived: true,
         };
         snapshot.vanished.insert("s".into(), pod);

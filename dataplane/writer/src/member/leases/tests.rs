@@ -42,6 +42,7 @@ fn candidate(id: u64, pod: &Pod) -> Candidate<'_> {
         last_message_at: pod.last_message_at,
         health: pod.health,
         reports: &pod.reports,
+        has_reported: true,
         load_elsewhere: pod.load_elsewhere,
     }
 }
@@ -91,8 +92,8 @@ impl Model {
     }
 
     fn leave(&mut self, id: u64) {
-        self.pods.remove(&id);
-        self.table.release(id, self.now);
+        let pod = self.pods.remove(&id).unwrap();
+        self.table.release(&pod.name, id, self.now);
     }
 
     /// Lets each pod act on its leases and report, and then updates the table.
@@ -166,6 +167,12 @@ impl Model {
             .table
             .update(self.now, self.may_grant, &self.subscription, &all);
         self.moves.extend(changes.moves);
+        let mut indexed = 0;
+        for (id, streams) in self.table.holders.0.values().flatten() {
+            assert!(streams.iter().all(|it| self.table.leases[it].holder == *id));
+            indexed += streams.len();
+        }
+        assert_eq!(indexed, self.table.leases.len());
     }
 
     fn run(&mut self, seconds: u32) {

@@ -2,13 +2,17 @@
 //!
 //! A copy of the bucket that gets no deletions holds millions of older ones, and a store lists only
 //! forwards. [`seek`] therefore finds the start of a listing by bisection.
+//!
+//! Only authentic names are returned as snapshots and archive objects, unless a function says
+//! otherwise. A damaged object keeps its name, so it is never mistaken for an absent one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use pyramid_protocol::LogId;
 use pyramid_storage::object_names::{ArchiveName, SnapshotName};
 use pyramid_storage::object_store::{Error, ListedObject};
-use pyramid_storage::{ObjectKey, ObjectNames};
+use pyramid_storage::{NameKeys, ObjectKey, ObjectNames};
 
 use crate::objects::archive::ListedArchive;
 use crate::objects::store::ChunkStore;
@@ -25,6 +29,90 @@ pub(crate) const END: LogPosition = (9_999_999_999_999_999, u64::MAX);
 /// is named after its first entry, and a snapshot may be unusable.
 pub(crate) const LOOKBACK_OBJECTS_MIN: usize = 100;
 
+/// A listing, divided by what its names prove.
+#[derive(Default)]
+pub(crate) struct LogObjects {
+    /// The snapshots and their lengths.
+    pub(crate) snapshots: Vec<(SnapshotName, u64)>,
+    pub(crate) archive: Vec<ListedArchive>,
+    pub(crate) unauthentic: Vec<UnauthenticObject>,
+}
+
+/// A snapshot or an archive object whose name no loaded key has signed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UnauthenticObject {
+    pub(crate) key: ObjectKey,
+    pub(crate) len: u64,
+    /// The epoch and the last entry that the name claims.
+    pub(crate) epoch: u64,
+    pub(crate) last: LogId,
+}
+
+impl LogObjects {
+    pub(crate) fn authenticate(chunks: &ChunkStore, listed: Vec<ListedObject>) -> Self {
+        Self::parse(&chunks.names, listed, Some(&chunks.name_keys()))
+    }
+
+    fn parse(names: &ObjectNames, listed: Vec<ListedObject>, keys: Option<&NameKeys>) -> Self {
+        let mut objects = Self::default();
+        for ListedObject { key, len } in listed {
+            let (epoch, index, term) = if let Some(name) = names.parse_archive(&key) {
+                if keys.is_none_or(|keys| keys.has_signed_archive(name)) {
+                    objects.archive.push(ListedArchive { name, len });
+                    continue;
+                }
+                (name.epoch, name.last, name.term)
+            } else if let Some(name) = names.parse_snapshot(&key) {
+                if keys.is_none_or(|keys| keys.has_signed_snapshot(name)) {
+                    objects.snapshots.push((name, len));
+                    continue;
+                }
+                (name.epoch, name.index, name.term)
+            } else {
+                continue;
+            };
+            let last = LogId { term, index };
+            objects.unauthentic.push(UnauthenticObject {
+                key,
+                len,
+                epoch,
+                last,
+            });
+        }
+        objects
+    }
+
+    pub(crate) fn has_authentic(&self) -> bool {
+        !self.snapshots.is_empty() || !self.archive.is_empty()
+    }
+}
+
+/// Lists the objects that start in `range`.
+pub(crate) async fn objects_in(
+    chunks: &ChunkStore,
+    directory: Directory,
+    range: Range<LogPosition>,
+) -> Result<LogObjects, Error> {
+    Ok(LogObjects::authenticate(
+        chunks,
+        list(chunks, directory, range).await?,
+    ))
+}
+
+/// Like [`objects_in`], but accepts every name, also those of retired keys. The caller may only keep,
+/// open or delete these objects.
+pub(crate) async fn unchecked_in(
+    chunks: &ChunkStore,
+    directory: Directory,
+    range: Range<LogPosition>,
+) -> Result<LogObjects, Error> {
+    Ok(LogObjects::parse(
+        &chunks.names,
+        list(chunks, directory, range).await?,
+        None,
+    ))
+}
+
 /// Lists about one page of the snapshots before `end`, oldest first and with their lengths. Also
 /// returns the position from which the list is complete.
 pub(crate) async fn snapshots_before(
@@ -40,9 +128,9 @@ pub(crate) async fn snapshots_in(
     chunks: &ChunkStore,
     range: Range<LogPosition>,
 ) -> Result<Vec<(SnapshotName, u64)>, Error> {
-    let listed = list(chunks, Directory::Snapshots, range).await?;
-    let parse = |it: &ListedObject| Some((chunks.names.parse_snapshot(&it.key)?, it.len));
-    Ok(listed.iter().filter_map(parse).collect())
+    Ok(objects_in(chunks, Directory::Snapshots, range)
+        .await?
+        .snapshots)
 }
 
 /// Returns a position from which a listing of the archive has the entry at `position`.
@@ -58,14 +146,7 @@ pub(crate) async fn archive_in(
     chunks: &ChunkStore,
     range: Range<LogPosition>,
 ) -> Result<Vec<ListedArchive>, Error> {
-    let listed = list(chunks, Directory::Archive, range).await?.into_iter();
-    let parse = |ListedObject { key, len }| {
-        Some(ListedArchive {
-            name: chunks.names.parse_archive(&key)?,
-            len,
-        })
-    };
-    Ok(listed.filter_map(parse).collect())
+    Ok(objects_in(chunks, Directory::Archive, range).await?.archive)
 }
 
 /// Lists the archive objects that have entries in `range`, and some earlier ones.
@@ -93,8 +174,23 @@ pub(crate) async fn archive_of(
 }
 
 /// Lists the objects of one epoch from a position on, or only about the last page of them if there
-/// are more.
+/// are more. Planted names cannot push all authentic ones out of the result.
 pub(crate) async fn newest(
+    chunks: &ChunkStore,
+    directory: Directory,
+    from: LogPosition,
+) -> Result<LogObjects, Error> {
+    let listed = last_page(chunks, directory, from).await?;
+    let is_empty = listed.is_empty();
+    let objects = LogObjects::authenticate(chunks, listed);
+    if is_empty || objects.has_authentic() {
+        return Ok(objects);
+    }
+    objects_in(chunks, directory, from..(from.0, u64::MAX)).await
+}
+
+/// Lists about the last page of one epoch from a position on, without checking the names.
+pub(crate) async fn last_page(
     chunks: &ChunkStore,
     directory: Directory,
     from: LogPosition,
@@ -111,29 +207,38 @@ pub(crate) async fn newest(
     list(chunks, directory, from.max(last_page)..end).await
 }
 
-/// Returns the epochs that have objects. It lists at most one page of each.
-pub(crate) async fn epochs(
+/// Returns the epochs in the names, without checking those.
+pub(crate) async fn unchecked_epochs(
     chunks: &ChunkStore,
     directory: Directory,
 ) -> Result<BTreeSet<u64>, Error> {
+    Ok(first_pages(chunks, directory).await?.into_keys().collect())
+}
+
+/// Lists up to one page of each epoch, without checking the names.
+pub(crate) async fn first_pages(
+    chunks: &ChunkStore,
+    directory: Directory,
+) -> Result<BTreeMap<u64, Vec<ListedObject>>, Error> {
     let names = &chunks.names;
     let prefix = directory.prefix(names);
-    let mut epochs = BTreeSet::new();
+    let mut epochs = BTreeMap::<u64, Vec<ListedObject>>::new();
     let mut after = None;
     loop {
-        let mut page = chunks.store.list(&prefix, after.as_ref()).await?;
-        let positions = page
-            .objects
-            .iter()
-            .filter_map(|it| directory.position(names, &it.key));
-        epochs.extend(positions.map(|(epoch, _)| epoch));
-        let Some(last) = page.objects.pop().filter(|_| page.more) else {
+        let page = chunks.store.list(&prefix, after.as_ref()).await?;
+        let last = page.objects.last().map(|it| it.key.clone());
+        for object in page.objects {
+            if let Some((epoch, _)) = directory.position(names, &object.key) {
+                epochs.entry(epoch).or_default().push(object);
+            }
+        }
+        if !page.more || last.is_none() {
             return Ok(epochs);
-        };
+        }
         let epoch_end = epochs
-            .last()
-            .map(|epoch| directory.key_before(names, (*epoch, u64::MAX)));
-        after = epoch_end.max(Some(last.key));
+            .last_key_value()
+            .map(|(epoch, _)| directory.key_before(names, (*epoch, u64::MAX)));
+        after = epoch_end.max(last);
     }
 }
 
@@ -166,10 +271,11 @@ impl Directory {
     }
 
     fn position(self, names: &ObjectNames, key: &ObjectKey) -> Option<LogPosition> {
-        match self {
+        let position = match self {
             Self::Snapshots => names.parse_snapshot(key).map(|it| (it.epoch, it.index)),
             Self::Archive => names.parse_archive(key).map(|it| (it.epoch, it.first)),
-        }
+        };
+        position.filter(|it| *it <= END)
     }
 }
 
@@ -194,7 +300,7 @@ async fn list(
 
 /// Returns a position from which about one page of a listing reaches `end`. The steps double until
 /// one goes too far, so their number grows with the logarithm of the number of objects.
-async fn seek(
+pub(crate) async fn seek(
     chunks: &ChunkStore,
     directory: Directory,
     end: LogPosition,

@@ -21,9 +21,10 @@ use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::{ControlRefusal, State};
 use pyramid_storage::keys::UnwrapError;
+use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Condition};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
-use pyramid_storage::{ObjectKey, ObjectStore, key_object};
+use pyramid_storage::{NameKeys, ObjectKey, ObjectStore, key_object};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
@@ -202,8 +203,17 @@ pub(crate) async fn store(
     };
     let epoch = summary.epoch();
     let membership = (**membership).clone();
+    let keks = chunks.keks.active(summary).map_err(Error::Key)?;
     let bytes = encrypt(chunks, entropy, state, applied, priority).await?;
-    let r = entropy.u64();
+    let name = SnapshotName {
+        epoch,
+        index: applied.index,
+        term: applied.term,
+        r: entropy.u64(),
+    };
+    let r = NameKeys::new(&keks, chunks.names.cluster_id())
+        .sign_snapshot(name)
+        .r;
     let key = chunks.names.snapshot(epoch, applied.index, applied.term, r);
     let size = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
     if let Some(memory) = memory {

@@ -141,10 +141,11 @@ async fn read(chunks: &ChunkStore, key: &ObjectKey, len: u64) -> Result<Bytes, E
     Ok(chunks.store.get(key, 0..len.max(1)).await?.bytes)
 }
 
-/// Returns the epochs that have snapshots or archive objects.
+/// Returns the epochs that have snapshots or archive objects. Any name counts, because an abandoned
+/// history is kept even if the key file lacks its KEK.
 pub(crate) async fn log_epochs(chunks: &ChunkStore) -> Result<BTreeSet<u64>, Error> {
-    let mut epochs = log_listing::epochs(chunks, Directory::Snapshots).await?;
-    epochs.extend(log_listing::epochs(chunks, Directory::Archive).await?);
+    let mut epochs = log_listing::unchecked_epochs(chunks, Directory::Snapshots).await?;
+    epochs.extend(log_listing::unchecked_epochs(chunks, Directory::Archive).await?);
     Ok(epochs)
 }
 
@@ -154,11 +155,12 @@ pub(crate) async fn archive_from(
     epoch: u64,
     index: u64,
 ) -> Result<Vec<ListedArchive>, Error> {
-    let range = (epoch, index)..(epoch, u64::MAX);
-    let mut listed = match index {
-        0 => log_listing::archive_in(chunks, range).await?,
-        _ => log_listing::archive_around(chunks, range).await?,
+    let from = match index {
+        0 => (epoch, 0),
+        _ => log_listing::archive_start(chunks, (epoch, index)).await?,
     };
+    let listing = log_listing::unchecked_in(chunks, Directory::Archive, from..(epoch, u64::MAX));
+    let mut listed = listing.await?.archive;
     listed.retain(|it| it.name.epoch == epoch && it.name.last >= index);
     Ok(listed)
 }
@@ -198,9 +200,10 @@ impl AbandonedLogs {
             return Ok(None);
         }
         let names = &chunks.names;
-        let snapshots =
-            log_listing::snapshots_in(chunks, (epoch, index)..(epoch, u64::MAX)).await?;
-        let snapshots = snapshots
+        let range = (epoch, index)..(epoch, u64::MAX);
+        let listed = log_listing::unchecked_in(chunks, Directory::Snapshots, range).await?;
+        let snapshots = listed
+            .snapshots
             .iter()
             .map(|(it, _)| names.snapshot(it.epoch, it.index, it.term, it.r));
         Ok(Some(

@@ -122,6 +122,10 @@ impl PrunePlan {
         (self.newest.epoch, self.newest.index)
     }
 
+    fn retains(&self, place: LogPosition) -> bool {
+        self.retained.iter().any(|it| (it.epoch, it.index) == place)
+    }
+
     /// Returns the place of the base, if it is among the `listed` snapshots.
     fn base(&self, listed: &[SnapshotName]) -> Option<LogPosition> {
         let expired = self
@@ -145,7 +149,7 @@ impl PrunePlan {
         let mut follows_retained = false;
         for name in listed {
             let place = (name.epoch, name.index);
-            let is_retained = self.retained.iter().any(|it| (it.epoch, it.index) == place);
+            let is_retained = self.retains(place);
             // If the store has lost the base, an older snapshot stands in for it.
             let is_thinned = follows_retained && !is_retained && place < self.newest();
             let is_duplicate = place == self.newest() && name.r != self.newest.r;
@@ -204,6 +208,9 @@ async fn prune(period: &LeaderPeriod, plan: &PrunePlan) -> Result<(), Error> {
             key: names.snapshot(epoch, index, term, r),
         });
     }
+    // A planted name must not stand in for a retained snapshot that the store has lost.
+    let keys = chunks.name_keys();
+    listed.retain(|it| keys.has_signed_snapshot(*it) || !plan.retains((it.epoch, it.index)));
     let applied = view.read(|state, _| (state.epoch(), state.applied().map_or(0, |at| at.index)));
     let surplus = plan.surplus(&listed, applied).into_iter();
     let surplus = surplus
@@ -277,6 +284,7 @@ async fn prune_other_epochs(
         let epochs = owners
             .epochs()
             .into_iter()
+            .chain(owners.unauthentic_files)
             .filter(|it| is_discarded(it) && !line.contains(it));
         let keys = epochs.map(|epoch| chunks.names.owner_file(epoch)).collect();
         check_and_delete(ownership, keys).await?;
@@ -317,6 +325,7 @@ async fn delete_before(
     let chunks = &ownership.parts.chunks;
     let mut pages = ListPaginator::new(&*chunks.store, prefix);
     let mut oldest = u64::MAX;
+    let keys = chunks.name_keys();
     while let Some(page) = within_timeout(0, pages.next())
         .await?
         .map_err(Error::Store)?
@@ -331,7 +340,12 @@ async fn delete_before(
             if is_abandoned(ownership, (epoch, last)) {
                 continue;
             }
-            if (epoch, last) < base {
+            // A planted name that claims to reach the base would hold up all other deletions.
+            let is_planted = || {
+                let name = chunks.names.parse_archive(&object.key);
+                name.is_some_and(|it| !keys.has_signed_archive(it))
+            };
+            if (epoch, last) < base || ((epoch, after) < base && is_planted()) {
                 obsolete.push(object.key);
             } else {
                 oldest = oldest.min(after);

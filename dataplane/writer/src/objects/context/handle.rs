@@ -2,6 +2,7 @@
 //! services use it to seal streams, and to report on shipping and the archive.
 
 use std::cmp;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use pyramid_state::{ControlOutcome, ControlRefusal, DeletingStream, State};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{Keks, owner_file};
 use pyramid_wal::{self as wal, Wal};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use crate::log::admission::WAL_COMPRESSION_RATIO_MAX;
 use crate::log::appender::{AppenderFailure, AppenderHandle};
@@ -427,7 +428,7 @@ impl ShipperHandle {
             if is_log_full.load(Ordering::Relaxed) {
                 return false;
             }
-            let sealed = self.seal(stream_id, upto).await;
+            let sealed = self.seal(stream_id, upto, || ready(None)).await;
             if let Err(error) = &sealed {
                 is_log_full.fetch_or(*error == AppenderFailure::LogFull, Ordering::Relaxed);
                 tracing::debug!(stream = %stream_id, %error, "seal failed, retrying later");
@@ -438,13 +439,20 @@ impl ShipperHandle {
         !sealed.is_empty() && sealed.into_iter().all(|is_sealed| is_sealed)
     }
 
-    /// Seals all records below `upto` and wakes the shipper. Returns the sealed offset.
+    /// Seals all records below `upto` and wakes the shipper. Returns the sealed offset. Each
+    /// command first waits for a `slot` of its tenant.
     ///
     /// # Errors
     ///
     /// Fails if a seal command cannot be committed. Part of the range may be sealed by then.
-    pub async fn seal(&self, stream_id: StreamId, upto: Offset) -> Result<Offset, AppenderFailure> {
+    pub async fn seal<F: Future<Output = Option<OwnedSemaphorePermit>>>(
+        &self,
+        stream_id: StreamId,
+        upto: Offset,
+        slot: impl Fn() -> F,
+    ) -> Result<Offset, AppenderFailure> {
         loop {
+            let slot = slot().await;
             let (sealed, range) = self.view.read(|state, live| {
                 let stream = state.stream(stream_id);
                 let bytes_max = stream.map_or(1, |s| chunk_bytes(&s.settings, self.defaults));
@@ -465,7 +473,7 @@ impl ShipperHandle {
                 base_offset: range.base.get(),
                 next_offset: range.next.get(),
             });
-            let (_, applied) = self.appender.command(command).await?;
+            let (_, applied) = self.appender.command_in_slot(command, slot).await?;
             match &applied.control {
                 // A refusal means a concurrent seal or deletion, so the loop reads State again.
                 Some(

@@ -334,6 +334,7 @@ mod tests {
                 running: true,
                 term: None,
             },
+            tags: Vec::new(),
             challenger: None,
             successor: None,
         }

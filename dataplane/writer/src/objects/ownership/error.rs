@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_state::ControlRefusal;
+use pyramid_storage::key_object::OpenError;
 use pyramid_storage::{ObjectKey, object_store, owner_file};
 
 use crate::log::appender::AppenderFailure;
@@ -46,6 +47,12 @@ pub enum StopReason {
         /// A description of where the log ended.
         log_end: String,
     },
+    /// The key file may be as outdated as the volume. The next start decides that again.
+    #[error(
+        "this volume may be outdated, but a newer object cannot be authenticated: {0}; if no Writer \
+         of this cluster had such a key, delete the object"
+    )]
+    MissingKey(OpenError),
     /// A copy of the volume has archived other entries. An administrator must choose one history.
     #[error(
         "another Writer has used these objects since this volume did: {key} holds other entries \

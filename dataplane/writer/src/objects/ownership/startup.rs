@@ -82,10 +82,7 @@ impl BucketParts {
                 // The file only names the conflict and decides when the fence ends. If this read
                 // fails, an earlier one is used.
                 drop(self.read().await);
-                let rolled_back = StopReason::RolledBack {
-                    key: object.key.clone(),
-                    log_end,
-                };
+                let rolled_back = object.conflict(log_end);
                 self.fence(self.conflict_in_file().unwrap_or(rolled_back));
                 return;
             }

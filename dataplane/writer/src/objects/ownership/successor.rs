@@ -74,11 +74,14 @@ impl BucketParts {
         let mut epochs = listed.map_err(Error::Compare)?;
         epochs.retain(|epoch| may_succeed(*epoch, own));
         let own_attempt = survivor_place(&self.claimant.disk_id);
+        let keys = self.chunks.name_keys();
         for epoch in epochs {
             let predecessors = match read_confirmed(&self.chunks, epoch).await {
-                Ok(Some((file, _))) if file.holder.place != own_attempt => file.predecessors,
+                Ok(Some((file, _))) if file.holder.place != own_attempt => {
+                    file.is_authentic(&keys).then_some(file.predecessors)
+                }
                 Err(owner_file::Error::Unsupported { content, .. }) => {
-                    owner_file::predecessors_in(&content)
+                    owner_file::predecessors_in(&content, epoch, &keys)
                 }
                 // The file of another Writer that this one cannot read proves nothing.
                 Ok(_)
@@ -87,6 +90,14 @@ impl BucketParts {
                     | owner_file::Error::Store(object_store::Error::Refused { .. }),
                 ) => continue,
                 Err(owner_file::Error::Store(error)) => return Err(Error::Compare(error)),
+            };
+            let Some(predecessors) = predecessors else {
+                tracing::error!(
+                    key = %self.chunks.names.owner_file(epoch),
+                    "ignoring an owner file that does not authenticate; if this Writer was recovered \
+                     with other keys, stop it, and otherwise delete the file"
+                );
+                continue;
             };
             if predecessors.contains(&own) {
                 return Ok(Some(epoch));
@@ -105,14 +116,21 @@ impl Ownership {
         let owners = with_timeout(call_timeout(0), reading)
             .await?
             .map_err(Error::OwnerFile)?;
-        let is_successor = |epoch: &u64| {
+        let is_successor = |epoch: u64| {
             let is_possible = |it: BTreeSet<u64>| it.contains(&own);
-            owners.has_objects(*epoch)
-                && may_succeed(*epoch, own)
-                && owners.recorded_predecessors(*epoch).is_none_or(is_possible)
+            may_succeed(epoch, own) && owners.recorded_predecessors(epoch).is_none_or(is_possible)
         };
-        match owners.epochs().into_iter().find(is_successor) {
-            Some(epoch) => self.stop(StopReason::Recovered { epoch }).await,
+        let successor = owners
+            .epochs()
+            .into_iter()
+            .find(|it| owners.has_objects(*it) && is_successor(*it));
+        if let Some(epoch) = successor {
+            return self.stop(StopReason::Recovered { epoch }).await;
+        }
+        let mut unproven = owners.unauthentic_objects.clone();
+        unproven.retain(|it| is_successor(it.epoch));
+        match Box::pin(self.parts.find_missing_key(&unproven)).await? {
+            Some((_, error)) => self.stop(StopReason::MissingKey(error)).await,
             None => Ok(()),
         }
     }

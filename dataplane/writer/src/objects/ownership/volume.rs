@@ -5,14 +5,14 @@ use std::sync::atomic::Ordering;
 use futures::future::try_join;
 use pyramid_protocol::LogId;
 use pyramid_storage::ObjectKey;
-use pyramid_storage::object_store::ListedObject;
+use pyramid_storage::key_object::OpenError;
 use pyramid_wal::Wal;
 use tokio::sync::oneshot;
 
 use super::{BucketParts, Error, FILE_TIMEOUT, Ownership, StartupState, StopReason, with_timeout};
 use crate::log::appender::AppenderFailure;
-use crate::objects::archive::ListedArchive;
-use crate::objects::archive::log_listing::{self, Directory};
+use crate::objects::archive::log_listing::{self, Directory, LogObjects, UnauthenticObject};
+use crate::objects::archive::{ListedArchive, unauthentic};
 use crate::objects::store::ChunkStore;
 use crate::objects::store::retry::call_timeout;
 
@@ -23,6 +23,19 @@ pub(super) struct LogObject {
     pub(super) last: LogId,
     /// This is `None` for a snapshot.
     pub(super) archive: Option<ListedArchive>,
+    /// Why its name cannot be authenticated, although it may be genuine.
+    missing_key: Option<OpenError>,
+}
+
+impl LogObject {
+    /// Returns the conflict with a log that lacks this object.
+    pub(super) fn conflict(&self, log_end: String) -> StopReason {
+        let key = self.key.clone();
+        let rolled_back = StopReason::RolledBack { key, log_end };
+        self.missing_key
+            .clone()
+            .map_or(rolled_back, StopReason::MissingKey)
+    }
 }
 
 /// How a log relates to the last entry of an object.
@@ -77,23 +90,9 @@ impl BucketParts {
     /// recovery, and replication may deliver any other. If one has succeeded this epoch, the call fences
     /// the replica and fails.
     pub(super) async fn objects_after_snapshot(&self) -> Result<Vec<LogObject>, Error> {
-        let names = &self.chunks.names;
         let epoch = self.epoch();
         let snapshot = self.view.snapshot().filter(|it| it.epoch == epoch);
         let from = (epoch, snapshot.map_or(0, |it| it.index + 1));
-        let parse = |ListedObject { key, len }: ListedObject| {
-            let snapshot = names.parse_snapshot(&key).map(|it| (it.index, it.term));
-            let archive = names
-                .parse_archive(&key)
-                .map(|name| ListedArchive { name, len });
-            let archived = archive.map(|it| (it.name.last, it.name.term));
-            let (index, term) = snapshot.or(archived)?;
-            Some(LogObject {
-                key,
-                last: LogId { term, index },
-                archive,
-            })
-        };
         let listing = async {
             let mut objects = Vec::new();
             for directory in [Directory::Archive, Directory::Snapshots] {
@@ -101,12 +100,63 @@ impl BucketParts {
                 let listed = with_timeout(call_timeout(0), listing)
                     .await?
                     .map_err(Error::Compare)?;
-                objects.extend(listed.into_iter().filter_map(parse));
+                objects.extend(self.objects_to_compare(listed).await?);
             }
             Ok(objects)
         };
         let ((), objects) = Box::pin(try_join(self.check_for_successor(), listing)).await?;
         Ok(objects)
+    }
+
+    /// Returns the authentic objects, and the newest one that an outdated key file would hide.
+    async fn objects_to_compare(&self, listed: LogObjects) -> Result<Vec<LogObject>, Error> {
+        let names = &self.chunks.names;
+        let mut objects = Vec::new();
+        if let Some(newest) = listed.unauthentic.last() {
+            tracing::warn!(
+                key = %newest.key,
+                "the name of an object does not authenticate; run `pyramid verify --all`"
+            );
+            if !self.has_newest_key() {
+                let found = self.find_missing_key(&listed.unauthentic).await?;
+                objects.extend(found.map(|(it, error)| LogObject {
+                    key: it.key,
+                    last: it.last,
+                    archive: None,
+                    missing_key: Some(error),
+                }));
+            }
+        }
+        objects.extend(listed.archive.into_iter().map(|it| LogObject {
+            key: names.archive(&it.name),
+            last: LogId {
+                term: it.name.term,
+                index: it.name.last,
+            },
+            archive: Some(it),
+            missing_key: None,
+        }));
+        objects.extend(listed.snapshots.into_iter().map(|(it, _)| LogObject {
+            key: names.snapshot(it.epoch, it.index, it.term, it.r),
+            last: LogId {
+                term: it.term,
+                index: it.index,
+            },
+            archive: None,
+            missing_key: None,
+        }));
+        Ok(objects)
+    }
+
+    pub(super) async fn find_missing_key(
+        &self,
+        objects: &[UnauthenticObject],
+    ) -> Result<Option<(UnauthenticObject, OpenError)>, Error> {
+        let state = self.view.read(|state, _| state.clone());
+        let finding = unauthentic::find_missing_key(&self.chunks, &state, objects);
+        with_timeout(call_timeout(0), finding)
+            .await?
+            .map_err(Error::Compare)
     }
 
     /// Describes a log whose last entry has this index.
@@ -191,9 +241,7 @@ impl Ownership {
             compare(it.last, own_term, applied) != Comparison::Contained
         });
         if let Some(newer) = newer {
-            let key = newer.key.clone();
-            let log_end = self.parts.describe_log_end(end);
-            return Ok(Some(StopReason::RolledBack { key, log_end }));
+            return Ok(Some(newer.conflict(self.parts.describe_log_end(end))));
         }
         let archive = objects.iter().filter_map(|it| it.archive).collect();
         Ok(self

@@ -8,7 +8,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
-use pyramid_storage::object_names::{ArchiveName, ChunkName};
+use pyramid_storage::object_names::{ArchiveName, ChunkName, SnapshotName};
 use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport, UndoneChange};
 use pyramid_writer::task::Task::{Archiver, Compactor, KeyRotation, Shipper};
 use tokio::sync::watch;
@@ -23,7 +23,7 @@ use super::{
 use crate::harness::{Writer, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::store::{chunk_bases, names};
+use crate::store::{chunk_bases, name_keys, names};
 
 pub(super) fn until(time_ms: u64) -> Options {
     Options {
@@ -472,6 +472,7 @@ async fn objects_that_were_never_deleted_are_not_listed() {
     // These would fill 300 pages. The log of the epoch starts far beyond them.
     let names = names();
     let stream_id = StreamId::new(1).unwrap();
+    let keys = name_keys(&machine.dir);
     for index in 1..=100_000 {
         let chunk = ChunkName {
             stream_id,
@@ -486,10 +487,16 @@ async fn objects_that_were_never_deleted_are_not_listed() {
             term: 1,
             r: 1,
         };
+        let image = SnapshotName {
+            epoch,
+            index,
+            term: 1,
+            r: 1,
+        };
         for key in [
             names.chunk(&chunk),
-            names.archive(&object),
-            names.snapshot(epoch, index, 1, 1),
+            names.archive(&keys.sign_archive(object)),
+            names.snapshot(epoch, index, 1, keys.sign_snapshot(image).r),
         ] {
             machine.store.tamper(&key, Bytes::new());
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pyramid_writer::recover::{Error, Loss, Options};
 use tokio::time::sleep;
 
+use super::abandoned::discard;
 use super::end::plan;
 use super::losses::refused;
 use super::verify::{SAMPLE, verify};
@@ -140,9 +141,17 @@ async fn trial_recovery_in_a_backup_hides_no_later_records() {
     );
     assert_serves(&next, &["0", "1", "2", "3", "later"]).await;
 
-    // After a real failover, the successor runs for longer.
+    // A trial that runs later than production is questioned too, until the administrator decides.
+    sleep(Duration::from_secs(60)).await;
     let mut writer = backup.start(&[]).await;
-    writer.append("a", &["newest"]).await;
+    writer.append("a", &["trial"]).await;
+    archived(&writer, &backup.store).await;
+    let loss = Loss::ContinuedAncestor { ancestor: 0, epoch };
+    assert_eq!(
+        refused(&with_copy_of_store(&backup), TAKE_OVER).await,
+        [loss]
+    );
+    discard(&mut writer, 0).await.unwrap();
     writer.stop().await;
     assert_eq!(plan(&backup, TAKE_OVER).await.unwrap().losses, []);
 }

@@ -12,7 +12,7 @@ use pyramid_storage::archive_object::Sections;
 use pyramid_storage::chunk::{self, ChunkIdentity, outline};
 use pyramid_storage::key_object::{KeyObject, Origin, peek_kek_id};
 use pyramid_storage::object_names::ArchiveName;
-use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
+use pyramid_storage::{Chunk, Keks, NameKeys, ObjectKey, StreamKey};
 use pyramid_writer::recover::RecoveryReport;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
 
@@ -27,7 +27,7 @@ use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
 
 /// The tasks that rotate the keys, and replace all objects that need the old KEK.
-const ROTATION_TASKS: &[Task] = &[Archiver, Shipper, KeyRotation, Cleaner, Checkpointer];
+pub(super) const ROTATION_TASKS: &[Task] = &[Archiver, Shipper, KeyRotation, Cleaner, Checkpointer];
 
 /// Returns the key objects that the machine's key file opens.
 fn key_objects(machine: &Machine) -> Vec<(ObjectKey, KeyObject)> {
@@ -56,7 +56,7 @@ fn chunks(machine: &Machine) -> Vec<bytes::Bytes> {
 }
 
 /// Adds a KEK, and waits until the only stream has a new key generation.
-async fn rotate(machine: &Machine, writer: &Writer) {
+pub(super) async fn rotate(machine: &Machine, writer: &Writer) {
     let path = machine.dir.path().join("kek");
     let new = Keks::generate("kek-2", &SystemEntropy);
     fs::write(
@@ -264,6 +264,7 @@ async fn recovery_ignores_forged_chunks() {
         ]
         .concat(),
     );
+    let name = NameKeys::new(&keks, names().cluster_id()).sign_archive(name);
     let fourth = names().archive(&name);
     machine.store.tamper(
         &fourth,

@@ -298,7 +298,7 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
         archived(&writer, &machine.store).await;
     }
     machine.kill(writer).await;
-    recover(&next, TAKE_OVER).await.unwrap();
+    let epoch = recover(&next, TAKE_OVER).await.unwrap().epoch;
     next.tasks = Task::ALL;
     let mut writer = next.start(&SHORT_HOLD).await;
     writer.put_stream("b").await;
@@ -310,7 +310,12 @@ async fn backlog_of_the_old_writer_is_reported_and_kept() {
     snapshot(&writer, &next.store).await;
 
     let again = with_copy_of_store(&next);
-    let report = recover(&again, TAKE_OVER).await.unwrap();
+    let loss = Loss::ContinuedAncestor { ancestor: 0, epoch };
+    assert_eq!(refused(&again, TAKE_OVER).await, [loss]);
+    let epoch = Some(epoch);
+    let report = recover(&again, Options { epoch, ..TAKE_OVER })
+        .await
+        .unwrap();
     assert_eq!(
         stream_summaries(&report),
         [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]

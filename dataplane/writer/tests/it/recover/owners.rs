@@ -111,7 +111,7 @@ async fn uploads_of_the_old_region_do_not_disturb_the_new_writer() {
         assert_eq!(Vec::from_iter(file.predecessors), [0]);
 
         let next = replacement_machine(&west);
-        let epoch = (recoveries > 0).then_some(epoch);
+        let epoch = Some(epoch);
         recover(&next, Options { epoch, ..DEFAULT }).await.unwrap();
         assert_serves(&next, &["0", "1", "2", "3", "4", "5", "6"]).await;
     }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::epoch;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::{Offset, StreamId, epoch};
+use pyramid_storage::object_names::ChunkName;
 use pyramid_writer::task::Task::{self, Archiver, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
 use super::archive::set_drained;
+use super::planted::plant;
 use super::uploads::{record, with_gap};
 use super::{DEFAULT, archived, assert_serves, recover, replacement_machine, safe_offset, values};
 use crate::harness::{CLUSTER, Writer, eventually, refusal};
@@ -103,6 +105,26 @@ async fn unarchived_records_survive_a_copy_that_stored_nothing() {
         records";
     assert_eq!((&*summary.error, &*summary.streams[0].loss), ("", loss));
     continue_from(&writer, false).await;
+    writer.stop().await;
+    assert_continues(&machine, &["0", "own"], 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn planted_objects_are_no_other_history() {
+    let (machine, mut copy) = original_and_copy().await;
+    copy.tasks = &[StoreMonitor];
+    copy.start(&[]).await.stop().await;
+    plant(&machine, &Bytes::new());
+    let chunk = ChunkName {
+        stream_id: StreamId::new(1).unwrap(),
+        base_offset: Offset::START,
+        intent: u64::MAX,
+        r: 1,
+    };
+    machine.store.tamper(&names().chunk(&chunk), Bytes::new());
+
+    let writer = start_refused(&machine).await;
+    assert_eq!(continue_from(&writer, false).await.error, "");
     writer.stop().await;
     assert_continues(&machine, &["0", "own"], 1).await;
 }

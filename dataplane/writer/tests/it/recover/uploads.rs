@@ -26,7 +26,7 @@ use super::{
 use crate::harness::{CLUSTER, POLL_INTERVAL, Writer, wait_until};
 use crate::machine::Machine;
 use crate::ops::scrape;
-use crate::store::names;
+use crate::store::{name_keys, names};
 
 /// With this much memory, the first object of a round holds four [`record`]s, and each part one.
 const MEMORY_BYTES: u64 = 10_000;
@@ -413,11 +413,12 @@ async fn gap_in_a_finished_round_is_a_missing_object() {
         (before, name.first, &unfinished),
         (before, before, &gap),
     ] {
-        let late = names().archive(&ArchiveName {
+        let late = ArchiveName {
             first,
             last,
             ..name
-        });
+        };
+        let late = names().archive(&name_keys(&machine.dir).sign_archive(late));
         machine.store.tamper(&late, Bytes::new());
         let store = RecoveryFaults {
             store: Arc::clone(&machine.store),

@@ -51,7 +51,7 @@ fn client_of(cluster: &Cluster, replicas: &[usize]) -> Client {
     .unwrap()
 }
 
-async fn producer(client: &Client) -> Producer {
+pub(super) async fn producer(client: &Client) -> Producer {
     let options = session::Options::default();
     Producer::open(client, "a".parse().unwrap(), "p", ResumeState::New, options)
         .await
@@ -59,11 +59,11 @@ async fn producer(client: &Client) -> Producer {
 }
 
 /// Appends one record and returns its offset.
-async fn produce(producer: &mut Producer, value: &str) -> u64 {
+pub(super) async fn produce(producer: &mut Producer, value: &str) -> u64 {
     offsets(producer.append(&records(&[value])).await.await).0
 }
 
-fn follow(client: &Client) -> Reader {
+pub(super) fn follow(client: &Client) -> Reader {
     let options = reader::Options::new("a".parse().unwrap(), reader::Start::Offset(Offset::START));
     Reader::new(
         client.clone(),
@@ -75,7 +75,7 @@ fn follow(client: &Client) -> Reader {
 }
 
 /// Reads up to the offset `end`. The reader itself verifies that there are no gaps.
-async fn read_to(reader: &mut Reader, end: u64) {
+pub(super) async fn read_to(reader: &mut Reader, end: u64) {
     loop {
         let event = timeout(DEADLINE, reader.next())
             .await
@@ -174,15 +174,16 @@ impl Pusher {
     /// Responds to the next assignment, and returns the expiry of its lease if it has one.
     async fn renew(&mut self) -> Result<Option<Instant>, Refusal> {
         let response = timeout(DEADLINE, self.responses.message()).await.unwrap();
-        let assignment = match response.unwrap().unwrap().message.unwrap() {
-            attach_response::Message::Assignment(assignment) => assignment,
+        let streams = match response.unwrap().unwrap().message.unwrap() {
+            attach_response::Message::Assignment(assignment) => assignment.streams,
+            attach_response::Message::Leases(leases) => leases.streams,
             attach_response::Message::Refused(refusal) => return Err(refusal),
         };
         let message = Some(attach_request::Message::Report(pb::AttachReport::default()));
         self.requests.send(pb::AttachRequest { message }).await.ok();
         let pb::AssignedStream {
             leased, lease_ms, ..
-        } = assignment.streams[0];
+        } = streams.into_iter().next().unwrap_or_default();
         Ok(leased.then(|| Instant::now() + Duration::from_millis(lease_ms.into())))
     }
 

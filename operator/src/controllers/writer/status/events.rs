@@ -68,6 +68,7 @@ fn condition_events(before: &WriterStatus, after: &WriterStatus) -> Vec<StatusEv
         (types::DEGRADED, True, EventType::Warning),
         (types::DEGRADED, False, EventType::Normal),
         (types::REPLICAS_SPREAD, False, EventType::Warning),
+        (types::NEAR_POD_LIMIT, True, EventType::Warning),
         (types::KEY_BACKED_UP, False, EventType::Warning),
     ];
     // Every Writer is degraded while it is founded.

@@ -437,6 +437,31 @@ fn tenant_is_listed_from_half_its_share_and_changes_in_steps() {
 }
 
 #[test]
+fn pod_limit_warning_starts_at_75_and_ends_below_70_percent() {
+    let mut writer = Deployment::new(1);
+    for (pool, used_percent, expected) in [
+        ("metadata", 100, (false, false)),
+        ("attachments", 74, (false, false)),
+        ("attachments", 75, (true, true)),
+        ("connections", 70, (true, false)),
+        ("connections", 69, (false, false)),
+        ("reads", 90, (true, true)),
+    ] {
+        writer.info(0).tenant_shares = vec![pb::TenantShare {
+            tenant: "shop".to_owned(),
+            pool: pool.to_owned(),
+            used: 1,
+            used_percent,
+        }];
+        let has_event = writer.reconcile().contains(&"ShareFilling!".to_owned());
+        let is_set = find(&writer.status().conditions, "NearPodLimit").is_some();
+        assert_eq!((is_set, has_event), expected, "{pool} at {used_percent}%");
+    }
+    writer.crash(0, 1);
+    assert!(message(&writer.status(), "NearPodLimit").starts_with("Namespace shop "));
+}
+
+#[test]
 fn stall_has_advice_and_leaves_a_serving_writer_ready() {
     let foreign = ForeignChild {
         child: "Service billing-writer".to_owned(),
