@@ -6,7 +6,7 @@
 //! tonic calls [`Schema::check`] itself. A list without a bound does not compile, and neither does a
 //! recursive message.
 //!
-//! The bounds are twice the [limits](crate::limits) of the API, or more. A request that is just over
+//! The bounds are twice the [limits] of the API, or more. A request that is just over
 //! a limit thus reaches its handler, which gives advice and keeps the session open.
 
 use std::any::Any;
