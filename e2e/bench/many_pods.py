@@ -30,8 +30,8 @@ BROADCASTS = 2
 # Pods start in this many waves, so a rollout has a surge of 25%.
 WAVES = 4
 APPEND_PERIOD_SECONDS, SETTLE_SECONDS, IDLE_SECONDS = 20, 5, 10
-# A step fails if it takes longer.
-STEP_SECONDS = 60
+# A step fails if it makes no progress for this long.
+STALL_SECONDS = 60
 POLL_SECONDS, PROGRESS_SECONDS = 0.1, 5
 # These refusals only send a client to another replica.
 REDIRECTS = re.compile("NOT_LEADER|UNAVAILABLE")
@@ -75,7 +75,7 @@ class Replica(Program):
         self.start()
 
     def scrape(self):
-        with urllib.request.urlopen(f"http://{self.ops}/metrics", timeout=STEP_SECONDS) as response:
+        with urllib.request.urlopen(f"http://{self.ops}/metrics", timeout=STALL_SECONDS) as response:
             lines = re.findall(r"(?m)^pyramid_writer_(.+) (\S+)$", response.read().decode())
         self.series = {name: float(value) for name, value in lines}
 
@@ -173,7 +173,7 @@ class ManyPods(System):
 
     def leader(self):
         """Reads the metrics of all replicas, and returns the leader."""
-        deadline = time.monotonic() + STEP_SECONDS
+        deadline = time.monotonic() + STALL_SECONDS
         while time.monotonic() < deadline:
             for replica in self.working_replicas():
                 replica.scrape()
@@ -199,7 +199,8 @@ class ManyPods(System):
     def wait(self, step, *names):
         """Waits until these counts of the nodes are complete."""
         wanted = {"broadcasts": self.running * BROADCASTS, "shards": len(self.services) * SHARDS, "appenders": self.running}
-        start = logged = time.monotonic()
+        progressed = logged = time.monotonic()
+        best = 0
         while True:
             counts = {name: sum(node.count(name) for node in self.nodes) for name in names}
             progress = f"{step}: " + ", ".join(f"{counts[name]:,} of {wanted[name]:,} {name}" for name in names)
@@ -208,8 +209,10 @@ class ManyPods(System):
             for it in (*self.nodes, *self.working_replicas()):
                 if it.process.poll() is not None:
                     raise RuntimeError(f"{progress}, when a {type(it).__name__.lower()} exited with {it.process.returncode}")
-            if time.monotonic() - start > STEP_SECONDS:
-                raise RuntimeError(f"{progress} after {STEP_SECONDS} s")
+            if sum(counts.values()) > best:
+                best, progressed = sum(counts.values()), time.monotonic()
+            if time.monotonic() - progressed > STALL_SECONDS:
+                raise RuntimeError(f"{progress}, and no progress for {STALL_SECONDS} s")
             if time.monotonic() - logged > PROGRESS_SECONDS:
                 logged = time.monotonic()
                 self.log(progress)
@@ -258,7 +261,7 @@ class ManyPods(System):
     def restart_failed_replica(self):
         self.failed_replica.restart()
         self.failed_replica = None
-        deadline = time.monotonic() + STEP_SECONDS
+        deadline = time.monotonic() + STALL_SECONDS
         committed = max(self.matched_indexes())
         while min(self.matched_indexes()) < committed:
             if time.monotonic() > deadline:

@@ -451,8 +451,8 @@ fn start_call(
     writer: &ReplicaHandle,
     requests: RequestStream,
 ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + use<> {
-    let mut calls = writer.append_client();
-    async move { calls.append(requests).await }
+    let writer = writer.clone();
+    async move { writer.append_client().await?.append(requests).await }
         .map_ok(tonic::Response::into_inner)
         .try_flatten_stream()
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::{self, Connect};
@@ -217,13 +218,31 @@ impl ReplicaHandle {
     }
 
     /// Returns the gRPC client for appends, which have a connection of their own.
-    pub(crate) fn append_client(&self) -> WriterClient<Channel> {
-        self.replica.append_client.clone()
+    pub(crate) async fn append_client(&self) -> Result<WriterClient<Channel>, Refusal> {
+        self.check_redirect().await?;
+        Ok(self.replica.append_client.clone())
     }
 
     /// Returns the gRPC client for reads, which have a connection of their own.
-    pub(crate) fn read_client(&self) -> WriterClient<Channel> {
-        self.replica.read_client.clone()
+    pub(crate) async fn read_client(&self) -> Result<WriterClient<Channel>, Refusal> {
+        self.check_redirect().await?;
+        Ok(self.replica.read_client.clone())
+    }
+
+    /// Fails with `NOT_LEADER` instead of connecting to a follower of a crowded Writer. TLS handshakes
+    /// are most of the cost of its failover.
+    async fn check_redirect(&self) -> Result<(), Refusal> {
+        let replicas = &self.client.shared.replicas;
+        let Some(leader) = Box::pin(replicas.find_redirect(&self.replica)).await else {
+            return Ok(());
+        };
+        let message = format!("this replica is not the leader; retry at {leader}");
+        Err(Refusal::new(Reason::NotLeader, message).with_detail(Detail::LeaderAddress(leader)))
+    }
+
+    /// Reports that an open call has received a response, so the next health check can be skipped.
+    pub fn report_response(&self) {
+        self.replica.record_response();
     }
 
     /// Returns the replica's `host:port`.

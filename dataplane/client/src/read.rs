@@ -317,8 +317,8 @@ impl ReadDriver {
             chunk_failed: std::mem::take(&mut self.chunk_failed),
             ..self.progress.request()
         };
-        let mut calls = writer.read_client();
         let opening = async {
+            let mut calls = writer.read_client().await?;
             let mut messages = calls.read(request).await?.into_inner();
             let first = next(&mut messages).await?;
             Ok::<_, tonic::Status>((first, messages))

@@ -1,6 +1,6 @@
 //! Tracks the replicas of a Writer, selects the one to call, and detects when it hangs.
 //!
-//! Calls to a paused or unreachable replica stay open until the keep-alive fails after 10 s. While
+//! Calls to a paused or unreachable replica stay open until the keep-alive fails after 22 s. While
 //! calls are open, a monitor therefore checks the health of their replica. If it does not respond,
 //! the monitor queries the other replicas for the leader. A failed health check alone never cancels
 //! a call, because the leader may only be slow, and the outcome of its appends would become
@@ -13,6 +13,7 @@
 //!
 //! Thousands of clients do all this at once. The intervals therefore have jitter, and are multiples
 //! of the check interval, which a replica raises from 1 s to 5 s with the number of its connections.
+//! The longest interval applies to all replicas, because a follower is about to get the leader's load.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,8 +43,14 @@ const MEMBERS_INTERVALS: u32 = 5;
 /// The timeout of a probe. It exceeds those of the TCP and TLS handshakes, because a channel
 /// suspends a handshake for which no call waits, and fails its next call with it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a health check, after which the client queries the other replicas.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest timeout of a health check, after which the client queries the other replicas.
+const HEALTH_CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The idle time after which a connection is pinged. A Pod has five connections, and the monitor
+/// detects a failover, so the pings only replace a connection that is lost by itself.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
+/// The pauses between the queries for a new leader, at a check interval of 1 s.
+const SEARCH_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 /// The client fails over from an unresponsive replica to a leaderless one if no replica has
 /// reported it as the leader for this many check intervals. The leaderless replica serves history
 /// and reports which replicas are unreachable.
@@ -69,6 +76,8 @@ pub(crate) struct Replica {
     /// Cancels the open calls to this replica. Each call holds a receiver.
     cancel_calls: watch::Sender<()>,
     probe: Mutex<ProbeResult>,
+    /// When an open call last received a response, which saves a health check.
+    responded_at: Mutex<Option<Instant>>,
 }
 
 /// What the `GetMembers` calls to an address have shown.
@@ -90,7 +99,8 @@ impl Replica {
                 Arc::clone(&transport.connect),
                 Arc::clone(&transport.entropy),
             );
-            let client = WriterClient::new(net::channel(Arc::new(redial), address).ok()?)
+            let channel = net::channel_with_pings(Arc::new(redial), address, PING_INTERVAL);
+            let client = WriterClient::new(channel.ok()?)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
             Some(client)
@@ -102,6 +112,7 @@ impl Replica {
             read_client: client()?,
             cancel_calls: watch::Sender::new(()),
             probe: Mutex::default(),
+            responded_at: Mutex::default(),
         }))
     }
 
@@ -111,14 +122,8 @@ impl Replica {
             && (address == self.address || address == self.probe.lock().advertised_address)
     }
 
-    /// Returns the interval between health checks while the replica has open calls.
-    fn check_interval(&self) -> Duration {
-        let asked_ms = self.probe.lock().check_interval_ms;
-        Duration::from_millis(
-            asked_ms
-                .clamp(CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX)
-                .into(),
-        )
+    pub(crate) fn record_response(&self) {
+        *self.responded_at.lock() = Some(Instant::now());
     }
 
     /// Fetches the members, and records whether the replica has responded within `time_limit`.
@@ -195,11 +200,14 @@ struct RoutingTable {
     current: Arc<Replica>,
     /// A counter that increases whenever `current` is set.
     generation: u64,
+    /// Whether `current` is only the next in turn after a failure, and not known to lead.
+    is_guess: bool,
 }
 
 impl RoutingTable {
     fn select(&mut self, replica: Arc<Replica>) {
         self.current = replica;
+        self.is_guess = false;
         self.generation += 1;
     }
 
@@ -283,6 +291,7 @@ impl ReplicaSet {
             members: Vec::new(),
             current,
             generation: 0,
+            is_guess: false,
         };
         Ok(Self {
             transport,
@@ -355,9 +364,31 @@ impl ReplicaSet {
         }
         let address = leader_address(refusal).filter(|address| !address.is_empty());
         let leader = address.and_then(|address| routing.find_or_insert(&self.transport, address));
+        let is_guess = leader.is_none();
         let replica = leader.unwrap_or_else(|| routing.next());
         routing.select(replica);
+        routing.is_guess = is_guess;
         self.members_outdated.notify_one();
+    }
+
+    /// Returns the leader's address if a crowded `replica` was only a guess, and names another one.
+    /// It asks on the connection that is already open, and waits a moment for an election to end.
+    pub(crate) async fn find_redirect(&self, replica: &Replica) -> Option<String> {
+        if !self.routing.lock().is_guess || self.check_interval_ms() == CHECK_INTERVAL_MS_MIN {
+            return None;
+        }
+        let started = Instant::now();
+        let mut backoff = SEARCH_BACKOFF;
+        while started.elapsed() < LEADER_SEARCH_TIMEOUT {
+            let leader = replica.query_leader().await?;
+            if !leader.is_empty() {
+                return Some(leader).filter(|it| !replica.has_address(it));
+            }
+            sleep(self.search_delay(&mut backoff)).await;
+        }
+        // Without a majority, this replica is as good as any for reads of history.
+        self.routing.lock().is_guess = false;
+        None
     }
 
     /// Queries all replicas at once, and returns the first leader that one of them names.
@@ -384,9 +415,33 @@ impl ReplicaSet {
         abandoned
     }
 
-    /// Waits for between half and all of `count` check intervals of the current replica.
+    fn check_interval_ms(&self) -> u32 {
+        let routing = self.routing.lock();
+        let replicas = routing.replicas.iter();
+        replicas
+            .map(|it| it.probe.lock().check_interval_ms)
+            .fold(CHECK_INTERVAL_MS_MIN, u32::max)
+            .min(CHECK_INTERVAL_MS_MAX)
+    }
+
+    /// Returns the interval between the health checks of a replica with open calls.
+    fn check_interval(&self) -> Duration {
+        Duration::from_millis(self.check_interval_ms().into())
+    }
+
+    fn health_check_timeout(&self) -> Duration {
+        (self.check_interval() / 2).max(HEALTH_CHECK_TIMEOUT_MIN)
+    }
+
+    /// Returns the next pause of a [`SEARCH_BACKOFF`], stretched to the check interval.
+    fn search_delay(&self, backoff: &mut Backoff) -> Duration {
+        let delay = backoff.next_jittered(&*self.transport.entropy);
+        delay * self.check_interval_ms() / CHECK_INTERVAL_MS_MIN
+    }
+
+    /// Waits for between half and all of `count` check intervals.
     async fn sleep_intervals(&self, count: u32) {
-        let longest = self.current().0.check_interval() * count;
+        let longest = self.check_interval() * count;
         sleep(Backoff::new(longest, longest).next_jittered(&*self.transport.entropy)).await;
     }
 
@@ -408,7 +463,7 @@ impl ReplicaSet {
     /// also probes the followers, so that their addresses are known if DNS is down in a failover.
     async fn refresh_members(&self) {
         let (current, _) = self.current();
-        let response = current.fetch_members(HEALTH_CHECK_TIMEOUT).await;
+        let response = current.fetch_members(self.health_check_timeout()).await;
         let mut has_leader = response.is_some_and(|it| self.learn(&current, &it));
         let mut others = Vec::new();
         {
@@ -448,6 +503,9 @@ impl ReplicaSet {
             self.members_outdated.notify_one();
         }
         if response.leader {
+            if routing.current.address == replica.address {
+                routing.is_guess = false;
+            }
             routing.set_members(&self.transport, replica, &response.addresses);
         } else {
             for address in &response.addresses {
@@ -482,11 +540,19 @@ impl ReplicaSet {
 
     /// Waits until the replica responds, or until its calls can fail over to another replica.
     async fn check(&self, replica: &Arc<Replica>, known: &[Arc<Replica>]) {
+        let responded_at = *replica.responded_at.lock();
+        // At the shortest interval, checks are cheap, and skipping one would only delay a failover.
+        let recent = self
+            .check_interval()
+            .saturating_sub(self.health_check_timeout());
+        if responded_at.is_some_and(|at| at.elapsed() < recent) {
+            return;
+        }
         let address = tokio::select! {
             biased;
             // A responsive replica closes its own calls if it is not the leader.
             _ = replica.query_leader() => return,
-            address = find_successor(replica, known, &*self.transport.entropy) => address,
+            address = self.find_successor(replica, known) => address,
         };
         let mut routing = self.routing.lock();
         if Arc::ptr_eq(&routing.current, replica)
@@ -495,6 +561,33 @@ impl ReplicaSet {
             routing.select(successor);
         }
         replica.cancel_calls.send_replace(());
+    }
+
+    /// Queries the other replicas until a response justifies a failover from `silent`, and returns the
+    /// new address. The queries run concurrently, because any of those replicas may hang too. They back
+    /// off, because all clients of a leader that is only slow send them.
+    async fn find_successor(&self, silent: &Replica, known: &[Arc<Replica>]) -> String {
+        sleep(self.health_check_timeout()).await;
+        let mut backoff = SEARCH_BACKOFF;
+        let mut asking = stream::FuturesUnordered::new();
+        for other in known.iter().filter(|other| other.address != silent.address) {
+            asking.push(query_leader_after(Duration::ZERO, other));
+        }
+        let mut confirmed_at = Instant::now();
+        while let Some((other, leader)) = asking.next().await {
+            match leader {
+                Some(leader) if silent.has_address(&leader) => confirmed_at = Instant::now(),
+                Some(leader) if !leader.is_empty() => return leader,
+                Some(_)
+                    if confirmed_at.elapsed() >= self.check_interval() * LEADERLESS_INTERVALS =>
+                {
+                    return other.address.clone();
+                }
+                Some(_) | None => {}
+            }
+            asking.push(query_leader_after(self.search_delay(&mut backoff), other));
+        }
+        std::future::pending().await
     }
 }
 
@@ -509,32 +602,6 @@ fn resolve_replicas(
         }
     }
     Ok(replicas)
-}
-
-/// Queries the other replicas until a response justifies a failover from `silent`, and returns the
-/// new address. The queries run concurrently, because any of those replicas may hang too. They back
-/// off, because all clients of a leader that is only slow send them.
-async fn find_successor(silent: &Replica, known: &[Arc<Replica>], entropy: &dyn Entropy) -> String {
-    sleep(HEALTH_CHECK_TIMEOUT).await;
-    let interval = silent.check_interval();
-    let mut backoff = Backoff::new(interval / 10, interval / 2);
-    let mut asking = stream::FuturesUnordered::new();
-    for other in known.iter().filter(|other| other.address != silent.address) {
-        asking.push(query_leader_after(Duration::ZERO, other));
-    }
-    let mut confirmed_at = Instant::now();
-    while let Some((other, leader)) = asking.next().await {
-        match leader {
-            Some(leader) if silent.has_address(&leader) => confirmed_at = Instant::now(),
-            Some(leader) if !leader.is_empty() => return leader,
-            Some(_) if confirmed_at.elapsed() >= interval * LEADERLESS_INTERVALS => {
-                return other.address.clone();
-            }
-            Some(_) | None => {}
-        }
-        asking.push(query_leader_after(backoff.next_jittered(entropy), other));
-    }
-    std::future::pending().await
 }
 
 async fn query_leader_after(delay: Duration, replica: &Replica) -> (&Replica, Option<String>) {

@@ -62,7 +62,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The idle time after which a keep-alive ping is sent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The same for a port with thousands of clients. Its pings only free what a lost client holds.
-pub const CLIENT_PING_INTERVAL: Duration = Duration::from_secs(15);
+pub const CLIENT_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// The time to wait for a ping response, so a dead peer is detected after 10 s in total. Most of
 /// that time is allowed for the response, because an overloaded or briefly paused peer is not dead.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -599,10 +599,23 @@ pub fn channel(
     connect: Arc<dyn Connect>,
     address: &str,
 ) -> Result<Channel, tonic::transport::Error> {
+    channel_with_pings(connect, address, KEEP_ALIVE_INTERVAL)
+}
+
+/// Works like [`channel`], but sends a keep-alive ping after this much idle time.
+///
+/// # Errors
+///
+/// Fails if the address is not a valid `host:port`.
+pub fn channel_with_pings(
+    connect: Arc<dyn Connect>,
+    address: &str,
+    interval: Duration,
+) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .http2_keep_alive_interval(interval)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .connect_timeout(CONNECT_TIMEOUT);

@@ -107,7 +107,7 @@ impl<K: Clone + Ord> Ledger<K> {
     }
 
     /// Returns the keys that have an amount, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (&K, usize)> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&K, usize)> {
         self.amounts.iter().map(|(key, amount)| (key, *amount))
     }
 

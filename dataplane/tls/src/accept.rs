@@ -2,8 +2,10 @@
 
 mod queue;
 
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -14,6 +16,7 @@ use pyramid_runtime::text::error_chain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -126,6 +129,7 @@ impl<A: Accept> Accept for TlsAccept<A> {
             evict_at,
             next,
         } = &mut *state;
+        let mut drained = 0;
         loop {
             // The handshake above the limit evicts another, which takes a moment to finish.
             while handshakes.len() < HANDSHAKES_MAX + usize::from(Instant::now() >= *evict_at)
@@ -144,30 +148,53 @@ impl<A: Accept> Accept for TlsAccept<A> {
                 let inner = Arc::clone(&self.inner);
                 Box::pin(async move { inner.accept().await })
             });
-            tokio::select! {
-                biased;
-                Some(done) = handshakes.join_next() => {
-                    *evict_at = Instant::now() + EVICTION_DELAY;
-                    match done {
-                        Ok(Some(accepted)) => return Ok(accepted),
-                        Ok(None) => {}
-                        Err(stopped) => {
-                            if let Ok(panic) = stopped.try_into_panic() {
-                                std::panic::resume_unwind(panic);
+            // The kernel's backlog is in order of arrival, so a flood would delay all addresses there.
+            let mut arrived = None;
+            if drained < QUEUED_MAX {
+                arrived = poll_now(&mut *waiting).await;
+            }
+            if arrived.is_some() {
+                drained += 1;
+            } else {
+                drained = 0;
+                tokio::select! {
+                    biased;
+                    Some(done) = handshakes.join_next() => {
+                        *evict_at = Instant::now() + EVICTION_DELAY;
+                        match done {
+                            Ok(Some(accepted)) => return Ok(accepted),
+                            Ok(None) => {}
+                            Err(stopped) => {
+                                if let Ok(panic) = stopped.try_into_panic() {
+                                    std::panic::resume_unwind(panic);
+                                }
                             }
                         }
                     }
+                    accepted = waiting => arrived = Some(accepted),
+                    () = sleep_until(*evict_at), if needs_eviction => {}
                 }
-                accepted = waiting => {
-                    *next = None;
-                    let accepted = accepted?;
-                    if queue.push(accepted.peer().source(), (Instant::now(), accepted)).is_some() {
-                        self.tls.count_refusal(RefusalReason::Overloaded);
-                    }
+            }
+            if let Some(accepted) = arrived {
+                *next = None;
+                let accepted = accepted?;
+                if queue
+                    .push(accepted.peer().source(), (Instant::now(), accepted))
+                    .is_some()
+                {
+                    self.tls.count_refusal(RefusalReason::Overloaded);
                 }
-                () = sleep_until(*evict_at), if needs_eviction => {}
             }
         }
+    }
+}
+
+/// Polls a future once, even if the task has used up its budget.
+async fn poll_now<T>(future: impl Future<Output = T>) -> Option<T> {
+    let mut future = pin!(unconstrained(future));
+    match poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
     }
 }
 

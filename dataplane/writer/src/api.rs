@@ -6,6 +6,7 @@ mod attach;
 mod condition;
 mod connections;
 mod cursors;
+mod frames;
 mod limits;
 pub mod ports;
 mod precheck;

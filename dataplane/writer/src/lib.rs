@@ -24,7 +24,7 @@
 //! # The path of an append
 //!
 //! - `api::append` reads the request from its session, validates it once, and reserves its bytes
-//!   from [`log::admission`].
+//!   from [`log::admission`]. Its documentation lists every place where an append waits.
 //! - [`log::appender`] lets it wait for its turn, and packs it with other appends into one
 //!   [entry](pyramid_state::entry).
 //! - [`log::raft`] orders the entry, and [`pyramid_wal`] makes it durable.

@@ -1,5 +1,6 @@
 //! [`Member`], a running replica as the services see it.
 
+pub(crate) mod allowance;
 pub mod attachments;
 pub(crate) mod eviction;
 pub(crate) mod lag;
@@ -29,8 +30,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use self::allowance::Allowances;
 use self::attachments::Attachments;
 use self::eviction::Eviction;
+use self::permissions::Caller;
 use self::refusals::control_refusal;
 use self::stream_ids::StreamIds;
 use crate::log::admission::Admission;
@@ -41,7 +44,6 @@ use crate::metrics::Metrics;
 use crate::objects::context::handle::ShipperHandle;
 use crate::objects::store::ChunkStore;
 use crate::pool::{Pool, Share, ShareExhausted};
-use crate::turns::Turns;
 
 /// The number of tenants per pool that are reported.
 pub(crate) const REPORTED_TENANTS_MAX: usize = 10;
@@ -126,14 +128,8 @@ pub struct Member {
     pub(crate) stream_ids: StreamIds,
     /// Paces the eviction of idle producers.
     pub(crate) eviction: Eviction,
-    /// The turns for validating appends.
-    pub(crate) append_turns: Turns,
-    /// The turns for decrypting, decompressing and cutting batches for readers.
-    pub(crate) read_turns: Turns,
-    /// The turns for building responses that are large or need the disk.
-    pub(crate) bulk_turns: Turns,
-    /// The turns for the short steps of reads, watches and lists.
-    pub(crate) step_turns: Turns,
+    /// What each caller may use of the CPU and the log.
+    pub(crate) allowances: Allowances,
     /// The token that is cancelled on shutdown, which closes streaming calls.
     pub shutdown: CancellationToken,
 }
@@ -151,10 +147,10 @@ impl Member {
     /// Works like [`Member::command`] for a client. It waits while its tenant has too many commands.
     pub(crate) async fn command_of(
         &self,
-        tenant: &Tenant,
+        caller: &Caller,
         command: Command,
     ) -> Result<ControlOutcome, Refusal> {
-        let slot = self.admission.command_slot(tenant).await;
+        let slot = self.allowances.of(caller).command_slot().await;
         accepted(self.outcome_in_slot(command, slot).await?)
     }
 

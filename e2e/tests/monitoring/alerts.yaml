@@ -132,6 +132,16 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_writer_unauthentic_owner_files{namespace="a",pod="good"}', values: 0x20}
+      - {series: 'pyramid_writer_unauthentic_owner_files{namespace="a",pod="bad"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidUnknownSuccessor, eval_time: 1m}
+      - alertname: PyramidUnknownSuccessor
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: a, pod: bad}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_key_file_refused{namespace="a",pod="good"}', values: 0x20}
       - {series: 'pyramid_writer_key_file_refused{namespace="a",pod="bad"}', values: 1x20}
     alert_rule_test:

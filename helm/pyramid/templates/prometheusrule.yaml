@@ -75,6 +75,14 @@ spec:
           annotations:
             summary: A Writer replica serves nothing, because it is fenced or was removed.
             runbook_url: {{ $runbooks }}#pyramidreplicafenced
+        - alert: PyramidUnknownSuccessor
+          expr: pyramid_writer_unauthentic_owner_files > 0
+          for: 2m
+          labels:
+            severity: critical
+          annotations:
+            summary: A Writer still serves, although a recovery with other keys may have replaced it.
+            runbook_url: {{ $runbooks }}#pyramidunknownsuccessor
         - alert: PyramidWriterRefusesAppends
           # A full follower refuses no appends, and PyramidReplicaUnavailable reports it.
           expr: >-

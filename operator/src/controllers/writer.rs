@@ -4,6 +4,7 @@
 //! ([`plan`](mod@plan)) and executes it ([`act`]). When no step is left, it updates the [`status`].
 
 mod act;
+mod applied;
 mod approval;
 mod children;
 mod dry_run;
@@ -39,7 +40,8 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
-use self::act::{ActionExecutor, AppliedChildren};
+use self::act::ActionExecutor;
+use self::applied::AppliedChildren;
 use self::children::ParentWriter;
 use self::error::Error;
 use self::observe::{PassProgress, now};

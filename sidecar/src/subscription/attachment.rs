@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::Client;
+use pyramid_client::connection::ReplicaHandle;
 use pyramid_client::retry::Retry;
 use pyramid_protocol::assignment::REPORT_TEXT_BYTES_MAX;
 use pyramid_protocol::limits::NAME_BYTES_MAX;
@@ -67,7 +68,7 @@ impl AttachmentTask {
             let writer = self.client.writer();
             let end = tokio::select! {
                 biased;
-                end = self.attach(writer.grpc_client(), &mut retry, &mut filter, &stop) => end,
+                end = self.attach(&writer, &mut retry, &mut filter, &stop) => end,
                 refusal = writer.wait_until_unresponsive() => AttachOutcome::Refused(refusal),
             };
             let refusal = match end {
@@ -117,7 +118,7 @@ impl AttachmentTask {
     /// Runs one `Attach` call until it ends.
     async fn attach(
         &self,
-        mut calls: pb::writer_client::WriterClient<tonic::transport::Channel>,
+        writer: &ReplicaHandle,
         retry: &mut Retry,
         filter: &mut ReportFilter,
         stop: &CancellationToken,
@@ -134,7 +135,8 @@ impl AttachmentTask {
         requests.try_send(pb::AttachRequest { message }).ok();
         let mut changes = self.board.changes();
         let opening = async {
-            let mut messages = calls
+            let mut messages = writer
+                .grpc_client()
                 .attach(ReceiverStream::new(outgoing))
                 .await?
                 .into_inner();
@@ -176,6 +178,7 @@ impl AttachmentTask {
                         Ok(false) => {}
                         Err(refusal) => return AttachOutcome::Refused(refusal),
                     }
+                    writer.report_response();
                     // Report even if the streams are idle. The Writer renews leases based on the
                     // pusher's last message, and grants none to a standby that does not report.
                     if self.is_exclusive() {

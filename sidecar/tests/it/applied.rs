@@ -29,6 +29,7 @@ async fn start(shards: u32, leased: &[&str]) -> (FakeWriter, FakeApplication, Te
     writer.assign_shards("s", &["a"], shards);
     writer.lease("s", leased, 3_600_000);
     let pusher = TestPusher::start(&writer, &application).await;
+    // A pusher that stands by reports only on its first shards.
     let last = if shards == 1 {
         "a".to_owned()
     } else {

@@ -385,7 +385,16 @@ fn left_out_records_are_salvaged_without_their_cursors() {
         std::fs::write(path, bytes).unwrap();
     }
     dev.restart();
-    let verified = dev.run(["verify", "--output", "json"]).json().remove(0);
+    // Until these records are discarded, another recovery would ask which history to follow.
+    let verified = dev.run(["verify", "--output", "json"]);
+    assert_eq!(verified.code, Some(3), "{verified:?}");
+    let verified: serde_json::Value = serde_json::from_str(&verified.stdout).unwrap();
+    let findings = verified["findings"].as_array().unwrap();
+    let advice = "export them and run `pyramid discard 0`";
+    assert!(
+        matches!(&findings[..], [only] if only.to_string().contains(advice)),
+        "{findings:?}"
+    );
     let export = ["export", "orders", "--epoch", "0", "--from-offset", "1"];
     assert_eq!(
         verified["abandoned"][0]["streams"][0]["command"],

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use pyramid_client::Client;
 use pyramid_client::connection::Options;
 use pyramid_client::fake_network::FakeConnect;
 use pyramid_client::fake_writer::{FakeWriter, refusal};
 use pyramid_client::retry::Retry;
 use pyramid_client::watch::watch;
+use pyramid_client::{Client, Reader, read};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_runtime::net::{BoxIo, Connect};
 use tokio::time::{sleep, timeout};
@@ -97,6 +97,49 @@ async fn queries_about_a_slow_leader_back_off() {
     assert!((14..=31).contains(&checks), "{checks}");
     follower.change(|state| state.leader = None);
     timeout(SECOND / 2, abandoned).await.unwrap();
+}
+
+/// Returns a client that is connected to a crowded leader and to its follower.
+async fn crowded_writer() -> (Client, Arc<CountingConnect>, [FakeWriter; 2]) {
+    let leader = FakeWriter::with_streams(&["a"]).await;
+    leader.change(|state| state.check_interval_ms = 5_000);
+    let follower = FakeWriter::start().await;
+    follower.change(|state| state.leader = Some(leader.address.to_string()));
+    let (client, connect) = counted_client([leader.addresses(), follower.addresses()].concat());
+    drop(client.writer().wait_until_unresponsive());
+    sleep(SECOND).await;
+    (client, connect, [leader, follower])
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_does_not_connect_to_a_crowded_follower() {
+    let (client, connect, _replicas) = crowded_writer().await;
+    assert_eq!(connect.dials.load(Ordering::Relaxed), 2);
+    client
+        .writer()
+        .report_failure(&refusal(Reason::Unavailable));
+    let mut reader = Reader::new(
+        client,
+        read::Options::new(stream("a"), read::Start::LastRecords(1)),
+    );
+    let first = reader.next().await.unwrap().unwrap();
+    assert!(matches!(first, read::ReadEvent::Started { .. }));
+    assert_eq!(connect.dials.load(Ordering::Relaxed), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn responses_of_a_crowded_leader_replace_its_checks() {
+    let (client, _, [leader, _follower]) = crowded_writer().await;
+    let before = leader.inspect(|state| state.leader_checks);
+    let writer = client.writer();
+    let _open = writer.wait_until_unresponsive();
+    for _ in 0..20 {
+        writer.report_response();
+        sleep(SECOND * 2).await;
+    }
+    assert_eq!(leader.inspect(|state| state.leader_checks), before);
+    sleep(SECOND * 6).await;
+    assert!(leader.inspect(|state| state.leader_checks) > before);
 }
 
 #[tokio::test(start_paused = true)]

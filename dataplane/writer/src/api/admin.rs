@@ -1,12 +1,12 @@
 //! The `Admin` service, which the operator or `pyramid dev` uses to manage one replica.
 
 mod info;
+mod list_config;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use prost::Message;
 use pyramid_protocol::limits::{IDENTITIES_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
@@ -16,17 +16,14 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::shard::is_subscription_name;
 use pyramid_protocol::{DrainToken, Grantee, StreamId, StreamName};
 use pyramid_runtime::text::truncate;
-use pyramid_state::live_index::LiveIndex;
-use pyramid_state::{
-    ControlOutcome, ControlRefusal, State, Stream, check_shards, check_skips_and_parking,
-};
+use pyramid_state::{ControlOutcome, ControlRefusal, check_shards, check_skips_and_parking};
 use pyramid_tls::Tls;
 use pyramid_wal::WalIdentity;
-use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
+use self::list_config::list_page;
 use crate::api::cursors;
 use crate::api::streams::{
     ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
@@ -915,114 +912,12 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     member.command(command).await.map(|_| ())
 }
 
-const KIND_STREAM: &str = "stream";
-const KIND_SUBSCRIPTION: &str = "subscription";
-
 /// Validates the reference to the Kubernetes object that declares a stream or subscription.
 fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
         Some(object) if !object.uid.is_empty() => Ok(object.into()),
         Some(_) | None => Err(bad_request("the object uid is required")),
     }
-}
-
-/// Returns one page of the configuration: streams by name, then subscriptions by name. Each object
-/// carries the hash of its declaration, which the operator uses to detect drift.
-///
-/// # Errors
-///
-/// Fails if `after` is not the token of a previous page.
-fn list_page(
-    state: &State,
-    live: &LiveIndex,
-    recovery_point_ms: Option<u64>,
-    after: &str,
-    limit: usize,
-) -> Result<pb::ListConfigResponse, Refusal> {
-    let start = match after.split_once('/') {
-        None if after.is_empty() => PageStart::Streams(None),
-        Some((KIND_STREAM, name)) => {
-            PageStart::Streams(Some(name.parse().map_err(|_| invalid_page_token(after))?))
-        }
-        Some((KIND_SUBSCRIPTION, name)) => PageStart::Subscriptions(name),
-        Some(_) | None => return Err(invalid_page_token(after)),
-    };
-    let (after_stream, after_subscription) = match &start {
-        PageStart::Streams(after) => (Some(after.as_ref()), ""),
-        PageStart::Subscriptions(after) => (None, *after),
-    };
-    let streams = after_stream
-        .into_iter()
-        .flat_map(|after| state.streams_by_name("", after));
-    let subscriptions = state.subscriptions(after_subscription);
-    let mut objects: Vec<_> = streams
-        .map(|found| configured_stream(stream_info(state, live, found, recovery_point_ms), found))
-        .chain(subscriptions.map(|found| configured_subscription(found)))
-        .take(limit + 1)
-        .collect();
-    let more = objects.len() > limit;
-    objects.truncate(limit);
-    let next = match objects.last() {
-        Some(last) if more => format!("{}/{}", last.kind, last.name),
-        Some(_) | None => String::new(),
-    };
-    Ok(pb::ListConfigResponse { objects, next })
-}
-
-/// The position at which a page starts.
-enum PageStart<'a> {
-    /// The page starts after this stream, or with the first stream.
-    Streams(Option<StreamName>),
-    /// The page starts after this subscription.
-    Subscriptions(&'a str),
-}
-
-fn invalid_page_token(after: &str) -> Refusal {
-    let after = truncate(after, QUOTED_BYTES_MAX);
-    bad_request(format!(
-        "invalid page token {after:?}; pass the `next` value of the previous page, or omit the \
-         token"
-    ))
-}
-
-fn configured_stream(info: pb::StreamInfo, stream: &Stream) -> pb::ConfiguredObject {
-    let declared = pb::PutStream {
-        object: None,
-        name: stream.name.to_string(),
-        settings: Some(stream.settings.into()),
-        permissions: Some((*stream.permissions).clone().into()),
-        expected: None,
-    };
-    pb::ConfiguredObject {
-        kind: KIND_STREAM.to_owned(),
-        name: stream.name.to_string(),
-        object: Some(stream.object.clone().into()),
-        content_sha256: sha256(&declared),
-        stream_id: stream.id.get(),
-        stream: Some(pb::StreamInfo {
-            settings: None,
-            ..info
-        }),
-    }
-}
-
-fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject {
-    let declared = stored::Subscription {
-        object: None,
-        ..found.clone()
-    };
-    pb::ConfiguredObject {
-        kind: KIND_SUBSCRIPTION.to_owned(),
-        name: found.name.clone(),
-        object: found.object.clone().map(Into::into),
-        content_sha256: sha256(&declared),
-        stream_id: 0,
-        stream: None,
-    }
-}
-
-fn sha256(declared: &impl Message) -> bytes::Bytes {
-    Sha256::digest(declared.encode_to_vec()).to_vec().into()
 }
 
 #[cfg(test)]

@@ -1,5 +1,16 @@
 //! The `Append` call: a [`Session`] checks each append, queues it for the log, and returns the
 //! responses in request order.
+//!
+//! # Where an append waits
+//!
+//! | place | until | so that |
+//! | --- | --- | --- |
+//! | the producer | the session's window has room ([`Session::can_read`]) | an overload slows producers down instead of failing them |
+//! | the session | an uncertain predecessor has its result ([`StreamState::must_wait`]) | a session has no gaps |
+//! | the [turns](crate::turns) | its [`Allowance`] has a free core | validation holds up no other tenant |
+//! | the [appender](crate::log::appender)'s scheduler | its rate and a filling log allow it, an entry has room, and none of its keys is in flight | the log is shared fairly, and conditions hold |
+//!
+//! Admission never waits: it grants a [`Permit`] or refuses.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -12,19 +23,18 @@ use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Position, Records, StreamId};
 use pyramid_state::entry::{Append, Expectation, Producer};
-use pyramid_state::{
-    AppendOutcome, AppendRefusal, State, Stream as StoredStream, Tenant, is_ended,
-};
+use pyramid_state::{AppendOutcome, AppendRefusal, State, Stream as StoredStream, is_ended};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::api::condition::parse_condition;
 use crate::api::cursors::{self, AppendCursor};
-use crate::api::limits::{MessageStream, RawRequest};
+use crate::api::limits::{DecodedRequest, MessageStream, RawRequest};
 use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
 use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
 use crate::log::appender::{AppendResult, AppenderFailure, Leadership, SessionStream};
+use crate::member::allowance::Allowance;
 use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
@@ -72,7 +82,7 @@ const REQUEST_WORK_BYTES: usize = 256;
 pub(super) struct Session {
     member: Arc<Member>,
     caller: Caller,
-    tenant: Tenant,
+    allowance: Arc<Allowance>,
     account: MemoryAccount,
     leadership: Leadership,
     /// Completes when the session must close. It is not polled once `is_closing` is set.
@@ -155,6 +165,8 @@ struct IncomingAppend {
     number: usize,
     arrived_at: Instant,
     request: pb::AppendRequest,
+    /// Whether the precheck has discarded all of the request but its stream.
+    is_replaced: bool,
     /// The memory reservation of the append while it is held back. Once the append is queued,
     /// admission accounts for it.
     memory: Option<MemoryReservation>,
@@ -194,8 +206,8 @@ impl Session {
         Self {
             interrupted: Box::pin(member.interrupted(&leadership)),
             leadership,
+            allowance: member.allowances.of(&caller),
             member,
-            tenant: caller.tenant(),
             caller,
             account,
             permission_check: PermissionCheck {
@@ -245,7 +257,7 @@ impl Session {
             if self.responses.is_empty() && !can_read {
                 return self.final_status.take().map(Err);
             }
-            let may_be_revoked = can_read && self.queued.is_empty() && !self.tenant.is_local();
+            let may_be_revoked = can_read && self.queued.is_empty() && self.caller != Caller::Local;
             tokio::select! {
                 biased;
                 result = oldest_result(&mut self.queued) => self.complete(result).await,
@@ -253,7 +265,11 @@ impl Session {
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
                 () = self.permission_check.due(), if may_be_revoked => self.close_if_unauthorized(),
                 read = self.requests.message(), if can_read => match read {
-                    Ok(Some((request, memory))) => self.receive(request, memory).await,
+                    Ok(Some(request)) => {
+                        if let Some(incoming) = self.receive(request) {
+                            self.hold_or_submit(incoming).await;
+                        }
+                    }
                     Ok(None) => self.is_closing = true,
                     Err(status) => self.close_on_read_error(status),
                 }
@@ -267,28 +283,31 @@ impl Session {
         !self.is_closing
             && self.responses.len() < SESSION_APPENDS_MAX
             && self.held_bytes < SESSION_HELD_BYTES_MAX
-            && charged_bytes < self.member.admission.window_bytes(&self.tenant)
+            && charged_bytes < self.allowance.window_bytes()
     }
 
-    async fn receive(&mut self, request: pb::AppendRequest, memory: Option<MemoryReservation>) {
+    /// Gives a request its place among the responses. Closes the session if it lacks the memory.
+    fn receive(&mut self, request: DecodedRequest<pb::AppendRequest>) -> Option<IncomingAppend> {
         let items = self.streams.len() + self.responses.len() - self.queued.len();
         if items >= PREPAID_ITEMS + self.item_memory.len() {
             match self.account.reserve(Pool::Calls, ITEM_BYTES) {
                 Ok(reserved) => self.item_memory.push(reserved),
-                Err(exhausted) => return self.close_on_read_error(Refusal::from(exhausted).into()),
+                Err(exhausted) => {
+                    self.close_on_read_error(Refusal::from(exhausted).into());
+                    return None;
+                }
             }
         }
-        self.in_flight_bytes += request.payload_len();
-        let mut incoming = IncomingAppend {
+        self.in_flight_bytes += request.message.payload_len();
+        let incoming = IncomingAppend {
             number: self.returned_count + self.responses.len(),
             arrived_at: Instant::now(),
-            request,
-            memory,
+            request: request.message,
+            is_replaced: request.is_replaced,
+            memory: request.memory,
         };
         self.responses.push_back(None);
-        if let Err(refusal) = self.submit(&mut incoming).await {
-            self.refuse(&incoming, refusal);
-        }
+        Some(incoming)
     }
 
     /// Frees what earlier requests have needed, once all of them are answered.
@@ -385,27 +404,24 @@ impl Session {
             self.member.metrics.refused(Call::Append, refusal);
         }
         self.set_response(number, bytes, result);
-        while let Some(mut held) = self
+        while let Some(held) = self
             .streams
             .get_mut(&stream)
             .and_then(StreamState::next_held)
         {
             self.held_bytes -= held.request.payload_len();
-            if let Err(refusal) = self.submit(&mut held).await {
-                self.refuse(&held, refusal);
-            }
+            self.hold_or_submit(held).await;
         }
     }
 
     /// Returns the refusal for a failure. The log may have been full only for this tenant.
     fn failure_refusal(&self, failure: AppenderFailure) -> Refusal {
-        let Self { member, tenant, .. } = self;
         if failure == AppenderFailure::LogFull
-            && let Err(exhausted) = member.admission.charge_wal(tenant, 0, member.usage())
+            && let Err(exhausted) = self.allowance.charge_wal(0, self.member.usage())
         {
             return exhausted.into();
         }
-        member.refusal(failure)
+        self.member.refusal(failure)
     }
 
     fn set_response(&mut self, number: usize, bytes: usize, result: Result<pb::Appended, Refusal>) {
@@ -415,17 +431,31 @@ impl Session {
         }
     }
 
-    /// Authorizes, admits and queues an append, or holds it back until earlier appends to its stream
-    /// complete. The request is unchanged on error.
-    async fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
+    /// Submits an append, or holds it back until earlier appends to its stream complete.
+    async fn hold_or_submit(&mut self, mut incoming: IncomingAppend) {
+        let bytes = incoming.request.payload_len();
         // Small appends add up, and a tenant can have thousands of sessions.
         if incoming.request.records_len() <= INLINE_BYTES_MAX {
-            self.inline_bytes += incoming.request.payload_len() + REQUEST_WORK_BYTES;
+            self.inline_bytes += bytes + REQUEST_WORK_BYTES;
             if self.inline_bytes > INLINE_BYTES_MAX {
                 self.inline_bytes = 0;
-                self.member.append_turns.pass(&self.tenant).await;
+                self.allowance.appends.pass().await;
             }
         }
+        if let Some(state) = self.streams.get_mut(&incoming.request.stream)
+            && state.must_wait(incoming.number, &incoming.request)
+        {
+            let track = || self.account.track(Pool::Calls, bytes);
+            incoming.memory.get_or_insert_with(track);
+            state.held.push_back(incoming);
+            self.held_bytes += bytes;
+        } else if let Err(refusal) = self.submit(&mut incoming).await {
+            self.refuse(&incoming, refusal);
+        }
+    }
+
+    /// Authorizes, admits and queues an append. The request is unchanged on error.
+    async fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
@@ -436,25 +466,13 @@ impl Session {
             number,
             arrived_at,
             ref mut request,
+            is_replaced,
             ref mut memory,
         } = *incoming;
         let stream = request.stream.as_str();
         let bytes = request.payload_len();
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
-            Some(state) if state.must_wait(number, request) => {
-                memory.get_or_insert_with(|| self.account.track(Pool::Calls, bytes));
-                let request = mem::take(request);
-                let memory = memory.take();
-                state.held.push_back(IncomingAppend {
-                    number,
-                    arrived_at,
-                    request,
-                    memory,
-                });
-                self.held_bytes += bytes;
-                return Ok(());
-            }
             Some(_) | None if self.broken_streams.contains(&self.hasher.hash_one(stream)) => {
                 return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
             }
@@ -467,6 +485,11 @@ impl Session {
             }
         };
         state.check(member, caller, version, request)?;
+        if is_replaced {
+            let text = "the append was discarded because it arrived before its stream or its \
+                        permission; send it again in a new session";
+            return Err(Refusal::new(Reason::Dropped, text));
+        }
         let stream_id = state.stream_id;
         let cursor = AppendCursor::parse(request, caller, &self.account)?;
         let expectation = parse_expectation(request, stream_id)?;
@@ -491,7 +514,7 @@ impl Session {
             };
             // A tiny frame can take milliseconds to validate, so its plain size is charged first.
             let plain_bytes = request.records_len() + append.plain_len();
-            let permit = admit(member, &self.tenant, plain_bytes)?;
+            let permit = admit(member, &self.allowance, plain_bytes)?;
             if !permit.exceeds_share {
                 *memory = None;
             } else if !request.compressed_records.is_empty() {
@@ -508,7 +531,7 @@ impl Session {
                 let caller = caller.clone();
                 let request = request.clone();
                 let job = move || enqueue(&member, &caller, &request, append, session, permit);
-                self.member.append_turns.run(&self.tenant, job).await?
+                self.allowance.appends.run(job).await?
             }
         };
         state.record_queued(is_conditional(request), request.producer, record_count);
@@ -674,12 +697,12 @@ fn too_many_streams() -> Refusal {
 }
 
 /// Reserves the bytes of an append, unless the log is full or the tenant has used up a share.
-fn admit(member: &Member, tenant: &Tenant, plain_bytes: usize) -> Result<Permit, Refusal> {
+fn admit(member: &Member, allowance: &Allowance, plain_bytes: usize) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    Ok(member.admission.admit(tenant, plain_bytes, usage)?)
+    Ok(allowance.admit(plain_bytes, usage)?)
 }
 
 /// Adds the records of `request` to an admitted append, and passes it to the appender. Returns its

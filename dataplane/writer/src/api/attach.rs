@@ -31,15 +31,15 @@ use crate::metrics::Call;
 /// The call is closed if the pusher sends nothing for this long. A pusher reports every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How often unchanged leases are resent. This is a third of their duration, so one message may be
-/// late.
-const RESEND_INTERVAL: Duration = Duration::from_secs(1);
-
 /// How long a pusher should wait before it retries an unknown subscription.
 const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 
 /// How long an assignment waits for its number of shards to be archived before the call is refused.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A message with at most this many streams or shards takes no turn, so that ordinary Pods do not
+/// queue behind their tenant's reads in a failover.
+const SMALL_MESSAGE_ENTRIES_MAX: usize = 128;
 
 struct AttachCall {
     member: Arc<Member>,
@@ -123,6 +123,8 @@ pub(super) fn responses(
 
 impl AttachCall {
     /// Returns the next message for the pusher, or `None` once it has disconnected.
+    ///
+    /// This method is not cancel safe: a trigger would be lost, so the call must end.
     async fn next(&mut self) -> Result<Option<attach_response::Message>, Refusal> {
         loop {
             let idle_at = self.last_message_at + IDLE_TIMEOUT;
@@ -141,9 +143,13 @@ impl AttachCall {
                 request = timeout_at(idle_at, self.requests.message()), if may_read => request,
             };
             match request {
-                Ok(Ok(Some((request, _memory)))) => {
+                Ok(Ok(Some(request))) => {
                     self.last_message_at = Instant::now();
-                    self.handle(request)?;
+                    let entries = request_entries(&request.message);
+                    self.handle(request.message)?;
+                    // The turn follows the work, so that no decoded request waits in memory.
+                    drop(request.memory);
+                    pass_turn_if_large(&self.member, &self.caller, entries).await;
                 }
                 // The pusher closed the call, so its leases can be released.
                 Ok(Ok(None)) => {
@@ -199,6 +205,21 @@ impl AttachCall {
             resend_at: None,
         });
         Ok(())
+    }
+}
+
+fn request_entries(request: &pb::AttachRequest) -> usize {
+    match &request.message {
+        Some(attach_request::Message::Hello(hello)) => hello.leases.len(),
+        Some(attach_request::Message::Report(report)) => report.streams.len(),
+        None => 0,
+    }
+}
+
+/// The turn is not held, because a client that takes no responses can stall the call at any await.
+async fn pass_turn_if_large(member: &Member, caller: &Caller, entries: usize) {
+    if entries > SMALL_MESSAGE_ENTRIES_MAX {
+        member.allowances.of(caller).steps.pass_for(entries).await;
     }
 }
 
@@ -265,6 +286,8 @@ impl AttachedPusher {
         caller: &Caller,
     ) -> Result<pb::Assignment, Refusal> {
         loop {
+            // The turn comes first, so that permissions and leases are current when they are sent.
+            pass_turn_if_large(member, caller, self.assignment_entries(member)).await;
             self.config_version = *self.configuration.borrow_and_update();
             let (declared, index, assignment) = member.view.read(|state, _| {
                 let found = find_subscription(state, caller, &self.declared.name)?;
@@ -282,15 +305,26 @@ impl AttachedPusher {
         }
     }
 
+    /// Estimates the number of entries in the pusher's next assignment.
+    fn assignment_entries(&self, member: &Member) -> usize {
+        let leases = self.guard.lease_count();
+        let name = &self.declared.name;
+        member.view.read(|state, _| match state.subscription(name) {
+            Some(declared) if is_exclusive(declared) => declared.streams.len().max(leases),
+            Some(declared) => declared.cursor_count(),
+            None => 0,
+        })
+    }
+
     /// Returns the shards that the pusher delivers, in order, as entries of [`pb::Leases`].
     fn own_shards(&mut self, member: &Member, caller: &Caller) -> Vec<pb::AssignedStream> {
         let declared = &*self.declared;
-        let LeaseStatus { held, is_polled } = if is_exclusive(declared) {
+        let LeaseStatus { held, poll_after } = if is_exclusive(declared) {
             self.guard.renew()
         } else {
             LeaseStatus::default()
         };
-        self.resend_at = is_polled.then(|| Instant::now() + RESEND_INTERVAL);
+        self.resend_at = poll_after.map(|it| Instant::now() + it);
         let final_reports = self.guard.final_reports();
         let mut shards: Vec<_> = member.view.read(|state, _| {
             let entry = |(name, shard): (&str, Shard)| {

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
+use crate::api::frames::FrameMeter;
 use crate::api::stalls::ConnectionWindow;
 use crate::memory::ClientMemory;
 use crate::metrics::{Call, Metrics, Port};
@@ -51,10 +52,11 @@ impl PortServer {
     /// Serves until the shutdown, and then until the open calls have finished.
     pub(super) async fn run(self, accept: Box<dyn Accept>) {
         let refused = FairLimit::new(REFUSED_CONNECTIONS_MAX);
+        let meter = FrameMeter::default();
         let count = AtomicU64::new(0);
         let serve = |accepted| {
             let age = lifetime(count.fetch_add(1, Ordering::Relaxed));
-            self.serve(accepted, age, &refused)
+            self.serve(accepted, age, &refused, &meter)
         };
         let incoming = net::incoming_unlimited(accept).boxed();
         net::serve_connections(incoming, &self.shutdown, Duration::MAX, serve)
@@ -64,9 +66,10 @@ impl PortServer {
 
     fn serve(
         &self,
-        accepted: AcceptedConnection,
+        mut accepted: AcceptedConnection,
         age: ConnectionAge,
         refused: &FairLimit,
+        meter: &FrameMeter,
     ) -> BoxFuture<'static, ()> {
         let peer = accepted.peer();
         let account = self.clients.account(peer);
@@ -87,6 +90,9 @@ impl PortServer {
         } else {
             age.max + age.grace
         };
+        if !is_exempt {
+            accepted = meter.wrap(accepted, account.clone());
+        }
         let retired = account.retired().clone();
         // The server ends with its connection.
         let open = retired.clone().drop_guard();

@@ -192,9 +192,8 @@ pub(super) async fn list(
 ) -> Result<pb::ListCursorsResponse, Refusal> {
     let name = parse_name(&request.stream)?;
     member.ensure_readable().await?;
-    let tenant = caller.tenant();
-    let turns = &member.step_turns;
-    let _turn = turns.take_for(&tenant, CURSORS_PER_PAGE_MAX).await;
+    let allowance = member.allowances.of(caller);
+    let _turn = allowance.steps.take_for(CURSORS_PER_PAGE_MAX).await;
     let stored = member.view.read(|state, _| {
         let stream = state
             .stream_by_name(&name)
@@ -235,7 +234,7 @@ pub(super) async fn change(
         change: Some(change.clone()),
     };
     let outcome = member
-        .command_of(&caller.tenant(), Command::ChangeCursors(command))
+        .command_of(caller, Command::ChangeCursors(command))
         .await?;
     let ControlOutcome::CursorsChanged { count } = outcome else {
         return Err(unexpected_outcome(&outcome));

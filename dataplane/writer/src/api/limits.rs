@@ -30,7 +30,7 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::{HeaderMap, Request, Response, request};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
@@ -44,6 +44,12 @@ const CALL_BYTES: usize = 8 << 10;
 
 /// The same for a session, which also has a [`SessionBody`].
 const SESSION_BYTES: usize = 10 << 10;
+
+/// The memory of a header besides its name and value, in a map that may be half empty.
+const HEADER_BYTES: usize = 192;
+
+/// The part of [`CALL_BYTES`] that is for headers.
+const PREPAID_HEADER_BYTES: usize = 3 << 10;
 
 /// A call reserves this much while it holds received bytes, which covers a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
@@ -120,7 +126,7 @@ where
         } else {
             CALL_BYTES
         };
-        let open = match account.open_call(pool, call_bytes) {
+        let open = match account.open_call(pool, call_bytes + excess_header_bytes(&parts)) {
             Ok(reservation) => reservation,
             Err(exhausted) => {
                 let status = Refusal::from(exhausted).into_status();
@@ -169,6 +175,22 @@ where
             Ok(Response::from_parts(parts, Body::new(responses)))
         })
     }
+}
+
+/// Returns the memory of a call's headers that [`CALL_BYTES`] does not cover. A client can repeat a
+/// header with a single byte.
+fn excess_header_bytes(parts: &request::Parts) -> usize {
+    let uri = &parts.uri;
+    let texts = [
+        Some(parts.method.as_str()),
+        uri.authority().map(AsRef::as_ref),
+        uri.query(),
+    ];
+    let headers = parts.headers.iter();
+    let bytes = headers
+        .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
+        .chain(texts.into_iter().flatten().map(str::len));
+    bytes.sum::<usize>().saturating_sub(PREPAID_HEADER_BYTES)
 }
 
 /// Turns responses into body frames, followed by the status trailers. Responses that are ready at
@@ -435,8 +457,8 @@ impl RequestReader {
                     PrecheckOutcome::Read => self.message_len += tail_len,
                     PrecheckOutcome::Replace(message) => {
                         self.discard_len = tail_len;
-                        self.message_len = message.len();
                         self.message = message;
+                        return self.finish().map(Some);
                     }
                 }
             }
@@ -459,6 +481,7 @@ impl RequestReader {
         self.message_len = PREFIX_LEN;
         Ok(RawRequest {
             bytes: take(&mut self.message).into(),
+            is_replaced: self.discard_len > 0,
             memory: self.message_memory.take(),
         })
     }
@@ -533,7 +556,16 @@ pub(crate) type EncodedResponses = MessageStream<Vec<u8>>;
 pub(crate) struct RawRequest {
     /// The message, including its prefix.
     pub(crate) bytes: Bytes,
+    /// Whether the message comes from [`PrecheckOutcome::Replace`].
+    is_replaced: bool,
     /// The reservation for the message and its decoded form, or `None` if both are small.
+    pub(crate) memory: Option<MemoryReservation>,
+}
+
+/// A [`RawRequest`] after decoding.
+pub(crate) struct DecodedRequest<T> {
+    pub(crate) message: T,
+    pub(crate) is_replaced: bool,
     pub(crate) memory: Option<MemoryReservation>,
 }
 
@@ -586,11 +618,15 @@ impl MessageStream<RawRequest> {
     /// No request is lost if the future is dropped.
     pub(crate) async fn message<T: Message + Default>(
         &mut self,
-    ) -> Result<Option<(T, Option<MemoryReservation>)>, Status> {
+    ) -> Result<Option<DecodedRequest<T>>, Status> {
         let Some(received) = self.next().await else {
             return Ok(None);
         };
-        let RawRequest { mut bytes, memory } = received?;
+        let RawRequest {
+            mut bytes,
+            is_replaced,
+            memory,
+        } = received?;
         bytes.advance(PREFIX_LEN);
         let message = T::decode(bytes).map_err(|error| {
             Refusal::new(
@@ -598,7 +634,11 @@ impl MessageStream<RawRequest> {
                 format!("the request cannot be decoded: {error}"),
             )
         })?;
-        Ok(Some((message, memory)))
+        Ok(Some(DecodedRequest {
+            message,
+            is_replaced,
+            memory,
+        }))
     }
 }
 
@@ -774,6 +814,7 @@ mod tests {
             }));
             for expected in [&large, &empty, &small] {
                 let request = requests.next().await.unwrap().ok().unwrap();
+                assert_eq!(request.is_replaced, *expected == empty, "{part_len}");
                 assert_eq!(request.bytes, expected, "{part_len}");
             }
         }
@@ -869,5 +910,15 @@ mod tests {
         drop(sent);
         drop(parts);
         assert_eq!(used_bytes(&memory), [0, 0]);
+    }
+
+    #[test]
+    fn headers_beyond_3_kib_are_charged() {
+        for (query, count, expected) in [("", 15, 0), ("q", 15, 1), ("", 115, 19_400)] {
+            let uri = format!("/?{}{query}", "q".repeat(159));
+            let request = (0..count).fold(Request::get(uri), |it, _| it.header("a", "b"));
+            let (parts, ()) = request.body(()).unwrap().into_parts();
+            assert_eq!(excess_header_bytes(&parts), expected);
+        }
     }
 }

@@ -17,7 +17,7 @@ use crate::member::{Member, refusals};
 const FIELD_1_TAG: u8 = 1 << 3 | 2;
 
 /// Reduces an append without permission to its stream. The session then refuses it in its turn, and
-/// stays open for other streams.
+/// stays open for other streams. If the permission exists by then, the refusal is retryable.
 pub(super) fn append(member: Arc<Member>, caller: Caller) -> Precheck {
     Box::new(move |head, _is_first| {
         let name = leading_name(head).ok_or_else(|| missing_name("its stream"))?;

@@ -38,7 +38,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StoredBatch, StreamId, StreamName, batch};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
-use pyramid_state::{State, Stream as StreamState, Tenant};
+use pyramid_state::{State, Stream as StreamState};
 use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition as ChunkStart};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -53,6 +53,7 @@ use self::start::start_offset;
 use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
 use crate::log::live;
+use crate::member::allowance::Allowance;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
@@ -187,7 +188,7 @@ impl IdleChunks {
 struct ReadSession {
     member: Arc<Member>,
     caller: Caller,
-    tenant: Tenant,
+    allowance: Arc<Allowance>,
     account: MemoryAccount,
     /// The period of leadership in which the read runs, or `None` for a stale read.
     leadership: Option<Leadership>,
@@ -310,8 +311,8 @@ async fn open_session(
     name: StreamName,
     leadership: Option<Leadership>,
 ) -> Result<(pb::ReadStart, ReadSession), Refusal> {
-    let tenant = caller.tenant();
-    drop(member.step_turns.take(&tenant).await);
+    let allowance = member.allowances.of(&caller);
+    drop(allowance.steps.take().await);
     let configuration = member.view.configuration();
     let subscriptions = member.view.subscriptions();
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
@@ -376,7 +377,7 @@ async fn open_session(
         subscriptions,
         leadership,
         caller,
-        tenant,
+        allowance,
         account,
         member,
     };
@@ -405,7 +406,7 @@ fn open_bytes(chunk: &ChunkRef) -> usize {
 
 fn open(
     member: &Member,
-    tenant: &Tenant,
+    allowance: &Allowance,
     account: &MemoryAccount,
     stream: &StreamState,
     chunk: ChunkRef,
@@ -414,7 +415,7 @@ fn open(
     let reservation = account.reserve(Pool::Reads, open_bytes(&chunk))?;
     let reader = member
         .chunks
-        .read(stream, chunk.clone(), start, member.read_turns.of(tenant))
+        .read(stream, chunk.clone(), start, allowance.reads.semaphore())
         .map_err(|error| {
             tracing::error!(
                 stream = %stream.id,
@@ -550,7 +551,7 @@ impl ReadSession {
                         _ = self.subscriptions.changed() => {}
                     }
                     // One append may wake thousands of readers.
-                    drop(self.member.step_turns.take(&self.tenant).await);
+                    drop(self.allowance.steps.take().await);
                 }
             }
         }
@@ -589,7 +590,7 @@ impl ReadSession {
             self.ahead.clear();
             open(
                 &self.member,
-                &self.tenant,
+                &self.allowance,
                 &self.account,
                 stream,
                 chunk,
@@ -623,7 +624,7 @@ impl ReadSession {
             // A failure is reported if it recurs when the read reaches the chunk.
             let Ok(opened) = open(
                 &self.member,
-                &self.tenant,
+                &self.allowance,
                 &self.account,
                 stream,
                 next.clone(),
@@ -726,7 +727,7 @@ impl ReadSession {
                 next_batch_bytes: 0,
             }));
         }
-        drop(self.member.step_turns.take(&self.tenant).await);
+        drop(self.allowance.steps.take().await);
         let location = self
             .member
             .chunks
@@ -855,13 +856,13 @@ impl ReadSession {
 
     async fn send_live(&mut self, end: Offset) -> Result<Option<Item>, Refusal> {
         // The turn comes first, so that waiting reads hold no records.
-        let _turn = self.member.bulk_turns.take(&self.tenant).await;
+        let _turn = self.allowance.bulk.take().await;
         let batches = self.read_live(end).await?;
         self.send_bulk(ReadSource::Wal, batches).await
     }
 
     async fn send_shipped(&mut self, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
-        let _turn = self.member.bulk_turns.take(&self.tenant).await;
+        let _turn = self.allowance.bulk.take().await;
         let batches = batches.into_iter().map(Into::into).collect();
         self.send_bulk(ReadSource::ObjectStore, batches).await
     }
@@ -875,7 +876,7 @@ impl ReadSession {
         let form = self.form();
         if form.is_expensive(&batches) {
             let convert = move || form.convert_all(batches);
-            let converting = self.member.read_turns.run(&self.tenant, convert);
+            let converting = self.allowance.reads.run(convert);
             batches = converting.await;
         }
         // The permission may have been revoked while the read waited.

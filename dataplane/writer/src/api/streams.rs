@@ -159,12 +159,12 @@ pub(super) async fn list(
     };
     let mut streams = Vec::new();
     let recovery_point_ms = member.shipper.recovery_point_ms().await;
-    let tenant = caller.tenant();
+    let allowance = member.allowances.of(caller);
     // Only a few calls hold a partial page, whose memory is not charged.
-    let _page = member.bulk_turns.take(&tenant).await;
+    let _page = allowance.bulk.take().await;
     loop {
         // The last slice is followed by encoding a whole page.
-        let _turn = member.step_turns.take_for(&tenant, LIST_LEN_MAX).await;
+        let _turn = allowance.steps.take_for(LIST_LEN_MAX).await;
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
             let mut scanned = 0;
@@ -217,7 +217,7 @@ pub(super) async fn init_producer(
                 member.entropy.u64(),
             ),
         });
-        match member.command_of(&caller.tenant(), command).await {
+        match member.command_of(caller, command).await {
             Ok(ControlOutcome::ProducerReady(ready)) => {
                 return Ok(pb::InitProducerResponse {
                     id: ready.id,
@@ -248,11 +248,8 @@ pub(super) async fn remove_producers(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, None)?;
-    let tenant = caller.tenant();
-    let turn = member
-        .step_turns
-        .take_for(&tenant, stream.producers.len())
-        .await;
+    let allowance = member.allowances.of(caller);
+    let turn = allowance.steps.take_for(stream.producers.len()).await;
     let producers = select_producers(&stream, request)?;
     drop(turn);
     if producers.is_empty() {
@@ -263,7 +260,7 @@ pub(super) async fn remove_producers(
         only_idle: false,
     };
     let outcome = member
-        .command_of(&tenant, Command::RemoveProducers(command))
+        .command_of(caller, Command::RemoveProducers(command))
         .await?;
     let ControlOutcome::ProducersRemoved { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
@@ -317,7 +314,7 @@ pub(super) async fn trim(
         stream_id: stream.id.get(),
         first_offset: request.first_offset,
     });
-    let outcome = member.command_of(&caller.tenant(), command).await?;
+    let outcome = member.command_of(caller, command).await?;
     let ControlOutcome::Trimmed { first } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
@@ -335,8 +332,8 @@ pub(super) async fn seal(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
-    let tenant = caller.tenant();
-    let slot = || member.admission.command_slot(&tenant);
+    let allowance = member.allowances.of(caller);
+    let slot = || allowance.command_slot();
     let sealed = member.shipper.seal(stream.id, stream.next, slot).await;
     let sealed = sealed.map_err(|failure| member.refusal(failure))?;
     Ok(pb::SealResponse {
@@ -357,7 +354,7 @@ pub(super) async fn accept_loss(
         stream_id: stream.id.get(),
         lost_records: request.lost_records,
     });
-    let outcome = member.command_of(&caller.tenant(), command).await?;
+    let outcome = member.command_of(caller, command).await?;
     let ControlOutcome::LossesRecorded { lost_records } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
@@ -374,9 +371,8 @@ pub(super) async fn accept_loss(
 
 /// Charges the caller's share of a filling WAL for a command that it could repeat without end.
 pub(super) fn charge_command(member: &Member, caller: &Caller) -> Result<(), Refusal> {
-    member
-        .admission
-        .charge_wal(&caller.tenant(), COMMAND_WAL_BYTES, member.usage())?;
+    let allowance = member.allowances.of(caller);
+    allowance.charge_wal(COMMAND_WAL_BYTES, member.usage())?;
     Ok(())
 }
 

@@ -10,12 +10,12 @@ use futures::{Stream, stream};
 use pyramid_protocol::limits::WATCH_STREAMS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Position, StreamId, StreamName};
-use pyramid_state::Tenant;
 use pyramid_state::view::Subscription;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::Status;
 
 use crate::api::streams::parse_name;
+use crate::member::allowance::Allowance;
 use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
@@ -23,7 +23,7 @@ use crate::memory::MemoryAccount;
 struct WatchCall {
     member: Arc<Member>,
     caller: Caller,
-    tenant: Tenant,
+    allowance: Arc<Allowance>,
     account: MemoryAccount,
     /// The watched names, sorted and deduplicated. The other fields hold indexes into this slice.
     names: Box<[StreamName]>,
@@ -64,8 +64,8 @@ pub(super) fn responses(
     let mut configuration = member.view.configuration();
     let config_version = *configuration.borrow_and_update();
     let watcher = WatchCall {
+        allowance: member.allowances.of(&caller),
         member,
-        tenant: caller.tenant(),
         caller,
         account,
         dirty: (0..names.len()).collect(),
@@ -98,20 +98,20 @@ impl WatchCall {
     /// check them.
     async fn wait_for_update(&mut self) -> Option<OwnedSemaphorePermit> {
         let Some(watched_streams) = &self.watched_streams else {
-            let turn = self.take_turn(self.names.len()).await;
+            let turn = self.allowance.steps.take_for(self.names.len()).await;
             self.watched_streams = Some(self.follow());
             return Some(turn);
         };
         tokio::select! {
             changed = self.configuration.changed() => changed.ok()?,
             grown = watched_streams.subscription.changed() => {
-                let turn = self.take_turn(grown.len()).await;
+                let turn = self.allowance.steps.take_for(grown.len()).await;
                 let grown = grown.iter().filter_map(|id| watched_streams.indexes.get(id));
                 self.dirty.extend(grown);
                 return Some(turn);
             }
         }
-        let turn = self.take_turn(self.names.len()).await;
+        let turn = self.allowance.steps.take_for(self.names.len()).await;
         let config_version = *self.configuration.borrow_and_update();
         let before = std::mem::replace(&mut self.config_version, config_version);
         match self.member.view.configured_since(before) {
@@ -119,10 +119,6 @@ impl WatchCall {
             None => self.refresh_all(),
         }
         Some(turn)
-    }
-
-    async fn take_turn(&self, streams: usize) -> OwnedSemaphorePermit {
-        self.member.step_turns.take_for(&self.tenant, streams).await
     }
 
     /// Refreshes the watched streams that were created, deleted or reconfigured.

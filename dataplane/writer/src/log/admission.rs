@@ -13,14 +13,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::StoredRecords;
-use pyramid_runtime::Threads;
 use pyramid_state::{Ledger, Tenant};
 use pyramid_wal::WalUsage;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::pool::{Pool, Quota, Quotas, RATE_WAIT_MAX, Share, ShareExhausted, amount};
-use crate::turns::Turns;
 
 /// The memory that an append needs in addition to its records.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = 512;
@@ -44,10 +41,6 @@ const RATE_BURST: Duration = Duration::from_secs(1);
 /// replicas that form the majority.
 const WAL_COST_FACTOR_MAX: usize = 64;
 
-/// The number of commands that a tenant may have in the appender. Further ones wait in their calls, so
-/// they neither delay the commands of others nor pass the check of the metadata.
-const TENANT_COMMANDS_MAX: usize = 64;
-
 /// The period over which the appended bytes of each tenant are averaged.
 const THROUGHPUT_SECONDS: u64 = 10;
 
@@ -56,7 +49,6 @@ const THROUGHPUT_SECONDS: u64 = 10;
 pub struct Admission {
     bytes_max: usize,
     quotas: Arc<Quotas>,
-    command_slots: Turns,
     state: Mutex<AdmissionState>,
 }
 
@@ -137,7 +129,6 @@ impl Admission {
         Arc::new(Self {
             bytes_max: amount(bytes_max),
             quotas,
-            command_slots: Turns::new(Threads::Inline, TENANT_COMMANDS_MAX),
             state: Mutex::default(),
         })
     }
@@ -200,11 +191,6 @@ impl Admission {
             exceeds_share,
             metadata_bytes: 0,
         })
-    }
-
-    /// Waits for one of the tenant's [`TENANT_COMMANDS_MAX`] slots. The result is never `None`.
-    pub(crate) async fn command_slot(&self, tenant: &Tenant) -> Option<OwnedSemaphorePermit> {
-        self.command_slots.of(tenant).acquire_owned().await.ok()
     }
 
     /// Charges a tenant for `bytes` that enter the WAL now, and returns how many more it may add

@@ -13,6 +13,7 @@ pub(crate) mod reports;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -21,6 +22,7 @@ use pyramid_protocol::limits::NAME_BYTES_MAX;
 use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth};
 use pyramid_runtime::text::truncate;
+use pyramid_state::Ledger;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -29,7 +31,7 @@ use self::group::{AttachedCall, Group, expected_reports_bytes};
 pub(crate) use self::group::{LeaseStatus, is_exclusive};
 use self::reports::{DepartedPositions, FinalReports, PodKey, Pusher, VanishedPod};
 use crate::log::appender::AppenderHandle;
-use crate::member::leases::LEASE_DURATION;
+use crate::member::leases::{LEASE_DURATION, lease_duration};
 use crate::member::permissions::Caller;
 use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::pool::{Pool, ShareExhausted};
@@ -41,6 +43,9 @@ type SharedGroup = Arc<Mutex<Group>>;
 pub struct Attachments {
     registry: Arc<Mutex<Registry>>,
     group_added: Arc<Notify>,
+    /// The number of calls from each IP address. It counts the Pods, because one Pod could claim
+    /// any number of names.
+    sources: Arc<Mutex<Ledger<IpAddr>>>,
 }
 
 #[derive(Default)]
@@ -117,6 +122,7 @@ impl Attachments {
         };
         let call = AttachedCall::new(pusher, Arc::clone(&pod), pod_load, claims, sender);
         let id = group.lock().attach(call);
+        self.sources.lock().add(&account.source(), 1);
         Ok(AttachGuard {
             attachments: self.clone(),
             group,
@@ -285,10 +291,16 @@ impl AttachGuard {
         self.group.lock().departures.final_reports.clone()
     }
 
+    /// Returns the number of leases of the pusher's Pod in this subscription.
+    pub(crate) fn lease_count(&self) -> usize {
+        self.group.lock().lease_count(self.id)
+    }
+
     /// Renews and returns the pusher's leases in an Exclusive subscription.
     pub(crate) fn renew(&mut self) -> LeaseStatus {
         let mut group = self.group.lock();
-        let status = group.renew(self.id, Instant::now());
+        let pods = self.attachments.sources.lock().iter().len();
+        let status = group.renew(self.id, lease_duration(pods), Instant::now());
         self.changes.mark_unchanged();
         status
     }
@@ -309,6 +321,10 @@ impl AttachGuard {
 impl Drop for AttachGuard {
     fn drop(&mut self) {
         self.group.lock().detach(self.id, false, Instant::now());
+        self.attachments
+            .sources
+            .lock()
+            .remove(&self.account.source(), 1);
         let loads = &mut self.attachments.registry.lock().pod_loads;
         if loads.get(&self.pod).map(Arc::strong_count) == Some(1) {
             loads.remove(&self.pod);

@@ -19,13 +19,18 @@ use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
 use pyramid_protocol::shard::cursor_name;
 use tokio::time::Instant;
 
-/// How long a lease lasts after its holder's last message. A new leader grants no leases for this
-/// long, so that those of the previous leader expire first.
+/// How long a lease lasts after its holder's last message, unless [`lease_duration`] prolongs it. A new
+/// leader grants no leases for this long, so that the previous leader's leases of this duration
+/// expire first.
 ///
 /// A leader that is cut off stops renewing leases when its Raft lease expires, and no other replica
 /// can be elected before that. The pause cannot be shorter, because a leader may renew a lease
 /// immediately before it transfers leadership.
 pub const LEASE_DURATION: Duration = Duration::from_secs(3);
+
+/// With many Pods, a lease lasts this long for each of them, up to a limit.
+const LEASE_DURATION_PER_POD: Duration = Duration::from_millis(6);
+const LEASE_DURATION_MAX: Duration = Duration::from_secs(9);
 
 /// The number of streams that may move for balance at the same time, and per [`BALANCE_INTERVAL`].
 const BALANCE_MOVES_MAX: usize = 8;
@@ -50,9 +55,18 @@ const PROBATION_MAX: Duration = Duration::from_secs(32 * 60);
 /// The table is updated every second, so a longer gap means that the leader itself was paused.
 const UPDATE_GAP_MAX: Duration = Duration::from_secs(2);
 
-/// The number of standbys that are polled every second, so that they can take over at once. All
+/// The number of standbys that are polled, so that they can take over at once. All
 /// standbys are polled while fewer than half as many respond.
 pub(super) const SPARES_MAX: usize = 4;
+
+/// Returns the duration of a lease on a leader with this many attached Pods.
+///
+/// Their renewals would otherwise fill the leader's time. A burst of new Pods would then make leases
+/// expire, and each move would add to the load.
+pub(super) fn lease_duration(pods: usize) -> Duration {
+    let duration = LEASE_DURATION_PER_POD * u32::try_from(pods).unwrap_or(u32::MAX);
+    duration.clamp(LEASE_DURATION, LEASE_DURATION_MAX)
+}
 
 /// An attached pusher.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +76,7 @@ pub(super) struct Candidate<'a> {
     /// Its pod, or an empty string if that is unknown.
     pub(super) pod: &'a str,
     pub(super) last_message_at: Instant,
+    pub(super) lease_duration: Duration,
     pub(super) health: ApplicationHealth,
     pub(super) reports: &'a BTreeMap<String, pb::StreamReport>,
     /// Whether its first report has arrived. From then on, it stands by where it has no report.
@@ -119,13 +134,13 @@ pub(super) struct Changes {
     pub(super) moves: Vec<Move>,
     /// The number of streams of each active pusher, once all moves are complete.
     pub(super) loads: BTreeMap<u64, usize>,
-    /// The pushers that must be polled every second, or `None` for all.
+    /// The pushers that must be polled, or `None` for all.
     pub(super) polled: Option<BTreeSet<u64>>,
 }
 
 /// The leases of one Exclusive subscription.
 ///
-/// A lease expires [`LEASE_DURATION`] after its holder's last message, whatever the state of the
+/// A lease expires [`lease_duration`] after its holder's last message, whatever the state of the
 /// connection. To move a stream, its lease is revoked first. The stream is free once the holder has
 /// finished its push and stands by.
 #[derive(Debug, Default)]
@@ -229,7 +244,7 @@ impl Lease {
             holder: holder.id,
             pod: holder.pod.to_owned(),
             granted_at: now,
-            until: holder.last_message_at + LEASE_DURATION,
+            until: holder.last_message_at + holder.lease_duration,
             revocation: None,
             failovers,
             is_unproven: false,
@@ -270,7 +285,7 @@ impl Lease {
         }
         let heard_at =
             resumed_at.map_or(holder.last_message_at, |at| at.max(holder.last_message_at));
-        self.until = heard_at + LEASE_DURATION;
+        self.until = heard_at + holder.lease_duration;
     }
 
     /// Returns why the stream should leave its holder at once, if it should.
@@ -507,7 +522,7 @@ impl LeaseTable {
         let mut workloads = Workloads::new();
         for &pusher in candidates
             .iter()
-            .filter(|it| now < it.last_message_at + LEASE_DURATION)
+            .filter(|it| now < it.last_message_at + it.lease_duration)
         {
             let is_on_probation = self
                 .probations
@@ -753,6 +768,12 @@ impl LeaseTable {
         }
         holders.insert(id, streams);
         former
+    }
+
+    /// Returns the number of leases of all calls of a pod, including expired ones.
+    pub(super) fn count_of_pod(&self, pod: &str) -> usize {
+        let holders = self.holders.0.get(pod);
+        holders.map_or(0, |it| it.values().map(BTreeSet::len).sum())
     }
 
     /// Ends all leases of a pusher that has left.

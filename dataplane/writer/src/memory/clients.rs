@@ -243,6 +243,11 @@ impl MemoryAccount {
         })
     }
 
+    /// Returns the client's IP address.
+    pub(crate) fn source(&self) -> IpAddr {
+        self.client.source
+    }
+
     /// Charges the connection itself.
     ///
     /// # Errors

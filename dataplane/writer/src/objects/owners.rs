@@ -19,9 +19,7 @@ use pyramid_storage::owner_file::{self, Error, OwnerFile, Successor};
 
 use crate::objects::archive::log_listing::{self, Directory, LogObjects, UnauthenticObject};
 use crate::objects::store::ChunkStore;
-
-/// The maximum number of reads to get two identical results in a row.
-const READS_MAX: u32 = 10;
+use crate::objects::store::retry::CONFIRMING_READS_MAX;
 
 /// How many epoch numbers a successor may be ahead of every authentic epoch. It is named before its
 /// own file exists, and in a member that is not authenticated, so it could otherwise use them all up.
@@ -298,7 +296,7 @@ pub(crate) async fn read_file(chunks: &ChunkStore, epoch: u64) -> Result<FileVer
 /// Reads the owner file of an epoch until two reads agree, because a bit may be flipped in transit.
 pub(crate) async fn read_confirmed(chunks: &ChunkStore, epoch: u64) -> Result<FileVersion, Error> {
     let mut before = read_file(chunks, epoch).await;
-    for _ in 1..READS_MAX {
+    for _ in 1..CONFIRMING_READS_MAX {
         let found = read_file(chunks, epoch).await;
         // Two reads with different damage give the same error.
         let is_invalid = matches!(found, Err(Error::InvalidFile { .. }));

@@ -142,6 +142,8 @@ pub struct StoreFindings {
     has_compared_without_file: AtomicBool,
     /// Whether the owner files list a successor, other than an attempt to continue from this replica.
     has_successor: AtomicBool,
+    /// The number of owner files of later epochs that did not authenticate in the last search.
+    unauthentic_files: AtomicU64,
     challenge: parking_lot::Mutex<ChallengeTimer>,
     startup: parking_lot::Mutex<StartupState>,
 }
@@ -484,10 +486,12 @@ impl Ownership {
         let ended = || Error::Log(AppenderFailure::NotLeader);
         let claimed = self.claimed.lock().ok_or_else(ended)?;
         let (file, _) = self.parts.read_once().await?.ok_or(Error::OtherStore)?;
-        if file.incarnation == claimed && self.has_announced_key() {
+        if file.incarnation != claimed {
+            Err(ended())
+        } else if self.has_announced_key() {
             Ok(())
         } else {
-            Err(ended())
+            Err(Error::UnannouncedKey)
         }
     }
 

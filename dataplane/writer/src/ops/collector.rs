@@ -244,6 +244,8 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Current log time as a Unix timestamp; reported by the leader only";
         "key_file_refused" = member.map(|member| u64::from(member.chunks.keks.rejection().is_some())),
             "1 if the key file is unreadable or lacks a key that is in use. Stable";
+        "unauthentic_owner_files" = member.map(|it| it.shipper.parts.unauthentic_owner_files()),
+            "Number of owner files of later epochs that no key in the key file has signed. Stable";
         "keks_in_use" = member.map(keks_in_use),
             "Number of keys in the key file that stored objects depend on";
     }

@@ -440,8 +440,15 @@ impl StreamAudit {
         let own = stream.and_then(|stream| scanner.chunks.stream_key(stream).ok());
         let names = &scanner.chunks.names;
         let key_objects = scanner.key_objects(id).await?;
-        let found = scanner.stream_key(id, &key_objects).await?.ok();
+        // The log has the keys of all recovered records, so a planted key object stops nothing.
+        let mut skipped = Vec::new();
+        let found = scanner.readable_key(id, &key_objects, &mut skipped).await?;
+        for key in skipped {
+            let reason = "it has an unknown format, and cannot be authenticated".to_owned();
+            self.ignored.push(SkippedObject { key, reason });
+        }
         let found = found
+            .ok()
             .filter(|it| !state.is_kek_retired(&it.kek_id))
             .map(|it| it.object);
         self.name = found.as_ref().map(|object| object.name.clone());

@@ -41,7 +41,10 @@ pub(super) async fn report_newer(
     });
     let found = unauthentic::find_missing_key(chunks, state, &objects).await;
     if let Some((UnauthenticObject { key, .. }, error)) = found.map_err(Error::Store)? {
-        let reason = error.to_string();
+        let reason = format!(
+            "{error}; if the key file is complete, the object was planted: delete it and the others \
+             that `pyramid verify --all` reports as not signed"
+        );
         report
             .losses
             .push(Loss::Unusable(SkippedObject { key, reason }));

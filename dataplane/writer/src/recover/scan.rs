@@ -25,7 +25,7 @@ use crate::objects::archive::{self, Archive, ListedArchive, log_listing};
 use crate::objects::store::ChunkStore;
 use crate::objects::store::keks::SharedKeks;
 use crate::objects::store::page_cache::PageCache;
-use crate::objects::store::retry::ListPaginator;
+use crate::objects::store::retry::{ListPaginator, get_confirmed};
 
 /// The number of attempts for each object store request, which spans about a minute.
 pub(super) const TRIES_MAX: u32 = 12;
@@ -247,8 +247,9 @@ impl BucketScanner {
     ) -> Result<Vec<(ChunkName, chunk::ChunkHeader)>, Error> {
         let reads = stream::iter(names).map(|name| async move {
             let key = self.chunks.names.chunk(&name);
-            let bytes = self.bytes(&key, chunk::HEADER_LEN as u64).await?;
-            Ok::<_, Error>(chunk::ChunkHeader::peek(&bytes).map(|header| (name, header)))
+            let found = self.get_confirmed(&key, chunk::HEADER_LEN as u64).await?;
+            let header = found.and_then(|it| chunk::ChunkHeader::peek(&it.bytes));
+            Ok::<_, Error>(header.map(|header| (name, header)))
         });
         let headers: Vec<_> = reads.buffered(GETS_MAX).try_collect().await?;
         Ok(headers.into_iter().flatten().collect())
@@ -260,6 +261,22 @@ impl BucketScanner {
         &self,
         id: StreamId,
         key_objects: &[u64],
+    ) -> Result<Result<FoundKey, Option<OpenError>>, Error> {
+        let mut skipped = Vec::new();
+        let found = self.readable_key(id, key_objects, &mut skipped).await?;
+        match skipped.pop() {
+            Some(key) => Err(Error::unknown_format(key, false)),
+            None => Ok(found),
+        }
+    }
+
+    /// Like [`Self::stream_key`], but an object whose unauthenticated header names an unknown format
+    /// is only added to `skipped`.
+    pub(super) async fn readable_key(
+        &self,
+        id: StreamId,
+        key_objects: &[u64],
+        skipped: &mut Vec<ObjectKey>,
     ) -> Result<Result<FoundKey, Option<OpenError>>, Error> {
         let names = &self.chunks.names;
         let keks = self.chunks.keks.loaded();
@@ -280,9 +297,12 @@ impl BucketScanner {
             // Read one byte more than the maximum length to detect an oversized object.
             match self.read(&key, KEY_OBJECT_BYTES_MAX + 1, open).await? {
                 Ok(found) => opened.push(found),
-                Err(OpenError::Unsupported { is_authentic, .. }) => {
-                    return Err(Error::unknown_format(key, is_authentic));
+                Err(OpenError::Unsupported {
+                    is_authentic: true, ..
+                }) => {
+                    return Err(Error::unknown_format(key, true));
                 }
+                Err(OpenError::Unsupported { .. }) => skipped.push(key),
                 Err(error) => failure = Some(error),
             }
         }
@@ -303,8 +323,14 @@ impl BucketScanner {
         let object = self.chunks.names.chunk(name);
         let mut len = HEAD_BYTES;
         let mut rejected = RejectedChunk::Unauthentic;
-        for _ in 0..READS_MAX {
-            let Some(found) = self.get(&object, len).await? else {
+        for attempt in 1..=READS_MAX {
+            // The last attempt decides why the chunk is rejected.
+            let found = if attempt < READS_MAX {
+                self.get(&object, len).await?
+            } else {
+                self.get_confirmed(&object, len).await?
+            };
+            let Some(found) = found else {
                 continue;
             };
             if let Some(link) = self.open_head(name, key, &found) {
@@ -343,7 +369,8 @@ impl BucketScanner {
         })
     }
 
-    /// Reads an object until it opens, at most [`READS_MAX`] times.
+    /// Reads an object until it opens, in at most [`READS_MAX`] attempts. The last one is
+    /// confirmed, because the error depends on the unauthenticated header.
     async fn read<T>(
         &self,
         key: &ObjectKey,
@@ -355,7 +382,8 @@ impl BucketScanner {
                 return Ok(Ok(opened));
             }
         }
-        Ok(open(&self.bytes(key, len).await?))
+        let found = self.get_confirmed(key, len.max(1)).await?;
+        Ok(open(&found.map(|it| it.bytes).unwrap_or_default()))
     }
 
     /// Returns the first `len` bytes of an object, or none if it does not exist.
@@ -365,6 +393,12 @@ impl BucketScanner {
             .await?
             .map(|object| object.bytes)
             .unwrap_or_default())
+    }
+
+    async fn get_confirmed(&self, key: &ObjectKey, len: u64) -> Result<Option<Object>, Error> {
+        let _permit = self.gets.acquire().await.ok();
+        let reading = Box::pin(get_confirmed(&*self.chunks.store, key, len));
+        reading.await.map_err(Error::Store)
     }
 
     async fn get(&self, key: &ObjectKey, len: u64) -> Result<Option<Object>, Error> {

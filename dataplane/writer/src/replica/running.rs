@@ -27,6 +27,7 @@ use crate::log::appender::Appender;
 use crate::log::data_dir;
 use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
+use crate::member::allowance::Allowances;
 use crate::member::attachments::Attachments;
 use crate::member::eviction::Eviction;
 use crate::member::lag::recorder;
@@ -48,7 +49,6 @@ use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::replica::monitor;
 use crate::task::Task;
-use crate::turns::{BULK_TURNS, STEP_TURNS, Turns};
 
 /// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
@@ -347,6 +347,7 @@ impl RunningMember {
         };
         let shipper = ShipperHandle::new(bucket_parts, config.chunks);
         let appender = raft_thread.spawn(appender.run(usage_of(&shipper, &wal), shutdown.clone()));
+        let admission = Admission::new(config.memory.in_flight, Arc::clone(&parts.memory.quotas));
         let member = Arc::new(Member {
             cluster_id,
             node_id: identity.node_id,
@@ -360,17 +361,14 @@ impl RunningMember {
             wal,
             chunks,
             shipper,
-            admission: Admission::new(config.memory.in_flight, Arc::clone(&parts.memory.quotas)),
+            allowances: Allowances::new(*threads, Arc::clone(&admission)),
+            admission,
             memory: parts.memory.clone(),
             attachments: Attachments::default(),
             metrics: Arc::clone(metrics),
             entropy: Arc::clone(entropy),
             stream_ids: StreamIds::new(entropy.u64()),
             eviction: Eviction::default(),
-            append_turns: Turns::new(*threads, threads.cores()),
-            read_turns: Turns::new(*threads, threads.cores()),
-            bulk_turns: Turns::new(*threads, BULK_TURNS),
-            step_turns: Turns::new(*threads, STEP_TURNS),
             shutdown,
         });
         let mut running = Self {

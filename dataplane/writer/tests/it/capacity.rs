@@ -96,8 +96,10 @@ fn assert_names_the_limit(refused: &Refusal, pool: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn documented_numbers_of_pods_follow_from_the_charges() {
-    /// These Pods have no names and send no reports. Real ones are charged up to this much more.
-    const NAMES_BYTES: f64 = 2_048.0;
+    /// The length of the names in one attachment that the docs assume.
+    const NAMES_LEN: f64 = 340.0;
+    /// These Pods have almost no names. Each of the three attachments is charged two copies.
+    const NAMES_BYTES: f64 = 3.0 * 2.0 * NAMES_LEN;
     let (_machine, writer, tenants) = start(|_| {}).await;
     let mut pods = [(); 2].map(|()| Pod::new(&tenants));
     let mut used = Vec::new();
@@ -108,6 +110,7 @@ async fn documented_numbers_of_pods_follow_from_the_charges() {
     }
     let [attachments, reads, calls] = [0, 1, 2].map(|pool| used[1][pool] - used[0][pool]);
     let docs = include_str!("../../../../docs/reference/limits.md");
+    assert!(docs.contains(&format!("add up to at most {NAMES_LEN} bytes")));
     for (gib, planned, limit) in [(1, 1_000, 1_300), (2, 2_000, 2_700), (4, 4_000, 5_500)] {
         let row = format!("| {gib} GiB | {planned} | {limit} |");
         assert!(docs.replace(',', "").contains(&row), "{row}");

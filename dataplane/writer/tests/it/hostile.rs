@@ -169,7 +169,8 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     const CALLS_MAX: u32 = 4_096;
     const STEP: u32 = 64;
     let dir = TestDir::new();
-    let process = WriterProcess::with_memory(&dir, "512MiB").await;
+    // The calls are charged 40 MiB, and their pool has 45 MiB.
+    let process = WriterProcess::with_memory(&dir, "352MiB").await;
     let calls = |numbers: Range<u32>| -> Vec<u8> {
         let one = |number: u32| frame(HEADERS, END_HEADERS, 2 * number + 1, &call(APPEND_PATH));
         numbers.flat_map(one).collect()
@@ -194,6 +195,43 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     let raw = process.run_attack("too many calls", attack).await;
     drop(raw);
     process.check(RSS_GROWTH_KIB_MAX);
+}
+
+/// This test covers attack A17 of `docs/internals/security.md`: a client sends thousands of tiny
+/// calls at once, and keeps the connections whose tables they have grown.
+#[tokio::test(flavor = "multi_thread")]
+async fn bursts_of_calls_leave_little_memory_behind() {
+    /// Unmetered, each connection would keep about 4 MiB.
+    const CONNECTIONS: usize = 24;
+    let dir = TestDir::new();
+    let process = WriterProcess::start(&dir).await;
+    // This is `POST http /` from HPACK's static table.
+    let one = |number: u32| {
+        frame(
+            HEADERS,
+            END_HEADERS | END_STREAM,
+            2 * number + 1,
+            &[0x83, 0x86, 0x84],
+        )
+    };
+    let mut burst: Vec<u8> = (0..4_000).flat_map(one).collect();
+    burst.extend(frame(PING, 0, 0, &[7; 8]));
+    let attack = async {
+        let mut connections = Vec::new();
+        for _ in 0..CONNECTIONS {
+            let mut raw = RawConnection::open(&process.writer, &[]).await;
+            raw.send(&burst).await;
+            raw.wait_until("the burst is read", |raw| {
+                raw.count(PING) > 0 || raw.is_closed()
+            })
+            .await;
+            connections.push(raw);
+        }
+        connections
+    };
+    let connections = process.run_attack("bursts of calls", attack).await;
+    process.check(64 << 10);
+    drop(connections);
 }
 
 /// This test covers attack A17 of `docs/internals/security.md`: a stalled reader pins only the data

@@ -186,6 +186,44 @@ async fn waiting_sessions_do_not_block_their_connection() {
     writer.stop().await;
 }
 
+/// The session holds the large append back, and the grant overtakes the backlog before it.
+#[tokio::test(start_paused = true)]
+async fn append_discarded_just_before_a_grant_can_be_retried() {
+    let machine = Machine::new(&[]);
+    let (mut writer, tenants) = start_with_limit(&machine, 64_000_000).await;
+    // With a second tenant, each sync takes only one large append.
+    writer.append("a", &["x"]).await;
+    let conditional = pb::AppendRequest {
+        expected_next: Some(writer.position("a", 13).await),
+        ..append("a", &["x"])
+    };
+    let large = append("a", &[&"x".repeat(600_000)]);
+    let mut pod = tenants.tenant(TENANT_A);
+    let mut session = Session::open(&mut pod.calls).await;
+    machine.disk.set_sync_time(Duration::from_millis(100));
+    machine.disk.set_stalled(true);
+    for _ in 0..12 {
+        session.send(large.clone()).await;
+    }
+    session.send(conditional).await;
+    sleep(Duration::from_millis(100)).await;
+    machine.disk.set_stalled(false);
+
+    let [revoked, granted] = [TENANT_B, TENANT_A].map(|it| permissions(&[it], &[], &[]));
+    writer.put_permissions("a", revoked).await;
+    session.send(large.clone()).await;
+    sleep(Duration::from_millis(10)).await;
+    writer.put_permissions("a", granted).await;
+    for _ in 0..13 {
+        session.response().await.unwrap();
+    }
+    let expected = (Reason::Dropped, Effect::NoEffect, true);
+    assert_eq!(session.refusal().await, expected);
+    let mut session = Session::open(&mut pod.calls).await;
+    assert_eq!(session.append(large).await.unwrap().first_offset, Some(14));
+    writer.stop().await;
+}
+
 const BACKLOG_APPENDS: usize = 24;
 
 /// Queues appends to stream `a` for many entries, while the disk stalls.

@@ -705,8 +705,9 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
         .unwrap();
 
     let (pushers, refused) = shared.attach_until_refused(&streams).await;
-    // Without their leases and reports, over 100 would fit.
-    assert!((15..30).contains(&pushers.len()), "{}", pushers.len());
+    // Calls open below 95% of 1,536 KiB. The connection takes 40 KiB and the leases 215 KiB. Each
+    // pusher needs 14 KiB for its call, and 42 KiB for its reports.
+    assert_eq!(pushers.len(), 22);
     let text = "tenant a has used up its share of the Writer's pool attachments";
     assert!(refused.message.starts_with(text), "{refused:?}");
     shared.use_as_quiet_tenant("tea").await;

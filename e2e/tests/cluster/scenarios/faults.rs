@@ -198,7 +198,7 @@ pub(crate) async fn consumer_survives_a_node_partition(cluster: &Cluster) -> any
     // An operator on that node exits, because it cannot renew its lease.
     let _exits = cluster.expect_crashes(SYSTEM_NAMESPACE, "pyramid-operator");
     node.partition().await?;
-    // By this point both ends have dropped their connections, which time out after 10 s.
+    // By this point the pusher has dropped its connections, which time out after 22 s.
     let noticed = wait_node_ready(cluster, &name, "Unknown").await;
     node.reconnect().await?;
     noticed?;

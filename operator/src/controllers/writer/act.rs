@@ -1,9 +1,7 @@
 //! Executes one [`WriterAction`]. Each request identifies its object by UID or resource version, so
 //! a step that was planned from stale state has no effect.
 
-use std::collections::HashMap;
 use std::fmt::Debug;
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -14,7 +12,6 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::PartialObjectMeta;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
-use parking_lot::Mutex;
 use pyramid_crds::writer::{Member, Outage, WriterStatus};
 use pyramid_crds::{Writer, annotation, finalizer};
 use pyramid_membership::plan::Step;
@@ -24,6 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
+use super::applied::AppliedChildren;
 use super::approval::parse_options;
 use super::children::{self, KEK_BYTES, ParentWriter};
 use super::dry_run;
@@ -846,157 +844,4 @@ async fn apply_status(
     let written = api.patch_status(name, &params, &Patch::Apply(patch)).await;
     written.map_err(Error::kube("update Writer status"))?;
     Ok(())
-}
-
-/// Fingerprints of one Writer's child objects, used to skip applies that would change nothing.
-///
-/// The API server adds defaults and normalizes quantities, so the desired object cannot be compared
-/// with the current one. Instead, both the request and its result are hashed. A new leader starts
-/// empty and applies each child once.
-#[derive(Debug, Default)]
-pub(crate) struct AppliedChildren(Mutex<HashMap<String, ChildFingerprints>>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ChildFingerprints {
-    desired: u64,
-    current: u64,
-}
-
-impl AppliedChildren {
-    /// Returns whether applying `wanted` would leave the freshly read `current` unchanged.
-    pub(crate) fn is_current<K: Resource<DynamicType = ()> + Serialize>(
-        &self,
-        wanted: &K,
-        current: Option<&K>,
-    ) -> bool {
-        let known = self.0.lock().get(&name(wanted)).copied();
-        let now = current.map(|current| ChildFingerprints {
-            desired: fingerprint(wanted, true),
-            current: fingerprint(current, false),
-        });
-        known.is_some() && known == now
-    }
-
-    /// Records that applying `wanted` resulted in `current`.
-    pub(crate) fn record<K: Resource<DynamicType = ()> + Serialize>(
-        &self,
-        wanted: &K,
-        current: &K,
-    ) {
-        let fingerprints = ChildFingerprints {
-            desired: fingerprint(wanted, true),
-            current: fingerprint(current, false),
-        };
-        self.0.lock().insert(name(wanted), fingerprints);
-    }
-}
-
-fn name<K: Resource<DynamicType = ()>>(object: &K) -> String {
-    format!("{} {}", K::kind(&()), object.name_any())
-}
-
-/// Hashes the fields that an apply controls. The UID of a desired object is ignored, because it is
-/// only set once the child exists.
-fn fingerprint<K: Serialize>(object: &K, is_wanted: bool) -> u64 {
-    let mut value = serde_json::to_value(object).unwrap_or_default();
-    if let Some(object) = value.as_object_mut() {
-        object.remove("status");
-    }
-    if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("resourceVersion");
-        if is_wanted {
-            metadata.remove("uid");
-        }
-    }
-    let mut hasher = DefaultHasher::new();
-    value.to_string().hash(&mut hasher);
-    hasher.finish()
-}
-
-#[cfg(test)]
-mod tests {
-    use k8s_openapi::api::core::v1::Service;
-
-    use super::*;
-
-    fn service(value: &Value) -> Service {
-        serde_json::from_value(value.clone()).unwrap()
-    }
-
-    fn desired_service() -> Value {
-        json!({"metadata": {"name": "main-writer"}, "spec": {"ports": [{"port": 7400}]}})
-    }
-
-    fn current_service() -> Value {
-        json!({
-            "metadata": {"name": "main-writer", "uid": "u", "resourceVersion": "7"},
-            "spec": {"ports": [{"port": 7400, "protocol": "TCP"}], "clusterIP": "10.0.0.7"},
-        })
-    }
-
-    fn is_current(wanted_now: &Value, current_now: Option<&Value>) -> bool {
-        let applied = AppliedChildren::default();
-        applied.record(&service(&desired_service()), &service(&current_service()));
-        applied.is_current(&service(wanted_now), current_now.map(service).as_ref())
-    }
-
-    /// Returns `value` with the field at the JSON pointer `place` replaced.
-    fn with_field(mut value: Value, pointer: &str, new: Value) -> Value {
-        let (parent, name) = pointer.rsplit_once('/').unwrap();
-        let parent = value.pointer_mut(parent).unwrap().as_object_mut().unwrap();
-        parent.insert(name.to_owned(), new);
-        value
-    }
-
-    #[test]
-    fn unchanged_child_is_current() {
-        assert!(is_current(&desired_service(), Some(&current_service())));
-        assert!(is_current(
-            &with_field(desired_service(), "/metadata/uid", json!("u")),
-            Some(&current_service())
-        ));
-        let touched = with_field(current_service(), "/metadata/resourceVersion", json!("8"));
-        let touched = with_field(touched, "/status", json!({"loadBalancer": {}}));
-        assert!(is_current(&desired_service(), Some(&touched)));
-    }
-
-    #[test]
-    fn modified_or_recreated_child_is_not_current() {
-        for (pointer, new) in [
-            ("/spec/ports", json!([])),
-            ("/metadata/labels", json!({"a": "b"})),
-            ("/metadata/uid", json!("other")),
-        ] {
-            assert!(
-                !is_current(
-                    &desired_service(),
-                    Some(&with_field(current_service(), pointer, new))
-                ),
-                "{pointer}"
-            );
-        }
-        assert!(!is_current(&desired_service(), None));
-    }
-
-    #[test]
-    fn changed_desired_child_is_not_current() {
-        assert!(!is_current(
-            &with_field(desired_service(), "/spec/ports", json!([])),
-            Some(&current_service())
-        ));
-        assert!(!is_current(
-            &with_field(desired_service(), "/metadata/name", json!("x")),
-            Some(&current_service())
-        ));
-    }
-
-    #[test]
-    fn unapplied_child_is_not_current() {
-        let applied = AppliedChildren::default();
-        assert!(!applied.is_current(
-            &service(&desired_service()),
-            Some(&service(&current_service()))
-        ));
-        assert!(!applied.is_current(&service(&desired_service()), None));
-    }
 }

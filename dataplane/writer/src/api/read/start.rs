@@ -138,7 +138,8 @@ async fn offset_at_time(
         Some(chunk) => {
             let base = Offset::new(chunk.base_offset).max(stream.first);
             let start = ChunkStart::Time(time_ms);
-            let mut chunk = open(member, &caller.tenant(), account, &stream, chunk, start)?;
+            let allowance = member.allowances.of(caller);
+            let mut chunk = open(member, &allowance, account, &stream, chunk, start)?;
             let batches = chunk.reader.next().await.map_err(|error| {
                 if !error.is_loss() {
                     return read_refusal(member, &error);

@@ -191,6 +191,11 @@ impl Conditions {
         }
     }
 
+    /// Returns whether the append with this number is complete. The number 0 always is.
+    pub(super) fn is_complete(&self, number: u64) -> bool {
+        number <= self.completed
+    }
+
     /// Returns whether [`Self::propose`] reads the keys of this stream.
     pub(super) fn has_table(&self, stream_id: StreamId) -> bool {
         self.tables.contains_key(&stream_id)

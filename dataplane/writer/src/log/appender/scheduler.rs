@@ -112,10 +112,9 @@ pub(super) struct Scheduler<A, C> {
     /// The appends that wait for their tenant's rate, by due time and arrival.
     delayed: BTreeMap<(Instant, u64), WaitingAppend<A>>,
     queue: FairQueue<WaitingAppend<A>>,
-    /// The conditional appends, by the number of the append in flight that blocks them, and arrival.
-    blocked: BTreeMap<(u64, u64), WaitingAppend<A>>,
-    /// The appends that have had their turn. Each precedes all others of its tenant.
-    front: VecDeque<WaitingAppend<A>>,
+    /// The appends that have had their turn, by the number of the append in flight that has one of
+    /// their keys (0 if they only lacked room), and then by their place in line.
+    deferred: BTreeMap<(u64, u64), WaitingAppend<A>>,
     arrivals: u64,
     command: Option<(Command, C)>,
     is_turn_of_commands: bool,
@@ -135,8 +134,7 @@ impl<A, C> Scheduler<A, C> {
         Self {
             delayed: BTreeMap::new(),
             queue: FairQueue::new(),
-            blocked: BTreeMap::new(),
-            front: VecDeque::new(),
+            deferred: BTreeMap::new(),
             arrivals: 0,
             command: None,
             is_turn_of_commands: true,
@@ -153,9 +151,13 @@ impl<A, C> Scheduler<A, C> {
     /// Returns whether any work waits, other than for the outcome of an append.
     pub(super) fn has_work(&self) -> bool {
         self.queue.tenants().next().is_some()
-            || !self.front.is_empty()
+            || self.has_front()
             || !self.delayed.is_empty()
             || self.command.is_some()
+    }
+
+    fn has_front(&self) -> bool {
+        front(&self.deferred, &self.conditions).next().is_some()
     }
 
     /// Returns the kind of entry that appends can get before the next flush.
@@ -229,7 +231,7 @@ impl<A, C> Scheduler<A, C> {
             && let Some(lane) = self.append_lane(log.now)
         {
             self.pack_appends(lane, log, &mut decision);
-            let waits_for_space = lane == Lane::Appends && !self.front.is_empty();
+            let waits_for_space = lane == Lane::Appends && self.has_front();
             if waits_for_space || !matches!(decision.step, Step::Wait) {
                 return decision;
             }
@@ -287,7 +289,9 @@ impl<A, C> Scheduler<A, C> {
             } else if fit == CapacityCheck::LogFull || log.usage.is_over_budget() {
                 AppenderFailure::LogFull
             } else if fit == CapacityCheck::FitsLater || !fits_entry {
-                self.front.push_front(next);
+                // It goes before all others.
+                self.arrivals += 1;
+                self.deferred.insert((0, u64::MAX - self.arrivals), next);
                 break;
             } else {
                 match self.check_condition(&mut next, log, &mut decision.checks) {
@@ -302,7 +306,7 @@ impl<A, C> Scheduler<A, C> {
                     }
                     Verdict::Wait { number } => {
                         self.arrivals += 1;
-                        self.blocked.insert((number, self.arrivals), next);
+                        self.deferred.insert((number, self.arrivals), next);
                         continue;
                     }
                     Verdict::Passed => AppenderFailure::LogFull,
@@ -330,16 +334,14 @@ impl<A, C> Scheduler<A, C> {
 
     /// Returns the next append for an entry that has `entry_cost` so far.
     fn pop(&mut self, lane: Lane, entry_cost: usize, now: Instant) -> Option<WaitingAppend<A>> {
-        if lane == Lane::Appends && !self.front.is_empty() {
-            return self.front.pop_front();
+        if lane == Lane::Appends && self.has_front() {
+            return self.deferred.pop_first().map(|(_, waiting)| waiting);
         }
         self.queue.pop(|tenant, cost| {
             let fits_lane = lane == Lane::Appends
                 || (entry_cost + cost <= SMALL_ENTRY_BYTES
                     && self.unflushed.get(tenant) < UNFLUSHED_APPENDS_MAX
-                    && self
-                        .front
-                        .iter()
+                    && front(&self.deferred, &self.conditions)
                         .all(|it| it.reply.permit.tenant != *tenant));
             fits_lane && self.throttle.ready_at(tenant).is_none_or(|at| at <= now)
         })
@@ -409,13 +411,6 @@ impl<A, C> Scheduler<A, C> {
             None
         };
         self.conditions.complete(append, written);
-        self.unblock(append.number);
-    }
-
-    fn unblock(&mut self, upto: u64) {
-        while let Some(entry) = self.blocked.first_entry().filter(|it| it.key().0 <= upto) {
-            self.front.push_back(entry.remove());
-        }
     }
 
     /// Drops the keys of idle streams, and of one that `change` has deleted.
@@ -431,17 +426,25 @@ impl<A, C> Scheduler<A, C> {
     pub(super) fn reset(&mut self) {
         self.flushed(u64::MAX);
         self.conditions.clear();
-        self.unblock(u64::MAX);
     }
 
     /// Removes all waiting work.
     pub(super) fn take_all(&mut self) -> (Vec<WaitingAppend<A>>, Option<(Command, C)>) {
-        self.unblock(u64::MAX);
-        let mut appends = Vec::from(mem::take(&mut self.front));
+        let mut appends: Vec<_> = mem::take(&mut self.deferred).into_values().collect();
         appends.extend(iter::from_fn(|| self.queue.pop(|_, _| true)));
         appends.extend(mem::take(&mut self.delayed).into_values());
         (appends, self.command.take())
     }
+}
+
+/// Returns the deferred appends that wait only for room. Each precedes all others of its tenant.
+fn front<'a, A>(
+    deferred: &'a BTreeMap<(u64, u64), WaitingAppend<A>>,
+    conditions: &Conditions,
+) -> impl Iterator<Item = &'a WaitingAppend<A>> {
+    deferred
+        .iter()
+        .map_while(move |((number, _), waiting)| conditions.is_complete(*number).then_some(waiting))
 }
 
 /// Paces appends while the log is filling. Each active tenant can count on an equal part of the rate,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryStreamExt as _};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
@@ -20,8 +20,10 @@ use pyramid_protocol::pb::v1::raft_server::{Raft, RaftServer};
 use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
 use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_protocol::{LogId, SpiffeId};
-use pyramid_runtime::net::{self, Accept, Peer};
+use pyramid_runtime::fair_limit::FairLimit;
+use pyramid_runtime::net::{self, Accept, AcceptedConnection, Peer};
 use pyramid_wal::{AvailableSpace, Wal};
+use tokio::io::{self, AsyncReadExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -51,6 +53,10 @@ const REQUEST_OVERHEAD_BYTES: u64 = 4 << 10;
 /// The space that an entry may take besides its payload, as frame header and commit mark.
 const ENTRY_OVERHEAD_BYTES: u64 = 96;
 
+/// The number of connections whose calls will be refused, and the bytes that are read from each.
+const REFUSED_CONNECTIONS_MAX: usize = 16;
+const REFUSED_BYTES_MAX: u64 = 4 << 10;
+
 /// Serves the Raft port until `stop`. With TLS, callers must have `identity`, which all replicas of
 /// a Writer share.
 pub(super) async fn serve(
@@ -59,6 +65,8 @@ pub(super) async fn serve(
     identity: Option<SpiffeId>,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
+    let own = identity.clone();
+    let incoming = incoming(accept, move |peer| peer.identity == own);
     let authorize = move |request: Request<()>| match request.extensions().get::<Peer>() {
         Some(peer) if peer.identity == identity => Ok(request),
         Some(_) | None => Err(Status::permission_denied(
@@ -71,7 +79,7 @@ pub(super) async fn serve(
         .initial_connection_window_size(HTTP2_WINDOW_BYTES)
         .max_frame_size(HTTP2_FRAME_BYTES)
         .add_service(InterceptedService::new(service, authorize))
-        .serve_with_incoming_shutdown(net::incoming(accept), stop.cancelled_owned())
+        .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
         .await
 }
 
@@ -83,10 +91,31 @@ pub(crate) async fn serve_empty(accept: Arc<dyn Accept>) -> Result<(), tonic::tr
             "the replica has an empty volume, and is not a member",
         ))
     };
+    let is_writer = |peer: &Peer| peer.identity.as_ref().is_none_or(SpiffeId::is_writer);
     let service = InterceptedService::new(Routes::default(), refuse);
     net::server()
-        .serve_with_incoming_shutdown(service, net::incoming(accept), pending())
+        .serve_with_incoming_shutdown(service, incoming(accept, is_writer), pending())
         .await
+}
+
+/// Accepts connections. Those that are not from a replica last only long enough to get their
+/// refusal, because their frames would take the Raft thread's time, and memory that is not charged.
+fn incoming(
+    accept: Arc<dyn Accept>,
+    is_replica: impl Fn(&Peer) -> bool,
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
+    let refused = FairLimit::new(REFUSED_CONNECTIONS_MAX);
+    net::incoming(accept).map_ok(move |accepted| {
+        let peer = accepted.peer().clone();
+        if is_replica(&peer) {
+            return accepted;
+        }
+        let mut permit = refused.grant(peer.source(), 1);
+        let (reader, writer) = io::split(accepted);
+        let limited = io::join(reader.take(REFUSED_BYTES_MAX), writer);
+        AcceptedConnection::new(Box::new(limited), peer)
+            .close_when(async move { permit.revoked().await })
+    })
 }
 
 /// The implementation of the `Raft` service.

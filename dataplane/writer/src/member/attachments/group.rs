@@ -30,6 +30,9 @@ const UPDATE_PAUSE_PER_ENTRY: Duration = Duration::from_micros(100);
 pub(super) const UPDATE_PAUSE_MIN: Duration = Duration::from_millis(20);
 const UPDATE_PAUSE_MAX: Duration = Duration::from_millis(500);
 
+/// A pusher is polled this often within the duration of a lease, so one message may be late.
+const POLLS_PER_LEASE: u32 = 3;
+
 /// The number of moves that one update logs individually.
 const LOGGED_MOVES_MAX: usize = 32;
 
@@ -55,8 +58,8 @@ const VANISHED_POD_BYTES: usize = 768;
 pub(crate) struct LeaseStatus {
     /// The leases with the names of their cursors.
     pub(crate) held: Vec<(String, Grant)>,
-    /// Whether the pusher must be polled every second. Otherwise it is woken when it is needed.
-    pub(crate) is_polled: bool,
+    /// The time until the pusher must be polled again. Without one, it is woken when it is needed.
+    pub(crate) poll_after: Option<Duration>,
 }
 
 /// The state of one pusher's call.
@@ -72,6 +75,8 @@ pub(super) struct AttachedCall {
     reports_bytes: usize,
     has_reported: bool,
     is_polled: bool,
+    /// It never shrinks, because the pusher relies on the leases that it was sent.
+    lease_duration: Duration,
     /// The number of this call's leases, and of its Pod's leases in all subscriptions.
     load: usize,
     pod_load: Arc<AtomicUsize>,
@@ -94,6 +99,7 @@ impl AttachedCall {
             reports_bytes: 0,
             has_reported: false,
             is_polled: true,
+            lease_duration: LEASE_DURATION,
             load: 0,
             pod_load,
         }
@@ -104,6 +110,7 @@ impl AttachedCall {
             id,
             pod: &self.pusher.hello.pod,
             last_message_at: self.pusher.last_message_at,
+            lease_duration: self.lease_duration,
             health: self.pusher.health,
             reports: &self.pusher.reports,
             has_reported: self.has_reported,
@@ -341,7 +348,7 @@ impl Group {
             return;
         };
         let pusher = &mut call.pusher;
-        let was_late = call.is_polled && now > pusher.last_message_at + LEASE_DURATION / 2;
+        let was_late = call.is_polled && now > pusher.last_message_at + call.lease_duration / 2;
         let mut needs_update = was_late || !call.has_reported || pusher.health != report.health();
         pusher.last_message_at = now;
         pusher.health = report.health();
@@ -362,10 +369,17 @@ impl Group {
         }
     }
 
+    /// Returns the number of leases that a call holds, or will take over from its Pod's earlier calls.
+    pub(super) fn lease_count(&self, id: u64) -> usize {
+        let call = self.calls.get(&id);
+        call.map_or(0, |it| self.leases.count_of_pod(&it.pusher.hello.pod))
+    }
+
     /// Renews and returns the leases of one pusher.
-    pub(super) fn renew(&mut self, id: u64, now: Instant) -> LeaseStatus {
+    pub(super) fn renew(&mut self, id: u64, duration: Duration, now: Instant) -> LeaseStatus {
         let may_grant = self.may_grant(now);
         if let Some(call) = self.calls.get_mut(&id) {
+            call.lease_duration = call.lease_duration.max(duration);
             // The claims are repeated, because the start of the term clears the table.
             self.leases.claim(&call.candidate(id), &call.claims, now);
             if may_grant {
@@ -384,7 +398,8 @@ impl Group {
             }
         }
         let is_polled = call.is_polled || !held.is_empty();
-        LeaseStatus { held, is_polled }
+        let poll_after = is_polled.then(|| call.lease_duration / POLLS_PER_LEASE);
+        LeaseStatus { held, poll_after }
     }
 
     fn may_grant(&self, at: Instant) -> bool {

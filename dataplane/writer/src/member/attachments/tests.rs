@@ -542,7 +542,7 @@ async fn only_holders_and_spares_of_2500_pods_are_polled() {
     assert!(leader.charged_bytes() < 24 << 20);
     let statuses: Vec<_> = all.iter_mut().map(AttachGuard::renew).collect();
     let holders = statuses.iter().filter(|it| it.held.len() == 1).count();
-    let polled = statuses.iter().filter(|it| it.is_polled).count();
+    let polled = statuses.iter().filter(|it| it.poll_after.is_some()).count();
     assert_eq!((holders, polled), (1_024, 1_024 + SPARES_MAX));
 
     // A handover wakes the new holder and the next spare.
@@ -564,8 +564,44 @@ async fn all_standbys_are_polled_once_spares_are_scarce() {
             all[0].renew();
         }
         assert_eq!(
-            (is_woken(&last), last.renew().is_polled),
+            (is_woken(&last), last.renew().poll_after.is_some()),
             (is_polled, is_polled)
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_last_longer_with_many_pods() {
+    let durations_ms = [0, 500, 501, 1_499, 1_501].map(|pods| lease_duration(pods).as_millis());
+    assert_eq!(durations_ms, [3_000, 3_000, 3_006, 8_994, 9_000]);
+
+    let leader = Leader::of("a", 1).granting().await;
+    let mut holder = leader.attach("holder");
+    assert_eq!(held(&mut holder)[0].1.until, Instant::now() + 3 * SECOND);
+    let attach_from = |number: u32, address: u32| {
+        let account = leader.memory.account(&Peer {
+            address: format!("{}:1", std::net::Ipv4Addr::from(address)),
+            ..Peer::default()
+        });
+        let hello = hello(&number.to_string());
+        leader
+            .attachments
+            .attach(hello, Caller::Local, &account)
+            .unwrap()
+    };
+    let _one_pod: Vec<_> = (1..1_000).map(|it| attach_from(it, 1)).collect();
+    assert_eq!(holder.renew().poll_after, Some(SECOND));
+    let crowd: Vec<_> = (1..1_000).map(|it| attach_from(it, it)).collect();
+    assert_eq!(holder.renew().poll_after, Some(2 * SECOND));
+
+    // The holder keeps what it was promised when the others leave.
+    drop(crowd);
+    let mut standby = leader.attach("standby");
+    assert_eq!(standby.renew().poll_after, Some(SECOND));
+    for second in 1..=6 {
+        advance(SECOND).await;
+        heartbeat([&mut standby]);
+        let lens = [&mut holder, &mut standby].map(|it| held(it).len());
+        assert_eq!(lens, if second < 6 { [1, 0] } else { [0, 1] }, "{second}");
     }
 }

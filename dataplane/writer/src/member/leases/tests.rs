@@ -37,6 +37,7 @@ struct Model {
 
 fn candidate(id: u64, pod: &Pod) -> Candidate<'_> {
     Candidate {
+        lease_duration: LEASE_DURATION,
         id,
         pod: &pod.name,
         last_message_at: pod.last_message_at,

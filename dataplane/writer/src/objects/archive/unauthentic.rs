@@ -11,6 +11,7 @@ use pyramid_storage::object_store::Error;
 
 use super::log_listing::UnauthenticObject;
 use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::get_confirmed;
 
 /// The maximum number of concurrent reads.
 const GETS_MAX: usize = 64;
@@ -67,11 +68,11 @@ async fn classify_one(
     if object.len < HEADER_BYTES {
         return Ok(NameFailure::Planted);
     }
-    let header = match chunks.store.get(&object.key, 0..HEADER_BYTES).await {
-        Err(Error::NotFound { .. }) => return Ok(NameFailure::Obsolete),
-        found => found?.bytes,
+    let Some(header) = get_confirmed(&*chunks.store, &object.key, HEADER_BYTES).await? else {
+        return Ok(NameFailure::Obsolete);
     };
-    let error = key_object::peek_key_error(object.key.as_str(), &header, &chunks.keks.loaded());
+    let error =
+        key_object::peek_key_error(object.key.as_str(), &header.bytes, &chunks.keks.loaded());
     Ok(match error {
         Some(OpenError::UnknownKek { kek_id, .. }) if state.is_kek_retired(&kek_id) => {
             NameFailure::Obsolete

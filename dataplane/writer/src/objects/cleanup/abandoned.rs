@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_state::State;
@@ -19,6 +18,7 @@ use pyramid_storage::{ObjectKey, archive_object};
 use crate::objects::archive::log_listing::{self, Directory};
 use crate::objects::archive::{self, ListedArchive};
 use crate::objects::store::ChunkStore;
+use crate::objects::store::retry::get_confirmed;
 
 /// The maximum number of concurrent reads.
 const GETS_MAX: usize = 16;
@@ -47,7 +47,6 @@ pub(crate) async fn classify(
 ) -> Result<Vec<(ObjectKey, ObjectClass)>, Error> {
     let reads = stream::iter(keys).map(|key| async move {
         match classify_one(chunks, state, &key).await {
-            Err(Error::NotFound { .. }) => Ok((key, ObjectClass::Deletable)),
             Err(Error::Refused { .. }) => Ok((key, ObjectClass::Unreadable)),
             class => class.map(|class| (key, class)),
         }
@@ -67,17 +66,13 @@ async fn classify_one(
         return Ok(ObjectClass::Deletable);
     };
     let len = chunk.map_or(KEY_OBJECT_BYTES_MAX + 1, |_| HEADER_LEN as u64);
-    let bytes = read(chunks, key, len).await?;
-    let class = match chunk {
-        Some(_) => classify_chunk(state, id, &bytes),
-        None => classify_key_object(chunks, state, id, &bytes),
-    };
-    Ok(match class {
-        Some(class) => class,
-        // The object is damaged, unless a bit was flipped in transit.
-        None if read(chunks, key, len).await? == bytes => ObjectClass::Deletable,
-        None => ObjectClass::Unreadable,
-    })
+    let found = get_confirmed(&*chunks.store, key, len).await?;
+    let class = found.and_then(|it| match chunk {
+        Some(_) => classify_chunk(state, id, &it.bytes),
+        None => classify_key_object(chunks, state, id, &it.bytes),
+    });
+    // No history can use an object that is missing or damaged.
+    Ok(class.unwrap_or(ObjectClass::Deletable))
 }
 
 fn is_deleted(state: &State, id: StreamId) -> bool {
@@ -135,10 +130,6 @@ pub(super) fn retrying(chunks: &ChunkStore) -> ChunkStore {
         store: Arc::new(RetryingStore::new(Arc::clone(&chunks.store), TRIES_MAX)),
         ..chunks.clone()
     }
-}
-
-async fn read(chunks: &ChunkStore, key: &ObjectKey, len: u64) -> Result<Bytes, Error> {
-    Ok(chunks.store.get(key, 0..len.max(1)).await?.bytes)
 }
 
 /// Returns the epochs that have snapshots or archive objects. Any name counts, because an abandoned
@@ -222,8 +213,9 @@ impl AbandonedLogs {
     ) -> Result<bool, Error> {
         objects.sort_by_key(|it| it.len);
         for ListedArchive { name, len } in objects {
-            let len = len.min(archive_object::OBJECT_BYTES_MAX);
-            let bytes = read(chunks, &chunks.names.archive(&name), len).await?;
+            let len = len.clamp(1, archive_object::OBJECT_BYTES_MAX);
+            let key = chunks.names.archive(&name);
+            let bytes = chunks.store.get(&key, 0..len).await?.bytes;
             let Ok(archive) = archive::open(chunks, name, bytes).await else {
                 return Ok(true);
             };

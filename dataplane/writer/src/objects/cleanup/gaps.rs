@@ -346,11 +346,13 @@ impl SectionChecker<'_> {
         };
         let Some(next) = next else { return Ok(None) };
         let key = chunks.names.chunk_of(stream.id, &next);
-        let head = chunks.get_bytes(&key, next.head_len.into()).await?;
-        let opened = Chunk::open_ref(&chunks.names, stream.id, &next, stream_key, &head).ok();
-        Ok(opened
-            .and_then(|chunk| chunk.header().digests(stream_key))
-            .map(|it| it.before))
+        for _ in 0..READS_MAX {
+            let head = chunks.get_bytes(&key, next.head_len.into()).await?;
+            if let Ok(chunk) = Chunk::open_ref(&chunks.names, stream.id, &next, stream_key, &head) {
+                return Ok(chunk.header().digests(stream_key).map(|it| it.before));
+            }
+        }
+        Ok(None)
     }
 }
 

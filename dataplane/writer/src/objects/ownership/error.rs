@@ -117,6 +117,9 @@ pub enum Error {
     /// A challenge is pending. It ends with a response or with a timeout.
     #[error("wait for a response from the Writer that last used these objects")]
     Challenged,
+    /// The leader has stopped right after a rotation. The next leader adds the tag.
+    #[error("the owner file is not signed with the new key yet")]
+    UnannouncedKey,
     /// The store is the wrong one. An administrator must mount or configure the correct one.
     #[error(
         "the object store has no owner file, or outdated objects, so it is not the original \
@@ -172,6 +175,7 @@ impl Error {
             | Self::Compare(_)
             | Self::Unsupported { .. }
             | Self::Challenged
+            | Self::UnannouncedKey
             | Self::Log(_)
             | Self::LogTimeout
             | Self::Refused(_) => FaultKind::Upload,

@@ -39,6 +39,11 @@ impl BucketParts {
             && !self.findings.has_successor.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of owner files that were planted, or are from a successor with other keys.
+    pub(crate) fn unauthentic_owner_files(&self) -> u64 {
+        self.findings.unauthentic_files.load(Ordering::Relaxed)
+    }
+
     /// Fences this replica once the file of a successor arrives. Never returns.
     pub(crate) async fn watch_for_successor(self: Arc<Self>) {
         loop {
@@ -75,6 +80,7 @@ impl BucketParts {
         epochs.retain(|epoch| may_succeed(*epoch, own));
         let own_attempt = survivor_place(&self.claimant.disk_id);
         let keys = self.chunks.name_keys();
+        let mut unauthentic = 0;
         for epoch in epochs {
             let predecessors = match read_confirmed(&self.chunks, epoch).await {
                 Ok(Some((file, _))) if file.holder.place != own_attempt => {
@@ -97,12 +103,16 @@ impl BucketParts {
                     "ignoring an owner file that does not authenticate; if this Writer was recovered \
                      with other keys, stop it, and otherwise delete the file"
                 );
+                unauthentic += 1;
                 continue;
             };
             if predecessors.contains(&own) {
                 return Ok(Some(epoch));
             }
         }
+        self.findings
+            .unauthentic_files
+            .store(unauthentic, Ordering::Relaxed);
         Ok(None)
     }
 }

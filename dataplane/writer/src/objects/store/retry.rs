@@ -1,9 +1,10 @@
-//! Timeouts, retry delays, paged listings and rate-limited logging for object store requests.
+//! Timeouts, retry delays, confirmed reads, paged listings and rate-limited logging for object store
+//! requests.
 
 use std::time::Duration;
 
 use pyramid_runtime::{Backoff, Entropy};
-use pyramid_storage::object_store::{self, ListedObject};
+use pyramid_storage::object_store::{self, ListedObject, Object};
 use pyramid_storage::{ObjectKey, ObjectStore};
 use tokio::time::Instant;
 
@@ -15,6 +16,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The lowest transfer rate that the timeout allows for, in bytes per second.
 const TRANSFER_RATE_MIN: u64 = 4 << 10;
+
+/// The maximum number of reads to get two identical results in a row.
+pub(crate) const CONFIRMING_READS_MAX: u32 = 10;
 
 /// Returns the timeout for an object store request that transfers `len` bytes.
 ///
@@ -32,6 +36,35 @@ pub(crate) fn retry_delay(
     requested: Duration,
 ) -> Duration {
     backoff.next_jittered(entropy).max(requested)
+}
+
+/// Reads the first `len` bytes of an object until two reads in a row agree. Returns `None` if they
+/// agree that it does not exist.
+///
+/// Use this for bytes that decide something without being authenticated, because a bit may be flipped
+/// in transit.
+pub(crate) async fn get_confirmed(
+    store: &dyn ObjectStore,
+    key: &ObjectKey,
+    len: u64,
+) -> Result<Option<Object>, object_store::Error> {
+    let mut previous = None;
+    for _ in 0..CONFIRMING_READS_MAX {
+        let found = match store.get(key, 0..len).await {
+            Err(object_store::Error::NotFound { .. }) => None,
+            found => Some(found?),
+        };
+        if previous.as_ref() == Some(&found) {
+            return Ok(found);
+        }
+        previous = Some(found);
+    }
+    Err(object_store::Error::Unavailable {
+        action: "read",
+        key: key.to_string(),
+        reason: "no two reads in a row agree; check the store and the network".to_owned(),
+        wait: None,
+    })
 }
 
 /// The objects under a prefix, listed page by page in key order.
@@ -94,9 +127,29 @@ impl<K: PartialEq> LogLimiter<K> {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_storage::MemoryStore;
+    use pyramid_storage::object_store::{Fault, StoreOperation};
     use tokio::time::advance;
 
     use super::*;
+
+    #[tokio::test]
+    async fn read_counts_only_if_two_in_a_row_agree() {
+        let key: ObjectKey = "a".parse().unwrap();
+        for (flips, expected) in [
+            (CONFIRMING_READS_MAX - 2, Some("header")),
+            (CONFIRMING_READS_MAX - 1, None),
+        ] {
+            let store = MemoryStore::new();
+            store.tamper(&key, "header".into());
+            for bit in 0..u64::from(flips) {
+                store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
+            }
+            let found = get_confirmed(&store, &key, 6).await.ok();
+            let bytes = found.map(|it| it.unwrap().bytes);
+            assert_eq!(bytes.as_deref(), expected.map(str::as_bytes));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn repeated_message_is_logged_once_a_minute() {

@@ -2,13 +2,16 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::SystemEntropy;
-use pyramid_storage::object_store::{Fault, StoreOperation};
-use pyramid_storage::{Keks, ObjectKey};
+use pyramid_storage::object_store::{
+    Error as StoreError, Fault, StoreLayer, StoreOperation, StoreRequest,
+};
+use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::recover::{AbandonedEpoch, Error, Loss, Options, Salvage, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::sync::watch;
@@ -435,4 +438,95 @@ async fn objects_of_a_successor_that_is_not_known_yet_are_kept() {
     sleep(Duration::from_mins(1)).await;
     assert!(east.store.objects().contains(&shipped));
     writer.stop().await;
+}
+
+/// Flips the lowest bit of the next offset in the header of a chunk.
+const WRONG_END: Fault = Fault::FlipBit { bit: 56 * 8 };
+
+/// Injects a repeating series of faults into the reads of one object.
+#[derive(Debug)]
+struct FlakyObjectStore {
+    store: Arc<MemoryStore>,
+    key: ObjectKey,
+    faults: Vec<Option<Fault>>,
+    reads: AtomicUsize,
+}
+
+impl FlakyObjectStore {
+    fn new(machine: &Machine, key: &ObjectKey, faults: Vec<Option<Fault>>) -> Arc<Self> {
+        Arc::new(Self {
+            store: Arc::clone(&machine.store),
+            key: key.clone(),
+            faults,
+            reads: AtomicUsize::new(0),
+        })
+    }
+}
+
+impl StoreLayer for FlakyObjectStore {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, StoreError>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, StoreError> {
+        if request.operation == StoreOperation::Get && request.key == self.key.as_str() {
+            let read = self.reads.fetch_add(1, Ordering::Relaxed);
+            if let Some(fault) = &self.faults[read % self.faults.len()] {
+                self.store.fail_next(StoreOperation::Get, fault.clone());
+            }
+        }
+        forward().await
+    }
+}
+
+/// Returns a machine that has recovered four records, and the only object that has a fifth one.
+async fn with_abandoned_chunk() -> (Machine, ObjectKey) {
+    let (mut east, mut old, _) = two_regions().await;
+    old.append("a", &["shared"; 3]).await;
+    archived(&old, &east.store).await;
+    let west = with_copy_of_store(&east);
+    old.ship("a", "abandoned").await;
+    east.kill(old).await;
+    recover(&west, TAKE_OVER).await.unwrap();
+    let mut keys = east.store.objects().into_iter().map(|(key, _)| key);
+    let chunk = keys.rfind(|it| names().parse_chunk(it).is_some()).unwrap();
+    replicate(&east, &west, |key| *key == chunk);
+    (west, chunk)
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_read_of_a_header_does_not_change_the_report() {
+    let (machine, chunk) = with_abandoned_chunk().await;
+    let expected = plan(&machine, TAKE_OVER).await.unwrap();
+    assert_eq!(abandoned_ranges(&expected.abandoned), [(0, "a", 4, 5)]);
+    for faults in [
+        vec![Some(WRONG_END), None, None],
+        vec![None, Some(WRONG_END), None, None],
+        vec![Some(Fault::NotFound), None, None],
+    ] {
+        let store = FlakyObjectStore::new(&machine, &chunk, faults);
+        let recovery = open(&machine, store, TAKE_OVER).await.unwrap();
+        assert_eq!(*recovery.report(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_reads_of_a_header_delete_no_abandoned_chunk() {
+    let (mut machine, chunk) = with_abandoned_chunk().await;
+    // Each of these reads alone would make the chunk an orphan.
+    let faults = vec![Some(WRONG_END), Some(Fault::NotFound)];
+    let store = FlakyObjectStore::new(&machine, &chunk, faults);
+    machine.tasks = Task::ALL;
+    let config = machine.dir.config(&SHORT_WAITS);
+    let writer = machine
+        .start_with(config, |it| it.store = Arc::clone(&store) as _)
+        .await;
+    sleep(Duration::from_mins(2)).await;
+    writer.stop().await;
+    assert_ne!(store.reads.load(Ordering::Relaxed), 0);
+    assert!(machine.store.objects().iter().any(|it| it.0 == chunk));
 }

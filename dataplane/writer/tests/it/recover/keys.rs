@@ -16,6 +16,7 @@ use pyramid_storage::{Chunk, Keks, NameKeys, ObjectKey, StreamKey};
 use pyramid_writer::recover::RecoveryReport;
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper};
 
+use super::archive::LONG_INTERVAL;
 use super::losses::refused;
 use super::{
     FLAGS, FROM_CHUNKS, TAKE_OVER, TASKS, abandoned_ranges, archived, assert_serves, recover,
@@ -398,4 +399,30 @@ async fn same_key_under_a_new_id_is_not_activated() {
     .await;
     assert_eq!(writer.streams_per_kek().await, [1, 0]);
     writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_archives_nothing_under_an_unannounced_key() {
+    for rotates in [false, true] {
+        // Without the store monitor, only the next round would add the key to the owner file.
+        let (machine, mut writer) =
+            Machine::with_stream_a(&[Archiver, KeyRotation], &LONG_INTERVAL).await;
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        let before = super::archive(&machine.store);
+        if rotates {
+            rotate(&machine, &writer).await;
+        }
+        writer.append("a", &["0"]).await;
+        assert_eq!(super::archive(&machine.store), before);
+        writer.stop().await;
+        assert_eq!(super::archive(&machine.store) == before, rotates);
+
+        // The next start announces the key, and archives the record.
+        let writer = machine.start(&[]).await;
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        writer.stop().await;
+        let next = replacement_machine(&machine);
+        recover(&next, TAKE_OVER).await.unwrap();
+        assert_serves(&next, &["0"]).await;
+    }
 }

@@ -11,7 +11,7 @@ use pyramid_runtime::text::error_chain;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_names::{ArchiveName, ChunkName};
 use pyramid_writer::recover::{Loss, Options, VerifyOptions};
-use pyramid_writer::task::Task::{Archiver, Shipper};
+use pyramid_writer::task::Task::{Archiver, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
 use super::keys::{ROTATION_TASKS, rotate};
@@ -22,6 +22,7 @@ use super::{
     killed_after_snapshot, recover, snapshot, state, with_copy_of_store,
 };
 use crate::machine::Machine;
+use crate::ops::wait_for_metric;
 use crate::store::names;
 
 /// An epoch that can have no successor.
@@ -41,6 +42,15 @@ fn archive_key(epoch: u64, first: u64, last: u64) -> ObjectKey {
         term: 1,
         r: 1,
     })
+}
+
+/// Returns an owner file in which [`LAST_EPOCH`] succeeds epoch 0, without a valid tag.
+fn unsigned_successor(machine: &Machine) -> String {
+    let own = content(machine, &names().owner_file(0));
+    let line = format!("{LAST_EPOCH},\"predecessors\":[0]");
+    let text = String::from_utf8_lossy(&own).replace("0,\"predecessors\":[]", &line);
+    assert!(text.contains(&line));
+    text
 }
 
 /// Stores `bytes` under names that claim the end of the log and of the epochs.
@@ -64,13 +74,7 @@ async fn planted_objects_decide_nothing_and_are_findings() {
         let mut bytes = content(&machine, &archive(&machine.store).pop().unwrap()).to_vec();
         match kind {
             "empty" => bytes.clear(),
-            "owner file" => {
-                let own = content(&machine, &names().owner_file(0));
-                let line = format!("{LAST_EPOCH},\"predecessors\":[0]");
-                let text = String::from_utf8_lossy(&own).replace("0,\"predecessors\":[]", &line);
-                assert!(text.contains(&line));
-                bytes = text.into();
-            }
+            "owner file" => bytes = unsigned_successor(&machine).into(),
             "unknown key" => bytes[72] = b'x',
             _ => {}
         }
@@ -103,6 +107,12 @@ async fn planted_objects_decide_nothing_and_are_findings() {
                 matches!(&losses[..], [Loss::Unusable(it)] if planted.contains(&it.key)),
                 "{losses:?}"
             );
+            assert!(losses[0].to_string().contains("was planted: delete it"));
+            let cleaned = with_copy_of_store(&machine);
+            for key in &planted {
+                cleaned.store.lose(key);
+            }
+            recover(&cleaned, options).await.unwrap();
             options = ALLOW_LOSS;
         }
         assert_eq!(number(recover(&next, options).await.unwrap().epoch), 1);
@@ -147,6 +157,64 @@ async fn planted_object_does_not_outlast_the_window() {
         sleep(Duration::from_secs(5)).await;
     }
     assert!(!archive(&machine.store).contains(&planted));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn planted_format_stops_only_a_recovery_from_chunks() {
+    let machine = killed_after_snapshot().await;
+    let mut objects = machine.store.objects().into_iter();
+    let (stream_id, mut bytes) = objects
+        .find_map(|(key, bytes)| Some((names().parse_key_object(&key)?, bytes.to_vec())))
+        .unwrap();
+    // The header names version 2, and the head is not authentic as version 1 either.
+    bytes[8] = 2;
+    bytes[224] ^= 1;
+    let planted = names().key_object(stream_id, 1);
+    machine.store.tamper(&planted, bytes.into());
+    // A recovery reads key objects only for a chunk that the log does not know.
+    let chunk = names().chunk(&ChunkName {
+        stream_id,
+        base_offset: Offset::new(9),
+        intent: LAST_INDEX,
+        r: 1,
+    });
+    machine.store.tamper(&chunk, Bytes::new());
+
+    let next = with_copy_of_store(&machine);
+    let report = recover(&next, TAKE_OVER).await.unwrap();
+    let ignored: Vec<_> = report.ignored_objects.iter().map(|it| &it.key).collect();
+    assert_eq!(ignored, [&planted, &chunk]);
+    assert_serves(&next, &ARCHIVED).await;
+
+    let next = with_copy_of_store(&machine);
+    let options = Options {
+        allow_loss: true,
+        ..FROM_CHUNKS
+    };
+    let error = recover(&next, options).await.unwrap_err().to_string();
+    assert!(
+        error.contains(planted.as_str()) && error.ends_with("move it away"),
+        "{error}"
+    );
+    next.store.lose(&planted);
+    recover(&next, options).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsigned_successor_is_counted_until_it_is_deleted() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Archiver, StoreMonitor], &[]).await;
+    archived(&writer, &machine.store).await;
+    let key = names().owner_file(LAST_EPOCH);
+    machine
+        .store
+        .tamper(&key, unsigned_successor(&machine).into());
+    sleep(Duration::from_mins(1)).await;
+    wait_for_metric(&writer, "unauthentic_owner_files", 1.0).await;
+    writer.append("a", &["not fenced"]).await;
+    machine.store.lose(&key);
+    sleep(Duration::from_mins(1)).await;
+    wait_for_metric(&writer, "unauthentic_owner_files", 0.0).await;
     writer.stop().await;
 }
 

@@ -345,8 +345,7 @@ impl SimEnv {
         };
         ensure!(
             report == expected,
-            "the drill reported {:?}",
-            planned.report()
+            "the drill reported\n{expected:?}\nbut the recovery reported\n{report:?}"
         );
         self.writer.observe_recovery()?;
         Ok(report)
