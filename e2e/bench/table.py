@@ -38,7 +38,7 @@ def merge(results, published):
             rows[number] = only_ours(results["rows"][number])
         elif is_complete(published, row):
             rows[number] = {"commit": published["commit"], "machine": published["machine"]} | published["rows"][number]
-        elif number in published["rows"] or number in results["rows"]:
+        else:
             sys.exit(f"row {number} has no complete result; run `make bench-publish ROWS={number}`")
     return results | {"rows": rows}
 
@@ -46,8 +46,6 @@ def merge(results, published):
 def table(results, rows):
     lines = [["Row", "Workload", "Figure", "Measured"], ["---"] * 4]
     for row in rows:
-        if str(row.number) not in results["rows"]:
-            lines.append([str(row.number), row.title, "", "not published yet"])
         for name in row.units:
             if values := medians(results, row, name):
                 heading = (str(row.number), row.title) if name == row.main_figure else ("", "")

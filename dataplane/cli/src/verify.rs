@@ -40,7 +40,7 @@ Exit codes:
   0   No problems were found
   1   The check could not run, for example with the wrong key file
   2   Invalid usage
-  3   Objects are damaged, missing or too old
+  3   Objects are damaged, missing or too old, or the bucket has several histories
   74  The object store could not be read")]
 pub(crate) struct Args {
     /// Data directory of `pyramid dev`, which has the defaults for the object store and the key file.
