@@ -42,12 +42,18 @@ const STREAM_BYTES: usize = 1 << 10;
 /// Streams are charged in blocks of this many. The first block is part of the connection.
 const STREAMS_PER_BLOCK: usize = 32;
 
+/// A connection with more leaked streams gets `GOAWAY`, so that a slow client moves to a new one.
+const LEAKED_STREAMS_MAX: usize = 1_024;
+
 // These values are from RFC 9113, sections 3.4, 4.1 and 6.
 const PREFACE_LEN: usize = 24;
 const HEADER_LEN: usize = 9;
+const INITIAL_WINDOW_BYTES: usize = 65_535;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
 const END_STREAM: u8 = 1;
 
 type PodKey = (IpAddr, Option<SpiffeId>);
@@ -81,12 +87,7 @@ impl FrameMeter {
                 ..FrameScanner::default()
             },
             sent: FrameScanner::default(),
-            streams: StreamTable {
-                account,
-                open: BTreeSet::new(),
-                last_id: 0,
-                blocks: Vec::new(),
-            },
+            streams: StreamTable::new(account),
         };
         AcceptedConnection::new(Box::new(metered), peer)
     }
@@ -111,22 +112,35 @@ struct FrameHeader {
     kind: u8,
     flags: u8,
     stream_id: u32,
+    /// The payload of a `WINDOW_UPDATE`, or 0.
+    increment: usize,
 }
 
 impl FrameHeader {
-    fn decode(bytes: [u8; HEADER_LEN]) -> Self {
-        let [high, middle, low, kind, flags, id @ ..] = bytes;
-        Self {
-            payload_len: u32::from_be_bytes([0, high, middle, low]) as usize,
+    /// Returns `None` until `bytes` has a whole header, and for a `WINDOW_UPDATE` also its payload.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&[high, middle, low, kind, flags, id @ ..], payload) =
+            bytes.split_first_chunk::<HEADER_LEN>()?;
+        let without_reserved_bit = |bytes| u32::from_be_bytes(bytes) & (u32::MAX >> 1);
+        let payload_len = u32::from_be_bytes([0, high, middle, low]) as usize;
+        let increment = match (kind, payload_len) {
+            (WINDOW_UPDATE, 4) => without_reserved_bit(payload.try_into().ok()?),
+            _ => 0,
+        };
+        Some(Self {
+            payload_len,
             kind,
             flags,
-            stream_id: u32::from_be_bytes(id) & (u32::MAX >> 1),
-        }
+            stream_id: without_reserved_bit(id),
+            increment: increment as usize,
+        })
     }
 
-    fn work(self) -> usize {
+    fn work(self, streams: usize) -> usize {
         match self.kind {
             DATA => 1,
+            // A setting may apply to every stream.
+            SETTINGS => 1 + self.payload_len / PARSED_BYTES_PER_WORK + streams / STREAMS_PER_BLOCK,
             _ => 1 + self.payload_len / PARSED_BYTES_PER_WORK,
         }
     }
@@ -144,15 +158,17 @@ impl FrameScanner {
     fn scan(&mut self, mut bytes: &[u8], mut visit: impl FnMut(FrameHeader)) {
         loop {
             self.skip_len -= take_at_most(&mut bytes, self.skip_len).len();
-            let part = take_at_most(&mut bytes, HEADER_LEN - self.partial_header.len());
-            self.partial_header.extend_from_slice(part);
-            let Ok(header) = self.partial_header.as_slice().try_into() else {
+            if bytes.is_empty() {
                 return;
-            };
-            let header = FrameHeader::decode(header);
-            self.partial_header.clear();
-            self.skip_len = header.payload_len;
-            visit(header);
+            }
+            let missing = HEADER_LEN.saturating_sub(self.partial_header.len()).max(1);
+            self.partial_header
+                .extend(take_at_most(&mut bytes, missing));
+            if let Some(header) = FrameHeader::decode(&self.partial_header) {
+                self.skip_len = HEADER_LEN + header.payload_len - self.partial_header.len();
+                self.partial_header.clear();
+                visit(header);
+            }
         }
     }
 }
@@ -164,34 +180,81 @@ fn take_at_most<'a>(bytes: &mut &'a [u8], len: usize) -> &'a [u8] {
 }
 
 /// Mirrors the HTTP/2 library's table of streams, and charges its largest size.
+///
+/// The library never frees a stream that is reset while it waits for the connection's send window.
+/// Every stream that may have waited therefore keeps its place after a reset.
 struct StreamTable {
     account: MemoryAccount,
     open: BTreeSet<u32>,
+    leaked_count: usize,
     last_id: u32,
+    /// The bytes that the client's flow control allows on the connection.
+    send_window: usize,
+    /// The newest stream that was open while that window was used up.
+    starved_id: u32,
+    /// Whether the last write has blocked. The unwritten data may use up the window.
+    is_write_blocked: bool,
     blocks: Vec<MemoryReservation>,
 }
 
 impl StreamTable {
+    fn new(account: MemoryAccount) -> Self {
+        Self {
+            account,
+            open: BTreeSet::new(),
+            leaked_count: 0,
+            last_id: 0,
+            send_window: INITIAL_WINDOW_BYTES,
+            starved_id: 0,
+            is_write_blocked: false,
+            blocks: Vec::new(),
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.open.len() + self.leaked_count
+    }
+
     fn record_received(&mut self, frame: FrameHeader) {
-        if frame.kind == RST_STREAM {
-            self.open.remove(&frame.stream_id);
-        } else if frame.kind == HEADERS && frame.stream_id > self.last_id {
-            self.last_id = frame.stream_id;
-            self.open.insert(frame.stream_id);
-            if self.open.len() > (self.blocks.len() + 1) * STREAMS_PER_BLOCK {
-                // Like an unread response, this memory is only freed by closing the connection.
-                let block = self
-                    .account
-                    .track_response(STREAMS_PER_BLOCK * STREAM_BYTES);
-                self.blocks.push(block);
-            }
+        // Each stream reserves a byte of the window.
+        if self.send_window <= self.open.len() {
+            self.starved_id = self.last_id;
+        }
+        match (frame.kind, frame.stream_id) {
+            (WINDOW_UPDATE, 0) => self.send_window += frame.increment,
+            (RST_STREAM, id) => self.reset(id),
+            (HEADERS, id) if id > self.last_id => self.insert(id),
+            _ => {}
         }
     }
 
     fn record_sent(&mut self, frame: FrameHeader) {
-        let is_last = matches!(frame.kind, DATA | HEADERS) && frame.flags & END_STREAM != 0;
-        if is_last || frame.kind == RST_STREAM {
+        if frame.kind == DATA {
+            self.send_window = self.send_window.saturating_sub(frame.payload_len);
+        }
+        if frame.kind == RST_STREAM {
+            self.reset(frame.stream_id);
+        } else if matches!(frame.kind, DATA | HEADERS) && frame.flags & END_STREAM != 0 {
             self.open.remove(&frame.stream_id);
+        }
+    }
+
+    fn insert(&mut self, id: u32) {
+        self.last_id = id;
+        self.open.insert(id);
+        if self.len() > (self.blocks.len() + 1) * STREAMS_PER_BLOCK {
+            // Like an unread response, this memory is only freed by closing the connection.
+            let bytes = STREAMS_PER_BLOCK * STREAM_BYTES;
+            self.blocks.push(self.account.track_response(bytes));
+        }
+    }
+
+    fn reset(&mut self, id: u32) {
+        if self.open.remove(&id) && (id <= self.starved_id || self.is_write_blocked) {
+            self.leaked_count += 1;
+            if self.leaked_count > LEAKED_STREAMS_MAX {
+                self.account.retired().cancel();
+            }
         }
     }
 }
@@ -236,7 +299,7 @@ impl AsyncRead for MeteredIo {
         ready!(Pin::new(&mut this.io).poll_read(cx, &mut part))?;
         let mut work = 0;
         this.received.scan(part.filled(), |frame| {
-            work += frame.work();
+            work += frame.work(this.streams.len());
             this.streams.record_received(frame);
         });
         // A frame may also arrive byte by byte.
@@ -264,7 +327,9 @@ impl AsyncWrite for MeteredIo {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let len = ready!(Pin::new(&mut this.io).poll_write_vectored(cx, bufs))?;
+        let result = Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
+        this.streams.is_write_blocked = result.is_pending();
+        let len = ready!(result)?;
         let mut left = len;
         for buf in bufs {
             let written = take_at_most(&mut &**buf, left);
@@ -343,15 +408,21 @@ mod tests {
 
     #[test]
     fn headers_are_found_wherever_the_bytes_are_split() {
-        let frames = [(DATA, 255), (DATA, 0), (HEADERS, 127), (HEADERS, 128)];
+        let frames = [
+            (DATA, 255),
+            (WINDOW_UPDATE, 4),
+            (SETTINGS, 0),
+            (HEADERS, 127),
+            (HEADERS, 128),
+        ];
         let bytes = frames.map(|(kind, len)| frame(kind, 0, 5, len)).concat();
         for len in 1..=bytes.len() {
             let mut scanner = FrameScanner::default();
             let mut found = Vec::new();
             for part in bytes.chunks(len) {
-                scanner.scan(part, |it| found.push((it.stream_id, it.work())));
+                scanner.scan(part, |it| found.push((it.stream_id, it.work(64))));
             }
-            assert_eq!(found, [(5, 1), (5, 1), (5, 1), (5, 2)], "{len}");
+            assert_eq!(found, [(5, 1), (5, 1), (5, 3), (5, 1), (5, 2)], "{len}");
         }
     }
 
@@ -398,5 +469,36 @@ mod tests {
         assert_eq!(charged(), 32 << 10);
         drop(connection);
         assert_eq!(charged(), 0);
+    }
+
+    #[test]
+    fn streams_that_are_reset_without_a_window_stay_charged() {
+        for (increment, is_write_blocked, resets, expected) in [
+            (2, false, 1_025, (0, false)),
+            (1, false, 1_024, (992 << 10, false)),
+            (1, false, 1_025, (1 << 20, true)),
+            (2, true, 1_025, (1 << 20, true)),
+        ] {
+            let memory = memory();
+            let mut table = StreamTable::new(memory.account(&Peer::default()));
+            let header = |kind| FrameHeader::decode(&frame(kind, 0, 0, 0)).unwrap();
+            table.record_sent(FrameHeader {
+                payload_len: 65_535,
+                ..header(DATA)
+            });
+            let update = [0, 0, 4, WINDOW_UPDATE, 0, 0, 0, 0, 0, 0, 0, 0, increment];
+            FrameScanner::default().scan(&update, |it| table.record_received(it));
+            table.is_write_blocked = is_write_blocked;
+            for stream_id in 1..=resets {
+                for kind in [HEADERS, RST_STREAM] {
+                    table.record_received(FrameHeader {
+                        stream_id,
+                        ..header(kind)
+                    });
+                }
+            }
+            let is_retired = table.account.retired().is_cancelled();
+            assert_eq!((memory.used(Pool::Responses).0, is_retired), expected);
+        }
     }
 }
